@@ -30,6 +30,8 @@ from quiesce_core.snapshot.manifest import Manifest
 # A drill may begin before the archive has reached its snapshot. It waits this long for the missing changes.
 ARCHIVE_WAIT_S = 90.0
 _POLL_S = 1.0
+# An archive that ends longer before a snapshot has stopped.
+_MAX_IDLE_MS = 600_000
 
 
 class ProofTask(msgspec.Struct, frozen=True):
@@ -52,7 +54,8 @@ class ProofResult(msgspec.Struct, frozen=True):
 def prove_snapshot(repository: Repository, snapshot: Manifest, on_progress: Callable[[], None]) -> str:
     """Compare a snapshot with the one before it and the changes between them. Return the id of that earlier snapshot.
 
-    The result is empty if nothing can be proved: it is the first snapshot of the archive, or the first after a gap.
+    The result is empty if nothing can be proved: it is the first snapshot of the archive or after a gap, or the archive
+    does not reach it.
 
     Raises:
         ChangesDoNotFit: the two states differ.
@@ -63,33 +66,35 @@ def prove_snapshot(repository: Repository, snapshot: Manifest, on_progress: Call
     span = next((span for span in reversed(window.ranges) if span.start < position), None)
     if span is None or (span.end < position and any(gap.after >= span.end for gap in window.outline.gaps)):
         return ""
+    if span.end < position and snapshot.log_position.time_ms > span.end_ms + _MAX_IDLE_MS:
+        return ""
     base = [earlier for earlier in span.snapshots if get_snapshot_position(earlier) < position][-1]
 
-    def compare_at(until: ChangePosition) -> None:
-        point = RecoveryPoint(repository, base, until=until, on_progress=on_progress)
-        _compare_with_snapshot(point, snapshot)
-
+    # If the cluster is idle, its archive has all changes long before it has the position. So an earlier one is tried.
+    until, deadline_s = min(span.end, position), time.monotonic() + ARCHIVE_WAIT_S
     with pin_while_reading(repository, base.snapshot_id, "a drill reads it", on_pin_failure=lambda _: None):
-        try:
-            # If the cluster is idle, its archive has all changes long before it has the position.
-            compare_at(min(span.end, position))
-        except ChangesDoNotFit:
-            if span.end >= position:
-                raise
-            if not _wait_for_position(archive, position, on_progress):
+        while True:
+            try:
+                _compare_with_snapshot(RecoveryPoint(repository, base, until=until, on_progress=on_progress), snapshot)
+            except ChangesDoNotFit:
+                if until == position:
+                    raise
+            else:
+                return base.snapshot_id
+            if (later := _wait_for_later_end(archive, until, deadline_s, on_progress)) is None:
                 return ""
-            compare_at(position)
-    return base.snapshot_id
+            until = min(later, position)
 
 
-def _wait_for_position(archive: Archive, position: ChangePosition, on_progress: Callable[[], None]) -> bool:
-    deadline_s = time.monotonic() + ARCHIVE_WAIT_S
-    while (end := archive.read_end()) is None or end.position < position:
-        if time.monotonic() >= deadline_s:
-            return False
+def _wait_for_later_end(
+    archive: Archive, position: ChangePosition, deadline_s: float, on_progress: Callable[[], None]
+) -> ChangePosition | None:
+    while time.monotonic() < deadline_s:
+        if (end := archive.read_end()) is not None and end.position > position:
+            return end.position
         on_progress()
         time.sleep(_POLL_S)
-    return True
+    return None
 
 
 def _compare_with_snapshot(point: RecoveryPoint, snapshot: Manifest) -> None:

@@ -194,8 +194,8 @@ class ServedDatabase:
             pending += islice(unrequested, page_count - len(pending))
             if not pending:
                 return
-            places = [messages.SnapshotPage(cluster=page.cluster, page=page.page) for page in pending]
-            request = messages.ReadSnapshotPagesRequest(pages=places, skip=done)
+            requested = [messages.SnapshotPage(cluster=page.cluster, page=page.page) for page in pending]
+            request = messages.ReadSnapshotPagesRequest(pages=requested, skip=done)
             records = self._call(lambda stub: stub.ReadPages, request).records
             if not records:
                 raise QuiesceError(detail=f"the coordinator has sent no record of page {pending[0][:2]}")

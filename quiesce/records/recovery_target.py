@@ -13,7 +13,7 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 
 END = "end"
 _POSITION = re.compile(r"[0-9.]+")
-_TIME_OF_DAY = re.compile(r"[0-9]{2}:")
+_TIME_OF_DAY = re.compile(r"[0-9]{1,2}:")
 # The first letter of each word is its unit in a duration.
 _UNIT_WORD = re.compile(r"(?:sec|second|minute|hour|day|week)s?\b")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)

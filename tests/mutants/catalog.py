@@ -885,7 +885,7 @@ self._working.sessions._sessions = sessions._sessions
         breaks="P8: a drill passes although the archive has lost a change",
         kill=_REPLAY,
         where="coordinator.drills.archive_proof:prove_snapshot",
-        changes={"_compare_with_snapshot(point, snapshot)": "pass"},
+        changes={"until == position": "False", "ARCHIVE_WAIT_S": "0"},
     ),
     Mutant(
         "before-includes-the-first-write",

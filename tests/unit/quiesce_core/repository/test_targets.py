@@ -44,7 +44,7 @@ def test_time_without_a_zone_is_local_and_never_ambiguous() -> None:
     for text in ("2026-01-02 11:00", "2026-01-02T10:00:00Z", "2026-01-02 07:00:00.000-03"):
         assert format_rfc3339(parse_target(text).time_ms) == "2026-01-02T10:00:00.000Z"
     assert parse_target(format_exact_time(START_MS + 1)).time_ms == START_MS + 1
-    assert format_exact_time(parse_target("10:15").time_ms)[11:19] == "10:15:00"
+    assert format_exact_time(parse_target("9:15").time_ms)[11:19] == "09:15:00"
     for text in ("2026-10-25 02:30", "2026-03-29 02:30"):
         with pytest.raises(InvalidRequest, match="Add the offset"):
             parse_target(text)
