@@ -71,7 +71,7 @@ def parse_time_ms(text: str) -> int:
 def _parse_timestamp(text: str) -> datetime | None:
     try:
         if _TIME_OF_DAY.match(text):
-            time_of_day = time.fromisoformat(text)
+            time_of_day = time.fromisoformat(f"0{text}" if text[1] == ":" else text)
             return datetime.combine(datetime.now(time_of_day.tzinfo).date(), time_of_day)
         timestamp = datetime.fromisoformat(text)
     except ValueError:
