@@ -145,9 +145,8 @@ class RecoveryPoint:
                 detail=f"snapshot {snapshot.snapshot_id} cannot give log position {until}: it {problem}"
             )
         replay.begin(self.table)
-        for count, change in enumerate(
-            Archive(self.repository, snapshot.cluster_id).read_changes(self.position, until)
-        ):
+        changes = Archive(self.repository, snapshot.cluster_id).read_changes(self.position, until)
+        for count, change in enumerate(changes):
             replay.apply(change)
             if count % _CHANGES_PER_PROGRESS == 0:
                 self._on_progress()

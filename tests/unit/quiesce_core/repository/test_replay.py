@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 from coordinator.drills import archive_proof
-from coordinator.drills.archive_proof import prove_snapshot
+from coordinator.drills.archive_proof import ProofTask, prove_snapshot
+from coordinator.drills.temporary_cluster import ScratchDirectory, TemporaryCluster
 from nodes.data_directory import require_identity
 from nodes.offline.restore import restore_node
 from nodes.store.checkpoint_reader import SnapshotReader
@@ -24,7 +25,9 @@ from quiesce.v1 import database_pb2 as db
 from quiesce.v1.change_pb2 import Change
 from quiesce.v1.node_pb2 import RestoreExclusions
 from quiesce.v1.peer_pb2 import Command
+from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce_core.repository import changed_pages
+from quiesce_core.repository.protection import Protection
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.snapshot import Manifest
 from tests.unit.nodes.offline.restored import new_replica
@@ -261,6 +264,23 @@ def test_proof_waits_for_the_archive_and_skips_a_gap(source: ArchivedReplica, mo
     source.apply_ok(write(entries.delete(6, 1)))
     source.lose_changes()
     assert prove_snapshot(source.repository, source.back_up("s3"), lambda: None) == ""
+
+
+@pytest.mark.long
+async def test_process_of_the_proof_returns_its_result_or_its_error(source: ArchivedReplica, tmp_path: Path) -> None:
+    source.back_up("s1")
+    source.back_up("s2")
+    source.apply_ok(write(entries.delete(6, 0)))
+    source.back_up("s3")
+    archive_with_fault(source, list.pop)
+    cluster = TemporaryCluster(ScratchDirectory(tmp_path / "scratch"), idle_s=60)
+    cluster._create_directory()
+    good, bad = (ProofTask(source.repository.location, Protection(), name) for name in ("s2", "s3"))
+    result = await cluster.prove_archive(good, lambda: None)
+    assert (result.base_id, ResolvedTarget.FromString(result.end).snapshot_id) == ("s1", "s3")
+    with pytest.raises(ChangesDoNotFit, match="next snapshot, s3"):
+        await cluster.prove_archive(bad, lambda: None)
+    await cluster.clean()
 
 
 def test_missing_file_and_full_disk_stop_a_restore(
