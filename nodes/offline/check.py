@@ -26,7 +26,7 @@ from nodes.offline.check_files import (
 from nodes.raft.disk import check_not_rolled_back
 from nodes.raft.recovery import RecoveredLog, align_log_with_store
 from nodes.store import SnapshotReader, keys
-from nodes.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA, Engine
+from nodes.store.engine import CHANGES, INDEXES, META, PAGES, RECORDS, SCHEMA, Engine
 from nodes.store.metadata import StoreState, load_state
 from nodes.store.store import find_current_directory
 from nodes.worker.walk import compute_store_content_id
@@ -134,11 +134,12 @@ def _check_store_content(
                 state = load_state(engine)
             except (DamagedStore, DiskFailed):
                 # The other column families can still be read.
-                for family in (SCHEMA, *_FAMILY_ORDER):
+                for family in (SCHEMA, CHANGES, *_FAMILY_ORDER):
                     _scan_for_damage(engine, family, directory, result.findings)
                 raise
             if result.deep:
                 _check_column_families(engine, state, directory, result, counts, progress)
+                _scan_for_damage(engine, CHANGES, directory, result.findings)
             return state
     except QuiesceError as error:
         # Most problems that keep RocksDB from opening the store are already in the findings. Do not add them again.

@@ -17,6 +17,7 @@ from typing import NamedTuple
 import structlog
 
 from nodes.raft import Consensus
+from nodes.raft.consensus import encode_protobuf_field
 from nodes.service.requests import ClientCalls, Proposer, get_remaining_timeout_s
 from nodes.service.validation import validate_database_name
 from nodes.service.views import send_stream_message
@@ -209,16 +210,24 @@ def _read_answer(store: Store, database: str, after: WatchToken, max_bytes: int)
     """Return the next encoded WatchResponse. An empty `database` stands for all."""
     with store.open_change_log() as log:
         values, position, time_ms = log.read_changes(after.position, max_bytes)
-    response = WatchResponse(token=WatchToken(after.cluster_id, position).to_message(), time_ms=time_ms)
-    for value in values:
-        change = Change.FromString(value)
-        if not database:
-            response.changes.append(change)
-        elif not change.hidden and database in (change.database, change.schema.former_name):
-            response.changes.append(_remove_hidden_parts(change))
+    if database:
+        values = list(_select_visible_changes(values, database))
+    # Joined messages are one message. So the archiver's changes are not decoded here.
+    parts = [encode_protobuf_field(WatchResponse.CHANGES_FIELD_NUMBER, value) for value in values]
+    token = WatchToken(after.cluster_id, position).to_message()
+    parts.append(WatchResponse(token=token, time_ms=time_ms).SerializeToString())
     is_at_end = position >= log.position
     is_database_gone = is_at_end and bool(database) and database not in log.database_names
-    return response.SerializeToString(), _WatchStep(position, bool(response.changes), is_at_end, is_database_gone)
+    return b"".join(parts), _WatchStep(position, bool(values), is_at_end, is_database_gone)
+
+
+def _select_visible_changes(values: list[bytes], database: str) -> Iterator[bytes]:
+    """Yield the encoded changes that a watch of a database gets."""
+    name = database.encode()
+    # The search is much faster than decoding the changes of other databases.
+    for change in (Change.FromString(value) for value in values if name in value):
+        if not change.hidden and database in (change.database, change.schema.former_name):
+            yield _remove_hidden_parts(change).SerializeToString()
 
 
 def _remove_hidden_parts(change: Change) -> Change:

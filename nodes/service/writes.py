@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import Executor
+from functools import partial
 
 from nodes.levels import CHANGE_LOG_LEVEL, DATABASE_ID_LEVEL, PUT_LEVEL, TEMPORARY_IDS_LEVEL
 from nodes.service.requests import ClientCalls, Proposer, ViewProvider, get_remaining_timeout_s, raise_on_failure
@@ -24,10 +25,7 @@ _PUT_TAG = Operation(put=Put()).SerializeToString()[:-1]
 
 def has_put(request: WriteRequest) -> bool:
     """Return whether a write puts records back. Such a write needs `WriteHandler.execute`, which checks its right."""
-    # The search is much faster than the loop over the operations.
-    return _PUT_TAG in request.SerializeToString() and any(
-        operation.HasField("put") for operation in request.operations
-    )
+    return any(operation.HasField("put") for operation in request.operations)
 
 
 def may_use_reserve(request: WriteRequest) -> bool:
@@ -92,15 +90,17 @@ class WriteHandler:
         Raises:
             NotAllowed, LevelTooLow: it puts records back, and the caller or the cluster may not do that.
         """
-        if not has_put(request):
-            return await self._propose_write(request, context)
+        encoded = self.validate_and_encode(request)
+        # The search is much faster than the loop over the operations.
+        if _PUT_TAG not in encoded or not has_put(request):
+            return await self._propose_write(encoded, request, context)
         self._put_access.authorize_request(request, context)
         self._proposals.check_level(Command(level=PUT_LEVEL))
-        response: WriteResponse = await self._put_access.wrap_with_audit(self._propose_write)(request, context)
+        propose_with_audit = self._put_access.wrap_with_audit(partial(self._propose_write, encoded))
+        response: WriteResponse = await propose_with_audit(request, context)
         return response
 
-    async def _propose_write(self, request: WriteRequest, context: Context) -> WriteResponse:
-        encoded = self.validate_and_encode(request)
+    async def _propose_write(self, encoded: bytes, request: WriteRequest, context: Context) -> WriteResponse:
         timeout_s = get_remaining_timeout_s(context)
         if (schema := self.find_schema_for_key_check(request)) is not None:
             # This may decode all documents.

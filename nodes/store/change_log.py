@@ -22,6 +22,7 @@ from quiesce.v1.change_pb2 import ChangeLogStatus
 CHANGE_KEY = struct.Struct(">QIQQ")
 KEYS_END = get_prefix_end(b"")
 _POSITION = struct.Struct(">QI")
+_OFFSET = slice(_POSITION.size, _POSITION.size + 8)
 _STATE = struct.Struct(">QIQIQIQIQQQQ")
 _NOT_ARCHIVED = ChangePosition(0, 0)
 
@@ -134,15 +135,24 @@ class ChangeLogView:
             raise ChangesTrimmed(position=after, complete_after=state.complete_after)
         values: list[bytes] = []
         size_bytes, last_key = 0, b""
+        # The offsets show a missing change, except before the first one that is read.
+        next_offset = state.begin_offset if after == state.complete_after else None
         for key, value in scan_range(self._cursor, get_key_after(after), KEYS_END, self._directory):
+            offset = int.from_bytes(key[_OFFSET])
+            if next_offset not in (None, offset):
+                raise self._build_missing_change_error(ChangeKey.unpack(key).position)
+            next_offset = offset + len(key) + len(value)
             if size_bytes >= max_bytes and key[: _POSITION.size] != last_key[: _POSITION.size]:
                 position = ChangeKey.unpack(last_key).position if values else after
                 return StoredChanges(values, position, ChangeKey.unpack(key).time_ms)
             values.append(value)
             size_bytes, last_key = size_bytes + len(value), key
-        if after < state.last and (not values or ChangeKey.unpack(last_key).position != state.last):
-            raise DamagedStore(path=self._directory, detail=f"the change log lacks the change at {state.last}")
+        if after < state.last and next_offset != state.end_offset:
+            raise self._build_missing_change_error(state.last)
         return StoredChanges(values, max(after, self.position), state.time_ms)
+
+    def _build_missing_change_error(self, position: ChangePosition) -> DamagedStore:
+        return DamagedStore(path=self._directory, detail=f"the change log lacks a change at or before {position}")
 
     def find_key_after(self, position: ChangePosition) -> ChangeKey | None:
         """Return the key of the first change after a position, or None."""

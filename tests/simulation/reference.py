@@ -8,8 +8,9 @@ from pathlib import Path
 from nodes.raft.applier import CommittedEntry
 from nodes.state import ReplicatedState
 from nodes.state.membership import list_voter_ids
-from nodes.store.engine import PAGES
+from nodes.store.engine import PAGES, RECORDS
 from nodes.store.keys import PAGE_SHIFT, RECORD, STAMP
+from quiesce.records.changes import ChangePosition
 from quiesce.v1.peer_pb2 import LogEntry, Membership, Outcome
 from quiesce.v1.record_pb2 import WriteRequest
 from tests.simulation.content import check_content
@@ -18,6 +19,7 @@ from tests.simulation.engine import StoreImage, Tables, applied_of, is_between_e
 from tests.simulation.files import SimulatedFileSystem
 from tests.simulation.history import RecordModel, Rid
 from tests.simulation.violation import require
+from tests.unit.nodes.state.changes import ChangeReplay, read_changes
 
 # Failures that a command can return in a correct run.
 _EXPECTED_FAILURES = frozenset((
@@ -54,6 +56,7 @@ class ReferenceState:
         self.voters_before: list[int] = []
         # Number of writes that were proposed again and returned their first outcome.
         self.second_tries = 0
+        self._replay = ChangeReplay()
 
     @property
     def index(self) -> int:
@@ -112,10 +115,21 @@ class ReferenceState:
                 self._check_write(command.write, outcome, entry.index)
         if before is not None and self._state.membership != before:
             self.changed_at, self.voters_before = entry.index, list_voter_ids(before)
+        self._check_change_log(entry.index)
         self._image.sync()
         self._digests[entry.index] = _digest(self._image.newest)
         if entry.index % _FULL_CHECK == 0:
             self.check()
+
+    def _check_change_log(self, index: int) -> None:
+        """Check that the store is the replay of the changes. Each replica has the changes of the reference."""
+        change_log, records = self._state.store.state.change_log, self._image.newest[RECORDS].rows
+        if change_log is None or change_log.enabled_at.log_index == index:
+            self._replay = ChangeReplay(records)
+            return
+        if change_log.last.log_index == index:
+            self._replay.apply(read_changes(self._state.store, ChangePosition(index - 1)))
+        require(self._replay.records == records, f"the changes up to {index} do not give the records of the store")
 
     def _check_write(self, write: WriteRequest, outcome: Outcome, index: int) -> None:
         session, sequence = write.session_id, write.sequence

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from nodes.store import StoreView
+from quiesce.records.changes import ChangePosition
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import node_pb2
 from quiesce.v1.peer_pb2 import BuildIndex, Command, ComputeChecksums, Outcome
@@ -19,12 +20,15 @@ from tests.simulation.history import Rid
 from tests.simulation.operators import initial_members
 from tests.simulation.schema import BALANCE, DATABASE
 from tests.simulation.violation import require
+from tests.unit.nodes.state.changes import set_change_log, trim
 
 if TYPE_CHECKING:
     from tests.simulation.simulator import Simulator
 
 _EVER = 1 << 62
 _COLOURS = ("red", "blue")
+# The share of the operations that turn the change log on or off, or trim it.
+_CHANGE_LOG_SHARE = 0.04
 
 
 class Workload:
@@ -34,6 +38,7 @@ class Workload:
         self._world = world
         self._plan = world.plan
         self._rng = random.Random(f"{world.plan.seed} workload")
+        self._change_log_rng = random.Random(f"{world.plan.seed} change log")
         self.registers: list[Rid] = []
         self.accounts: list[Rid] = []
         self.ready = False
@@ -121,6 +126,9 @@ class Workload:
 
     def _one(self, client: SimulatedClient) -> None:
         if self.over:
+            return
+        if self._change_log_rng.random() < _CHANGE_LOG_SHARE:
+            client.read(lambda view: self._maintain_change_log(client, view), lambda: self._next(client), stale=True)
             return
         kind = self._rng.choice(self._kinds)
         does: dict[str, Callable[[SimulatedClient], None]] = {
@@ -322,6 +330,15 @@ class Workload:
             self._next(client)
 
         client.request(command, ended, again=True)
+
+    def _maintain_change_log(self, client: SimulatedClient, view: StoreView) -> None:
+        rng = self._change_log_rng
+        if view.watch_position is None or rng.random() < 0.15:
+            command = set_change_log(enabled=view.watch_position is None)
+        else:
+            self._world.counts["trims"] += 1
+            command = trim(ChangePosition(max(0, view.applied[0] - rng.randint(0, 5)), rng.randint(0, 2)))
+        client.request(command, lambda _: self._next(client), again=True)
 
     def _index(self, client: SimulatedClient) -> None:
         """Create an index over existing records, continue its build, or drop it. Or continue the checksums."""

@@ -41,6 +41,7 @@ def test_runs_reach_every_coverage_target(counts):
         "disk errors",
         "checkpoints",
         "installs",
+        "trims",
         "indexes built",
         "indexes not built",
     ):

@@ -1,0 +1,128 @@
+"""quiesce watch: the changes of a database, as they are committed."""
+
+from __future__ import annotations
+
+import base64
+from typing import Any
+
+import click
+
+from quiesce.client import Client, WatchedRecord, WatchEvent
+from quiesce.records import RecordKind
+from quiesce.records.changes import format_statement_id
+from quiesce.text import escape_to_single_line, format_rfc3339, format_size, format_time
+from quiesce.v1.change_pb2 import DefinitionChange
+from quiesce_tools.cli.options import LONG_TIMEOUT_S, cluster_option, find_credentials
+from quiesce_tools.cli.output import Output, pass_output
+
+_MAX_BODY_CHARACTERS = 200
+
+
+@click.command(name="watch")
+@click.option("--database", required=True, metavar="NAME", help="The database to watch.")
+@click.option("--after", metavar="TOKEN", help="Continue after this token of an earlier watch.  [default: from now on]")
+@click.option("--limit", type=click.IntRange(min=1), metavar="N", help="End after this many transactions.")
+@cluster_option
+@pass_output
+def watch_database(output: Output, database: str, after: str | None, limit: int | None, cluster: str) -> None:
+    """Print the committed changes of a database, until Ctrl-C.
+
+    $ quiesce watch --database shop --output json
+
+    Each transaction comes once, in order, with a token. If a node fails, the watch continues on another one. The change
+    log must be on: a policy with --continuous turns it on. Long records are cut, except as JSON or with --output wide.
+    """
+    count, token = 0, None
+    with Client(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster)) as client:
+        try:
+            for event in client.watch(database, after=after, progress=True):
+                if token is None:
+                    output.print_message(f"Watching after {event.token}", token=str(event.token))
+                if not event.is_progress:
+                    _print_event(output, event)
+                    count += 1
+                token = event.token
+                if count == limit:
+                    return
+        except BaseException:
+            if token is not None and not output.json:
+                output.print_message(f"To continue, add: --after {token}")
+            raise
+
+
+def _print_event(output: Output, event: WatchEvent) -> None:
+    if output.structured:
+        output.print_item("change", _event_to_json(event), "")
+        return
+    user = f" by {event.user}" if event.user else ""
+    statement = format_statement_id(event.statement_id)
+    lines = [f"{format_time(event.time_ms)} statement {statement}{user}, token {event.token}"]
+    if event.schema is not None:
+        lines.append(f"  {_describe_schema_change(event.schema)}")
+    is_wide = output.output_format == "wide"
+    lines += [f"  {_describe_record(changed, is_wide=is_wide)}" for changed in event.records]
+    output.print_text("\n".join(lines))
+
+
+def _describe_record(changed: WatchedRecord, *, is_wide: bool) -> str:
+    words = [changed.action, str(changed.rid), changed.class_name]
+    if (record := changed.record) is not None:
+        is_blob = record.kind is RecordKind.BLOB
+        content = f"blob of {format_size(len(record.body))}" if is_blob else record.body.decode(errors="replace")
+        if len(content) > _MAX_BODY_CHARACTERS and not is_wide:
+            content = f"{content[:_MAX_BODY_CHARACTERS]}…"
+        words += [f"v{record.version}", content]
+    return escape_to_single_line(" ".join(filter(None, words)))
+
+
+def _describe_schema_change(schema: DefinitionChange) -> str:
+    if schema.dropped:
+        return "the database was dropped"
+    if schema.created:
+        return "the database was created"
+    if schema.published:
+        return "an import or a recovery has filled the database: scan it again"
+    if schema.former_name:
+        return f"the database `{schema.former_name}` has the name `{schema.definition.name}` now"
+    parts = ["the schema was changed"]
+    if schema.dropped_clusters:
+        parts.append(f"record clusters dropped: {', '.join(map(str, schema.dropped_clusters))}")
+    if schema.published_clusters:
+        parts.append(f"record clusters filled by an import: {', '.join(map(str, schema.published_clusters))}")
+    return "; ".join(parts)
+
+
+def _event_to_json(event: WatchEvent) -> dict[str, Any]:
+    schema = event.schema
+    return {
+        "token": str(event.token),
+        "position": str(event.token.position),
+        "time_ms": event.time_ms,
+        "time": format_rfc3339(event.time_ms),
+        "database_id": event.database_id,
+        "user": event.user,
+        "statement": format_statement_id(event.statement_id),
+        "records": list(map(_record_to_json, event.records)),
+        "schema": None if schema is None else _schema_change_to_json(schema),
+    }
+
+
+def _record_to_json(changed: WatchedRecord) -> dict[str, Any]:
+    json_form: dict[str, Any] = {"action": changed.action, "rid": str(changed.rid), "class": changed.class_name or None}
+    if (record := changed.record) is None:
+        return json_form
+    if record.kind is RecordKind.BLOB:
+        return {**json_form, "version": record.version, "blob": base64.b64encode(record.body).decode()}
+    # As a text, because not every reader of JSON keeps all digits of a number.
+    return {**json_form, "version": record.version, "body": record.body.decode(errors="replace")}
+
+
+def _schema_change_to_json(schema: DefinitionChange) -> dict[str, Any]:
+    return {
+        "created": schema.created,
+        "dropped": schema.dropped,
+        "published": schema.published,
+        "former_name": schema.former_name or None,
+        "dropped_clusters": list(schema.dropped_clusters),
+        "published_clusters": list(schema.published_clusters),
+    }
