@@ -163,16 +163,17 @@ def test_replacement_gives_two_changes_that_stay_together(replica: LoggingReplic
 def test_owners_of_dictionary_keys_are_recorded(replica: LoggingReplica) -> None:
     """tidb#41668: index builds were missing from restores."""
     changes = replica.apply_and_read(
-        write(create("Person", name="a"), create("Person", name="a")),
+        write(create("Person", name="a"), create("Person", name="b")),
         alter_in_steps(new_index("Person", "name", kind="DICTIONARY"), new_index("Person", "age", kind="NOTUNIQUE")),
         build_index_step(records=1),
         build_index_step(records=9),
         write(create("Person", name="a")),
         write(delete(PERSON, 2)),
     )
-    owners = [[owner.HasField("cluster") and owner.position for owner in change.key_owners] for change in changes]
-    assert owners == [[], [], [0], [1], [2], [False]]
-    assert not changes[5].key_owners[0].HasField("cluster")
+    owners = [
+        [owner.position if owner.HasField("cluster") else None for owner in change.key_owners] for change in changes
+    ]
+    assert owners == [[], [], [1], [0], [2], [None]]
     assert [change.hidden for change in changes[2:4]] == [True, False]
     check_replay(replica)
 
