@@ -16,6 +16,7 @@ import click
 from benchmarks import (
     archiver,
     backup_latency,
+    change_log,
     large_import,
     load_cases,
     orientdb_cases,
@@ -65,6 +66,7 @@ OTHERS: dict[str, Callable[[Path], None]] = {
     "aged-restore": recovery.run_reads,
     "archiver": archiver.run,
     "backup-latency": backup_latency.run,
+    "change-log": change_log.run,
     "large-import": large_import.run,
     "recover": recovery.run_recoveries,
     "recover-ten-million": recovery.run_tenfold,
@@ -72,7 +74,7 @@ OTHERS: dict[str, Callable[[Path], None]] = {
     "repositories": repositories.run,
     "scale": scale.run,
 }
-DEFAULT = ["backup-latency", *CASES, "aged-restore", "replay", "archiver", "recover"]
+DEFAULT = ["backup-latency", *CASES, "aged-restore", "replay", "archiver", "change-log", "recover"]
 
 
 @click.command()

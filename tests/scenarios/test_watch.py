@@ -1,4 +1,4 @@
-"""Watch on real nodes: scan, then watch, through drains and kills; users and statements; the limit of the change log."""
+"""Watch on real nodes: through drains and kills, with users and statements, and at the limit of the change log."""
 
 from __future__ import annotations
 
