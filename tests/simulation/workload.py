@@ -361,7 +361,9 @@ class Workload:
                 self._world.counts["indexes built" if found.maintained else "indexes not built"] += 1
                 change = db.SchemaChange(drop_index=schema.LATE)
                 command = Command(alter_schema=db.AlterSchemaRequest(database=DATABASE, changes=[change]))
-            client.request(command, lambda _: self._next(client), again=True)
+            # A build takes many steps. Without this, few builds would end within a run.
+            follow_up = self._index if self._rng.random() < 0.6 else self._next
+            client.request(command, lambda _: follow_up(client), again=True)
 
         client.read(look, lambda: self._next(client), stale=False)
 

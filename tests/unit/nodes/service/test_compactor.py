@@ -22,6 +22,7 @@ from quiesce.limits import MEBIBYTE
 from quiesce.records import create_blob
 from quiesce.v1.database_pb2 import DropDatabaseRequest, RecordCluster, SchemaChange
 from quiesce.v1.node_pb2 import SpaceHolder
+from tests.unit.nodes.state.changes import set_change_log, trim
 from tests.unit.nodes.state.entries import Replica, alter, command, new_database, write
 
 RESERVE = 100 * MEBIBYTE
@@ -78,6 +79,22 @@ def test_drop_frees_space_without_further_writes(node: Node, drop: Any, restart:
         node.start()
     # It leaves spare iterators behind.
     node.store.open_view().close()
+    assert not node.has_junk()
+    assert node.compactor.dropped_bytes == 0
+
+
+@pytest.mark.parametrize("restart", [False, True])
+@pytest.mark.parametrize("turn_off", [False, True])
+def test_trim_frees_the_space_of_changes(node: Node, restart: bool, turn_off: bool) -> None:
+    blob = create_blob(os.urandom(2 * MEBIBYTE), cluster=20)
+    node.replica.apply_ok(set_change_log(), write(blob, database="junk"))
+    through = node.store.state.position
+    node.replica.apply_ok(DROP_DATABASE)
+    assert node.has_junk()
+    node.replica.apply_ok(set_change_log(enabled=False) if turn_off else trim(through))
+    if restart:
+        node.replica.reopen()
+        node.start()
     assert not node.has_junk()
     assert node.compactor.dropped_bytes == 0
 
