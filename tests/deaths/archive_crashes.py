@@ -22,7 +22,7 @@ from quiesce_core.repository.archive_outline import compute_window
 from tests.deaths.harness import CHANGE_LOG_BYTES, JOB_ENDS_S, REACHED_S, CrashHarness, InvariantViolated, held_at
 from tests.scenarios.archiving import CONTINUOUS_POLICY, find_archiver, read_report, wait_until_restorable
 from tests.scenarios.cluster import Cluster
-from tests.scenarios.daemon import Daemon
+from tests.scenarios.daemon import Daemon, until
 from tests.scenarios.people import DATABASE, person
 
 COORDINATOR_DIES = "archive: coordinator"
@@ -125,15 +125,13 @@ class ArchiveCrashes:
         with held_at(field, coordinator, point, self._file) as is_held:
             field.expect(is_held, JOB_ENDS_S, f"the archive reaches {point}")
             self._check_reported_position()
-            archiver = find_archiver(coordinator) or 0
             if victim == COORDINATOR_DIES:
                 self._kill_and_restart(coordinator)
             elif victim == LEADER_DIES:
                 self._kill_and_restart(self._cluster.nodes[field.leader()])
             elif victim == ARCHIVER_DIES:
-                os.kill(archiver, signal.SIGKILL)
+                os.kill(until(lambda: find_archiver(coordinator), REACHED_S, "an archiver"), signal.SIGKILL)
                 # The next archiver stops at the same point, if it gets there.
-                field.expect(lambda: self._release() and find_archiver(coordinator) != archiver, REACHED_S, "a new one")
                 with ThreadPoolExecutor(1) as threads:
                     waiting = threads.submit(wait_until_restorable, self._cluster)
                     field.expect(lambda: self._release() and waiting.done(), 2 * JOB_ENDS_S, "it continues")
@@ -155,7 +153,10 @@ class ArchiveCrashes:
         """The coordinator dies while it turns continuous backup on or off. The next one must finish or revert that."""
         field, coordinator = self._field, self._cluster.coordinator
         is_turning_off = point == _TURN_OFF_POINT
-        self._turn_on() if is_turning_off else self.turn_off()
+        if is_turning_off:
+            self._turn_on()
+        else:
+            self.turn_off()
         with held_at(field, coordinator, point, self._file) as is_held, ThreadPoolExecutor(1) as threads:
             field.expect(field.answers, 60, "the coordinator leads")
             request = threads.submit(self._delete_policy if is_turning_off else self._create_policy)

@@ -54,7 +54,7 @@ def wait_for_report(cluster: Cluster, is_expected: Callable[[HealthReport], obje
         return is_expected(reports[0])
 
     try:
-        until(check_report, _WAIT_S, what, every_s=0.3)
+        until(check_report, _WAIT_S, what, every_s=1)
     except TimeoutError as error:
         reports[0].archive.ClearField("histograms")
         raise TimeoutError(f"{error}\n{reports[0]}\n{cluster.coordinator.tail()}") from None

@@ -45,8 +45,6 @@ VIEWS = ("status", "doctor", "page", "metrics", "webhook")
 # A third repository: an encrypted directory. If the test may mount, it has a small disk, and so has node 3.
 LOCAL = "local"
 _EXTRA_POLICY = "extra"
-# The limit of the change log on node 3, and so in the cluster.
-CHANGE_LOG_BYTES = 1 << 20
 
 
 class ConditionCase(NamedTuple):
@@ -57,7 +55,7 @@ class ConditionCase(NamedTuple):
     provoke: Callable[[Production], Case]
     # The views that can see the fault.
     views: Collection[str]
-    # It leaves the site with other members, another authority, or a log time that is ahead.
+    # It leaves the site with other members, another authority, an archive, or a log time that is ahead.
     runs_last: bool
 
 
@@ -632,7 +630,7 @@ def create_continuous_policy(site: Production, *options: str) -> None:
     wait_for_site_archive(site)
 
 
-@provokes(ConditionKind.ARCHIVE_BEHIND, _EXTRA_POLICY)
+@provokes(ConditionKind.ARCHIVE_BEHIND, _EXTRA_POLICY, runs_last=True)
 def unmount_archive(site: Production) -> Case:
     create_continuous_policy(site, "--repository", LOCAL)
     repository = get_local_repository(site)
@@ -646,15 +644,20 @@ def unmount_archive(site: Production) -> Case:
     site.run("databases", "drop", "unarchived", "--yes")
 
 
-@provokes(ConditionKind.ARCHIVE_GAP, _EXTRA_POLICY)
+@provokes(ConditionKind.ARCHIVE_GAP, _EXTRA_POLICY, runs_last=True)
 def overflow_change_log(site: Production) -> Case:
+    host = get_host(site, 1)
+    config = host.config / "node.toml"
+    host.daemons["node"].stop()
+    config.write_text(f'change_log_limit = "1MiB"\n{config.read_text()}')
+    site.start(host.daemons["node"])
     create_continuous_policy(site)
     site.run("policies", "pause", _EXTRA_POLICY)
     with site.connect_application() as client:
         until(lambda: not any(map(find_archiver, list_daemons(site, "coordinator"))), 30, "the archiver ends")
         create_blob_database(client, "junk")
         index = client.database("junk").changed_at
-        write_blobs(client, "junk", 2 * CHANGE_LOG_BYTES)
+        write_blobs(client, "junk", 2 << 20)
         client.drop_database("junk")
         address = f"{site.subnet}.1:7101"
         until(lambda: client.admin.status(address).change_log.complete_after.index > index, 30, "a trim")
@@ -677,7 +680,7 @@ def advance_most_clocks_for_a_moment(site: Production) -> Case:
         add_startup_code(host, "node", _FAST_CLOCK.format(flag=str(flag), seconds=240))
         site.start(host.daemons["node"])
     with site.connect_application() as client:
-        address = f"{site.subnet}.3:7101"
+        address = f"{site.subnet}.1:7101"
         until(lambda: client.admin.status(address).change_log.time_ms > clock_ms() + 200_000, 60, "a time ahead")
     flag.unlink()
     condition = yield

@@ -19,7 +19,6 @@ from tests.http_receiver import HttpReceiver, running_receiver
 from tests.scenarios.cli import quiesce
 from tests.scenarios.condition_cases import (
     CASES,
-    CHANGE_LOG_BYTES,
     LOCAL,
     VIEWS,
     ConditionCase,
@@ -165,8 +164,6 @@ def open_watched_site(directory: Path) -> Iterator[Views]:
                 f"repositories.{LOCAL}": repository,
             }
             file.write_text(file.read_text() + "".join(f'{key} = "{value}"\n' for key, value in settings.items()))
-        node_config = get_host(site, 3).config / "node.toml"
-        node_config.write_text(f'change_log_limit = "{CHANGE_LOG_BYTES}"\n{node_config.read_text()}')
         for number in (1, 2):
             add_startup_code(get_host(site, number), "coordinator", _SHORT_WAITS)
         site.start(*list_daemons(site, "coordinator"), node)
