@@ -59,6 +59,8 @@ class RecoveryRange(NamedTuple):
     end: ChangePosition
     end_ms: int
     snapshots: list[Manifest]
+    # No change is earlier. If the cluster was idle, the archive may begin with a later time than its first snapshot.
+    idle_until_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +92,8 @@ def build_window(outline: ArchiveOutline, bases: Sequence[Manifest]) -> Recovery
     for span in outline.ranges:
         if snapshots := [base for base in bases if span.after <= get_snapshot_position(base) <= span.until]:
             start, start_ms = get_snapshot_position(snapshots[0]), snapshots[0].log_position.time_ms
-            ranges.append(RecoveryRange(start, start_ms, span.until, max(span.until_ms, start_ms), snapshots))
+            end_ms = max(span.until_ms, start_ms)
+            ranges.append(RecoveryRange(start, start_ms, span.until, end_ms, snapshots, span.after_ms))
     return RecoveryWindow(ranges, outline)
 
 

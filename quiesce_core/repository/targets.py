@@ -190,6 +190,8 @@ class _Timeline:
     def _resolve_time(self, target: RecoveryTarget) -> ResolvedTarget | None:
         time_ms = target.time_ms
         for span in reversed(self.ranges):
+            if span.start_ms <= time_ms < span.idle_until_ms:
+                return self.describe(span.snapshots[0], span.start, time_ms)
             # More changes with the time `end_ms` may follow.
             if span.start_ms <= time_ms < span.end_ms:
                 position = min(max(self.archive.find_position(time_ms), span.start), span.end)

@@ -19,6 +19,7 @@ from quiesce.errors import (
 )
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS, clock_ms
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.repository import Repository, archive_format, archive_upkeep, open_repository
 from quiesce_core.repository.archive import Archive
 from quiesce_core.repository.archive_outline import compute_window, describe_archive, summarize_full_groups
@@ -27,6 +28,7 @@ from quiesce_core.repository.check import check_repository, repair_repository
 from quiesce_core.repository.garbage import collect_garbage
 from quiesce_core.repository.keys import create_repository, generate_key, rotate_keys
 from quiesce_core.repository.removal import pin_snapshot, pin_while_reading
+from quiesce_core.repository.targets import resolve_target
 from quiesce_tools.cli.main import run
 from tests.archives import START_MS, make_change, publish_empty_snapshot, write_archive
 
@@ -131,6 +133,15 @@ def test_the_window_begins_with_the_first_complete_snapshot_of_each_range(tmp_pa
         (10, 13, 1),
     ]
     assert (ranges[1].start_ms, ranges[1].end_ms) == (START_MS + 10_000, START_MS + 14_000)
+
+
+def test_a_time_between_the_first_snapshot_and_a_late_first_file_is_restorable(tmp_path: Path) -> None:
+    # The cluster was idle, and the archiver needed five seconds to start.
+    write_archive(
+        repository := create(tmp_path), CLUSTER, CHANGES[9:], after=ChangePosition(1), after_ms=START_MS + 8000
+    )
+    publish_empty_snapshot(repository, CLUSTER, 3)
+    assert resolve_target(repository, RecoveryTarget(time_ms=START_MS + 5000)).position.index == 3
 
 
 def test_a_copy_continues_after_any_failure_and_has_the_same_window(tmp_path: Path) -> None:
