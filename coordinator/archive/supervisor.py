@@ -280,13 +280,15 @@ class _ArchiverRunner:
         location, known_repositories = self.state.location, self._repositories.known_repositories
         # If the repository is away, the changes must already be collected.
         change_log = await self._client.admin.set_change_log(enabled=True)
+        await known_repositories.load()
         if not self._is_repository_checked:
             # Threads that hang cannot be killed, so later attempts leave the repository to the child.
             self._threads.check_not_stalled(location)
-            await self._repositories.check_writable(location)
+            # A known repository that is missing may only wait for its mount.
+            is_new = not known_repositories.get_expected_protection(location).id
+            await self._repositories.check_writable(location, create=is_new)
             await self._histories.check_history_conflicts(location, self._threads)
             self._is_repository_checked = True
-        await known_repositories.load()
         with self._spool.allocate_directory() as directory:
             child = await self._start_child(change_log, directory.path)
             try:

@@ -22,7 +22,7 @@ from quiesce_core.repository.archive_outline import compute_window
 from tests.deaths.harness import CHANGE_LOG_BYTES, JOB_ENDS_S, REACHED_S, CrashHarness, InvariantViolated, held_at
 from tests.scenarios.archiving import CONTINUOUS_POLICY, find_archiver, read_report, wait_until_restorable
 from tests.scenarios.cluster import Cluster
-from tests.scenarios.daemon import Daemon, until
+from tests.scenarios.daemon import Daemon
 from tests.scenarios.people import DATABASE, person
 
 COORDINATOR_DIES = "archive: coordinator"
@@ -130,7 +130,9 @@ class ArchiveCrashes:
             elif victim == LEADER_DIES:
                 self._kill_and_restart(self._cluster.nodes[field.leader()])
             elif victim == ARCHIVER_DIES:
-                os.kill(until(lambda: find_archiver(coordinator), REACHED_S, "an archiver"), signal.SIGKILL)
+                if (archiver := find_archiver(coordinator)) is None:
+                    raise InvariantViolated(f"no archiver stands at {point}")
+                os.kill(archiver, signal.SIGKILL)
                 # The next archiver stops at the same point, if it gets there.
                 with ThreadPoolExecutor(1) as threads:
                     waiting = threads.submit(wait_until_restorable, self._cluster)
