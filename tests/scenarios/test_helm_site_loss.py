@@ -69,7 +69,7 @@ def recover_site(site: HelmSite, expected: dict[str, object], *options: str) -> 
     site.run("init", "--from-kit", str(site.kit), "--kubernetes", *options)
     site.deploy(NAME)
     wait_until_nodes_await_restore(site)
-    assert "Restored snapshot" in run_job(site)
+    assert "Restored log position" in run_job(site)
     for pod in site.nodes:
         until(partial(answers_probe, pod, "readinessProbe"), 30, f"{pod.name} is ready")
     site.run("policies", "resume", POLICY)
