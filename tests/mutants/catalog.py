@@ -6,7 +6,7 @@ from tests.mutants.mutant import Mutant
 
 _SIMULATION = "tests.simulation --first 1 --seeds 200 --failures 1"
 _ARCHIVER = "pytest tests/unit/coordinator/archive/test_archiver.py"
-_REPLAY = "pytest tests/unit/quiesce_core/repository/test_replay.py -x"
+_REPLAY = "pytest tests/unit/quiesce_core/repository/test_replay.py -k"
 _TARGETS = "pytest tests/unit/quiesce_core/repository/test_targets.py"
 _REBUILDS = "pytest tests/unit/nodes/state/test_rebuilds.py -k python_3_14"
 
@@ -862,28 +862,28 @@ self._working.sessions._sessions = sessions._sessions
     Mutant(
         "older-change-wins",
         breaks="P17: a record that changed twice is restored with its first change",
-        kill=_REPLAY,
+        kill=f"{_REPLAY} each_position",
         where="quiesce_core.repository.changed_pages:ChangedPages.read_page",
         changes={"older.update(changes)": "older = changes | older"},
     ),
     Mutant(
         "merged-pages-are-not-checked",
         breaks="P17: a restore accepts changes that do not give the checksums of the nodes",
-        kill=_REPLAY,
+        kill=f"{_REPLAY} miss_the_checksums",
         where="quiesce_core.repository.recovery_point:RecoveryPoint._merge_changes",
         changes={"describe_differences(computed, stated)": "()"},
     ),
     Mutant(
         "changed-key-owners-are-lost",
         breaks="P17: after a restore to a time, a DICTIONARY key names another record",
-        kill=_REPLAY,
+        kill=f"{_REPLAY} each_position",
         where="quiesce_core.repository.recovery_point:_ChangedDatabase.read_key_owners",
         changes={"self._changed.read_key_owners(index_id)": "()"},
     ),
     Mutant(
         "proof-compares-nothing",
         breaks="P8: a drill passes although the archive has lost a change",
-        kill=_REPLAY,
+        kill=f"{_REPLAY} lost_last_change",
         where="coordinator.drills.archive_proof:prove_snapshot",
         changes={"until == position": "False", "ARCHIVE_WAIT_S": "0"},
     ),
