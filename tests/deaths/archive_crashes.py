@@ -95,6 +95,7 @@ class ArchiveCrashes:
     def deal(self, point: str, victim: str) -> None:
         """Run one case. Raises InvariantViolated."""
         field, cluster = self._field, self._cluster
+        field.expect(field.answers, 60, "a coordinator leads")
         if point in _TURN_ON_POINTS or point == _TURN_OFF_POINT:
             self._die_switching(point)
         else:
