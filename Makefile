@@ -88,9 +88,9 @@ mutants: tools ## Plant each deliberate bug of tests/mutants in a copy of the co
 # How long the nemesis is at it, at least.
 MINUTES ?= 2
 .PHONY: nemesis
-nemesis: $(BUILT) ## Kill, stop, partition and slow down five nodes, and judge what clients saw; MINUTES=30, SEED=7
+nemesis: tools ## Kill, stop, partition and slow down five nodes, and judge what clients saw; MINUTES=30, SEED=7, RECOVERY_POINTS=0
 	$(call say,nemesis: $(MINUTES) minutes of faults)
-	@$(BIN)/python -m tests.nemesis --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+	@$(BIN)/python -m tests.nemesis --minutes $(MINUTES) $(if $(RECOVERY_POINTS),--points $(RECOVERY_POINTS)) $(if $(SEED),--seed $(SEED))
 
 .PHONY: deaths
 deaths: $(BUILT) ## Send SIGKILL, SIGTERM or SIGSTOP to a daemon at every named point of a backup or recovery; SAMPLE=4, POINTS="part of a name"

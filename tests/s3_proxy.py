@@ -54,10 +54,10 @@ class Proxy(ThreadingHTTPServer):
     # A reader opens many connections at once.
     request_queue_size = 128
 
-    def __init__(self, upstream: str, tls: ssl.SSLContext | None = None) -> None:
-        super().__init__(("127.0.0.1", 0), _Handler)
+    def __init__(self, upstream: str, tls: ssl.SSLContext | None = None, host: str = "127.0.0.1") -> None:
+        super().__init__((host, 0), _Handler)
         self.upstream = urlsplit(upstream).netloc
-        self.endpoint = f"{'https' if tls else 'http'}://127.0.0.1:{self.server_port}"
+        self.endpoint = f"{'https' if tls else 'http'}://{host}:{self.server_port}"
         if tls:
             self.socket = tls.wrap_socket(self.socket, server_side=True)
         # The storage classes of archived objects, by the ends of their names. Thawed ones can be read.
@@ -187,9 +187,9 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def running_proxy(upstream: str, tls: ssl.SSLContext | None = None) -> Iterator[Proxy]:
+def running_proxy(upstream: str, tls: ssl.SSLContext | None = None, host: str = "127.0.0.1") -> Iterator[Proxy]:
     """Run a proxy during the block."""
-    with Proxy(upstream, tls) as proxy:
+    with Proxy(upstream, tls, host) as proxy:
         thread = threading.Thread(target=proxy.serve_forever, name="proxy", args=(0.01,))
         thread.start()
         try:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import secrets
 import shutil
 import sys
@@ -15,9 +16,11 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.nemesis.faults.schedule import FAULTS
+from tests.nemesis.backup_site import open_bucket
+from tests.nemesis.faults.schedule import ARCHIVE_FAULTS, FAULTS
 from tests.nemesis.namespaces import NO_NAMESPACES, NamespacesUnavailable, reenter
 from tests.nemesis.network import Network
+from tests.nemesis.recovery_points import create_locked_repository
 from tests.nemesis.run import RunResult, run
 from tests.scenarios.cluster import use_test_certificate
 
@@ -32,6 +35,7 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--nodes", type=int, default=5, choices=(3, 5, 7))
     parser.add_argument("--keep", type=Path, help="keep data and logs there, also of a clean run")
     parser.add_argument("--faults", default="", help=f"only these, of: {', '.join(FAULTS)}")
+    parser.add_argument("--points", type=int, default=200, help="recovery points to check; 0: no archive (200)")
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     return parser.parse_args(arguments)
 
@@ -39,8 +43,9 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
 def main(arguments: list[str]) -> int:
     options = _parse(arguments)
     only = [name.strip() for name in options.faults.split(",") if name.strip()]
-    if unknown := [name for name in only if name not in FAULTS]:
-        sys.exit(f"no such fault: {', '.join(unknown)}")
+    possible = [name for name in FAULTS if options.points or name not in ARCHIVE_FAULTS]
+    if unknown := [name for name in only if name not in possible]:
+        sys.exit(f"no such fault in this run: {', '.join(unknown)}")
     network = Network([f"place-{number}" for number in range(1, options.nodes + 2)])
     try:
         if not options.inside:
@@ -55,7 +60,11 @@ def main(arguments: list[str]) -> int:
     use_test_certificate(directory / "certificates")
     began = time.monotonic()
     print(f"nemesis: {options.nodes} nodes, {options.minutes:g} minutes, seed {seed}, in {directory}", flush=True)
-    outcome = asyncio.run(run(directory, network, nodes=options.nodes, minutes=options.minutes, seed=seed, only=only))
+    with open_bucket(directory / "s3", network) if options.points else contextlib.nullcontext() as bucket:
+        if bucket is not None:
+            create_locked_repository(bucket, directory)
+        sizes = {"nodes": options.nodes, "minutes": options.minutes, "points": options.points}
+        outcome = asyncio.run(run(directory, network, seed=seed, names=only or possible, bucket=bucket, **sizes))
     code = _tell(outcome, directory, seed, time.monotonic() - began)
     if code == 0 and options.keep is None:
         shutil.rmtree(directory, ignore_errors=True)

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from random import Random
 
+from tests.nemesis.backup_site import BackupSite
 from tests.nemesis.monitor import NodeMonitor
 from tests.nemesis.network import Network
 from tests.nemesis.nodes import Nodes
@@ -25,6 +26,7 @@ class FaultContext:
     network: Network
     watch: NodeMonitor
     recorder: Recorder
+    site: BackupSite
 
     async def leader(self) -> int:
         """Return the current leader. If other faults prevent an election, return the last leader.

@@ -10,17 +10,19 @@ from random import Random
 
 from quiesce import AsyncClient
 from quiesce.errors import QuiesceError
+from tests.nemesis.backup_site import BackupSite, FailingBucket
 from tests.nemesis.convergence import agreed_contents
 from tests.nemesis.fault_context import FaultContext
-from tests.nemesis.faults.schedule import FAULTS, steps
+from tests.nemesis.faults.schedule import steps
 from tests.nemesis.history import Operation
 from tests.nemesis.monitor import NodeMonitor
 from tests.nemesis.nemesis import Nemesis
 from tests.nemesis.network import Network
 from tests.nemesis.nodes import Nodes
 from tests.nemesis.recorder import Recorder
+from tests.nemesis.recovery_points import RecoveryPointCheck
 from tests.nemesis.report import report, too_little
-from tests.nemesis.workload_context import Workload, WorkloadContext
+from tests.nemesis.workload_context import Contents, Workload, WorkloadContext
 from tests.nemesis.workloads.key_pool import DATABASE
 from tests.nemesis.workloads.payments import PaymentWorkload
 from tests.nemesis.workloads.registers import RegisterWorkload
@@ -43,28 +45,43 @@ class RunResult:
 
 
 async def run(
-    directory: Path, network: Network, *, nodes: int, minutes: float, seed: int, only: Sequence[str]
+    directory: Path,
+    network: Network,
+    *,
+    nodes: int,
+    minutes: float,
+    seed: int,
+    names: list[str],
+    points: int,
+    bucket: FailingBucket | None,
 ) -> RunResult:
-    """Run for at least `minutes`. Each fault is used at least once, even if that takes longer."""
+    """Run for at least `minutes`. Each fault in `names` is used at least once, even if that takes longer.
+
+    With a bucket, the cluster has continuous backup, and so many `points` of its archive are checked.
+    """
     cluster = Nodes(directory, network, network.places[:-1], nodes)
     recorder = Recorder(directory / "nemesis.log")
     watch = NodeMonitor(cluster, recorder, DATABASE)
     world = WorkloadContext(seed, cluster, recorder, watch)
+    site = BackupSite(directory, world.addresses, recorder, bucket)
+    archive = RecoveryPointCheck(world, bucket, directory, points) if bucket else None
     workloads: list[Workload] = [
         RegisterWorkload(world),
         UniqueKeyWorkload(world),
         BankWorkload(world),
-        PaymentWorkload(world, directory),
+        PaymentWorkload(world, directory, site.repository),
     ]
-    conductor = Nemesis(FaultContext(cluster, network, watch, recorder), seed)
-    names = list(only) or list(FAULTS)
+    conductor = Nemesis(FaultContext(cluster, network, watch, recorder, site), seed)
     background: list[asyncio.Task[None]] = []
     try:
         await cluster.start(cluster.ids)
         await _prepare(world, workloads)
+        background.append(coordinating := asyncio.create_task(site.keep_running(), name="coordinator"))
+        if archive:
+            await archive.turn_on()
         watching = asyncio.create_task(watch.run(), name="watch")
         clients = [asyncio.create_task(one) for workload in workloads for one in workload.clients()]
-        background = [watching, *clients]
+        background += [watching, *clients]
         for task in background:
             task.add_done_callback(lambda done: _see_to(done, recorder))
         await conductor.run(steps(Random(f"{seed} steps"), names), recorder.seconds() + 60 * minutes, names)
@@ -72,7 +89,18 @@ async def run(
         await _wait_for_enough_operations(recorder, minutes)
         world.over.set()
         await asyncio.wait(clients, timeout=_LAST_CALLS_S)
-        await _judge(cluster, recorder, workloads)
+        if archive:
+            await archive.wait_until_archived()
+        # The writes of the coordinator would keep the log growing.
+        coordinating.cancel()
+        await asyncio.wait([coordinating])
+        if archive:
+            await archive.turn_off()
+        contents = await _judge(cluster, recorder, workloads)
+        if archive and contents is not None:
+            watching.cancel()
+            await cluster.end_all()
+            await archive.judge(workloads, contents)
     finally:
         for task in background:
             task.cancel()
@@ -101,13 +129,14 @@ async def _wait_for_enough_operations(recorder: Recorder, minutes: float) -> Non
         await asyncio.sleep(0.2)
 
 
-async def _judge(cluster: Nodes, recorder: Recorder, workloads: Sequence[Workload]) -> None:
+async def _judge(cluster: Nodes, recorder: Recorder, workloads: Sequence[Workload]) -> Contents | None:
     for text in cluster.surprises():
         recorder.violate(text)
     contents = await agreed_contents(cluster, recorder)
     if contents is not None:
         for workload in workloads:
             workload.judge(contents)
+    return contents
 
 
 def _see_to(task: asyncio.Task[None], recorder: Recorder) -> None:

@@ -64,6 +64,31 @@ class WorkloadContext:
 Contents = dict[str, dict[RID, Record]]
 
 
+# The time of a write is behind the clocks by the delay of the messages in which the nodes have reported them.
+_STAMP_LAG_MS = 1_000
+
+
+@dataclass(frozen=True, slots=True)
+class HistoryCut:
+    """A point in the history. It has all writes up to log index `included`, and none after `last`.
+
+    If a time has chosen the point, `time_ms` is that time in Unix milliseconds. Otherwise it is 0.
+    """
+
+    name: str
+    included: int
+    last: int
+    time_ms: int = 0
+
+    def is_after(self, acknowledged_ms: int) -> bool:
+        """Return whether the time of the point is after an acknowledgement. 0: there was none."""
+        return 0 < acknowledged_ms < self.time_ms
+
+    def is_before(self, sent_ms: int) -> bool:
+        """Return whether the time of the point is before a write was sent."""
+        return 0 < self.time_ms < sent_ms - _STAMP_LAG_MS
+
+
 class Workload(Protocol):
     """Clients of one kind, with the checks of their observations."""
 
@@ -77,6 +102,10 @@ class Workload(Protocol):
 
     def judge(self, contents: Contents) -> None:
         """Check the observations against the final content of all nodes: the records by database."""
+        ...
+
+    def judge_cut(self, cut: HistoryCut, contents: Contents, final: Contents) -> None:
+        """Check the records at a recovery point against the observations up to there, and the final content."""
         ...
 
     def histories(self) -> dict[str, list[Operation]]:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from random import Random
 
+from tests.nemesis.faults.archiving import BucketFault, KillArchiver
 from tests.nemesis.faults.fault import Fault
 from tests.nemesis.faults.membership import ReplaceNode
 from tests.nemesis.faults.partitions import (
@@ -17,6 +18,13 @@ from tests.nemesis.faults.partitions import (
 )
 from tests.nemesis.faults.processes import Kill, LeaderTransfer, Pause, Restart
 
+# These need a run with an archive.
+ARCHIVE_FAULTS: dict[str, Callable[[], Fault]] = {
+    "bucket fails": lambda: BucketFault(kill=False),
+    "kill the bucket": lambda: BucketFault(kill=True),
+    "kill the archiver": lambda: KillArchiver(coordinator=False),
+    "kill the coordinator": lambda: KillArchiver(coordinator=True),
+}
 FAULTS: dict[str, Callable[[], Fault]] = {
     "kill one": lambda: Kill("one"),
     "kill a minority": lambda: Kill("minority"),
@@ -38,6 +46,7 @@ FAULTS: dict[str, Callable[[], Fault]] = {
     "transfer leadership": LeaderTransfer,
     "replace one": lambda: ReplaceNode("one"),
     "replace the leader": lambda: ReplaceNode("leader"),
+    **ARCHIVE_FAULTS,
 }
 _SECOND = 0.25
 _IMPATIENT = 0.2

@@ -5,13 +5,15 @@ So the records in a consistent view determine the correct balance of every accou
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from quiesce import AsyncClient
 from quiesce.records import RID, Record, create
+from quiesce.text import clock_ms
 from quiesce.v1.database_pb2 import ClassDefinition, SchemaChange
 from tests.nemesis.recorder import Recorder
+from tests.nemesis.workload_context import HistoryCut
 
 ACCOUNTS = 8
 BALANCE = 1_000
@@ -27,6 +29,9 @@ class Transfer:
     amount: int
     outcome: str = "unknown"
     index: int = 0
+    # Unix milliseconds.
+    sent_ms: int = field(default_factory=clock_ms)
+    acknowledged_ms: int = 0
 
     def document(self) -> dict[str, object]:
         return {"number": self.number, "giver": str(self.giver), "taker": str(self.taker), "amount": self.amount}
@@ -57,6 +62,25 @@ class Bank:
         wrong = list(self._contradictions(list(records), index))
         if wrong:
             self.recorder.violate(f"{self.database}: {who} at index {index}: {'; '.join(wrong)}")
+
+    def check_cut(self, cut: HistoryCut, records: Mapping[RID, Record], final: Mapping[RID, Record]) -> None:
+        """Check the records at a recovery point. `final` shows in which order the unknown transfers have happened."""
+        wrong = list(self._contradictions(list(records.values()), cut.last)) if records else []
+        if (cut.included >= self.opened and not records) or (cut.last < self.opened and records):
+            wrong.append(f"it has {len(records)} records, and was opened at index {self.opened}")
+        transfers, all_transfers = (
+            [state[rid] for rid in sorted(state) if "number" in state[rid]] for state in (records, final)
+        )
+        if transfers != all_transfers[: len(transfers)]:
+            wrong.append("its transfers are not the first ones of the final content")
+        numbers = {record["number"] for record in transfers}
+        for number, transfer in self.transfers.items():
+            if number not in numbers and (0 < transfer.index <= cut.included or cut.is_after(transfer.acknowledged_ms)):
+                wrong.append(f"it lacks {transfer}")
+            elif number in numbers and cut.is_before(transfer.sent_ms):
+                wrong.append(f"it has {transfer}, which was sent {transfer.sent_ms - cut.time_ms} ms later")
+        if wrong:
+            self.recorder.violate(f"{self.database}: {cut}: {'; '.join(wrong)}")
 
     def _contradictions(self, records: list[Record], index: int) -> Iterable[str]:
         if index < self.opened:

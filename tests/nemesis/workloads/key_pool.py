@@ -11,7 +11,7 @@ from tests.nemesis.key_history import KeyHistory
 from tests.nemesis.models import VersionedRegister
 from tests.nemesis.observations import VersionObservation, contradictions
 from tests.nemesis.recorder import Recorder
-from tests.nemesis.workload_context import WorkloadContext
+from tests.nemesis.workload_context import HistoryCut, WorkloadContext
 
 DATABASE = "registers"
 CLASS = "Register"
@@ -39,6 +39,18 @@ class RegisterKey(KeyHistory):
         super().judge()
         for text in contradictions(self._sightings):
             self._recorder.violate(f"key {self.name}: {text}")
+
+    def judge_cut(self, cut: HistoryCut, record: Record | None) -> None:
+        """Check the register at a recovery point. None: it does not exist there."""
+        version, value = (0, None) if record is None else (record.version, value_of(record))
+        for seen in self._sightings:
+            if (
+                (seen.index <= cut.included and version < seen.version)
+                or (seen.index > cut.last and version + seen.change > seen.version)
+                or (version == seen.version and value != seen.value)
+            ):
+                self._recorder.violate(f"key {self.name}: {cut} has version {version} = {value!r}, but {seen}")
+                return
 
 
 class KeyPool:

@@ -23,6 +23,8 @@ class Ledger:
     database: str
     recorder: Recorder
     outcomes: list[str] = field(default_factory=list)
+    # Unix milliseconds, by the number of the payment.
+    acknowledged_ms: dict[int, int] = field(default_factory=dict)
 
     def list_acknowledged(self) -> list[int]:
         """Return the payments that each later read or snapshot must contain."""

@@ -16,18 +16,16 @@ from nodes.store import Store
 from quiesce import AsyncBackups, AsyncClient
 from quiesce.errors import NotApplied, OutcomeUnknown, QuiesceError, Scope, StaleVersion, TransactionAborted
 from quiesce.records import Record
+from quiesce.text import clock_ms
 from quiesce.v1.backup_pb2 import DRAIN_NEVER, JOB_STATE_SUCCEEDED, Job
+from tests.nemesis.backup_site import COORDINATOR
 from tests.nemesis.history import Operation
-from tests.nemesis.workload_context import Contents, WorkloadContext
+from tests.nemesis.workload_context import Contents, HistoryCut, WorkloadContext
 from tests.nemesis.workloads.ledger import ACCOUNTS, BALANCE, Ledger, LedgerState
-from tests.scenarios.daemon import Daemon
 
 # After this many payments, another ledger is opened, because an audit reads all records of a ledger.
 _MAX_PAYMENTS = 200
 _PAUSE_S, _AUDIT_PAUSE_S, _BACKUP_PAUSE_S = 0.15, 0.5, 4.0
-_COORDINATOR = "127.0.0.1:7200"
-# A backup that a fault has hit must end soon, so that the next one can begin.
-_COORDINATOR_OPTIONS = ("--attempts", "1", "--checkpoint-timeout", "10s")
 _LEASE_MS = 10_000
 _SCHEMA = ("CREATE CLASS Account EXTENDS V", "CREATE CLASS Payment EXTENDS E")
 _SCRIPT = """
@@ -42,12 +40,12 @@ COMMIT RETRY 2
 
 
 class PaymentWorkload:
-    """The ledgers, their clients, and the coordinator that backs them up into `directory`."""
+    """The ledgers, their clients, and their backups into `repository`, which are restored in `directory`."""
 
-    def __init__(self, world: WorkloadContext, directory: Path) -> None:
+    def __init__(self, world: WorkloadContext, directory: Path, repository: Path) -> None:
         self._world = world
         self._directory = directory
-        self._repository = directory / "repository"
+        self._repository = repository
         self._ledgers: list[Ledger] = []
 
     async def prepare(self, client: AsyncClient) -> None:
@@ -57,11 +55,18 @@ class PaymentWorkload:
         yield self._pay("payments-script", _pay_by_script)
         yield self._pay("payments-block", _pay_in_block)
         yield self._audit("audit-sql")
-        yield self._run_coordinator()
+        yield self._back_up_until_over()
 
     def judge(self, contents: Contents) -> None:
         for ledger in self._ledgers:
             ledger.check("the end", contents[ledger.database], ledger.list_acknowledged())
+
+    def judge_cut(self, cut: HistoryCut, contents: Contents, final: Contents) -> None:
+        for ledger in self._ledgers:
+            acknowledged = [number for number, time_ms in ledger.acknowledged_ms.items() if cut.is_after(time_ms)]
+            # Without accounts, the point is before the ledger was opened.
+            if (state := contents.get(ledger.database, {})) or acknowledged:
+                ledger.check(cut.name, state, acknowledged)
 
     def histories(self) -> dict[str, list[Operation]]:
         return {}
@@ -93,7 +98,7 @@ class PaymentWorkload:
                     ledger.outcomes[number] = "failed"
                     self._check_expected(name, error)
                 else:
-                    ledger.outcomes[number] = "ok"
+                    ledger.outcomes[number], ledger.acknowledged_ms[number] = "ok", clock_ms()
                 recorder.count("sql payment", ledger.outcomes[number], changed=ledger.outcomes[number] == "ok")
 
     async def _audit(self, name: str) -> None:
@@ -122,16 +127,9 @@ class PaymentWorkload:
         ):
             self._world.recorder.violate(f"{name}: unexpected {type(error).__name__}: {error.message()}")
 
-    async def _run_coordinator(self) -> None:
+    async def _back_up_until_over(self) -> None:
         """Take snapshots until the run is over. The end does not wait for a backup."""
-        self._repository.mkdir()
-        arguments = ["--listen", _COORDINATOR, "--cluster", ",".join(self._world.addresses)]
-        coordinator = Daemon(
-            ["coordinator", *arguments, "--repository", str(self._repository), *_COORDINATOR_OPTIONS],
-            self._directory / "coordinator.log",
-        )
-        coordinator.start()
-        backups, run_end = asyncio.create_task(self._back_up(coordinator)), asyncio.create_task(self._world.over.wait())
+        backups, run_end = asyncio.create_task(self._back_up()), asyncio.create_task(self._world.over.wait())
         try:
             await asyncio.wait({backups, run_end}, return_when=asyncio.FIRST_COMPLETED)
             if backups.done():
@@ -139,16 +137,10 @@ class PaymentWorkload:
         finally:
             backups.cancel()
             run_end.cancel()
-            # Its writes would keep the log growing.
-            coordinator.kill()
 
-    async def _back_up(self, coordinator: Daemon) -> None:
+    async def _back_up(self) -> None:
         """Back up the newest ledger again and again. Restore each snapshot, and check it."""
         async for _ in self._world.turns(self._world.random("backups"), _BACKUP_PAUSE_S):
-            if not coordinator.running:
-                # It ends if a fault hides the cluster during its start.
-                self._world.recorder.note(f"the coordinator has ended: {coordinator.tail(1)}")
-                coordinator.start()
             # A snapshot without payments would prove nothing.
             if (ledger := self._ledgers[-1]).list_acknowledged():
                 await self._check_new_snapshot(ledger)
@@ -156,7 +148,7 @@ class PaymentWorkload:
     async def _check_new_snapshot(self, ledger: Ledger) -> None:
         recorder, acknowledged, job = self._world.recorder, ledger.list_acknowledged(), Job()
         try:
-            async with AsyncBackups(_COORDINATOR) as backups:
+            async with AsyncBackups(COORDINATOR) as backups:
                 # A drain would move the leadership, and disturb the faults that aim at the leader.
                 async for progress in backups.create(
                     databases=[ledger.database], lease_ms=_LEASE_MS, drain=DRAIN_NEVER

@@ -16,7 +16,7 @@ from tests.nemesis.history import Operation
 from tests.nemesis.key_history import Completion
 from tests.nemesis.outcomes import DefiniteFailure, Indeterminate, by_hand
 from tests.nemesis.raw_client import STALE
-from tests.nemesis.workload_context import Contents, WorkloadContext
+from tests.nemesis.workload_context import Contents, HistoryCut, WorkloadContext
 from tests.nemesis.workloads.key_pool import CLASS, DATABASE, KeyPool, RegisterKey, value_of
 
 _CLIENTS = {"session": 4, "hand": 2, "twice": 2}
@@ -50,6 +50,10 @@ class RegisterWorkload:
 
     def judge(self, contents: Contents) -> None:
         self._ring.judge(contents[DATABASE])
+
+    def judge_cut(self, cut: HistoryCut, contents: Contents, final: Contents) -> None:
+        for key in self._ring.all:
+            key.judge_cut(cut, contents[DATABASE].get(key.rid))
 
     def histories(self) -> dict[str, list[Operation]]:
         return {key.name: [*key.operations, *key.failed] for key in self._ring.all}

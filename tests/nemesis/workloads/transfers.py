@@ -9,12 +9,13 @@ from typing import Any
 from quiesce import AsyncClient
 from quiesce.errors import QuiesceError, StaleVersion
 from quiesce.records import Record, create, update
+from quiesce.text import clock_ms
 from quiesce.v1.record_pb2 import ScanResponse
 from tests.nemesis.clients import WorkloadClient, open_way
 from tests.nemesis.history import Operation
 from tests.nemesis.outcomes import DefiniteFailure, Indeterminate, by_client, by_hand
 from tests.nemesis.raw_client import LINEARIZABLE, STALE
-from tests.nemesis.workload_context import Contents, WorkloadContext
+from tests.nemesis.workload_context import Contents, HistoryCut, WorkloadContext
 from tests.nemesis.workloads.bank import Bank, Transfer
 
 _CLIENTS = {"session": 2, "hand": 1, "twice": 1}
@@ -45,6 +46,10 @@ class BankWorkload:
     def judge(self, contents: Contents) -> None:
         for bank in self._banks:
             bank.check("the end", contents[bank.database].values(), 1 << 62)
+
+    def judge_cut(self, cut: HistoryCut, contents: Contents, final: Contents) -> None:
+        for bank in self._banks:
+            bank.check_cut(cut, contents.get(bank.database, {}), final[bank.database])
 
     def histories(self) -> dict[str, list[Operation]]:
         return {}
@@ -156,5 +161,5 @@ async def _transfer(bank: Bank, way: WorkloadClient, rng: Random) -> tuple[str, 
         return "failed", 0
     except Indeterminate:
         return "unknown", 0
-    transfer.outcome, transfer.index = "ok", answer.log_index
+    transfer.outcome, transfer.index, transfer.acknowledged_ms = "ok", answer.log_index, clock_ms()
     return "ok", answer.log_index

@@ -15,7 +15,7 @@ from tests.nemesis.clients import WorkloadClient, open_way
 from tests.nemesis.history import Operation
 from tests.nemesis.key_history import Completion, KeyHistory
 from tests.nemesis.models import UniqueKey
-from tests.nemesis.workload_context import Contents, WorkloadContext
+from tests.nemesis.workload_context import Contents, HistoryCut, WorkloadContext
 
 DATABASE = "numbers"
 INDEX = "Number.number"
@@ -32,6 +32,27 @@ class NumberKey(KeyHistory):
         self.number = number
         # By token: the id of each record that has held the number.
         self.holders: dict[str, RID] = {}
+        # By token: the log indexes of the acknowledged insertions and deletions.
+        self.inserted: dict[str, int] = {}
+        self.deleted: dict[str, int] = {}
+
+    def judge_cut(self, cut: HistoryCut, tokens: list[str]) -> None:
+        """Check the records that have this number at a recovery point."""
+        may_be_deleted = {operation.argument for operation in self.operations if operation.unknown}
+        missing = [
+            token
+            for token, index in self.inserted.items()
+            if index <= cut.included
+            and token not in tokens
+            and (self.deleted[token] > cut.last if token in self.deleted else token not in may_be_deleted)
+        ]
+        surplus = [
+            token
+            for token in tokens
+            if self.inserted.get(token, 0) > cut.last or 0 < self.deleted.get(token, 0) <= cut.included
+        ]
+        if missing or surplus or len(tokens) > 1:
+            self._recorder.violate(f"{self.name}: {cut} has {tokens}, lacks {missing}, and should not have {surplus}")
 
 
 class UniqueKeyWorkload:
@@ -63,10 +84,7 @@ class UniqueKeyWorkload:
                 yield self._work(way, f"numbers-{way}-{number}")
 
     def judge(self, contents: Contents) -> None:
-        found: dict[int, list[str]] = {}
-        for record in contents[DATABASE].values():
-            document = record.document()
-            found.setdefault(int(str(document["number"])), []).append(str(document["token"]))
+        found = _list_tokens(contents)
         for key in self._all:
             holders = found.pop(key.number, [])
             if len(holders) > 1:
@@ -75,6 +93,11 @@ class UniqueKeyWorkload:
             key.judge()
         if found:
             self._world.recorder.violate(f"nobody inserted the numbers {sorted(found)}")
+
+    def judge_cut(self, cut: HistoryCut, contents: Contents, final: Contents) -> None:
+        tokens = _list_tokens(contents)
+        for key in self._all:
+            key.judge_cut(cut, tokens.get(key.number, []))
 
     def histories(self) -> dict[str, list[Operation]]:
         return {key.name: [*key.operations, *key.failed] for key in self._all}
@@ -106,13 +129,21 @@ class UniqueKeyWorkload:
                     await key.run(name, chosen, token, partial(_delete, key, way, token))
 
 
+def _list_tokens(contents: Contents) -> dict[int, list[str]]:
+    """Return the tokens of the records, by their numbers."""
+    tokens: dict[int, list[str]] = {}
+    for record in contents[DATABASE].values():
+        tokens.setdefault(int(str(record.document()["number"])), []).append(_token(record))
+    return tokens
+
+
 async def _insert(key: NumberKey, way: WorkloadClient, token: str) -> Completion:
     change = create({"number": key.number, "token": token}, class_name="Number")
     try:
         answer = await way.write(DATABASE, [change])
     except DuplicateKey:
         return Completion(False)
-    key.holders[token] = answer[0].rid
+    key.holders[token], key.inserted[token] = answer[0].rid, answer.log_index
     return Completion(True, answer.log_index, changed=True)
 
 
@@ -130,6 +161,7 @@ async def _delete(key: NumberKey, way: WorkloadClient, token: str) -> Completion
         answer = await way.write(DATABASE, [delete(key.holders[token])])
     except UnknownRecord:
         return Completion(False)
+    key.deleted[token] = answer.log_index
     return Completion(True, answer.log_index, changed=True)
 
 

@@ -8,7 +8,9 @@ from quiesce.records.record import RecordKind
 from tests.nemesis.faults.schedule import FAULTS, steps
 from tests.nemesis.observations import VersionObservation, contradictions
 from tests.nemesis.recorder import Recorder
+from tests.nemesis.workload_context import HistoryCut
 from tests.nemesis.workloads.bank import BALANCE, Bank, Transfer
+from tests.nemesis.workloads.key_pool import RegisterKey
 from tests.nemesis.workloads.ledger import ACCOUNTS, Ledger
 
 A, B = RID(5, 0), RID(5, 1)
@@ -177,3 +179,42 @@ def test_ledger_checker_finds_each_contradiction(tmp_path, changes, outcome, com
         "test", {rid: fields | changes.get(rid, {}) for rid, fields in state.items()}, ledger.list_acknowledged()
     )
     assert [complaint in text for text in ledger.recorder.violations] == [True] * (complaint is not None)
+
+
+@pytest.mark.parametrize(
+    ("cut", "has_transfer", "says"),
+    [
+        (HistoryCut("point", 11, 11), False, ""),
+        (HistoryCut("point", 11, 12), False, ""),
+        (HistoryCut("point", 11, 12), True, ""),
+        (HistoryCut("point", 12, 12), False, "it lacks"),
+        (HistoryCut("point", 11, 11), True, "there already"),
+        (HistoryCut("point", 11, 11, time_ms=9000), False, "it lacks"),
+        (HistoryCut("point", 12, 12, time_ms=1000), True, "ms later"),
+    ],
+)
+def test_a_cut_has_exactly_the_transfers_before_it(bank, cut, has_transfer, says):
+    bank.transfers[0].sent_ms, bank.transfers[0].acknowledged_ms = 5000, 6000
+    final = [account(A, BALANCE - 100), account(B, BALANCE + 100), done(bank, 0)]
+    records = final if has_transfer else [account(A, BALANCE), account(B, BALANCE)]
+    bank.check_cut(cut, {one.rid: one for one in records}, {one.rid: one for one in final})
+    assert says in bank.recorder.violations[0] if says else not bank.recorder.violations
+
+
+@pytest.mark.parametrize(
+    ("index", "version", "value", "is_valid"),
+    [
+        (4, 0, "", True),
+        (5, 0, "", False),
+        (8, 1, "a", True),
+        (8, 2, "b", False),
+        (9, 1, "a", False),
+        (9, 2, "a", False),
+    ],
+)
+def test_a_cut_has_the_version_of_a_register_at_its_index(tmp_path, index, version, value, is_valid):
+    key = RegisterKey(A, "a", 5, recorder := Recorder(tmp_path / "log"))
+    key.changed(9, 2, "b", "writer")
+    stored = Record(A, version, RecordKind.DOCUMENT, encode_document({"value": value})) if version else None
+    key.judge_cut(HistoryCut("point", index, index), stored)
+    assert bool(recorder.violations) is not is_valid

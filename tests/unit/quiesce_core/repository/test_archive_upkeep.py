@@ -66,7 +66,7 @@ def flip(path: Path, offset: int) -> None:
     path.write_bytes(data)
 
 
-@pytest.mark.parametrize("encrypted", [False, True])
+@pytest.mark.parametrize("encrypted", [False, pytest.param(True, marks=pytest.mark.long)])
 @pytest.mark.parametrize("kind", ["missing", "missing group", "swapped", "cut", "extended", "changed", "foreign"])
 def test_damage_in_the_middle_is_reported_and_repaired(tmp_path: Path, kind: str, encrypted: bool) -> None:
     key, chooser = generate_key() if encrypted else "", random.Random(f"{kind}{encrypted}")
