@@ -49,6 +49,7 @@ from coordinator.snapshots.change_copier import ChangeCopier, read_change_log_st
 from coordinator.snapshots.copier import Copier
 from coordinator.snapshots.records import SNAPSHOT_RECORDS_SERVICE, SnapshotRecordsService
 from coordinator.snapshots.service import RETENTION_SERVICE, SNAPSHOTS_SERVICE, RetentionService, SnapshotsService
+from coordinator.snapshots.statements import StatementSearch
 from coordinator.state.cluster_watch import watch_cluster_members
 from coordinator.state.leadership import Leadership, run_while_leading
 from coordinator.transfer.process import Spool
@@ -141,12 +142,14 @@ def serve_recoveries(
     repositories: Repositories,
     leadership: Leadership,
     histories: LineageChecker,
+    statements: StatementSearch,
 ) -> RecoveryJobs:
     """Add the service for recoveries to a server, and return their jobs."""
     processes = RecoveryProcesses(
         cluster=config.cluster,
         repositories=repositories,
         histories=histories,
+        statements=statements,
         locate=lambda repository: resolve_repository(repository, config.repositories),
         directory=config.transfer_directory / "recoveries",
         max_bytes=config.transfer_limit,
@@ -208,6 +211,8 @@ async def _serve_cluster(
             client, config.repositories, config.profiled_addresses, config.timeouts.stall_ms / 1000
         )
         threads = RepositoryThreads(known_repositories)
+        # A search may take long. With threads of its own, it delays no backup.
+        statements = StatementSearch(client, RepositoryThreads(known_repositories))
         policies = PolicyStore(client)
         repositories = Repositories(threads, policies.build_manifest_documents)
         address, holder = config.advertise or config.listen, _get_own_name(config)
@@ -323,6 +328,7 @@ async def _serve_cluster(
                 known_repositories=known_repositories,
                 locate=locate_repository,
                 fetch_members=client.admin.members,
+                statements=statements,
                 address=address,
             ),
             # Readers that are slow to receive their answers must not delay the answers to operators.
@@ -359,7 +365,7 @@ async def _serve_cluster(
         health_pb2_grpc.add_ConditionsServicer_to_server(monitor, server.grpc)
         transfers = make_transfers(config)
         transfer_pb2_grpc.add_TransfersServicer_to_server(transfers, server.grpc)
-        recoveries = serve_recoveries(config, server, client, repositories, leadership, jobs.histories)
+        recoveries = serve_recoveries(config, server, client, repositories, leadership, jobs.histories, statements)
         await server.set_serving("", True)
         for name in (*SERVICES, *STANDBY_SERVICES):
             await server.set_serving(name, name in STANDBY_SERVICES)

@@ -440,6 +440,25 @@ class RecordsConflict(NotApplied, status=Status.ABORTED):
     """
 
 
+class UndoConflict(RecordsConflict):
+    """Later writes conflict with the undo in {records}, such as {rid}: {detail}. Nothing was changed. `--dry-run` lists
+    them. Undo the later statements first, keep their writes with `--on-conflict skip`, or lose them with
+    `--on-conflict overwrite`.
+    """
+
+
+class SchemaChangeNotUndone(NotApplied, status=Status.FAILED_PRECONDITION):
+    """Statement {statement} has changed the schema of database `{database}`, and an undo changes only records. Nothing
+    was changed. {remedy}.
+    """
+
+
+class DatabaseReplacedSince(NotApplied, status=Status.FAILED_PRECONDITION):
+    """Database `{database}` was dropped or replaced after statement {statement}. Nothing was changed. To get it as it
+    was before the statement: `quiesce recover --before {statement} --database {database} --as NAME`.
+    """
+
+
 class RecordsViolateSchema(NotApplied, status=Status.FAILED_PRECONDITION):
     """Today's schema refuses {records} of the recovery, such as {rid}: {detail}. Nothing was changed. `--dry-run` lists
     them. Change the schema or the newer records, or select other records.
@@ -636,6 +655,38 @@ class ArchiverFailed(QuiesceError, status=Status.ABORTED):
 class ArchiveGap(QuiesceError, status=Status.FAILED_PRECONDITION):
     """The archive in repository {repository} has a gap from {start} to {end}: {cause}. Choose a time before the gap, or
     after the first snapshot that follows it.
+    """
+
+
+class NoArchive(QuiesceError, status=Status.FAILED_PRECONDITION):
+    """Repository {repository} has no archived changes of this cluster. Turn continuous backup on with
+    `quiesce policies update NAME --continuous 7d`, or name the repository of that policy with `--repository`.
+    """
+
+
+class ArchiveBehind(QuiesceError, status=Status.FAILED_PRECONDITION, exit_code=ExitCode.UNAVAILABLE):
+    """The archive in repository {repository} ends at {time}, and has not got the later changes within
+    {seconds:duration}. `quiesce status` shows why.
+    """
+
+
+class UnknownStatement(QuiesceError, status=Status.NOT_FOUND):
+    """The archive of this cluster in repository {repository} has no statement {statement}. `quiesce history --help`
+    shows how to find one.
+    """
+
+
+class AmbiguousStatement(QuiesceError, status=Status.FAILED_PRECONDITION):
+    """Several statements have the id {statement}, because clients can choose it. Add {choices}."""
+
+
+class DatabaseNotInHistory(UnknownDatabase):
+    """The archive in repository {repository} knows no database `{database}` at this time."""
+
+
+class HistoryTimeout(QuiesceError, status=Status.FAILED_PRECONDITION, exit_code=ExitCode.UNAVAILABLE):
+    """The search in the archive has not ended within {seconds:duration}. Narrow it with `--since` and `--until`, or
+    read the repository directly with `--repository ADDRESS`.
     """
 
 

@@ -95,6 +95,12 @@ CHANGE_LOG_FULL_DISK_BYTES = 16 * MEBIBYTE
 CHANGE_LOG_KEPT_S = 3_600
 # The watches of clients at one node.
 WATCHES = 32
+# The dry run of an undo lists so many later written records that the statement has not touched.
+UNDO_OTHER_RECORDS = 10_000
+# The statements or versions in one answer of the history.
+HISTORY_ENTRIES = 10_000
+# How long history and undo wait until the archive has the latest changes.
+ARCHIVE_WAIT_S = 15
 # The id of a request that can be repeated safely.
 REQUEST_ID_CHARACTERS = 100
 

@@ -45,6 +45,7 @@ from quiesce_core.daemon.child_process import limit_own_memory
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.database import recover_database
 from quiesce_core.recovery.part import recover_part
+from quiesce_core.recovery.undo import undo_statement
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.repository.snapshot_file import open_snapshot_file
@@ -129,6 +130,8 @@ async def _run_engine(task: RecoveryTask, recovery: Recovery, events: _EventWrit
         point = await asyncio.to_thread(_open_point, task.source, request, attempt)
         # The coordinator does not know the snapshot in a file.
         request.snapshot_id = point.manifest.snapshot_id
+        if request.HasField("undo"):
+            return await undo_statement(client, point, request, attempt)
         recover = recover_part if request.HasField("selection") else recover_database
         return await recover(client, point, request, attempt)
 

@@ -51,6 +51,7 @@ from quiesce_core.recovery.hidden import (
     drop_hidden_databases,
     format_hidden_name,
     get_target,
+    is_whole_database,
     list_hidden_names,
     settle_attempts,
 )
@@ -163,8 +164,8 @@ class RecoveryJobs:
                 return earlier.id
             running = [job for job in jobs if job.running]
             for job in running:
-                if get_target(job.message.request) == get_target(request):
-                    raise RecoveryRefused(detail=f"{job.id} writes database `{get_target(request)}`")
+                if get_target(job.message.request) == get_target(resolved):
+                    raise RecoveryRefused(detail=f"{job.id} writes database `{get_target(resolved)}`")
             if len(running) >= RECOVERIES:
                 raise RecoveryRefused(detail=f"{len(running)} recoveries are running, which is the limit")
             recovery = self._build_recovery(resolved, user, id=RECOVERY_ID_PREFIX + self._new_id())
@@ -265,6 +266,9 @@ def _find_by_request_id(jobs: list[RecoveryJob], request: RecoverRequest, user: 
         # `latest` may mean another snapshot by now.
         earlier.snapshot_id = request.snapshot_id if request.snapshot_id in ("", LATEST) else earlier.snapshot_id
         earlier.ClearField("point")
+        if earlier.HasField("undo"):
+            earlier.undo.ClearField("found")
+            earlier.database = request.database and earlier.database
         if (earlier, job.message.user) != (request, user):
             raise RequestIdReused(request_id=request.request_id, job_id=job.id)
     return job
@@ -288,7 +292,7 @@ class RecoveryRunner:
         self._client = client
         self._processes = processes
         self._clock_ms = clock_ms
-        self._is_whole = not self.job.message.request.HasField("selection")
+        self._is_whole = is_whole_database(self.job.message.request)
         self._is_ending = False
         self._stop = asyncio.Event()
         # An earlier attempt may have written without a trace in the document.

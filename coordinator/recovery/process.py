@@ -17,6 +17,7 @@ from coordinator.backup.lineage import LineageChecker
 from coordinator.recovery.model import RecoverySource, RecoveryTask
 from coordinator.recovery.uploads import SnapshotUploads
 from coordinator.repositories.access import Repositories
+from coordinator.snapshots.statements import StatementSearch
 from coordinator.transfer.process import Spool
 from quiesce.errors import PartOfOtherDatabase, RecoveryInterrupted, RecoveryTooLarge, SeveralClusters
 from quiesce.limits import RECOVERIES, RECOVERY_S
@@ -44,6 +45,7 @@ class RecoveryProcesses:
         cluster: the addresses of the nodes.
         repositories: the repositories.
         histories: knows which snapshots are no earlier states of the cluster.
+        statements: finds the statement of an undo.
         locate: returns the address of the repository that a request names.
         directory: gets a directory for each process, and the uploaded files.
         max_bytes: the maximum size of all uploaded files.
@@ -56,6 +58,7 @@ class RecoveryProcesses:
         cluster: Sequence[str],
         repositories: Repositories,
         histories: LineageChecker,
+        statements: StatementSearch,
         locate: Callable[[str], str],
         directory: Path,
         max_bytes: int,
@@ -64,6 +67,7 @@ class RecoveryProcesses:
         self._cluster = list(cluster)
         self._repositories = repositories
         self._histories = histories
+        self._statements = statements
         self._locate = locate
         self._spool = Spool(directory / "processes", max_bytes=0, max_transfers=_MAX_DIRECTORIES)
         self.uploads = SnapshotUploads(
@@ -74,7 +78,7 @@ class RecoveryProcesses:
     async def choose_snapshot(self, request: RecoverRequest, lineage: Lineage, user: str) -> None:
         """Put the id of its snapshot into a request. `latest` means this cluster, if the repository has its snapshots.
 
-        A request with a target also gets `point`, so that all attempts recover the same state.
+        A request with a target or an undo also gets `point`, so that all attempts recover the same state.
 
         Raises:
             OutsideRecoveryWindow: the archive does not have the target.
@@ -87,6 +91,9 @@ class RecoveryProcesses:
             self.uploads.find_source(request.upload_id, user)
             return
         location, snapshot_id = self._locate(request.repository), request.snapshot_id or LATEST
+        if request.HasField("undo"):
+            await self._statements.resolve_undo(location, lineage.cluster_id, request)
+            return
         if request.HasField("at"):
             point = await self._repositories.resolve_target(
                 location,

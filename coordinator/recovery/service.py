@@ -16,7 +16,7 @@ from coordinator.recovery.process import RecoveryProcesses
 from coordinator.transfer.streams import FileCall
 from quiesce.errors import InvalidRequest, UnknownJob
 from quiesce.limits import REQUEST_ID_CHARACTERS, REQUEST_TEXT, UPLOAD_S
-from quiesce.records.changes import ChangePosition
+from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.text import clock_ms
 from quiesce.v1 import recovery_pb2, recovery_pb2_grpc
 from quiesce.v1.access_pb2 import RIGHT_READ, RIGHT_WRITE
@@ -34,7 +34,7 @@ from quiesce.v1.recovery_pb2 import (
     UploadRequest,
     UploadResponse,
 )
-from quiesce_core.recovery.hidden import get_target
+from quiesce_core.recovery.hidden import get_target, is_whole_database
 from quiesce_core.schema.changes import check_database_name
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, require_right
@@ -142,6 +142,8 @@ def build_audit_entry(recovery: Recovery) -> AuditEntry:
         "job_id": recovery.id,
         "snapshot_id": request.snapshot_id,
         "position": str(ChangePosition.from_message(request.point.position)) if request.HasField("point") else "",
+        "undo": format_statement_id(request.undo.statement_id) if request.HasField("undo") else "",
+        "statement": format_statement_id(statement_id) if (statement_id := recovery.report.statement_id) else "",
         "database": request.database,
         "target": get_target(request),
         "records": str(recovery.report.records or ""),
@@ -160,9 +162,12 @@ def build_audit_entry(recovery: Recovery) -> AuditEntry:
 
 def _validate_request(request: RecoverRequest) -> None:
     """Check the form of a request. The engines check it against the snapshot and the cluster."""
-    if not request.database:
+    if request.HasField("undo"):
+        _validate_undo(request)
+    elif not request.database:
         raise InvalidRequest(detail="the database name is missing")
-    check_database_name(get_target(request))
+    else:
+        check_database_name(get_target(request))
     if SYSTEM in (request.database, request.target):
         raise InvalidRequest(detail=f"database `{SYSTEM}` belongs to the coordinators, and cannot be recovered")
     if len(request.request_id) > REQUEST_ID_CHARACTERS:
@@ -173,13 +178,22 @@ def _validate_request(request: RecoverRequest) -> None:
         raise InvalidRequest(detail=f"on_conflict has the unknown value {request.on_conflict}")
     if request.HasField("selection") and request.replace:
         raise InvalidRequest(detail="`replace` is for a whole database. For a part, use `on_conflict`")
-    if not request.HasField("selection") and request.on_conflict != ON_CONFLICT_UNSPECIFIED:
+    if is_whole_database(request) and request.on_conflict != ON_CONFLICT_UNSPECIFIED:
         raise InvalidRequest(detail="`on_conflict` is for a part of a database. For a whole one, use `replace`")
     # A newer client may mean something else, such as another time, by a field that this version does not know.
     size = request.ByteSize()
     request.DiscardUnknownFields()
     if request.ByteSize() != size:
         raise InvalidRequest(detail="the request has an unknown field: the client is newer than this coordinator")
+
+
+def _validate_undo(request: RecoverRequest) -> None:
+    if not request.undo.statement_id:
+        raise InvalidRequest(detail="the id of the statement is missing")
+    request.undo.ClearField("found")
+    for field, _ in request.ListFields():
+        if field.name in ("snapshot_id", "target", "replace", "selection", "cluster_id", "upload_id", "at"):
+            raise InvalidRequest(detail=f"an undo takes no `{field.name}`")
 
 
 def _get_user_name() -> str:

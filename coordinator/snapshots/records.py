@@ -24,6 +24,7 @@ from google.protobuf.message import Message
 
 from coordinator.repositories.access import Repositories, RepositoryThreads, require_snapshot_id
 from coordinator.repositories.known_repositories import KnownRepositories
+from coordinator.snapshots.statements import StatementSearch
 from quiesce.errors import (
     AnswerTooLarge,
     InvalidRequest,
@@ -45,6 +46,7 @@ from quiesce.limits import (
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import snapshot_records_pb2 as messages
 from quiesce.v1.access_pb2 import RIGHT_RESTORE
+from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
 from quiesce.v1.node_pb2 import CheckpointPosition, MemberList
 from quiesce.v1.snapshot_records_pb2_grpc import SnapshotRecordsServicer
 from quiesce_core.repository import Repository
@@ -102,6 +104,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         known_repositories: opens the repositories.
         locate: returns the address of the repository that a request names.
         fetch_members: asks the cluster for its members, name and ancestors.
+        statements: searches the archive.
         address: the address of this coordinator, for errors.
     """
 
@@ -111,6 +114,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         known_repositories: KnownRepositories,
         locate: Callable[[str], str],
         fetch_members: Callable[[], Awaitable[MemberList]],
+        statements: StatementSearch,
         address: str,
     ) -> None:
         # Readers have threads of their own, so that they cannot delay retention, drills or the commands of operators.
@@ -118,6 +122,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         self._repositories = Repositories(self._threads)
         self._locate = locate
         self._fetch_members = fetch_members
+        self._statements = statements
         self._address = address
         # A service lives no longer than its cluster, so this never changes.
         self._lineage: Lineage | None = None
@@ -249,6 +254,18 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
             return messages.ReadSnapshotSegmentsResponse(segments=_fill_response(request, segments), total=len(rows))
 
         return await self._read(request, read_segments)
+
+    async def GetHistory(self, request: GetHistoryRequest, context: Context) -> GetHistoryResponse:
+        """Return the newest statements of a database, or the newest versions of a record."""
+        location, cluster_id = self._locate(request.repository), (await self._fetch_lineage()).cluster_id
+        history = await self._run_in_slot(
+            location, lambda: self._statements.read_history(location, cluster_id, request)
+        )
+        entries = history.versions or history.statements
+        while len(entries) > 1 and history.ByteSize() > get_max_response_bytes(request):
+            del entries[len(entries) * 3 // 4 :]
+            history.more = True
+        return history
 
     async def _read(
         self, request: _DatabaseRequest, read: Callable[[_OpenDatabase], Result], until: ChangePosition | None = None

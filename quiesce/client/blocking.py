@@ -457,6 +457,7 @@ class SnapshotRecords(CoordinatorClient[AsyncSnapshotRecords]):
 
     list_repositories = make_blocking_method(AsyncSnapshotRecords.list_repositories)
     list = make_blocking_method(AsyncSnapshotRecords.list)
+    get_history = make_blocking_method(AsyncSnapshotRecords.get_history)
 
     def open(
         self,
@@ -503,6 +504,7 @@ class Recoveries(CoordinatorClient[AsyncRecoveries]):
     _async_class = AsyncRecoveries
 
     run = make_blocking_iterator(AsyncRecoveries.run)
+    undo = make_blocking_iterator(AsyncRecoveries.undo)
     upload = make_blocking_iterator(AsyncRecoveries.upload)
     watch = make_blocking_iterator(AsyncRecoveries.watch)
     cancel = make_blocking_method(AsyncRecoveries.cancel)

@@ -11,6 +11,7 @@ from pathlib import Path
 from quiesce.client.calls import Idempotency
 from quiesce.client.coordinator import AsyncCoordinatorClient, FileUpload, open_for_upload
 from quiesce.records import RID, arguments
+from quiesce.records.changes import parse_statement_id
 from quiesce.records.recovery_target import to_target
 from quiesce.v1 import recovery_pb2_grpc
 from quiesce.v1.recovery_pb2 import (
@@ -23,6 +24,7 @@ from quiesce.v1.recovery_pb2 import (
     RecoveryEvent,
     RecoveryRequest,
     RecoverySelection,
+    UndoSelection,
     UploadRequest,
     UploadResponse,
 )
@@ -100,8 +102,6 @@ class AsyncRecoveries(AsyncCoordinatorClient["recovery_pb2_grpc.RecoveriesAsyncS
             on_conflict=on_conflict,
             dry_run=dry_run,
             change_limit=change_limit,
-            # If this request is repeated after a lost answer, it follows the job that the first request started.
-            request_id=uuid.uuid4().hex,
         )
         if where == "":
             raise arguments.build_argument_error("where", "an SQL condition", where)
@@ -120,7 +120,52 @@ class AsyncRecoveries(AsyncCoordinatorClient["recovery_pb2_grpc.RecoveriesAsyncS
                     with_links=with_links,
                 )
             )
-        idempotency = Idempotency.READ_ONLY if dry_run else Idempotency.IDEMPOTENT
+        return self._start(request)
+
+    def undo(
+        self,
+        statement: int | str,
+        *,
+        database: str = "",
+        user: str | None = None,
+        repository: str = "",
+        on_conflict: OnConflict.ValueType = ON_CONFLICT_UNSPECIFIED,
+        dry_run: bool = False,
+        change_limit: int = 0,
+    ) -> AsyncIterator[RecoveryEvent]:
+        """Start the undo of a statement or a transaction, and yield its events as `run` does.
+
+        Args:
+            statement: its id from `SnapshotRecords.get_history`, as a number or as 16 hexadecimal digits.
+            database: look only in this database.
+            user: look only at the statements of this user.
+            repository: the repository of the archive; empty: the coordinator's default.
+            on_conflict: what to do with later writes to the same fields, or to created records (default: fail).
+            dry_run: as in `run`.
+            change_limit: as in `run`.
+
+        Raises:
+            ChangeLogOff, NoArchive, ArchiveBehind, ArchiveGap: the archive lacks the statement or the later changes.
+            UnknownStatement, AmbiguousStatement: no statement has the id, or several.
+            UndoConflict, SchemaChangeNotUndone, RecordsViolateSchema: it was refused.
+            RecoveryUnfinished, FailedAfterChange: it has ended early. Another undo of the statement does the rest.
+        """
+        statement_id = parse_statement_id(statement) if isinstance(statement, str) else statement
+        request = arguments.build_message(
+            RecoverRequest,
+            undo=arguments.build_message(UndoSelection, statement_id=statement_id, user=user),
+            database=database,
+            repository=repository,
+            on_conflict=on_conflict,
+            dry_run=dry_run,
+            change_limit=change_limit,
+        )
+        return self._start(request)
+
+    def _start(self, request: RecoverRequest) -> AsyncIterator[RecoveryEvent]:
+        # If this request is repeated after a lost answer, it follows the job that the first request started.
+        request.request_id = uuid.uuid4().hex
+        idempotency = Idempotency.READ_ONLY if request.dry_run else Idempotency.IDEMPOTENT
         events = self._stream_with_failover(lambda stub: stub.Run, request, "the recovery", idempotency=idempotency)
         return self._follow_job(events, _get_running_job_id, self._open_watch_stream)
 

@@ -16,11 +16,12 @@ from quiesce.client.connections import Request, Response
 from quiesce.client.coordinator import AsyncCoordinatorClient
 from quiesce.errors import AnswerTooLarge, DeadlineExceeded, InvalidRequest, NoAnswer, QuiesceError
 from quiesce.limits import MESSAGE_BYTES
-from quiesce.records import arguments
+from quiesce.records import RID, arguments
 from quiesce.records.point_database import PageSummary
 from quiesce.records.recovery_target import to_target
 from quiesce.v1 import record_pb2, snapshot_records_pb2_grpc
 from quiesce.v1 import snapshot_records_pb2 as messages
+from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
 
 if TYPE_CHECKING:
     from grpc.aio import UnaryUnaryMultiCallable
@@ -88,6 +89,51 @@ class AsyncSnapshotRecords(AsyncCoordinatorClient["snapshot_records_pb2_grpc.Sna
             at=to_target(at),
         )
         return AsyncServedDatabase(self, repository, await self._call(lambda stub: stub.Open, request))
+
+    async def get_history(
+        self,
+        database: str,
+        *,
+        record: RID | None = None,
+        since_ms: int = 0,
+        until_ms: int = 0,
+        user: str = "",
+        class_name: str = "",
+        min_records: int = 0,
+        limit: int = 0,
+        repository: str = "",
+    ) -> GetHistoryResponse:
+        """Return the statements that have changed a database, newest first. It needs continuous backup.
+
+        Args:
+            database: the name that the database had at the time.
+            record: return the versions of this record, and no statements.
+            since_ms: only from this time on, in Unix milliseconds.
+            until_ms: only up to this time.
+            user: only what this user has written.
+            class_name: only statements that have changed records of this class.
+            min_records: only statements that have changed at least so many records.
+            limit: the newest so many (default: 20). `more` in the result says whether there are earlier ones.
+            repository: the name of the repository in the coordinator's configuration.
+
+        Raises:
+            ChangeLogOff, NoArchive: continuous backup is off, or uses another repository.
+            HistoryTimeout: the search takes too long.
+        """
+        request = arguments.build_message(
+            GetHistoryRequest,
+            database=arguments.check_database_name(database),
+            record=None if record is None else arguments.check_record_id("record", record).to_proto(),
+            since_ms=since_ms,
+            until_ms=until_ms,
+            user=user,
+            class_name=class_name,
+            min_records=min_records,
+            limit=limit,
+            repository=repository,
+            max_response_bytes=MESSAGE_BYTES,
+        )
+        return await self._call(lambda stub: stub.GetHistory, request)
 
     async def _call(
         self,

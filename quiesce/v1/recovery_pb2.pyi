@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from quiesce.v1 import history_pb2 as _history_pb2
 from quiesce.v1 import record_pb2 as _record_pb2
 from quiesce.v1 import recovery_target_pb2 as _recovery_target_pb2
 import builtins as _builtins
@@ -82,6 +83,12 @@ class _RecordActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RecordAc
     """It differs, and so the recovery fails."""
     RECORD_ACTION_VIOLATION: _RecordAction.ValueType  # 7
     """It violates a constraint or a unique index, and so the recovery fails."""
+    RECORD_ACTION_REVERT: _RecordAction.ValueType  # 8
+    """An undo gives their old values to the fields that the statement has changed."""
+    RECORD_ACTION_DELETE: _RecordAction.ValueType  # 9
+    """An undo deletes it, because the statement has created it."""
+    RECORD_ACTION_WRITTEN_SINCE: _RecordAction.ValueType  # 10
+    """It was written after the statement, perhaps with values that were computed from wrong ones. They stay."""
 
 class RecordAction(_RecordAction, metaclass=_RecordActionEnumTypeWrapper):
     """What the recovery of a part does with a record."""
@@ -101,6 +108,12 @@ RECORD_ACTION_CONFLICT: RecordAction.ValueType  # 6
 """It differs, and so the recovery fails."""
 RECORD_ACTION_VIOLATION: RecordAction.ValueType  # 7
 """It violates a constraint or a unique index, and so the recovery fails."""
+RECORD_ACTION_REVERT: RecordAction.ValueType  # 8
+"""An undo gives their old values to the fields that the statement has changed."""
+RECORD_ACTION_DELETE: RecordAction.ValueType  # 9
+"""An undo deletes it, because the statement has created it."""
+RECORD_ACTION_WRITTEN_SINCE: RecordAction.ValueType  # 10
+"""It was written after the statement, perhaps with values that were computed from wrong ones. They stay."""
 Global___RecordAction: _TypeAlias = RecordAction  # noqa: Y015
 
 @_typing.final
@@ -113,6 +126,7 @@ class RecoverRequest(_message.Message):
     TARGET_FIELD_NUMBER: _builtins.int
     REPLACE_FIELD_NUMBER: _builtins.int
     SELECTION_FIELD_NUMBER: _builtins.int
+    UNDO_FIELD_NUMBER: _builtins.int
     ON_CONFLICT_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
@@ -154,6 +168,10 @@ class RecoverRequest(_message.Message):
         """Not set: the whole database."""
 
     @_builtins.property
+    def undo(self) -> Global___UndoSelection:
+        """Undo a statement. That is a part, too. The coordinator chooses the snapshot, and `database` may be empty."""
+
+    @_builtins.property
     def at(self) -> _recovery_target_pb2.RecoveryTarget:
         """Recover the state at this target, and not that of the snapshot."""
 
@@ -170,6 +188,7 @@ class RecoverRequest(_message.Message):
         target: _builtins.str = ...,
         replace: _builtins.bool = ...,
         selection: Global___RecoverySelection | None = ...,
+        undo: Global___UndoSelection | None = ...,
         on_conflict: Global___OnConflict.ValueType = ...,
         dry_run: _builtins.bool = ...,
         max_response_bytes: _builtins.int = ...,
@@ -181,9 +200,9 @@ class RecoverRequest(_message.Message):
         at: _recovery_target_pb2.RecoveryTarget | None = ...,
         point: _recovery_target_pb2.ResolvedTarget | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "point", b"point", "selection", b"selection"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "point", b"point", "selection", b"selection", "undo", b"undo"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "change_limit", b"change_limit", "cluster_id", b"cluster_id", "database", b"database", "dry_run", b"dry_run", "expected_cluster_id", b"expected_cluster_id", "max_response_bytes", b"max_response_bytes", "on_conflict", b"on_conflict", "point", b"point", "replace", b"replace", "repository", b"repository", "request_id", b"request_id", "selection", b"selection", "snapshot_id", b"snapshot_id", "target", b"target", "upload_id", b"upload_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "change_limit", b"change_limit", "cluster_id", b"cluster_id", "database", b"database", "dry_run", b"dry_run", "expected_cluster_id", b"expected_cluster_id", "max_response_bytes", b"max_response_bytes", "on_conflict", b"on_conflict", "point", b"point", "replace", b"replace", "repository", b"repository", "request_id", b"request_id", "selection", b"selection", "snapshot_id", b"snapshot_id", "target", b"target", "undo", b"undo", "upload_id", b"upload_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -372,6 +391,39 @@ class RecoverySelection(_message.Message):
 Global___RecoverySelection: _TypeAlias = RecoverySelection  # noqa: Y015
 
 @_typing.final
+class UndoSelection(_message.Message):
+    """A statement or a transaction in the archive of this cluster."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATEMENT_ID_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    FOUND_FIELD_NUMBER: _builtins.int
+    statement_id: _builtins.int
+    user: _builtins.str
+    """Only needed if several users have given this id to their statements."""
+    @_builtins.property
+    def found(self) -> _history_pb2.StatementSummary:
+        """The coordinator sets it once for each job, and ignores it in a request."""
+
+    def __init__(
+        self,
+        *,
+        statement_id: _builtins.int = ...,
+        user: _builtins.str | None = ...,
+        found: _history_pb2.StatementSummary | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_user", b"_user", "found", b"found", "user", b"user"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_user", b"_user", "found", b"found", "statement_id", b"statement_id", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__user: _TypeAlias = _typing.Literal["user"]  # noqa: Y015
+    _WhichOneofArgType__user: _TypeAlias = _typing.Literal["_user", b"_user"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__user) -> _WhichOneofReturnType__user | None: ...
+
+Global___UndoSelection: _TypeAlias = UndoSelection  # noqa: Y015
+
+@_typing.final
 class RecoveryEvent(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -558,10 +610,13 @@ class RecoveryReport(_message.Message):
     RECORDS_FIELD_NUMBER: _builtins.int
     WHOLE_FIELD_NUMBER: _builtins.int
     PART_FIELD_NUMBER: _builtins.int
+    STATEMENT_ID_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     """The database in the cluster."""
     records: _builtins.int
     """The number of records that were written."""
+    statement_id: _builtins.int
+    """For a part: the id of its writes in the history, with which they can be undone. 0: nothing was written."""
     @_builtins.property
     def whole(self) -> Global___WholeDatabaseReport: ...
     @_builtins.property
@@ -573,10 +628,11 @@ class RecoveryReport(_message.Message):
         records: _builtins.int = ...,
         whole: Global___WholeDatabaseReport | None = ...,
         part: Global___PartReport | None = ...,
+        statement_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["part", b"part", "scope", b"scope", "whole", b"whole"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "part", b"part", "records", b"records", "scope", b"scope", "whole", b"whole"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "part", b"part", "records", b"records", "scope", b"scope", "statement_id", b"statement_id", "whole", b"whole"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_scope: _TypeAlias = _typing.Literal["whole", "part"]  # noqa: Y015
     _WhichOneofArgType_scope: _TypeAlias = _typing.Literal["scope", b"scope"]  # noqa: Y015
@@ -629,6 +685,10 @@ class PartReport(_message.Message):
     CREATED_CLASSES_FIELD_NUMBER: _builtins.int
     CREATED_CLASS_COUNT_FIELD_NUMBER: _builtins.int
     ATOMIC_FIELD_NUMBER: _builtins.int
+    REVERTED_FIELD_NUMBER: _builtins.int
+    DELETED_FIELD_NUMBER: _builtins.int
+    WRITTEN_SINCE_FIELD_NUMBER: _builtins.int
+    OTHERS_WRITTEN_SINCE_FIELD_NUMBER: _builtins.int
     selected: _builtins.int
     """Those of the selection in the snapshot, without the records that edges and links bring."""
     put_back: _builtins.int
@@ -642,6 +702,14 @@ class PartReport(_message.Message):
     created_class_count: _builtins.int
     atomic: _builtins.bool
     """All records change in one write. False: clients can see a part of the changes, and so can an interrupted recovery."""
+    reverted: _builtins.int
+    """Only in an undo, as in RecordAction. `overwritten` and `skipped` then count the records with conflicts."""
+    deleted: _builtins.int
+    written_since: _builtins.int
+    """Only in an undo: the records of the statement that were written since. Only in its dry run: the other records of the
+    database that were, up to 10,000.
+    """
+    others_written_since: _builtins.int
     @_builtins.property
     def created_classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The first 20 of the dropped classes that come back, and the number of all. They are created before the first write."""
@@ -659,10 +727,14 @@ class PartReport(_message.Message):
         created_classes: _abc.Iterable[_builtins.str] | None = ...,
         created_class_count: _builtins.int = ...,
         atomic: _builtins.bool = ...,
+        reverted: _builtins.int = ...,
+        deleted: _builtins.int = ...,
+        written_since: _builtins.int = ...,
+        others_written_since: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "created_class_count", b"created_class_count", "created_classes", b"created_classes", "dangling_links", b"dangling_links", "omitted", b"omitted", "overwritten", b"overwritten", "put_back", b"put_back", "relinked", b"relinked", "selected", b"selected", "skipped", b"skipped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "created_class_count", b"created_class_count", "created_classes", b"created_classes", "dangling_links", b"dangling_links", "deleted", b"deleted", "omitted", b"omitted", "others_written_since", b"others_written_since", "overwritten", b"overwritten", "put_back", b"put_back", "relinked", b"relinked", "reverted", b"reverted", "selected", b"selected", "skipped", b"skipped", "written_since", b"written_since"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -694,30 +766,6 @@ Global___PartChanges: _TypeAlias = PartChanges  # noqa: Y015
 class PlannedRecord(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    @_typing.final
-    class Field(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        NAME_FIELD_NUMBER: _builtins.int
-        BEFORE_FIELD_NUMBER: _builtins.int
-        AFTER_FIELD_NUMBER: _builtins.int
-        name: _builtins.str
-        before: _builtins.str
-        """The live value and the new one, as JSON. Long values are cut, and end with `…`. Empty: the field is missing."""
-        after: _builtins.str
-        def __init__(
-            self,
-            *,
-            name: _builtins.str = ...,
-            before: _builtins.str = ...,
-            after: _builtins.str = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "before", b"before", "name", b"name"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
     ID_FIELD_NUMBER: _builtins.int
     CLASS_NAME_FIELD_NUMBER: _builtins.int
     ACTION_FIELD_NUMBER: _builtins.int
@@ -727,13 +775,13 @@ class PlannedRecord(_message.Message):
     class_name: _builtins.str
     action: Global___RecordAction.ValueType
     detail: _builtins.str
-    """For people: the reason of OMIT and VIOLATION."""
+    """For people: the reason of OMIT and VIOLATION. In an undo, also who has written the record since."""
     more_fields: _builtins.int
     @_builtins.property
     def id(self) -> _record_pb2.RecordId: ...
     @_builtins.property
-    def fields(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlannedRecord.Field]:
-        """The first 20 fields that differ, and the number of the others."""
+    def fields(self) -> _containers.RepeatedCompositeFieldContainer[_history_pb2.FieldChange]:
+        """The first 20 fields that differ, with their live and their new values, and the number of the others."""
 
     def __init__(
         self,
@@ -742,7 +790,7 @@ class PlannedRecord(_message.Message):
         class_name: _builtins.str = ...,
         action: Global___RecordAction.ValueType = ...,
         detail: _builtins.str = ...,
-        fields: _abc.Iterable[Global___PlannedRecord.Field] | None = ...,
+        fields: _abc.Iterable[_history_pb2.FieldChange] | None = ...,
         more_fields: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015

@@ -3,6 +3,7 @@
 import grpc
 import warnings
 
+from quiesce.v1 import history_pb2 as quiesce_dot_v1_dot_history__pb2
 from quiesce.v1 import snapshot_records_pb2 as quiesce_dot_v1_dot_snapshot__records__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
@@ -80,6 +81,11 @@ class SnapshotRecordsStub:
                 request_serializer=quiesce_dot_v1_dot_snapshot__records__pb2.ReadSnapshotSegmentsRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_snapshot__records__pb2.ReadSnapshotSegmentsResponse.FromString,
                 _registered_method=True)
+        self.GetHistory = channel.unary_unary(
+                '/quiesce.v1.SnapshotRecords/GetHistory',
+                request_serializer=quiesce_dot_v1_dot_history__pb2.GetHistoryRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_history__pb2.GetHistoryResponse.FromString,
+                _registered_method=True)
 
 
 class SnapshotRecordsServicer:
@@ -148,6 +154,14 @@ class SnapshotRecordsServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetHistory(self, request, context):
+        """Returns the statements that have changed a database of this cluster, or the versions of one record. It needs no Open.
+        It first waits until the archive has all confirmed writes. Without continuous backup it fails with CHANGE_LOG_OFF.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_SnapshotRecordsServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -185,6 +199,11 @@ def add_SnapshotRecordsServicer_to_server(servicer, server):
                     servicer.ReadSegments,
                     request_deserializer=quiesce_dot_v1_dot_snapshot__records__pb2.ReadSnapshotSegmentsRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_snapshot__records__pb2.ReadSnapshotSegmentsResponse.SerializeToString,
+            ),
+            'GetHistory': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetHistory,
+                    request_deserializer=quiesce_dot_v1_dot_history__pb2.GetHistoryRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_history__pb2.GetHistoryResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -387,6 +406,33 @@ class SnapshotRecords:
             '/quiesce.v1.SnapshotRecords/ReadSegments',
             quiesce_dot_v1_dot_snapshot__records__pb2.ReadSnapshotSegmentsRequest.SerializeToString,
             quiesce_dot_v1_dot_snapshot__records__pb2.ReadSnapshotSegmentsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetHistory(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.SnapshotRecords/GetHistory',
+            quiesce_dot_v1_dot_history__pb2.GetHistoryRequest.SerializeToString,
+            quiesce_dot_v1_dot_history__pb2.GetHistoryResponse.FromString,
             options,
             channel_credentials,
             insecure,

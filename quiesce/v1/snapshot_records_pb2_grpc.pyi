@@ -5,6 +5,7 @@ isort:skip_file
 
 from collections import abc as _abc
 from grpc import aio as _aio
+from quiesce.v1 import history_pb2 as _history_pb2
 from quiesce.v1 import snapshot_records_pb2 as _snapshot_records_pb2
 import abc as _abc_1
 import grpc as _grpc
@@ -64,6 +65,10 @@ class SnapshotRecordsStub:
     """Returns everything that the snapshot has of a database, as it is stored: the page of its definition, the owners of
     DICTIONARY keys, and the records. See docs/formats/snapshot.md.
     """
+    GetHistory: _grpc.UnaryUnaryMultiCallable[_history_pb2.GetHistoryRequest, _history_pb2.GetHistoryResponse]
+    """Returns the statements that have changed a database of this cluster, or the versions of one record. It needs no Open.
+    It first waits until the archive has all confirmed writes. Without continuous backup it fails with CHANGE_LOG_OFF.
+    """
 
 @_typing.type_check_only
 class SnapshotRecordsAsyncStub(SnapshotRecordsStub):
@@ -100,6 +105,10 @@ class SnapshotRecordsAsyncStub(SnapshotRecordsStub):
     ReadSegments: _aio.UnaryUnaryMultiCallable[_snapshot_records_pb2.ReadSnapshotSegmentsRequest, _snapshot_records_pb2.ReadSnapshotSegmentsResponse]  # type: ignore[assignment]
     """Returns everything that the snapshot has of a database, as it is stored: the page of its definition, the owners of
     DICTIONARY keys, and the records. See docs/formats/snapshot.md.
+    """
+    GetHistory: _aio.UnaryUnaryMultiCallable[_history_pb2.GetHistoryRequest, _history_pb2.GetHistoryResponse]  # type: ignore[assignment]
+    """Returns the statements that have changed a database of this cluster, or the versions of one record. It needs no Open.
+    It first waits until the archive has all confirmed writes. Without continuous backup it fails with CHANGE_LOG_OFF.
     """
 
 class SnapshotRecordsServicer(metaclass=_abc_1.ABCMeta):
@@ -176,6 +185,16 @@ class SnapshotRecordsServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_snapshot_records_pb2.ReadSnapshotSegmentsResponse, _abc.Awaitable[_snapshot_records_pb2.ReadSnapshotSegmentsResponse]]:
         """Returns everything that the snapshot has of a database, as it is stored: the page of its definition, the owners of
         DICTIONARY keys, and the records. See docs/formats/snapshot.md.
+        """
+
+    @_abc_1.abstractmethod
+    def GetHistory(
+        self,
+        request: _history_pb2.GetHistoryRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_history_pb2.GetHistoryResponse, _abc.Awaitable[_history_pb2.GetHistoryResponse]]:
+        """Returns the statements that have changed a database of this cluster, or the versions of one record. It needs no Open.
+        It first waits until the archive has all confirmed writes. Without continuous backup it fails with CHANGE_LOG_OFF.
         """
 
 def add_SnapshotRecordsServicer_to_server(servicer: SnapshotRecordsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -1,7 +1,7 @@
 """Recoveries: a database of a snapshot, or a part of one, is written into the running cluster.
 
-There are two engines with the same signature: `database.py` for a whole database, and `part.py` for classes and
-records.
+There are three engines with the same signature: `database.py` for a whole database, `part.py` for classes and
+records, and `undo.py` for one statement.
 
     async def recover_…(client: AsyncClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt)
         -> RecoveryReport
@@ -12,5 +12,6 @@ in a daemon. The coordinator checks the rights of the user, and pins the snapsho
 An engine can be cancelled or killed at any point. Another attempt then runs the same request from the start, so an
 engine must accept what an earlier attempt has written.
 
-`diff.py` is no engine, and writes nothing. It compares a snapshot with another one, or with the cluster.
+`diff.py` and `history.py` are no engines, and write nothing. One compares a snapshot with another one, or with the
+cluster. The other lists the statements and the versions in an archive.
 """

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from dataclasses import dataclass
 
 from quiesce.v1.recovery_pb2 import PartChanges
 
 
 @dataclass
-class RecoveryAttempt:
-    """One run of an engine. This class reports nothing and is never fenced. The coordinator's child overrides that.
+class RecoveryAttempt(ABC):
+    """One run of an engine. The coordinator's child implements it.
 
     Attributes:
         job_id: the same in all attempts of a job. Empty in a dry run.
@@ -19,18 +20,21 @@ class RecoveryAttempt:
     job_id: str = ""
     number: int = 1
 
+    @abstractmethod
     def report_progress(self, step: str, done: int = 0, total: int = 0) -> None:
         """Report the step, and its progress in records. It is cheap, and any thread may call it.
 
         An attempt that reports no progress for some minutes is ended.
         """
 
+    @abstractmethod
     def report_changes(self, changes: PartChanges) -> None:
         """Send changes of a dry run to the caller, at most 1 MiB at a time. Blocks while the caller does not read.
 
         Only these messages may have values of records, because only callers with the right `read` get them.
         """
 
+    @abstractmethod
     async def check_ownership(self) -> None:
         """Check that this attempt may still change the cluster. Call it before each change that clients can see.
 

@@ -12,7 +12,7 @@ from itertools import islice
 from quiesce.errors import ConstraintViolated, InvalidDocument
 from quiesce.indexing import build_index_entries, decode_key, plan_index
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, RECORD_BYTES, RECOVERY_KEY_HANDOVERS
-from quiesce.records import RID, Record, RecordKind
+from quiesce.records import RID, RecordKind
 from quiesce.unicode import to_lower_case
 from quiesce.v1.recovery_pb2 import RECORD_ACTION_RELINK, RECORD_ACTION_VIOLATION
 from quiesce_core.recovery.attempt import RecoveryAttempt
@@ -49,7 +49,7 @@ class DraftChecker:
             self._attempt.report_progress("check")
             for change in changes:
                 if problem := self._find_problem(change):
-                    self._add_violation(change.after.rid, problem)
+                    self._add_violation(change.rid, problem)
         for index_name, rid, rival in self._sheet.read_key_rivals():
             self._add_violation(rid, f"{rival} would have the same key in the unique index `{index_name}`")
         for index_name, claims in self._sheet.read_new_keys():
@@ -61,9 +61,9 @@ class DraftChecker:
         """Check the first state of each vertex in a recovery with several writes. Its old edges come later."""
         for changes in self._sheet.read_changes():
             self._attempt.report_progress("check")
-            for action, before, after in changes:
-                plan = self._schema.get_cluster_plan(after.rid.cluster)
-                if action == RECORD_ACTION_RELINK or plan is None or plan.read_fields is None:
+            for rid, action, before, after in changes:
+                plan = self._schema.get_cluster_plan(rid.cluster)
+                if after is None or action == RECORD_ACTION_RELINK or plan is None or plan.read_fields is None:
                     continue
                 if graph.is_vertex(after) and any(graph.is_bag(rule.name, []) for rule in plan.constraints):
                     vertex = MutableVertex(after, graph)
@@ -81,6 +81,10 @@ class DraftChecker:
 
         Records that exchange keys in a circle must share a write.
         """
+        for taker, giver in self._sheet.read_late_handovers():
+            self._add_violation(
+                taker, f"{giver} has its unique key until its edges are gone, which needs several writes"
+            )
         givers: dict[RID, list[RID]] = {}
         handovers = self._sheet.read_key_handovers()
         for taker, giver in islice(handovers, RECOVERY_KEY_HANDOVERS):
@@ -101,10 +105,13 @@ class DraftChecker:
 
     def _find_problem(self, change: PlannedChange) -> str:
         """Return why the nodes would refuse a change, or an empty string. Note its unique keys."""
-        _, before, after = change
+        rid, _, before, after = change
+        plan = self._schema.get_cluster_plan(rid.cluster)
+        if after is None:
+            is_indexed = before is not None and before.kind is RecordKind.DOCUMENT
+            return self._find_class_problem(plan, change) if plan is not None and is_indexed else ""
         if len(after.body) > RECORD_BYTES:
             return f"it would have {len(after.body):,} bytes, and the limit is {RECORD_BYTES:,}"
-        plan = self._schema.get_cluster_plan(after.rid.cluster)
         if after.kind is RecordKind.BLOB:
             return (
                 "" if plan is None or before is not None else f"it is a blob in a record cluster of class `{plan.name}`"
@@ -116,16 +123,18 @@ class DraftChecker:
         keeps_class = before is not None and class_name == validate_and_read_class(before.body, "")
         if not keeps_class and to_lower_case(class_name or "") != to_lower_case("" if plan is None else plan.name):
             return "its @class is not the class of its record cluster, which only an import accepts"
-        return "" if plan is None else self._find_class_problem(plan, before, after)
+        return "" if plan is None else self._find_class_problem(plan, change)
 
-    def _find_class_problem(self, plan: ClassPlan, before: Record | None, after: Record) -> str:
+    def _find_class_problem(self, plan: ClassPlan, change: PlannedChange) -> str:
         if plan.read_fields is None:
             return ""
-        positions, values = plan.field_positions, plan.read_fields(after.body)[1]
-        old_values = None if before is None else plan.read_fields(before.body)[1]
+        rid, _, before, after = change
+        positions = plan.field_positions
+        old_values, values = (None if state is None else plan.read_fields(state.body)[1] for state in (before, after))
         try:
-            check_constraints(plan.constraints, values, positions)
-            if old_values is not None:
+            if values is not None:
+                check_constraints(plan.constraints, values, positions)
+            if values is not None and old_values is not None:
                 check_read_only_unchanged(plan.constraints, old_values, values, positions)
         except ConstraintViolated as error:
             return "it violates a constraint of property `{property}` of class `{class_name}`".format_map(error.fields)
@@ -139,8 +148,8 @@ class DraftChecker:
                 return f"it does not fit the keys of index `{index.name}`"
             self.key_bytes += sum(len(key) + KEY_OVERHEAD_BYTES for key in (*old_keys, *new_keys))
             if index.unique and not index.replaces_duplicates and old_keys != new_keys:
-                self._sheet.add_unique_keys(after.rid, index.name, new_keys - old_keys, claimed=True)
-                self._sheet.add_unique_keys(after.rid, index.name, old_keys - new_keys, claimed=False)
+                self._sheet.add_unique_keys(rid, index.name, new_keys - old_keys, claimed=True)
+                self._sheet.add_unique_keys(rid, index.name, old_keys - new_keys, claimed=False)
         return ""
 
     async def _check_keys_are_free(self, index_name: str, claims: list[tuple[bytes, RID]]) -> None:

@@ -10,28 +10,25 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, Literal, NamedTuple, get_args
 
-import msgspec
-
 from quiesce.errors import UnknownClass
-from quiesce.records import RID
+from quiesce.records import RID, Record, RecordKind
 from quiesce.records.point_database import PageSummary, PointDatabase
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.database_access import DatabaseView
 from quiesce.sql.point_queries import build_visible_definition
 from quiesce.unicode import to_lower_case
+from quiesce.v1 import record_pb2
 from quiesce.v1.database_pb2 import Database
-from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, RecordKind
 from quiesce_core.orientdb.compare import (
     Difference,
     Differences,
     compare_definitions,
-    diff_records,
     pair_records_by_rid,
 )
 from quiesce_core.orientdb.record_text import ExportedRecord
+from quiesce_core.recovery.fields import compare_fields, diff_bodies
 
 ChangeKind = Literal["added", "removed", "changed"]
-_decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 @dataclass(slots=True)
@@ -66,13 +63,13 @@ class RecordDifference(NamedTuple):
     def list_fields(self) -> list[Difference]:
         """Return the fields that differ. For an added or removed record, these are all its fields."""
         if self.before and self.after:
-            return list(_diff_fields(self.before, self.after))
+            return list(diff_bodies(self.before, self.after))
         [record] = filter(None, (self.before, self.after))
-        if record.kind != RECORD_KIND_DOCUMENT:
+        if record.kind != record_pb2.RECORD_KIND_DOCUMENT:
             size = f"{len(record.body)} bytes"
             return [Difference("record", record.rid, "value", *((size, None) if self.before else (None, size)))]
         empty = record._replace(body=b"{}")
-        return [field for field in _diff_fields(self.before or empty, self.after or empty) if field.path != "@class"]
+        return [field for field in diff_bodies(self.before or empty, self.after or empty) if field.path != "@class"]
 
 
 class DatabaseDiff:
@@ -196,26 +193,15 @@ def _read_view(view: DatabaseView, owners: Mapping[int, str]) -> Iterator[Export
     for cluster_id in sorted(cluster.id for cluster in clusters):
         for batch in view.scan(cluster=cluster_id):
             for record in batch:
-                yield ExportedRecord(*record.rid, record.version, RecordKind.ValueType(record.kind), record.body, 0)
+                kind = record_pb2.RecordKind.ValueType(record.kind)
+                yield ExportedRecord(*record.rid, record.version, kind, record.body, 0)
 
 
 def _has_other_content(before: ExportedRecord, after: ExportedRecord) -> bool:
     if before.kind != after.kind or before.body == after.body:
         return before.kind != after.kind
-    if before.kind != RECORD_KIND_DOCUMENT:
-        return True
-    # An UPDATE may have changed millions of records. Most differ in a simple value, which is much faster to see.
-    fields_before, fields_after = _decode_fields(before.body), _decode_fields(after.body)
-    for name in fields_before.keys() & fields_after.keys() - {"@fieldTypes"}:
-        values = bytes(fields_before[name]), bytes(fields_after[name])
-        if values[0] != values[1] and not any(value[0] in b"[{" or b"\\" in value for value in values):
-            return True
-    return any(_diff_fields(before, after))
-
-
-def _diff_fields(before: ExportedRecord, after: ExportedRecord) -> Iterator[Difference]:
-    # A recovery may put the edges of a vertex back in another order.
-    return diff_records(before, after, versions=False, bag_order=False)
+    old, new = (Record(RID(*side[:2]), 0, RecordKind(side.kind), side.body) for side in (before, after))
+    return any(compare_fields(old, new))
 
 
 def _name_cluster_owners(database: Database) -> dict[int, str]:

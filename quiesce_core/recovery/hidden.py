@@ -23,6 +23,11 @@ def get_target(request: RecoverRequest) -> str:
     return request.target or request.database
 
 
+def is_whole_database(request: RecoverRequest) -> bool:
+    """Return whether a request is for a whole database, and neither for a part nor for an undo."""
+    return not request.HasField("selection") and not request.HasField("undo")
+
+
 def format_hidden_name(job_id: str, attempt_number: int) -> str:
     """Return the name of the hidden database of an attempt."""
     return f"{_HIDDEN_PREFIX}{job_id.removeprefix(RECOVERY_ID_PREFIX)}-{attempt_number}"

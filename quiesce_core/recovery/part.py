@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Iterable, Sequence
+from collections.abc import AsyncGenerator, Iterator, Sequence
 from itertools import chain
 
 from quiesce.client import AsyncClient
@@ -21,22 +21,27 @@ from quiesce.errors import (
     PartOfOtherDatabase,
     RecordsConflict,
     RecordsViolateSchema,
+    UndoConflict,
     UnknownDatabase,
     wrap_errors_after_change,
 )
-from quiesce.records import RID
+from quiesce.records import RID, Record
+from quiesce.records.changes import generate_statement_id
 from quiesce.records.point_database import PointDatabase
 from quiesce.sql.point_queries import build_visible_definition
 from quiesce.text import format_amount
 from quiesce.v1.database_pb2 import SchemaChange
 from quiesce.v1.recovery_pb2 import (
     RECORD_ACTION_CONFLICT,
+    RECORD_ACTION_DELETE,
     RECORD_ACTION_OMIT,
     RECORD_ACTION_OVERWRITE,
     RECORD_ACTION_PUT_BACK,
     RECORD_ACTION_RELINK,
+    RECORD_ACTION_REVERT,
     RECORD_ACTION_SKIP,
     RECORD_ACTION_VIOLATION,
+    RECORD_ACTION_WRITTEN_SINCE,
     PartChanges,
     PartReport,
     PlannedRecord,
@@ -48,10 +53,11 @@ from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.recovery import part_schema
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.checks import DraftChecker
+from quiesce_core.recovery.fields import FieldDifference, add_field_changes, compare_fields
 from quiesce_core.recovery.hidden import get_target
-from quiesce_core.recovery.planning import PlannedChange, PlanRules
+from quiesce_core.recovery.planning import PlannedChange, PlanRules, WantedRecord
 from quiesce_core.recovery.selection import PartSelector, check_selection
-from quiesce_core.recovery.vertices import FieldDifference, GraphSchema, compare_fields, list_link_targets
+from quiesce_core.recovery.vertices import GraphSchema, list_link_targets
 from quiesce_core.recovery.worksheet import Worksheet, batch_items, open_worksheet
 from quiesce_core.recovery.writer import LiveDatabase, PartWriter
 from quiesce_core.repository.recovery_point import RecoveryPoint
@@ -61,8 +67,16 @@ from quiesce_core.snapshot.pages import FULL_STATE_LEVEL
 
 # If the cluster may not know all versions that a record has had, its version rises by this much.
 _UNKNOWN_VERSIONS_JUMP = 1_000_000
-# A dry run shows so many fields of a record, and so many bytes of a name or a value. A message then has below 1 MiB.
-_SHOWN_FIELDS, _SHOWN_BYTES, _CHANGES_PER_MESSAGE = 20, 120, 100
+# A message of a dry run then has below 1 MiB.
+_CHANGES_PER_MESSAGE = 100
+# What prevents a recovery, and what it leaves out or overwrites. A dry run shows these notes before the changes.
+_LEADING_NOTES = (
+    RECORD_ACTION_VIOLATION,
+    RECORD_ACTION_CONFLICT,
+    RECORD_ACTION_OMIT,
+    RECORD_ACTION_SKIP,
+    RECORD_ACTION_OVERWRITE,
+)
 # A report names so many classes, because the cluster stores it.
 _NAMED_CLASSES = 20
 
@@ -90,22 +104,15 @@ async def recover_part(
     lineage = Lineage.from_member_list(members)
     _refuse_other_database(request, part_schema.find_history_problem(manifest, lineage))
     try:
-        live = LiveDatabase(client, DatabaseSchema(await client.database(name)))
+        live = LiveDatabase(client, DatabaseSchema(await client.database(name)), generate_statement_id())
     except UnknownDatabase:
         raise PartOfOtherDatabase(database=request.database, detail=f"the cluster has no database `{name}`") from None
     _refuse_other_database(request, part_schema.find_identity_problem(old, live.schema))
     knows_versions = manifest.cluster_id == lineage.cluster_id and part_schema.has_full_state(manifest)
     with open_worksheet() as sheet:
-        recovery = _PartRecovery(request, attempt, old, live, sheet, 1 if knows_versions else _UNKNOWN_VERSIONS_JUMP)
+        recovery = PartRecovery(request, attempt, old, live, sheet, 1 if knows_versions else _UNKNOWN_VERSIONS_JUMP)
         await recovery.select_records(source)
-        await recovery.plan_changes()
-        if request.dry_run:
-            await recovery.report_changes()
-        recovery.check_plan()
-        if not request.dry_run:
-            await recovery.write_changes()
-        part = recovery.build_report()
-    return RecoveryReport(database=name, records=part.put_back + part.overwritten + part.relinked, part=part)
+        return await recovery.apply_tasks()
 
 
 def _refuse_other_database(request: RecoverRequest, problem: str) -> None:
@@ -113,8 +120,8 @@ def _refuse_other_database(request: RecoverRequest, problem: str) -> None:
         raise PartOfOtherDatabase(database=request.database, detail=problem)
 
 
-class _PartRecovery:
-    """The steps of a recovery, in their order."""
+class PartRecovery:
+    """The steps of a recovery, in their order. An undo fills the worksheet itself, and then calls `apply_tasks`."""
 
     def __init__(
         self,
@@ -130,20 +137,37 @@ class _PartRecovery:
         self._old = old
         self._live = live
         self._sheet = sheet
-        self._rules = PlanRules(GraphSchema(old, live.schema), request.on_conflict, sheet.find_wanted)
+        self.graph = GraphSchema(old, live.schema)
+        self._rules = PlanRules(self.graph, request.on_conflict, sheet.find_wanted)
         self._writer = PartWriter(live, sheet, self._rules, attempt, version_jump=version_jump)
         self._schema_changes: list[SchemaChange] = []
         self._is_atomic = True
         self._dangling_links = 0
 
     async def select_records(self, source: PointDatabase) -> None:
+        """Fill the worksheet with the selection of the request."""
         selector = PartSelector(source, self._live, self._sheet, self._rules, self._attempt)
         await selector.select_records(self._request.selection)
         await selector.add_related_records(self._request.selection.with_links)
         problem = part_schema.find_owner_problem(self._old, self._live.schema, self._sheet.list_wanted_clusters())
         _refuse_other_database(self._request, problem)
 
-    async def plan_changes(self) -> None:
+    async def apply_tasks(self) -> RecoveryReport:
+        """Draft and check the tasks of the worksheet. Then write the changes, or report them in a dry run."""
+        await self._plan_changes()
+        if self._request.dry_run:
+            await self._report_changes()
+        self._check_plan()
+        if not self._request.dry_run:
+            await self._write_changes()
+        return RecoveryReport(
+            database=self._live.schema.name,
+            records=self._sheet.count_changes(),
+            part=self._build_report(),
+            statement_id=self._live.statement_id if self._writer.write_count else 0,
+        )
+
+    async def _plan_changes(self) -> None:
         selection, old, sheet = self._request.selection, self._old, self._sheet
         await self._writer.draft_changes()
         # A whole class comes back even if it had no records.
@@ -155,9 +179,12 @@ class _PartRecovery:
         schema = part_schema.preview_schema(self._live.schema, self._schema_changes)
         checker = DraftChecker(self._live, sheet, schema, self._attempt)
         await checker.check_changes()
-        self._is_atomic = checker.key_bytes <= MAX_INDEX_KEY_BYTES and await self._writer.fits_one_write()
+        # One large write never succeeds while clients change its records. So an undo is as atomic as its statement.
+        statement = self._request.undo.found
+        may_be_atomic = statement.first == statement.last and checker.key_bytes <= MAX_INDEX_KEY_BYTES
+        self._is_atomic = may_be_atomic and await self._writer.fits_one_write()
         if not self._is_atomic:
-            checker.check_vertices_without_edges(self._rules.graph)
+            checker.check_vertices_without_edges(self.graph)
             checker.order_key_handovers()
         for changes in sheet.read_changes():
             self._attempt.report_progress("check")
@@ -165,14 +192,14 @@ class _PartRecovery:
 
     async def _count_dangling_links(self, changes: Sequence[PlannedChange]) -> int:
         """Return how many links of recovered records will lead to missing records."""
-        links = [
-            link for action, _, after in changes if action != RECORD_ACTION_RELINK for link in list_link_targets(after)
-        ]
-        drafted_ids = {record.rid for record in self._sheet.read_changed_records(set(links))}
-        missing_ids = await self._live.find_missing(set(links) - drafted_ids)
+        records = (after for _, action, _, after in changes if after and action != RECORD_ACTION_RELINK)
+        links = [link for record in records for link in list_link_targets(record)]
+        drafted = {rid: record is not None for rid, record in self._sheet.read_changed_records(set(links))}
+        missing_ids = await self._live.find_missing(set(links) - drafted.keys())
+        missing_ids.update(rid for rid, exists in drafted.items() if not exists)
         return sum(link in missing_ids for link in links)
 
-    async def report_changes(self) -> None:
+    async def _report_changes(self) -> None:
         count = 0
         async with contextlib.aclosing(self._describe_changes()) as batches:
             async for records in batches:
@@ -182,41 +209,51 @@ class _PartRecovery:
                     return
 
     async def _describe_changes(self) -> AsyncGenerator[list[PlannedRecord]]:
-        """Yield what prevents the recovery, then what it leaves out, then what it writes."""
-        for action in (RECORD_ACTION_VIOLATION, RECORD_ACTION_CONFLICT, RECORD_ACTION_OMIT, RECORD_ACTION_SKIP):
-            for notes in batch_items(self._sheet.read_notes(action), max_count=_CHANGES_PER_MESSAGE):
-                messages = {rid: self._describe_record(rid, action, detail) for rid, _, detail in notes}
-                if action in (RECORD_ACTION_CONFLICT, RECORD_ACTION_SKIP):
-                    await self._describe_differences(messages)
+        """Yield the notes that matter most, then what the recovery writes, then what was written since."""
+        for action in _LEADING_NOTES:
+            for messages in self._describe_notes(action):
+                if action not in (RECORD_ACTION_VIOLATION, RECORD_ACTION_OMIT):
+                    await self._describe_conflicts(messages)
                 yield list(messages.values())
-        described_changes = (
-            _add_fields(self._describe_record(after.rid, action), compare_fields(before, after))
-            for action, before, after in chain.from_iterable(self._sheet.read_changes())
-        )
-        for records in batch_items(described_changes, max_count=_CHANGES_PER_MESSAGE):
-            yield records
+        for changes in self._sheet.read_changes():
+            for batch in batch_items(changes, max_count=_CHANGES_PER_MESSAGE):
+                records = [self._describe_record(change.rid, change.action) for change in batch]
+                for message, change in zip(records, batch, strict=True):
+                    add_field_changes(message, compare_fields(change.before, change.after))
+                yield records
+        for messages in self._describe_notes(RECORD_ACTION_WRITTEN_SINCE):
+            yield list(messages.values())
 
-    async def _describe_differences(self, messages: dict[RID, PlannedRecord]) -> None:
+    def _describe_notes(self, action: RecordAction.ValueType) -> Iterator[dict[RID, PlannedRecord]]:
+        for notes in batch_items(self._sheet.read_notes(action), max_count=_CHANGES_PER_MESSAGE):
+            yield {rid: self._describe_record(rid, action, detail) for rid, _, detail in notes}
+
+    async def _describe_conflicts(self, messages: dict[RID, PlannedRecord]) -> None:
         async for records in self._live.read_records(messages):
             for rid, current in records.items():
-                if (wanted := self._sheet.find_wanted(rid)) is not None:
-                    _add_fields(messages[rid], self._rules.graph.list_differences(current, wanted))
+                if (task := self._sheet.find_task(rid)) is not None:
+                    add_field_changes(messages[rid], self._list_differences(current, task))
+
+    def _list_differences(self, current: Record, task: WantedRecord) -> list[FieldDifference]:
+        if task.reversal is None:
+            return self.graph.list_differences(current, task.record)
+        return list(compare_fields(current, task.record, task.reversal.field_writers))
 
     def _describe_record(self, rid: RID, action: RecordAction.ValueType, detail: str = "") -> PlannedRecord:
         owner = self._old.owners.get(rid.cluster) or self._live.schema.owners.get(rid.cluster)
         class_name = "" if owner is None else owner.name
         return PlannedRecord(id=rid.to_proto(), class_name=class_name, action=action, detail=detail)
 
-    def check_plan(self) -> None:
+    def _check_plan(self) -> None:
         for action, error_class in (
-            (RECORD_ACTION_CONFLICT, RecordsConflict),
+            (RECORD_ACTION_CONFLICT, UndoConflict if self._request.HasField("undo") else RecordsConflict),
             (RECORD_ACTION_VIOLATION, RecordsViolateSchema),
         ):
             if (note := next(self._sheet.read_notes(action), None)) is not None:
                 records = format_amount(self._sheet.count_action(action), "records")
                 raise error_class(records=records, rid=note.rid, detail=note.detail)
 
-    async def write_changes(self) -> None:
+    async def _write_changes(self) -> None:
         if self._schema_changes:
             await self._attempt.check_ownership()
             await self._live.client.alter_schema(self._live.schema.name, self._schema_changes)
@@ -228,7 +265,7 @@ class _PartRecovery:
             with wrap_errors_after_change(change, happened=bool(self._writer.write_count or self._schema_changes)):
                 raise
 
-    def build_report(self) -> PartReport:
+    def _build_report(self) -> PartReport:
         count = self._sheet.count_action
         class_names = [change.create_class.name for change in self._schema_changes if change.HasField("create_class")]
         return PartReport(
@@ -236,6 +273,8 @@ class _PartRecovery:
             put_back=count(RECORD_ACTION_PUT_BACK),
             overwritten=count(RECORD_ACTION_OVERWRITE),
             relinked=count(RECORD_ACTION_RELINK),
+            reverted=count(RECORD_ACTION_REVERT),
+            deleted=count(RECORD_ACTION_DELETE),
             skipped=count(RECORD_ACTION_SKIP),
             omitted=count(RECORD_ACTION_OMIT),
             dangling_links=self._dangling_links,
@@ -243,16 +282,3 @@ class _PartRecovery:
             created_class_count=len(class_names),
             atomic=self._is_atomic,
         )
-
-
-def _add_fields(message: PlannedRecord, differences: Iterable[FieldDifference]) -> PlannedRecord:
-    # The message has the class already.
-    fields = [field for field in differences if field.name != "@class" or field.before]
-    for name, before, after in fields[:_SHOWN_FIELDS]:
-        message.fields.add(name=_shorten(name.encode()), before=_shorten(before), after=_shorten(after))
-    message.more_fields = len(fields[_SHOWN_FIELDS:])
-    return message
-
-
-def _shorten(text: bytes) -> str:
-    return text.decode() if len(text) <= _SHOWN_BYTES else text[:_SHOWN_BYTES].decode(errors="ignore") + "…"

@@ -125,9 +125,9 @@ def _collect_missing_classes(old: DatabaseSchema, live: DatabaseSchema, names: l
 
 def _keep_clusters(definition: ClassDefinition, cluster_ids: Collection[int]) -> ClassDefinition:
     """Return a class without the record clusters whose ids are in use for something else."""
-    kept = ClassDefinition()
-    kept.CopyFrom(definition)
-    kept.cluster_ids[:] = [cluster_id for cluster_id in definition.cluster_ids if cluster_id in cluster_ids]
-    if kept.default_cluster_id not in cluster_ids:
-        kept.ClearField("default_cluster_id")
-    return kept
+    reduced = ClassDefinition()
+    reduced.CopyFrom(definition)
+    reduced.cluster_ids[:] = [cluster_id for cluster_id in definition.cluster_ids if cluster_id in cluster_ids]
+    if reduced.default_cluster_id not in cluster_ids:
+        reduced.ClearField("default_cluster_id")
+    return reduced

@@ -2,65 +2,118 @@
 
 The rules:
 
-* A missing record is put back. A selected record that exists and differs is a conflict. Nothing is ever deleted.
+* A missing record is put back. A selected record that exists and differs is a conflict. Only an undo deletes.
 * A vertex that is put back or overwritten keeps its live bags. Then its old edges are added one by one.
 * An edge is added to the bags of both of its ends in the same write. So every write leaves a consistent graph.
 * An edge with a missing end is omitted.
 
-The result does not depend on how the tasks are divided into writes, if their order stays: records, edges, bag links.
+An undo has further tasks, which `tracing.py` makes:
+
+* Fields get their old values one by one. A field that was changed after the statement is a conflict.
+* A record that the statement has created is deleted. It is a conflict if it was written since. An edge leaves the bags
+  of its ends in the same write, and a vertex is deleted only without edges or together with them.
+
+The result does not depend on how the tasks are divided into writes, if their order stays: see `Stage`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from enum import IntEnum
 from typing import NamedTuple
 
 from quiesce.records import RID, Record
+from quiesce.records.changes import format_statement_id
 from quiesce.v1.recovery_pb2 import (
     ON_CONFLICT_OVERWRITE,
     ON_CONFLICT_SKIP,
     RECORD_ACTION_CONFLICT,
+    RECORD_ACTION_DELETE,
     RECORD_ACTION_OMIT,
     RECORD_ACTION_OVERWRITE,
     RECORD_ACTION_PUT_BACK,
     RECORD_ACTION_RELINK,
+    RECORD_ACTION_REVERT,
     RECORD_ACTION_SKIP,
     OnConflict,
     RecordAction,
 )
+from quiesce_core.recovery.fields import compare_fields, copy_fields
 from quiesce_core.recovery.vertices import OPPOSITE_DIRECTIONS, GraphSchema, MutableVertex, is_record_id
 
 
+class Stage(IntEnum):
+    """The order of the tasks."""
+
+    RECORDS = 0
+    EDGES = 1
+    LINKS = 2
+    VERTEX_DELETIONS = 3
+
+
+class Reversal(NamedTuple):
+    """What a statement has done to a record that it has not deleted. A writer is a later statement, or 0 for none."""
+
+    # A body with the values that the statement has given to the fields. None: the statement has created the record.
+    after: bytes | None
+    # The fields that the statement has changed, without bags.
+    field_writers: dict[str, int]
+    # For a created record: who has written it since.
+    record_writer: int = 0
+
+
 class WantedRecord(NamedTuple):
-    """A record as it was. If it is not `selected`, an edge or a link brings it, and only if it is missing."""
+    """A record as it was. If it is not `selected`, an edge or a link brings it, and only if it is missing.
+
+    With a `reversal`, only some of its fields come back. Or it is deleted, and `record` is as the statement left it.
+    """
 
     record: Record
     selected: bool
+    reversal: Reversal | None = None
+
+    @property
+    def deletes(self) -> bool:
+        """Whether the record must go."""
+        return self.reversal is not None and self.reversal.after is None
 
 
 class WantedLink(NamedTuple):
-    """A link that a bag had `times` times: to an edge that still exists, or to the other end of a lightweight edge."""
+    """A link that a bag had `times` times: to an edge that still exists, or to the other end of a lightweight edge.
+
+    The bag gets the link at least so often. With `at_most`, it loses the further ones.
+    """
 
     vertex: RID
     bag: str
     target: RID
     times: int
+    at_most: bool = False
 
 
 PartTask = WantedRecord | WantedLink
 
 
 class PlannedChange(NamedTuple):
-    """A record to write. `before` is None if it is missing. Then `after` has the version of the wanted record."""
+    """A record to write. `before` is None if it is missing. Then `after` has the version of the wanted record.
 
+    `after` is None if the record is deleted.
+    """
+
+    rid: RID
     action: RecordAction.ValueType
     before: Record | None
-    after: Record
+    after: Record | None
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the new body."""
+        return 0 if self.after is None else len(self.after.body)
 
 
 class PlanNote(NamedTuple):
-    """Why a record is not written. `detail` has no values of records."""
+    """Why a record is not written, or what else the user should know about it. `detail` has no values of records."""
 
     rid: RID
     action: RecordAction.ValueType
@@ -88,8 +141,9 @@ class PlanRules:
     find_wanted: Callable[[RID], Record | None]
 
 
-def list_ids_to_read(tasks: Iterable[PartTask], live: Mapping[RID, Record], graph: GraphSchema) -> set[RID]:
+def list_ids_to_read(tasks: Iterable[PartTask], live: Mapping[RID, Record], rules: PlanRules) -> set[RID]:
     """Return the ids of the live records that `plan_write` needs. Call it again with them: an edge may have moved."""
+    graph = rules.graph
 
     def iterate_ids(task: PartTask) -> Iterator[RID]:
         if isinstance(task, WantedLink):
@@ -102,6 +156,10 @@ def list_ids_to_read(tasks: Iterable[PartTask], live: Mapping[RID, Record], grap
         # A task attaches an edge to both ends, so its effect must not depend on what other tasks read.
         if (current := live.get(rid)) is not None:
             yield from graph.find_ends(current).values()
+            if isinstance(task, WantedRecord) and task.deletes and rules.on_conflict == ON_CONFLICT_OVERWRITE:
+                for bag in MutableVertex(current, graph).bags.values() if graph.is_vertex(current) else ():
+                    yield from bag
+                    yield from (end for link in bag if link in live for end in graph.find_ends(live[link]).values())
 
     return {rid for task in tasks for rid in iterate_ids(task) if is_record_id(rid)}
 
@@ -110,9 +168,19 @@ def plan_write(tasks: Sequence[PartTask], live: Mapping[RID, Record], rules: Pla
     """Return the write that does some tasks. `live` has the records of `list_ids_to_read` that exist."""
     planner = _WritePlanner(live, rules)
     for task in tasks:
-        if planner.recover_record(task) if isinstance(task, WantedRecord) else planner.recover_link(task):
+        if planner.run_task(task):
             planner.plan.effective_tasks.append(task)
     return planner.finish()
+
+
+def _list_sides(link: WantedLink) -> list[tuple[RID, str, RID]]:
+    """Return the vertex, the bag and the listed record for both ends of a lightweight edge."""
+    direction, _, label = link.bag.partition("_")
+    return [link[:3], (link.target, f"{OPPOSITE_DIRECTIONS[direction]}_{label}", link.vertex)]
+
+
+def _name_writer(statement_id: int) -> str:
+    return f"statement {format_statement_id(statement_id)}" if statement_id else "a later write"
 
 
 class _WritePlanner:
@@ -130,7 +198,20 @@ class _WritePlanner:
         self._actions: dict[RID, RecordAction.ValueType] = {}
         self._expected: set[RID] = set()
 
-    def recover_record(self, task: WantedRecord) -> bool:
+    def run_task(self, task: PartTask) -> bool:
+        if isinstance(task, WantedLink):
+            return self._remove_link(task) if task.at_most else self._recover_link(task)
+        if task.reversal is None:
+            return self._recover_record(task)
+        # A later deletion stays.
+        if (current := self._records.get(task.record.rid)) is None:
+            return False
+        if task.reversal.after is None:
+            return self._delete_created_record(current, task.record, task.reversal.record_writer)
+        after, writers = replace(task.record, body=task.reversal.after), task.reversal.field_writers
+        return bool(writers) and self._revert_fields(current, task.record, after, writers)
+
+    def _recover_record(self, task: WantedRecord) -> bool:
         wanted, graph = task.record, self._graph
         current = self._records.get(wanted.rid)
         if current is not None and not (task.selected and graph.list_differences(current, wanted)):
@@ -138,21 +219,71 @@ class _WritePlanner:
         if current is not None and self._rules.on_conflict != ON_CONFLICT_OVERWRITE:
             is_skipped = self._rules.on_conflict == ON_CONFLICT_SKIP
             return self._add_note(wanted.rid, RECORD_ACTION_SKIP if is_skipped else RECORD_ACTION_CONFLICT)
+        return self._store_record(
+            current, wanted, RECORD_ACTION_PUT_BACK if current is None else RECORD_ACTION_OVERWRITE
+        )
+
+    def _revert_fields(self, current: Record, before: Record, after: Record, writers: Mapping[str, int]) -> bool:
+        # A field that holds edges now is never replaced. A field that has its old value needs nothing.
+        vertex = self._get_vertex(current.rid) if any(name.startswith(("out_", "in_")) for name in writers) else None
+        plain_names = [name for name in writers if vertex is None or name not in vertex.bags]
+        names = [difference.name for difference in compare_fields(current, before, plain_names)]
+        # The archive may lack the latest writes, so the live values count, too.
+        changed_names = {difference.name for difference in compare_fields(current, after, names)}
+        if conflicts := [name for name in names if writers[name] or name in changed_names]:
+            detail = f"{_name_writer(writers[conflicts[0]])} has changed `{conflicts[0]}`"
+            if not self._resolve_conflict(current.rid, detail):
+                names = [name for name in names if name not in conflicts]
+        return bool(names) and self._store_record(current, copy_fields(current, before, names), RECORD_ACTION_REVERT)
+
+    def _delete_created_record(self, current: Record, created: Record, writer: int) -> bool:
+        # Earlier tasks have removed the edges that the statement has created.
+        vertex = self._get_vertex(current.rid)
+        links = [] if vertex is None else [(name, target) for name, bag in vertex.bags.items() for target in bag]
+        if writer or self._graph.list_differences(current, created):
+            detail = f"{_name_writer(writer)} has written it"
+        else:
+            detail = f"its edge {links[0][1]} stays" if links else ""
+        if detail and not self._resolve_conflict(current.rid, detail):
+            return False
+        for bag, target in links:
+            edge = self._records.get(target)
+            if edge is not None and current.rid in self._graph.find_ends(edge).values():
+                self._delete_record(edge)
+            else:
+                self._remove_link(WantedLink(current.rid, bag, target, 0))
+        self._delete_record(current)
+        return True
+
+    def _resolve_conflict(self, rid: RID, detail: str) -> bool:
+        """Note a conflict of an undo. Return whether the later write is overwritten."""
+        actions = {ON_CONFLICT_OVERWRITE: RECORD_ACTION_OVERWRITE, ON_CONFLICT_SKIP: RECORD_ACTION_SKIP}
+        self._add_note(rid, actions.get(self._rules.on_conflict, RECORD_ACTION_CONFLICT), detail)
+        return self._rules.on_conflict == ON_CONFLICT_OVERWRITE
+
+    def _delete_record(self, record: Record) -> None:
+        self._detach_edge(record, {})
+        del self._records[record.rid]
+        self._vertices.pop(record.rid, None)
+        self._actions[record.rid] = RECORD_ACTION_DELETE
+
+    def _store_record(self, current: Record | None, wanted: Record, action: RecordAction.ValueType) -> bool:
+        graph = self._graph
         if obstacle := self._find_obstacle(wanted):
             return self._add_note(wanted.rid, RECORD_ACTION_OMIT, obstacle)
         if current is not None:
-            self._detach_moved_edge(current, wanted)
+            self._detach_edge(current, graph.find_ends(wanted))
         if graph.is_vertex(wanted):
             vertex = MutableVertex(wanted, graph)
             vertex.replace_bags(self._get_vertex(wanted.rid))
             self._vertices[wanted.rid] = vertex
         self._records[wanted.rid] = wanted
-        self._actions[wanted.rid] = RECORD_ACTION_PUT_BACK if current is None else RECORD_ACTION_OVERWRITE
+        self._actions[wanted.rid] = action
         self._attach_edge(wanted)
         self._expected.update(graph.find_ends(wanted).values())
         return True
 
-    def recover_link(self, link: WantedLink) -> bool:
+    def _recover_link(self, link: WantedLink) -> bool:
         if link.vertex not in self._records:
             return False
         target = self._records.get(link.target)
@@ -160,15 +291,12 @@ class _WritePlanner:
             return self._add_note(
                 link.target, RECORD_ACTION_OMIT, f"it is missing, and {link.vertex} had an edge to it"
             )
-        direction, _, label = link.bag.partition("_")
+        direction = link.bag.partition("_")[0]
         if self._graph.is_edge(link.target):
             if self._graph.find_ends(target).get(direction) != link.vertex:
                 return self._add_note(link.target, RECORD_ACTION_OMIT, f"the edge no longer joins {link.vertex}")
             return self._attach_edge(target)
-        sides = [
-            (link.vertex, link.bag, link.target),
-            (link.target, f"{OPPOSITE_DIRECTIONS[direction]}_{label}", link.vertex),
-        ]
+        sides = _list_sides(link)
         for rid, bag, _ in sides:
             if (vertex := self._get_vertex(rid)) is not None and not vertex.accepts_links(bag):
                 return self._add_note(link.target, RECORD_ACTION_OMIT, f"field `{bag}` of {rid} holds another value")
@@ -177,12 +305,27 @@ class _WritePlanner:
             self._expected.update((link.vertex, link.target))
         return any(changes)
 
+    def _remove_link(self, link: WantedLink) -> bool:
+        target = self._records.get(link.target)
+        # The end of an edge must list it.
+        is_end = target is not None and self._graph.find_ends(target).get(link.bag.partition("_")[0]) == link.vertex
+        times, changed = max(link.times, int(is_end)), False
+        for rid, bag, listed in _list_sides(link):
+            if (vertex := self._get_vertex(rid)) is not None and vertex.count_links(bag, listed) > times:
+                vertex.set_link_count(bag, listed, times)
+                self._actions.setdefault(rid, RECORD_ACTION_RELINK)
+                changed = True
+        if changed and target is not None:
+            self._expected.add(link.target)
+        return changed
+
     def finish(self) -> WritePlan:
         for rid, action in self._actions.items():
-            after = self._records[rid]
-            if (vertex := self._vertices.get(rid)) is not None:
+            before, after = self._live.get(rid), self._records.get(rid)
+            if after is not None and (vertex := self._vertices.get(rid)) is not None:
                 after = replace(after, body=vertex.encode(self._get_wanted_vertex(rid)))
-            self.plan.changes.append(PlannedChange(action, self._live.get(rid), after))
+            if before is not None or after is not None:
+                self.plan.changes.append(PlannedChange(rid, action, before, after))
         self.plan.expected = [self._live[rid] for rid in sorted(self._expected - self._actions.keys())]
         return self.plan
 
@@ -211,10 +354,9 @@ class _WritePlanner:
             self._expected.add(edge.rid)
         return changed
 
-    def _detach_moved_edge(self, current: Record, wanted: Record) -> None:
-        wanted_ends = self._graph.find_ends(wanted)
+    def _detach_edge(self, current: Record, remaining_ends: Mapping[str, RID]) -> None:
         for direction, end in self._graph.find_ends(current).items():
-            vertex = None if end == wanted_ends.get(direction) else self._get_vertex(end)
+            vertex = None if end == remaining_ends.get(direction) else self._get_vertex(end)
             while vertex is not None and (bag := vertex.find_bag(direction, current.rid)) is not None:
                 vertex.set_link_count(bag, current.rid, 0)
                 self._actions.setdefault(end, RECORD_ACTION_RELINK)

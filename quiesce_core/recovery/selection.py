@@ -21,7 +21,7 @@ from quiesce.v1 import record_pb2
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.recovery_pb2 import ON_CONFLICT_OVERWRITE, RecoverySelection
 from quiesce_core.recovery.attempt import RecoveryAttempt
-from quiesce_core.recovery.planning import PlanRules, WantedLink, WantedRecord
+from quiesce_core.recovery.planning import PlanRules, Stage, WantedLink, WantedRecord
 from quiesce_core.recovery.vertices import MutableVertex, is_record_id, list_link_targets
 from quiesce_core.recovery.worksheet import Worksheet, batch_items
 from quiesce_core.recovery.writer import LiveDatabase
@@ -109,7 +109,7 @@ class PartSelector:
             clusters = {cluster for name in selection.classes for cluster in self._schema.list_class_clusters(name)}
             async for records in self._read_pages(lambda page: page.cluster in clusters):
                 self._sheet.add_wanted_records(
-                    (WantedRecord(record, selected=True), 0, self._graph.is_edge(record.rid)) for record in records
+                    (WantedRecord(record, selected=True), 0, self._choose_stage(record)) for record in records
                 )
 
     async def add_related_records(self, link_depth: int) -> None:
@@ -119,8 +119,8 @@ class PartSelector:
         """
         for depth in range(link_depth + 1):
             has_records = False
-            for edges in (False, True):
-                for batch in self._sheet.read_wanted_records(depth, edges=edges):
+            for stage in (Stage.RECORDS, Stage.EDGES):
+                for batch in self._sheet.read_wanted_records(depth, stage):
                     has_records = True
                     self._attempt.report_progress("select")
                     await self._request_related_records(batch, depth, follow_links=depth < link_depth)
@@ -129,11 +129,14 @@ class PartSelector:
                 break
         await self._add_newer_edges()
 
+    def _choose_stage(self, record: Record) -> Stage:
+        return Stage.EDGES if self._graph.is_edge(record.rid) else Stage.RECORDS
+
     async def _request_matches(self, class_name: str, condition: str) -> None:
         # The line break ends a comment in the condition.
         statement = f"SELECT FROM {quote_identifier_or_keyword(class_name)} WHERE {condition}\n"
         ids = (row.rid for row in query_point_database(self._source, statement) if row.rid is not None)
-        async for batch in _iterate_in_thread(batch_items(ids)):
+        async for batch in iterate_in_thread(batch_items(ids)):
             self._sheet.request_records(batch, 0, selected=True)
 
     async def _load_requested_records(self) -> None:
@@ -144,7 +147,7 @@ class PartSelector:
         async for records in self._read_pages(lambda page: (page.cluster, page.page) in pages):
             requests = self._sheet.find_requests(records[0].rid, records[-1].rid)
             self._sheet.add_wanted_records(
-                (WantedRecord(record, request[1]), request[0], self._graph.is_edge(record.rid))
+                (WantedRecord(record, request[1]), request[0], self._choose_stage(record))
                 for record in records
                 if (request := requests.get(record.rid)) is not None
             )
@@ -154,11 +157,11 @@ class PartSelector:
         pages = [
             page for page in self._source.list_pages() if page.cluster in self._schema.clusters and is_needed(page)
         ]
-        async for records in _iterate_in_thread(self._source.read_pages(pages)):
+        async for records in iterate_in_thread(self._source.read_pages(pages)):
             yield list(map(Record.from_proto, records))
 
     async def _request_related_records(self, batch: list[WantedRecord], depth: int, *, follow_links: bool) -> None:
-        records = {record.rid: record for record, _ in batch if follow_links or self._graph.is_vertex(record)}
+        records = {record.rid: record for record, _, _ in batch if follow_links or self._graph.is_vertex(record)}
         bags = {
             rid: MutableVertex(record, self._graph).bags
             for rid, record in records.items()
@@ -210,7 +213,7 @@ def _list_links(vertex: RID, bags: dict[str, Counter[RID]]) -> Iterator[WantedLi
     return (WantedLink(vertex, name, target, times) for name, bag in bags.items() for target, times in bag.items())
 
 
-async def _iterate_in_thread(items: Iterator[Item]) -> AsyncGenerator[Item]:
+async def iterate_in_thread(items: Iterator[Item]) -> AsyncGenerator[Item]:
     """Yield the items of an iterator that blocks. The event loop must stay free for the client, and to cancel."""
     while (item := await asyncio.to_thread(next, items, None)) is not None:
         yield item

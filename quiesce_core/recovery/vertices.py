@@ -7,30 +7,17 @@ compares and replaces all other fields as a whole, but merges bags link by link.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import Any
 
-import msgspec
-
-from quiesce.errors import InvalidDocument
-from quiesce.records import RID, LinkBag, LinkList, LinkSet, Record, RecordKind, encode_columns, encode_document
+from quiesce.records import RID, LinkBag, LinkList, LinkSet, Record, RecordKind, encode_document
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.sql.graph import can_hold_edges
 from quiesce.sql.queries import find_links
 from quiesce.unicode import to_lower_case
+from quiesce_core.recovery.fields import FieldDifference, compare_fields, join_fields, split_body
 from quiesce_core.schema.database_schema import DatabaseSchema
 
 OPPOSITE_DIRECTIONS = {"out": "in", "in": "out"}
-_FIELD_TYPES = "@fieldTypes"
-_decode_raw_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
-
-
-class FieldDifference(NamedTuple):
-    """A field with two values, as JSON. Empty: the field is missing."""
-
-    name: str
-    before: bytes
-    after: bytes
 
 
 class GraphSchema:
@@ -78,30 +65,6 @@ class GraphSchema:
 
         is_vertex = self.is_vertex(before)
         return [field for field in compare_fields(before, after) if not (is_vertex and is_bag_in_both(field.name))]
-
-
-def compare_fields(before: Record | None, after: Record) -> Iterator[FieldDifference]:
-    """Yield each field whose value or type differs. `before` is None for a missing record."""
-    if before is not None and before.body == after.body:
-        return
-    old_fields, new_fields = {} if before is None else _encode_fields(before), _encode_fields(after)
-    for name in {**new_fields, **old_fields}:
-        if old_fields.get(name) != new_fields.get(name):
-            yield FieldDifference(name, old_fields.get(name, (b"",))[0], new_fields.get(name, (b"",))[0])
-
-
-def _encode_fields(record: Record) -> dict[str, tuple[bytes, bytes]]:
-    """Return the JSON and the types of each field. SQL writes a whole record again, so its own bytes prove nothing."""
-    fields: dict[str, Any] = {"value": record.body} if record.kind is RecordKind.BLOB else record.document()
-    encoded = {}
-    for name, value in fields.items():
-        try:
-            column = _decode_raw_fields(encode_columns({"value": value}, where=str(record.rid)))
-            encoded[name] = bytes(column["value"]), bytes(column.get(_FIELD_TYPES, b""))
-        except InvalidDocument:
-            # Other clients can store values that this one cannot write.
-            encoded[name] = bytes(_decode_raw_fields(record.body)[name]), b""
-    return encoded
 
 
 def is_record_id(link: RID) -> bool:
@@ -155,7 +118,10 @@ class MutableVertex:
             self.bag_types = {**other.bag_types, **self.bag_types}
 
     def encode(self, model: MutableVertex | None) -> bytes:
-        """Return the body. Changed bags get the types and the order of `model`, and further links come last."""
+        """Return the body. Changed bags get the types and the order of `model`, and further links come last.
+
+        A bag that becomes empty is removed if `model` lacks it.
+        """
         model = model or self
         changed_bags = {}
         for name, bag in self.bags.items():
@@ -168,7 +134,8 @@ class MutableVertex:
                     links.append(link)
             links += unplaced.elements()
             changed_bags[name] = _build_bag(model.bag_types.get(name) or self.bag_types.get(name), links)
-        return _replace_fields(self._body, changed_bags) if changed_bags else self._body
+        removed_names = {name for name in changed_bags if not self.bags[name] and name not in model.bag_types}
+        return _replace_bags(self._body, changed_bags, removed_names) if changed_bags else self._body
 
 
 def _list_bag_links(value: Any) -> list[RID]:
@@ -184,10 +151,6 @@ def _build_bag(bag_type: type | None, links: list[RID]) -> object:
     return LinkList(links) if bag_type is LinkList else LinkBag(links)
 
 
-def _replace_fields(body: bytes, values: dict[str, object]) -> bytes:
-    fields, new_fields = _decode_raw_fields(body), _decode_raw_fields(encode_document(values))
-    old_types = msgspec.json.decode(fields.pop(_FIELD_TYPES, b"null"))
-    types = old_types.split(",") if isinstance(old_types, str) else []
-    types = [entry for entry in types if entry and entry.partition("=")[0] not in values]
-    types.append(msgspec.json.decode(new_fields.pop(_FIELD_TYPES)))
-    return msgspec.json.encode({**fields, **new_fields, _FIELD_TYPES: ",".join(types)})
+def _replace_bags(body: bytes, bags: dict[str, object], removed_names: set[str]) -> bytes:
+    fields = split_body(body) | split_body(encode_document(bags))
+    return join_fields({name: field for name, field in fields.items() if name not in removed_names})

@@ -7,6 +7,7 @@ crash.
 from __future__ import annotations
 
 import contextlib
+import pickle
 import shutil
 import sqlite3
 import struct
@@ -20,7 +21,8 @@ from quiesce.limits import RECOVERY_STEP_BYTES, RECOVERY_STEP_RECORDS
 from quiesce.records import RID, Record, RecordKind
 from quiesce.text import format_size
 from quiesce.v1.recovery_pb2 import RecordAction
-from quiesce_core.recovery.planning import PartTask, PlannedChange, PlanNote, WantedLink, WantedRecord, WritePlan
+from quiesce_core.recovery.planning import PartTask, PlannedChange, PlanNote, Stage, WantedLink, WantedRecord, WritePlan
+from quiesce_core.recovery.tracing import RecordTrace
 from quiesce_core.snapshot.pages import PAGE_POSITIONS
 
 Item = TypeVar("Item")
@@ -34,12 +36,15 @@ PRAGMA temp_store = FILE;
 PRAGMA cache_size = -32768;
 -- Records that must be read from the recovery point. `depth` counts the links from the selection to them.
 CREATE TABLE requested (id BLOB PRIMARY KEY, depth, selected) WITHOUT ROWID;
-CREATE TABLE wanted (id BLOB PRIMARY KEY, version, kind, body, selected, depth, is_edge);
-CREATE INDEX wanted_by_depth ON wanted (is_edge, depth, id);
-CREATE TABLE links (vertex, bag, target, times, needed DEFAULT 0, PRIMARY KEY (vertex, bag, target)) WITHOUT ROWID;
+CREATE TABLE wanted (id BLOB PRIMARY KEY, version, kind, body, selected, reversal, depth, stage);
+CREATE INDEX wanted_by_depth ON wanted (stage, depth, id);
+CREATE TABLE links (vertex, bag, target, times, at_most, needed, PRIMARY KEY (vertex, bag, target)) WITHOUT ROWID;
+-- For an undo: the history of each record that the statement has written.
+CREATE TABLE traces (id BLOB PRIMARY KEY, trace);
 -- The wanted records that need a write. Those with the same `turn` above 0 need the same write.
-CREATE TABLE needed (id BLOB PRIMARY KEY, is_edge, turn) WITHOUT ROWID;
-CREATE INDEX needed_in_order ON needed (is_edge, turn, id);
+CREATE TABLE needed (id BLOB PRIMARY KEY, stage, turn) WITHOUT ROWID;
+CREATE INDEX needed_in_order ON needed (stage, turn, id);
+-- A record that is deleted has no body.
 CREATE TABLE changes (id BLOB PRIMARY KEY, version, kind, body, action, old_version, old_body);
 CREATE TABLE notes (id, action, detail, PRIMARY KEY (action, id)) WITHOUT ROWID;
 -- The keys of unique indexes that changed records get or lose.
@@ -99,25 +104,48 @@ class Worksheet:
         """Forget all requested records."""
         self._execute("DELETE FROM requested")
 
+    # --- the traces of an undo
+
+    def store_traces(self, traces: Iterable[tuple[RID, RecordTrace]]) -> None:
+        """Add traces, or replace them."""
+        rows = ((_ID.pack(*rid), pickle.dumps(trace)) for rid, trace in traces)
+        self._execute_many("INSERT OR REPLACE INTO traces VALUES (?, ?)", rows)
+
+    def find_trace(self, rid: RID) -> RecordTrace | None:
+        """Return the trace of a record."""
+        row = self._execute("SELECT trace FROM traces WHERE id = ?", (_ID.pack(*rid),)).fetchone()
+        return None if row is None else _unpickle(row[0])
+
+    def read_traces(self) -> Iterator[tuple[RID, RecordTrace]]:
+        """Yield all traces."""
+        return ((_unpack_id(key), _unpickle(trace)) for key, trace in self._execute("SELECT * FROM traces"))
+
     # --- tasks
 
-    def add_wanted_records(self, records: Iterable[tuple[WantedRecord, int, bool]]) -> None:
-        """Add records, each with its depth and whether it is an edge."""
+    def add_wanted_records(self, records: Iterable[tuple[WantedRecord, int, Stage]]) -> None:
+        """Add records, each with its depth and its stage."""
         self._execute_many(
-            "INSERT OR IGNORE INTO wanted VALUES (?, ?, ?, ?, ?, ?, ?)",
-            ((*_pack_record(wanted.record), wanted.selected, depth, is_edge) for wanted, depth, is_edge in records),
+            "INSERT OR IGNORE INTO wanted VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
+            (
+                (*_pack_record(record), selected, reversal and pickle.dumps(reversal), depth, int(stage))
+                for (record, selected, reversal), depth, stage in records
+            ),
         )
 
     def add_wanted_links(self, links: Iterable[WantedLink]) -> None:
         """Add links of bags."""
-        self._execute_many(
-            "INSERT OR IGNORE INTO links VALUES (?, ?, ?, ?, 0)", ((*_pack_link(link), link.times) for link in links)
-        )
+        rows = ((*_pack_link(link), link.times, link.at_most) for link in links)
+        self._execute_many("INSERT OR IGNORE INTO links VALUES (?, ?, ?, ?, ?, 0)", rows)
 
     def find_wanted(self, rid: RID) -> Record | None:
         """Return a wanted record."""
         row = self._execute("SELECT id, version, kind, body FROM wanted WHERE id = ?", (_ID.pack(*rid),)).fetchone()
         return None if row is None else _unpack_record(*row)
+
+    def find_task(self, rid: RID) -> WantedRecord | None:
+        """Return the task for a record."""
+        row = self._execute("SELECT * FROM wanted WHERE id = ?", (_ID.pack(*rid),)).fetchone()
+        return None if row is None else _unpack_wanted(row)
 
     def count_wanted(self, *, only_selected: bool = False) -> int:
         """Return the number of wanted records."""
@@ -127,21 +155,24 @@ class Worksheet:
         """Return the record clusters with wanted records."""
         return {int.from_bytes(key) for (key,) in self._execute("SELECT DISTINCT substr(id, 1, 2) FROM wanted")}
 
-    def read_wanted_records(self, depth: int, *, edges: bool) -> Iterator[list[WantedRecord]]:
-        """Yield the wanted edges, or the other wanted records, of one depth in batches."""
-        rows = self._execute("SELECT * FROM wanted WHERE is_edge = ? AND depth = ? ORDER BY id", (edges, depth))
+    def read_wanted_records(self, depth: int, stage: Stage) -> Iterator[list[WantedRecord]]:
+        """Yield the wanted records of one depth and stage in batches."""
+        rows = self._execute("SELECT * FROM wanted WHERE stage = ? AND depth = ? ORDER BY id", (int(stage), depth))
         return batch_items(map(_unpack_wanted, rows), measure_task_bytes)
 
     def read_tasks(self) -> Iterator[Sequence[PartTask]]:
         """Yield all tasks in batches, in the order that the planner needs."""
-        records = map(_unpack_wanted, self._execute("SELECT * FROM wanted ORDER BY is_edge, depth, id"))
-        yield from batch_items(records, measure_task_bytes)
-        yield from batch_items(map(_unpack_link, self._execute("SELECT * FROM links")), measure_task_bytes)
+        for stage in Stage:
+            if stage is Stage.LINKS:
+                yield from batch_items(map(_unpack_link, self._execute("SELECT * FROM links")))
+            else:
+                rows = self._execute("SELECT * FROM wanted WHERE stage = ? ORDER BY depth, id", (int(stage),))
+                yield from batch_items(map(_unpack_wanted, rows), measure_task_bytes)
 
     def mark_needed(self, tasks: Sequence[PartTask]) -> None:
         """Note that some tasks need a write. This is allowed during `read_tasks`."""
         ids = ((_ID.pack(*task.record.rid),) for task in tasks if isinstance(task, WantedRecord))
-        self._execute_many("INSERT INTO needed SELECT id, is_edge, 0 FROM wanted WHERE id = ?", ids)
+        self._execute_many("INSERT INTO needed SELECT id, stage, 0 FROM wanted WHERE id = ?", ids)
         links = (_pack_link(task) for task in tasks if isinstance(task, WantedLink))
         self._execute_many("UPDATE links SET needed = 1 WHERE (vertex, bag, target) = (?, ?, ?)", links)
 
@@ -158,27 +189,31 @@ class Worksheet:
 
     def read_needed_tasks(self) -> Iterator[Sequence[Sequence[PartTask]]]:
         """Yield the tasks that need a write, in order. Each batch has groups, whose tasks must share a write."""
+        yield from self._read_needed_records(Stage.RECORDS, Stage.EDGES)
+        links = self._execute("SELECT * FROM links WHERE needed")
+        yield from batch_items([_unpack_link(row)] for row in links)
+        yield from self._read_needed_records(Stage.VERTEX_DELETIONS, Stage.VERTEX_DELETIONS)
+
+    def _read_needed_records(self, first: Stage, last: Stage) -> Iterator[Sequence[Sequence[PartTask]]]:
         # CROSS JOIN makes SQLite follow the index, so that it sorts no bodies.
         rows = self._execute(
-            "SELECT wanted.*, turn FROM needed CROSS JOIN wanted USING (id) ORDER BY needed.is_edge, turn, needed.id"
+            "SELECT wanted.*, turn FROM needed CROSS JOIN wanted USING (id) WHERE needed.stage BETWEEN ? AND ?"
+            " ORDER BY needed.stage, turn, needed.id",
+            (int(first), int(last)),
         )
         groups: Iterator[list[PartTask]] = (
             list(map(_unpack_wanted, group)) for _, group in groupby(rows, key=lambda row: row[-1] or row[0])
         )
-        yield from batch_items(groups, lambda group: sum(map(measure_task_bytes, group)))
-        links = self._execute("SELECT * FROM links WHERE needed")
-        yield from batch_items([_unpack_link(row)] for row in links)
+        return batch_items(groups, lambda group: sum(map(measure_task_bytes, group)))
 
     # --- changes
 
     def add_plan(self, plan: WritePlan) -> None:
-        """Add the changes and notes of a write. A record that changes again keeps its first action and old state."""
+        """Add the changes and notes of a write. A record that changes again keeps its old state and its action."""
         self._execute_many(
-            "INSERT INTO changes VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET body = excluded.body",
-            (
-                (*_pack_record(after), action, *((None, None) if before is None else (before.version, before.body)))
-                for action, before, after in plan.changes
-            ),
+            "INSERT INTO changes VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET body = excluded.body,"
+            " action = CASE WHEN excluded.body IS NULL THEN excluded.action ELSE action END",
+            map(_pack_change, plan.changes),
         )
         self.add_notes(plan.notes)
 
@@ -191,27 +226,33 @@ class Worksheet:
         """Forget all changes."""
         self._execute("DELETE FROM changes")
 
-    def read_changed_records(self, ids: Iterable[RID]) -> Iterator[Record]:
-        """Yield the new states of the records among `ids` that have a change."""
+    def read_changed_records(self, ids: Iterable[RID]) -> Iterator[tuple[RID, Record | None]]:
+        """Yield the new states of the records among `ids` that have a change. None: the record is deleted."""
         for keys in batch_items((_ID.pack(*rid) for rid in ids), max_count=_IDS_PER_QUERY):
             query = f"SELECT id, version, kind, body FROM changes WHERE id IN ({','.join('?' * len(keys))})"  # noqa: S608
-            yield from (_unpack_record(*row) for row in self._execute(query, keys))
+            for row in self._execute(query, keys):
+                yield _unpack_id(row[0]), None if row[3] is None else _unpack_record(*row)
 
     def read_changes(self) -> Iterator[list[PlannedChange]]:
         """Yield all changes in batches, in the order of their ids."""
         changes = (
             PlannedChange(
+                _unpack_id(key),
                 action,
                 None if old_body is None else _unpack_record(key, old_version, kind, old_body),
-                _unpack_record(key, version, kind, body),
+                None if body is None else _unpack_record(key, version, kind, body),
             )
             for key, version, kind, body, action, old_version, old_body in self._execute(
                 "SELECT * FROM changes ORDER BY id"
             )
         )
         return batch_items(
-            changes, lambda change: len(change.after.body) + len(change.before.body if change.before else b"")
+            changes, lambda change: change.size_bytes + len(change.before.body if change.before else b"")
         )
+
+    def count_changes(self) -> int:
+        """Return the number of records with a change."""
+        return self._count("SELECT count(*) FROM changes")
 
     def list_changed_clusters(self) -> set[int]:
         """Return the record clusters with changes."""
@@ -251,6 +292,15 @@ class Worksheet:
         )
         return ((_unpack_id(new_key), _unpack_id(old_key)) for new_key, old_key in rows)
 
+    def read_late_handovers(self) -> Iterator[tuple[RID, RID]]:
+        """Yield the handovers whose key becomes free only in a later stage."""
+        rows = self._execute(
+            "SELECT new.id, old.id FROM unique_keys new JOIN unique_keys old USING (key)"
+            " JOIN needed taker ON taker.id = new.id JOIN needed giver ON giver.id = old.id"
+            " WHERE new.is_claimed AND NOT old.is_claimed AND giver.stage > taker.stage"
+        )
+        return ((_unpack_id(new_key), _unpack_id(old_key)) for new_key, old_key in rows)
+
     def read_new_keys(self) -> Iterator[tuple[str, list[tuple[bytes, RID]]]]:
         """Yield the keys that a record gets and no changed record loses, in batches of one index."""
         rows = self._execute("SELECT index_name, key, min(id) FROM unique_keys GROUP BY key HAVING min(is_claimed)")
@@ -282,8 +332,10 @@ def batch_items(
 
 
 def measure_task_bytes(task: PartTask) -> int:
-    """Return the size of the body that a task holds."""
-    return len(task.record.body) if isinstance(task, WantedRecord) else 0
+    """Return the size of the bodies that a task holds."""
+    if isinstance(task, WantedLink):
+        return 0
+    return len(task.record.body) + len((task.reversal and task.reversal.after) or b"")
 
 
 def _unpack_id(key: bytes) -> RID:
@@ -298,8 +350,21 @@ def _unpack_record(key: bytes, version: int, kind: int, body: bytes) -> Record:
     return Record(_unpack_id(key), version, RecordKind(kind), body)
 
 
+def _pack_change(change: PlannedChange) -> tuple[object, ...]:
+    rid, action, before, after = change
+    old_state = (None, None) if before is None else (before.version, before.body)
+    if after is not None:
+        return *_pack_record(after), action, *old_state
+    return _ID.pack(*rid), None, before and int(before.kind), None, action, *old_state
+
+
+def _unpickle(data: bytes) -> Any:
+    # Only this process has written the file.
+    return pickle.loads(data)  # noqa: S301
+
+
 def _unpack_wanted(row: tuple[Any, ...]) -> WantedRecord:
-    return WantedRecord(_unpack_record(*row[:4]), bool(row[4]))
+    return WantedRecord(_unpack_record(*row[:4]), bool(row[4]), row[5] and _unpickle(row[5]))
 
 
 def _pack_link(link: WantedLink) -> tuple[bytes, str, bytes]:
@@ -307,4 +372,4 @@ def _pack_link(link: WantedLink) -> tuple[bytes, str, bytes]:
 
 
 def _unpack_link(row: tuple[Any, ...]) -> WantedLink:
-    return WantedLink(_unpack_id(row[0]), row[1], _unpack_id(row[2]), row[3])
+    return WantedLink(_unpack_id(row[0]), row[1], _unpack_id(row[2]), row[3], bool(row[4]))

@@ -1,7 +1,8 @@
 """Does the tasks of a worksheet: first as a draft, which changes nothing, and then in the cluster.
 
 Both run the same planner on the same tasks, so a dry run equals what is then done. Each write is planned from records
-that were read just before it, and expects their versions. If another client was faster, the write is planned again.
+that were read just before it, and expects their versions. If another client was faster, the write is planned again,
+and smaller unless the recovery is atomic.
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ from quiesce.errors import (
     StaleVersion,
     UnknownRecord,
 )
-from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, RECOVERY_WRITE_ATTEMPTS
-from quiesce.records import RID, Record, expect
+from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, RECOVERY_STEP_RECORDS, RECOVERY_WRITE_ATTEMPTS
+from quiesce.records import RID, Record, delete, expect
 from quiesce.v1 import record_pb2
 from quiesce.v1.recovery_pb2 import RECORD_ACTION_CONFLICT
 from quiesce_core.base.failpoints import hit_failpoint
@@ -42,11 +43,15 @@ _MAX_PAUSE_S = 0.2
 
 
 class LiveDatabase:
-    """The database in the cluster. `schema` is its definition at the start of the recovery."""
+    """The database in the cluster. `schema` is its definition at the start of the recovery.
 
-    def __init__(self, client: AsyncClient, schema: DatabaseSchema) -> None:
+    All writes have the id `statement_id`. So the history shows them as one statement, which can be undone.
+    """
+
+    def __init__(self, client: AsyncClient, schema: DatabaseSchema, statement_id: int) -> None:
         self.client = client
         self.schema = schema
+        self.statement_id = statement_id
 
     async def read_records(self, ids: Iterable[RID]) -> AsyncGenerator[dict[RID, Record]]:
         """Yield the records that exist, in parts that fit into one answer."""
@@ -127,33 +132,42 @@ class PartWriter:
         done, total = 0, self._sheet.count_needed()
         if atomic and total:
             batches = [[[task for groups in batches for group in groups for task in group]]]
-        for groups in batches:
-            self._attempt.report_progress("write" if atomic else "write in several steps", done, total)
-            await _run_in_parts(self._write_with_retries, groups)
-            done += sum(map(len, groups))
+        max_groups, failures = RECOVERY_STEP_RECORDS, 0
+        for groups in map(list, batches):
+            while step := groups[:max_groups]:
+                self._attempt.report_progress("write" if atomic else "write in several steps", done, total)
+                try:
+                    await _run_in_parts(self._write_tasks, step)
+                except (StaleVersion, UnknownRecord) as error:
+                    if (failures := failures + 1) == RECOVERY_WRITE_ATTEMPTS:
+                        detail = f"{error.fields['rid']} changed during the last of {failures} attempts"
+                        raise RecoveryContended(detail=detail) from None
+                    # Other clients hit a smaller write less often.
+                    max_groups = max(len(step) // 2, 1)
+                    await asyncio.sleep(random.uniform(0, min(0.01 * failures, _MAX_PAUSE_S)))  # noqa: S311
+                else:
+                    del groups[: len(step)]
+                    done += sum(map(len, step))
+                    max_groups, failures = min(max_groups + max_groups // 4 + 1, RECOVERY_STEP_RECORDS), 0
 
-    async def _write_with_retries(self, tasks: list[PartTask]) -> None:
-        for number in range(RECOVERY_WRITE_ATTEMPTS):
-            await asyncio.sleep(random.uniform(0, min(0.01 * number, _MAX_PAUSE_S)))  # noqa: S311
-            await self._attempt.check_ownership()
-            plan = await self._plan_write(tasks, on_draft=False)
-            for note in plan.notes:
-                if note.action == RECORD_ACTION_CONFLICT:
-                    raise RecoveryContended(detail=f"{note.rid} differs from the snapshot now")
-            try:
-                await self._apply_plan(plan)
-            except (StaleVersion, UnknownRecord) as error:
-                contended_rid = error.fields["rid"]
-            else:
-                self._sheet.add_plan(plan)
-                return
-        raise RecoveryContended(detail=f"{contended_rid} changed during the last of {RECOVERY_WRITE_ATTEMPTS} attempts")
+    async def _write_tasks(self, tasks: list[PartTask]) -> None:
+        await self._attempt.check_ownership()
+        plan = await self._plan_write(tasks, on_draft=False)
+        for note in plan.notes:
+            if note.action == RECORD_ACTION_CONFLICT:
+                raise RecoveryContended(detail=f"{note.rid} is a conflict now")
+        await self._apply_plan(plan)
+        self._sheet.add_plan(plan)
 
     async def _apply_plan(self, plan: WritePlan) -> None:
         if not plan.changes:
             return
+        live = self._live
         operations = [expect(record.rid, version=record.version) for record in plan.expected]
-        for _, before, after in plan.changes:
+        for rid, _, before, after in plan.changes:
+            if after is None:
+                operations.append(delete(rid, expected_version=before.version if before else None))
+                continue
             put = record_pb2.Put(
                 cluster=after.rid.cluster,
                 position=after.rid.position,
@@ -166,7 +180,9 @@ class PartWriter:
             operations.append(record_pb2.Operation(put=put))
         hit_failpoint("recovery.part.write.before")
         try:
-            await self._live.client.write(self._live.schema.name, operations)
+            await live.client.write(
+                live.schema.name, operations, database_id=live.schema.id, statement_id=live.statement_id
+            )
         except DuplicateKey as error:
             # The messages of these errors have values, which the user may not be allowed to read.
             detail = "{rid} has taken a key of the unique index `{index}`".format_map(error.fields)
@@ -186,7 +202,7 @@ class PartWriter:
         records: dict[RID, Record] = {}
         read_ids: set[RID] = set()
         size_bytes = 0
-        while ids := list_ids_to_read(tasks, records, self._rules.graph) - read_ids:
+        while ids := list_ids_to_read(tasks, records, self._rules) - read_ids:
             read_ids |= ids
             async with contextlib.aclosing(self._read_records(ids, on_draft=on_draft)) as answers:
                 async for record in answers:
@@ -197,15 +213,16 @@ class PartWriter:
         plan = plan_write(tasks, records, self._rules)
         if (count := len(plan.changes) + len(plan.expected)) > BATCH_OPERATIONS:
             raise BatchTooLarge(size=count, unit="operations", limit=BATCH_OPERATIONS)
-        if (size_bytes := sum(len(change.after.body) for change in plan.changes)) > BATCH_BYTES:
+        if (size_bytes := sum(change.size_bytes for change in plan.changes)) > BATCH_BYTES:
             raise BatchTooLarge(size=size_bytes, unit="bytes", limit=BATCH_BYTES)
         return plan
 
     async def _read_records(self, ids: set[RID], *, on_draft: bool) -> AsyncGenerator[Record]:
         drafted_ids = set()
-        for record in self._sheet.read_changed_records(ids) if on_draft else ():
-            drafted_ids.add(record.rid)
-            yield record
+        for rid, drafted in self._sheet.read_changed_records(ids) if on_draft else ():
+            drafted_ids.add(rid)
+            if drafted is not None:
+                yield drafted
         async with contextlib.aclosing(self._live.read_records(ids - drafted_ids)) as answers:
             async for records in answers:
                 for record in records.values():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 import struct
 from collections import Counter, OrderedDict
-from collections.abc import Collection, Generator, Iterator
+from collections.abc import Callable, Collection, Generator, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
 from itertools import groupby
@@ -139,10 +139,13 @@ def _scan_backwards(archive: Archive, until_ms: int | None = None) -> Generator[
             yield from _scan_files(archive, archive.find_files(span.after, until)[::-1])
 
 
-def list_statements(archive: Archive, selection: StatementFilter, limit: int) -> list[ArchivedStatement]:
+def list_statements(
+    archive: Archive, selection: StatementFilter, limit: int, should_stop: Callable[[int], bool] = lambda _: False
+) -> list[ArchivedStatement]:
     """Return the newest `limit` statements that the filter selects, the newest first.
 
     Hidden changes are left out. So are the changes in gaps, which `describe_archive` returns.
+    `should_stop` gets the time that the search has reached, and can end it there.
 
     Raises:
         DamagedObject: a file is damaged, and no check has found that yet.
@@ -182,7 +185,8 @@ def list_statements(archive: Archive, selection: StatementFilter, limit: int) ->
                 open_statements[key].add_earlier_change(change)
                 close_statements(change.time_ms)
             close_statements(file.span.after_ms)
-            if not open_statements and not is_wanted(file.span.after, file.span.after_ms):
+            is_complete = not open_statements and not is_wanted(file.span.after, file.span.after_ms)
+            if is_complete or should_stop(file.span.after_ms):
                 break
     close_statements(float("-inf"))
     return [statement for _, _, statement in sorted(newest, reverse=True)]

@@ -26,6 +26,7 @@ from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import Message
 
 from quiesce.errors import NoLeader, NotAllowed, NotAuthenticated, NotLeader, QuiesceError, wrap_errors_after_change
+from quiesce.records.changes import format_statement_id
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.text import clock_ms
 from quiesce.v1.access_pb2 import (
@@ -97,7 +98,7 @@ _COMBINE_METHOD = "/quiesce.v1.Records/Combine"
 # A query makes thousands of these calls, so equal ones share an entry. They are unary: a caller who cancels one gets
 # nothing, whereas a cancelled stream would have delivered records and count as refused.
 _SNAPSHOT_READ_METHODS = {
-    f"/quiesce.v1.SnapshotRecords/{method}" for method in ("Open", "ReadPages", "Get", "ReadSegments")
+    f"/quiesce.v1.SnapshotRecords/{method}" for method in ("Open", "ReadPages", "Get", "ReadSegments", "GetHistory")
 }
 _AUDITED_METHODS = _SNAPSHOT_READ_METHODS | {
     f"/quiesce.v1.{method}" for method in ("Users/LogIn", "Users/SetPassword", "Users/RevokeTokens", "Transfers/Export")
@@ -475,6 +476,8 @@ class MethodAccess:
         if isinstance(request, RecoverRequest) and request.HasField("selection"):
             # Only the kinds: an auditor may not read records, and a condition may have their values.
             subject["selection"] = ",".join(field.name for field, _ in request.selection.ListFields())
+        if isinstance(request, RecoverRequest) and request.HasField("undo"):
+            subject["undo"] = format_statement_id(request.undo.statement_id)
         if assertions := _list_assertions(request):
             subject["assertions"] = ",".join(assertion.database for assertion in assertions)[:_MAX_SUBJECT_CHARACTERS]
         is_redirected = False

@@ -38,6 +38,8 @@ _COMMANDS = {
     "backup": ("backup:run_backup", "Back up the cluster while it serves."),
     "restore": ("restore:restore_snapshot", "Restore a new cluster, or recover data into this one."),
     "recover": ("recover:recover_snapshot", "Restore a new cluster, or recover data into this one."),
+    "history": ("history:show_history", "Find a statement, and revert it."),
+    "undo": ("undo:undo_statement", "Find a statement, and revert it."),
     "snapshots": ("snapshots:snapshots_group", "List, verify, pin, delete and compare snapshots."),
     "diff": ("diff:run_diff", "List, verify, pin, delete and compare snapshots."),
     "policies": ("policies:policies_group", "Manage scheduled backups."),

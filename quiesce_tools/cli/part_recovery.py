@@ -1,4 +1,4 @@
-"""The options of `quiesce recover` that select a part of a database, and how the changes of a part are shown."""
+"""The options of `quiesce recover` that select a part of a database, and how parts and undos are shown."""
 
 from __future__ import annotations
 
@@ -7,10 +7,14 @@ from typing import Any
 import click
 
 from quiesce.errors import InvalidRequest
+from quiesce.limits import UNDO_OTHER_RECORDS
 from quiesce.records import RID
+from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.records.recovery_target import format_point
-from quiesce.text import escape_to_single_line, format_amount
+from quiesce.text import escape_to_single_line, format_amount, format_rfc3339, format_time
+from quiesce.v1.history_pb2 import RecordVersion, StatementSummary
 from quiesce.v1.recovery_pb2 import (
+    RECORD_ACTION_DELETE,
     RECORD_ACTION_PUT_BACK,
     OnConflict,
     PartReport,
@@ -22,7 +26,7 @@ from quiesce.v1.recovery_pb2 import (
 from quiesce_tools.cli.options import COUNT, Decorated, ParsedValue
 from quiesce_tools.json_forms import fields_to_json, parse_enum_value
 
-NOT_ATOMIC = "This is too much for one write, so it is not atomic: clients will see the records come back in steps."
+NOT_ATOMIC = "This takes several writes, so it is not atomic: clients will see the records change in steps."
 
 
 def _parse_record_id(text: str) -> RID:
@@ -36,6 +40,10 @@ def _parse_record_id(text: str) -> RID:
     return rid
 
 
+RECORD_ID = ParsedValue("id", _parse_record_id)
+ON_CONFLICT = click.Choice(["fail", "skip", "overwrite"])
+
+
 def add_part_options(command: Decorated) -> Decorated:
     """Add the options that `parse_part_options` takes."""
     options = (
@@ -47,14 +55,14 @@ def add_part_options(command: Decorated) -> Decorated:
             "--where", metavar="CONDITION", help="Only its records that met this SQL condition in the snapshot."
         ),
         click.option(
-            "--record", "records", type=ParsedValue("id", _parse_record_id), multiple=True,
+            "--record", "records", type=RECORD_ID, multiple=True,
             help="Only this record, like '#12:3'. Repeatable.",
         ),
         click.option(
             "--with-links", type=COUNT, metavar="DEPTH", help="Also the missing records that they link to."
         ),
         click.option(
-            "--on-conflict", type=click.Choice(["fail", "skip", "overwrite"]),
+            "--on-conflict", type=ON_CONFLICT,
             help="For records that exist and differ.  [default: fail]",
         ),
     )  # fmt: skip
@@ -96,26 +104,38 @@ def planned_record_to_json(record: PlannedRecord) -> dict[str, Any]:
         "id": str(RID.from_proto(record.id)),
         "class": record.class_name,
         **fields_to_json(record, "action", "detail"),
-        "fields": [fields_to_json(field, "name", "before", "after") for field in record.fields],
-        "more_fields": record.more_fields,
+        **field_changes_to_json(record),
     }
+
+
+def field_changes_to_json(record: PlannedRecord | RecordVersion) -> dict[str, Any]:
+    """Return the changed fields of a record in their JSON form."""
+    fields = [fields_to_json(field, "name", "before", "after") for field in record.fields]
+    return {"fields": fields, "more_fields": record.more_fields}
+
+
+def format_field_changes(record: PlannedRecord | RecordVersion, *, is_whole: bool) -> list[str]:
+    """Return a text for each changed field. `is_whole`: the record appears or goes, so each has one value."""
+    texts = [
+        f"{field.name}: {field.before or field.after}"
+        if is_whole
+        else f"{field.name}: {field.before or '(missing)'} -> {field.after or '(missing)'}"
+        for field in record.fields
+    ]
+    return [*texts, f"and {format_amount(record.more_fields, 'more fields')}"] if record.more_fields else texts
 
 
 def format_planned_record(record: PlannedRecord) -> str:
     """Return a change of a dry run as one line."""
     details = [record.detail] if record.detail else []
-    for field in record.fields:
-        before = "" if record.action == RECORD_ACTION_PUT_BACK else f"{field.before or '(missing)'} -> "
-        details.append(f"{field.name}: {before}{field.after or '(missing)'}")
-    if record.more_fields:
-        details.append(f"and {format_amount(record.more_fields, 'more fields')}")
+    details += format_field_changes(record, is_whole=record.action in (RECORD_ACTION_PUT_BACK, RECORD_ACTION_DELETE))
     action = fields_to_json(record, "action")["action"]
     return escape_to_single_line(f"{action:9}  {RID.from_proto(record.id)} {record.class_name}  {', '.join(details)}")
 
 
 def changes_anything(part: PartReport) -> bool:
     """Return whether the recovery of a part writes records, or creates classes."""
-    return any((part.put_back, part.overwritten, part.relinked, part.created_class_count))
+    return any((part.put_back, part.overwritten, part.relinked, part.reverted, part.deleted, part.created_class_count))
 
 
 def format_source(request: RecoverRequest) -> str:
@@ -128,6 +148,8 @@ def format_source(request: RecoverRequest) -> str:
 def describe_part(recovery: Recovery) -> str:
     """Return what the recovery of a part would do, or has done. The first line has all that a user must know."""
     request, part = recovery.request, recovery.report.part
+    if request.HasField("undo"):
+        return _describe_undo(recovery)
     source = f"`{recovery.report.database}` {format_source(request)}"
     if not part.selected and not changes_anything(part):
         return f"Nothing to recover in {source}: no record matches the selection."
@@ -166,6 +188,67 @@ def _list_remarks(part: PartReport) -> list[str]:
             "back those that the snapshot has."
         )
     return remarks
+
+
+def _describe_undo(recovery: Recovery) -> str:
+    request, part, statement = recovery.request, recovery.report.part, recovery.request.undo.found
+    subject = f"statement {format_statement_id(statement.id)} in `{statement.database}`"
+    counts = {"reverted": part.reverted, "put back": part.put_back, "deleted": part.deleted, "relinked": part.relinked}
+    changes = ", ".join(f"{count:,} {action}" for action, count in counts.items() if count)
+    changes = format_amount(recovery.report.records, "records") + (f" ({changes})" if changes else "")
+    if not recovery.report.records:
+        lines = [f"Nothing to undo of {subject}."]
+    elif request.dry_run:
+        author = f", by {statement.user}" if statement.user else ""
+        lines = [
+            f"This undoes {subject}, and changes {changes}." + ("" if part.atomic else f" {NOT_ATOMIC}"),
+            f"The statement is of {format_time(statement.first_ms)}{author}.",
+        ]
+    else:
+        lines = [f"Undid {subject}, and changed {changes}."]
+    remarks = {
+        "Conflicts in which the later write stays: {}.": part.skipped,
+        "Warning: conflicts in which the later write is lost: {}.": part.overwritten,
+        "Warning: {} omitted, because an end of an edge, or a class, is gone.": part.omitted,
+    }
+    lines += [text.format(format_amount(count, "records")) for text, count in remarks.items() if count]
+    if part.dangling_links:
+        lines.append(f"Warning: {format_amount(part.dangling_links, 'links')} to missing records.")
+    if request.dry_run and (part.written_since or part.others_written_since):
+        others = f"{'at least ' * (part.others_written_since >= UNDO_OTHER_RECORDS)}{part.others_written_since:,}"
+        lines.append(
+            f"Written since: {part.written_since:,} of its records, and {others} besides. Values that were computed "
+            "from wrong ones stay wrong."
+        )
+    if statement_id := recovery.report.statement_id:
+        lines.append(f"To undo this: quiesce undo {format_statement_id(statement_id)}")
+    return "\n".join(lines)
+
+
+def format_statement_classes(statement: StatementSummary) -> str:
+    """Return what a statement has changed: the schema, or the classes of its records."""
+    more = [f"and {statement.more_classes:,} more"] if statement.more_classes else []
+    return ", ".join([*["(schema)"] * statement.changes_schema, *statement.classes, *more]) or "-"
+
+
+def statement_to_json(statement: StatementSummary) -> dict[str, Any]:
+    """Return a statement in its JSON form."""
+    return {
+        "id": format_statement_id(statement.id),
+        **fields_to_json(statement, "user", "database", "created", "updated", "deleted", "classes", "more_classes"),
+        "changes_schema": statement.changes_schema,
+        **{
+            name: {
+                "position": str(ChangePosition.from_message(position)),
+                "time": format_rfc3339(time_ms),
+                "time_ms": time_ms,
+            }
+            for name, position, time_ms in (
+                ("first", statement.first, statement.first_ms),
+                ("last", statement.last, statement.last_ms),
+            )
+        },
+    }
 
 
 def part_to_json(part: PartReport) -> dict[str, Any]:

@@ -12,6 +12,7 @@ import click
 
 from quiesce.client import Recoveries
 from quiesce.errors import Unavailable
+from quiesce.records.changes import format_statement_id
 from quiesce.records.recovery_target import format_point, point_to_json
 from quiesce.text import format_amount, format_time
 from quiesce.v1.recovery_pb2 import (
@@ -46,6 +47,7 @@ from quiesce_tools.cli.part_recovery import (
     part_to_json,
     planned_record_to_json,
     selection_to_json,
+    statement_to_json,
 )
 from quiesce_tools.cli.snapshot_files import add_passphrase_option, find_passphrase, is_snapshot_file
 from quiesce_tools.cli.target_options import add_target_options, choose_source, print_point
@@ -104,32 +106,55 @@ def run_recovery(
             responses = recoveries.upload(source, passphrase=_check_file(source, passphrase_file))
             options["upload_id"] = _follow_upload(output, responses, source.stat().st_size)
         snapshot_id = "" if isinstance(source, Path) else source
-        change_limit = 0 if dry_run else _PREVIEWED_CHANGES
-        preview = _ChangePreview(output, change_limit)
-        events = recoveries.run(snapshot_id, dry_run=True, change_limit=change_limit, **options)
-        plan = _follow_events(output, events, preview.show_changes)
-        if plan.request.HasField("point"):
-            print_point(output, plan.request.point)
-            options["at"] = RecoveryTarget(position=plan.request.point.position)
-        if plan.report.records and plan.report.HasField("part") and not preview.count:
-            output.print_message("The records are not shown, because that needs the right `read`.")
-        if dry_run:
-            output.print_result(recovery_to_json(plan), f"{describe_plan(plan)}\nDry run: nothing was changed.")
-            return
-        if plan.report.HasField("part") and not changes_anything(plan.report.part):
-            output.print_result(recovery_to_json(plan), describe_plan(plan))
-            return
-        output.confirm_loss(lambda: describe_plan(plan))
-        if output.confirmed and plan.report.HasField("part") and not plan.report.part.atomic:
-            output.print_message(NOT_ATOMIC)
-        # `latest` may mean another snapshot by now.
-        events = recoveries.run(plan.request.snapshot_id, **options)
-        if detach:
-            job = next(events).recovery
-            text = f"Recovery {job.id} is running. Follow it with: quiesce jobs watch {job.id}"
-            output.print_result(recovery_to_json(job), text)
-            return
-        follow_recovery(output, events)
+
+        def start_recovery(plan: Recovery) -> Iterator[RecoveryEvent]:
+            # `latest` and a time may mean another state by now.
+            if plan.request.HasField("point"):
+                options["at"] = RecoveryTarget(position=plan.request.point.position)
+            return recoveries.run(plan.request.snapshot_id, **options)
+
+        confirm_and_run(
+            output,
+            lambda change_limit: recoveries.run(snapshot_id, dry_run=True, change_limit=change_limit, **options),
+            start_recovery,
+            dry_run=dry_run,
+            detach=detach,
+        )
+
+
+def confirm_and_run(
+    output: Output,
+    start_dry_run: Callable[[int], Iterator[RecoveryEvent]],
+    start_job: Callable[[Recovery], Iterator[RecoveryEvent]],
+    *,
+    dry_run: bool,
+    detach: bool,
+) -> None:
+    """Show a dry run, ask the user, and follow the job. The functions get a limit for changes, and the plan."""
+    change_limit = 0 if dry_run else _PREVIEWED_CHANGES
+    preview = _ChangePreview(output, change_limit)
+    plan = _follow_events(output, start_dry_run(change_limit), preview.show_changes)
+    if plan.request.HasField("at"):
+        print_point(output, plan.request.point)
+    if plan.report.records and plan.report.HasField("part") and not preview.count:
+        output.print_message("The records are not shown, because that needs the right `read`.")
+    if dry_run:
+        output.print_result(recovery_to_json(plan), f"{describe_plan(plan)}\nDry run: nothing was changed.")
+        return
+    if plan.report.HasField("part") and not changes_anything(plan.report.part):
+        output.print_result(recovery_to_json(plan), describe_plan(plan))
+        return
+    output.confirm_loss(lambda: describe_plan(plan))
+    if output.confirmed and plan.report.HasField("part") and not plan.report.part.atomic:
+        output.print_message(NOT_ATOMIC)
+    events = start_job(plan)
+    if detach:
+        job = next(events).recovery
+        output.print_result(
+            recovery_to_json(job), f"Recovery {job.id} is running. Follow it with: quiesce jobs watch {job.id}"
+        )
+        return
+    follow_recovery(output, events)
 
 
 def _check_file(path: Path, passphrase_file: Path | None) -> str:
@@ -259,6 +284,7 @@ def format_recovery(recovery: Recovery) -> str:
             "Repository": request.repository,
             "Database": request.database + (f", as {request.target}" if request.target else ""),
             "Part": format_selection(request.selection),
+            "Undo of": format_statement_id(request.undo.statement_id) if request.HasField("undo") else "",
             "Records": f"{recovery.report.records:,}" if recovery.HasField("report") else "",
             "Replaced": recovery.report.whole.replaced_database,
             "Attempts": recovery.attempts if recovery.attempts > 1 else "",
@@ -284,8 +310,12 @@ def recovery_to_json(recovery: Recovery) -> dict[str, Any]:
         json_form["progress"] = fields_to_json(recovery.progress, "step", "done", "total")
     if recovery.HasField("report"):
         json_form["records"] = report.records
+    if report.statement_id:
+        json_form["statement"] = format_statement_id(report.statement_id)
     if report.HasField("whole"):
         json_form |= fields_to_json(report.whole, "replaced_database", "replaced_records", "missing_indexes")
+    if request.HasField("undo"):
+        json_form["undo"] = statement_to_json(request.undo.found)
     if request.HasField("selection"):
         json_form["selection"] = selection_to_json(request)
     if report.HasField("part"):

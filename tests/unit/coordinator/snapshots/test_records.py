@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import pytest
 
@@ -96,6 +96,7 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
         known_repositories=KnownRepositories(FakeDocuments(), configured),
         locate=lambda name: resolve_repository(name, configured),
         fetch_members=fetch_members,
+        statements=cast("Any", None),
         address="here",
     )
     server = RpcServer("127.0.0.1:0", lambda: None, lambda: None)

@@ -23,8 +23,9 @@ from quiesce.sql.parser import parse_statement
 from quiesce.sql.record_writes import RecordWrite, send_record_writes
 from quiesce.v1.database_pb2 import Database, SchemaChange
 from quiesce.v1.node_pb2 import MemberList
+from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.record_pb2 import LookupResponse, Operation, ScanIndexResponse
-from quiesce.v1.recovery_pb2 import OnConflict, PartChanges, PartReport, PlannedRecord, RecoverRequest
+from quiesce.v1.recovery_pb2 import OnConflict, PartChanges, PartReport, PlannedRecord, RecoverRequest, RecoveryReport
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.part import recover_part
 from quiesce_core.repository import open_repository
@@ -40,8 +41,14 @@ NAME = "people"
 class RecordingAttempt(RecoveryAttempt):
     changes: list[PlannedRecord] = field(default_factory=list)
 
+    def report_progress(self, step: str, done: int = 0, total: int = 0) -> None:
+        pass
+
     def report_changes(self, changes: PartChanges) -> None:
         self.changes += changes.records
+
+    async def check_ownership(self) -> None:
+        pass
 
 
 class Site:
@@ -88,10 +95,14 @@ class Site:
         request.on_conflict = OnConflict.Value(f"ON_CONFLICT_{on_conflict.upper()}")
         request.selection.classes.extend(part for part in parts if isinstance(part, str))
         request.selection.records.extend(part.to_proto() for part in parts if isinstance(part, RID))
+        return self.run_engine(recover_part, point, request).part
+
+    def run_engine(self, engine: Callable[..., Any], point: RecoveryPoint, request: RecoverRequest) -> RecoveryReport:
         client: Any = _EngineClient(self)
-        attempt = RecordingAttempt()
+        attempt = RecordingAttempt(f"recovery-{self.replica.state.applied}")
         self.changes, self.write_count, self.read_count = attempt.changes, 0, 0
-        return asyncio.run(recover_part(client, point, request, attempt)).part
+        report: RecoveryReport = asyncio.run(engine(client, point, request, attempt))
+        return report
 
     def read_all(self) -> dict[RID, Record]:
         return {record.rid: record for batch in self.scan() for record in batch}
@@ -99,11 +110,14 @@ class Site:
     def read(self, rid: RID) -> Record:
         return self.get([rid])[0]
 
-    def write(self, operations: Sequence[Operation]) -> list[tuple[RID, int]]:
-        command = entries.write(*operations)
+    def write(self, operations: Sequence[Operation], statement_id: int = 0) -> list[tuple[RID, int]]:
+        command = self.build_write(operations, statement_id)
         validate_and_encode_write(command.write)
         written = raise_on_failure(self.replica(command)[0]).write.written
         return [(RID.from_proto(record), record.version) for record in written]
+
+    def build_write(self, operations: Sequence[Operation], statement_id: int) -> Command:
+        return entries.write(*operations, statement_id=statement_id)
 
     def find_problems(self) -> set[str]:
         """Return what CHECK DATABASE finds. The checksums must be right, too."""
@@ -155,7 +169,7 @@ class Site:
         return None
 
     def write_records(self, writes: Sequence[RecordWrite], statement_id: int) -> Sequence[tuple[RID, int]]:
-        return send_record_writes(self.write, writes, self.catalog)
+        return send_record_writes(lambda operations: self.write(operations, statement_id), writes, self.catalog)
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:
         return raise_on_failure(self.replica(entries.alter(*changes))[0]).database
@@ -193,9 +207,9 @@ class _EngineClient:
                 if after is None or record.rid > after:
                     yield record
 
-    async def write(self, _: str, operations: Sequence[Operation]) -> None:
+    async def write(self, _: str, operations: Sequence[Operation], *, statement_id: int, **__: int) -> None:
         self._site.before_write()
-        self._site.write(operations)
+        self._site.write(operations, statement_id)
         self._site.write_count += 1
         self._site.after_write()
 

@@ -24,6 +24,7 @@ from quiesce_core.snapshot import Manifest
 from tests.unit.nodes.offline.restored import new_replica
 from tests.unit.nodes.state import entries
 from tests.unit.nodes.state.entries import Replica, command
+from tests.unit.quiesce_core.recovery.replica_client import RecordingAttempt
 
 
 def new_checksummed_replica(directory: Path, level: int = LEVEL) -> Replica:
@@ -51,7 +52,7 @@ class ReplicaCluster:
     ) -> RecoveryReport:
         self.job_count += 1
         request = RecoverRequest(**{"database": "people", **fields})
-        attempt = attempt or RecoveryAttempt(f"recovery-{self.job_count}")
+        attempt = attempt or RecordingAttempt(f"recovery-{self.job_count}")
         return asyncio.run(recover_database(self.client, RecoveryPoint(repository, manifest), request, attempt))
 
     def _apply(self, proposed: Command) -> Outcome:

@@ -37,6 +37,7 @@ from tests.unit.nodes.offline import test_restored_behaviour as histories
 from tests.unit.nodes.offline.restored import back_up, new_replica
 from tests.unit.nodes.state import entries
 from tests.unit.nodes.state.entries import Replica, alter, body, command, create, dump_store, new_class, update
+from tests.unit.quiesce_core.recovery.replica_client import RecordingAttempt
 from tests.unit.quiesce_core.recovery.replica_cluster import ReplicaCluster, new_checksummed_replica
 
 pytestmark = pytest.mark.timeout(1_800 if EXHAUSTIVE else 300)
@@ -288,7 +289,7 @@ def test_settled_attempt_cannot_publish(site: Site) -> None:
 
 
 def test_settling_drops_earlier_attempts_and_finds_the_published_one(site: Site) -> None:
-    class Fenced(RecoveryAttempt):
+    class Fenced(RecordingAttempt):
         async def check_ownership(self) -> None:
             raise JobTakenOver(job_id=self.job_id)
 
@@ -297,7 +298,7 @@ def test_settling_drops_earlier_attempts_and_finds_the_published_one(site: Site)
             site.run(Fenced("recovery-x", number), replace=True)
     assert site.settle("recovery-x", 1) is None
     assert sorted(site.replica.state.store.state.databases) == ["$recovery-x-2", "people"]
-    report = site.run(RecoveryAttempt("recovery-x", 3), replace=True)
+    report = site.run(RecordingAttempt("recovery-x", 3), replace=True)
     assert site.settle("recovery-x", 3) == report
     assert sorted(site.replica.state.store.state.databases) == ["people", "people_replaced_x"]
 

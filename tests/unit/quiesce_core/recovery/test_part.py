@@ -27,7 +27,8 @@ from quiesce.errors import (
 )
 from quiesce.records import RID, LinkBag, create, create_blob, delete, update
 from quiesce.v1 import database_pb2 as db
-from quiesce.v1.recovery_pb2 import RECORD_ACTION_OMIT, RECORD_ACTION_OVERWRITE, PartReport, PlannedRecord
+from quiesce.v1.history_pb2 import FieldChange
+from quiesce.v1.recovery_pb2 import RECORD_ACTION_OMIT, RECORD_ACTION_OVERWRITE, PartReport
 from quiesce_core.recovery import checks, worksheet, writer
 from quiesce_core.recovery.checks import find_strong_components
 from quiesce_core.snapshot.pages import DATABASE_PAGE, PAGE_POSITIONS, SegmentRow
@@ -136,7 +137,7 @@ def test_a_wrong_update_is_a_conflict_and_the_condition_is_tested_on_the_snapsho
     options: dict[str, Any] = {"where": "age = 30 AND name <> 'Cy' -- not Cy", "on_conflict": "overwrite"}
     site.recover(point, "person", **options, dry_run=True)
     assert [(change.action, *change.fields) for change in site.changes][1:] == [
-        (RECORD_ACTION_OVERWRITE, PlannedRecord.Field(name="age", before="0", after="30"))
+        (RECORD_ACTION_OVERWRITE, FieldChange(name="age", before="0", after="30"))
     ]
     assert site.recover(point, "person", **options) == PartReport(selected=2, overwritten=2, atomic=True)
     assert [site.read(rid)["age"] for rid in (ADA, BOB, CY)] == [30, 30, 0]

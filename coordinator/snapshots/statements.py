@@ -1,0 +1,122 @@
+"""Searches the archive of this cluster for `quiesce history` and `quiesce undo`.
+
+A user asks right after a mistake, when the archive is seconds behind. So each search first waits until the archive has
+all writes that were confirmed before the call (neondatabase/neon#2579).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+from coordinator.repositories.access import RepositoryThreads
+from quiesce.client import AsyncClient
+from quiesce.errors import ArchiveBehind, ChangeLogOff, HistoryTimeout, NoArchive, QuiesceError, RecoveryTooLarge
+from quiesce.limits import ARCHIVE_WAIT_S, RECOVERY_S, SNAPSHOT_READ_S
+from quiesce.records.changes import ChangePosition
+from quiesce.text import format_duration, format_time
+from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
+from quiesce.v1.recovery_pb2 import RecoverRequest
+from quiesce_core.recovery.history import ObservedArchive, find_statement, read_history
+from quiesce_core.repository.archive import Archive
+from quiesce_core.server.access import CALLER
+
+Result = TypeVar("Result")
+_POLL_S = 0.25
+# With the wait for the archive, this is below the time of a call. So the caller gets the error that helps.
+_HISTORY_S = SNAPSHOT_READ_S - ARCHIVE_WAIT_S - 5
+
+
+class StatementSearch:
+    """Finds statements in the repositories of the coordinator. All methods raise ChangeLogOff and NoArchive."""
+
+    def __init__(self, client: AsyncClient, threads: RepositoryThreads) -> None:
+        self._client = client
+        self._threads = threads
+
+    async def read_history(self, location: str, cluster_id: str, request: GetHistoryRequest) -> GetHistoryResponse:
+        """Answer a request. If the archive stays behind, the answer has a warning. Raises HistoryTimeout."""
+        warnings = []
+        try:
+            await self._wait_for_archive(location, cluster_id, request.until_ms)
+        except ArchiveBehind as error:
+            warnings.append(error.message())
+        timeout = HistoryTimeout(seconds=_HISTORY_S)
+        response = await self._search(
+            location, cluster_id, lambda archive: read_history(archive, request, _HISTORY_S / 2), _HISTORY_S, timeout
+        )
+        response.warnings.extend(warnings)
+        return response
+
+    async def resolve_undo(self, location: str, cluster_id: str, request: RecoverRequest) -> None:
+        """Put the statement, its database and the recovery point before it into a request.
+
+        Raises:
+            ArchiveBehind: the archive may lack a part of the statement, or later writes.
+            QuiesceError: the errors of `find_statement`. Statements in databases of other users are unknown.
+        """
+        await self._wait_for_archive(location, cluster_id)
+        caller = CALLER.get()
+
+        def is_allowed(database: str) -> bool:
+            return caller is None or caller.can_use_database(database)
+
+        timeout = RecoveryTooLarge(limit=format_duration(RECOVERY_S))
+        found, point = await self._search(
+            location, cluster_id, lambda archive: find_statement(archive, request, is_allowed), RECOVERY_S, timeout
+        )
+        request.undo.found.CopyFrom(found)
+        request.point.CopyFrom(point)
+        request.database, request.snapshot_id = found.database, point.snapshot_id
+
+    async def _wait_for_archive(self, location: str, cluster_id: str, until_ms: int = 0) -> None:
+        """Return when the archive has the last change of the cluster, or is past `until_ms`."""
+        last, deadline_s = await self._fetch_last_position(), time.monotonic() + ARCHIVE_WAIT_S
+        while True:
+            end = await self._threads.run_with_repository(
+                location, lambda repository: Archive(repository, cluster_id).read_end()
+            )
+            if end is None:
+                raise NoArchive(repository=location)
+            if end.position >= last or 0 < until_ms < end.time_ms:
+                return
+            if time.monotonic() > deadline_s:
+                raise ArchiveBehind(repository=location, time=format_time(end.time_ms), seconds=ARCHIVE_WAIT_S)
+            await asyncio.sleep(_POLL_S)
+
+    async def _fetch_last_position(self) -> ChangePosition:
+        # This read is linearizable. After it, at least one node has applied all confirmed writes.
+        await self._client.list_databases()
+        answers = [answer for _, answer in await self._client.admin.statuses()]
+        statuses = [answer for answer in answers if not isinstance(answer, QuiesceError)]
+        if not statuses:
+            raise next(answer for answer in answers if isinstance(answer, QuiesceError))
+        change_log = max(statuses, key=lambda status: status.applied_index).change_log
+        if not change_log.enabled:
+            raise ChangeLogOff
+        return ChangePosition.from_message(change_log.last)
+
+    async def _search(
+        self,
+        location: str,
+        cluster_id: str,
+        search: Callable[[Archive], Result],
+        timeout_s: float,
+        timeout: QuiesceError,
+    ) -> Result:
+        """Run a search in a thread. It stops at its next file after the deadline, or after the caller has gone."""
+        deadline_s, is_abandoned = time.monotonic() + timeout_s, threading.Event()
+
+        def check_deadline() -> None:
+            if is_abandoned.is_set() or time.monotonic() > deadline_s:
+                raise timeout
+
+        try:
+            return await self._threads.run_with_repository(
+                location, lambda repository: search(ObservedArchive(repository, cluster_id, check_deadline))
+            )
+        finally:
+            is_abandoned.set()

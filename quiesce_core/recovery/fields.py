@@ -1,0 +1,147 @@
+"""The top-level fields of stored records: which of them differ, and how one record gets those of another. Pure.
+
+Diff, recover and undo all ask `compare_fields` whether a field differs. Fields that are not replaced keep their bytes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
+from typing import NamedTuple
+
+import msgspec
+
+from quiesce.errors import InvalidDocument
+from quiesce.records import Record, RecordKind, decode_document, encode_columns
+from quiesce.records.shapes import SHAPE_SEPARATOR
+from quiesce.v1.history_pb2 import RecordVersion
+from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT
+from quiesce.v1.recovery_pb2 import PlannedRecord
+from quiesce_core.orientdb.compare import Difference, diff_records
+from quiesce_core.orientdb.record_text import ExportedRecord
+
+_FIELD_TYPES = "@fieldTypes"
+# A body may have these keys, and they mean nothing.
+_IGNORED_KEYS = ("@type", "@version", "@rid")
+# The name of the only field of a blob.
+_BLOB_FIELD = "value"
+# A message shows so many fields of a record, and so many bytes of a name or a value.
+_SHOWN_FIELDS, _SHOWN_BYTES = 20, 120
+_decode_raw_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+class StoredField(NamedTuple):
+    """A value as JSON, and its entries in `@fieldTypes` without its name, such as `=c`."""
+
+    value: bytes
+    types: tuple[str, ...] = ()
+
+
+class FieldDifference(NamedTuple):
+    """A field with two values, as JSON. Empty: the field is missing."""
+
+    name: str
+    before: bytes
+    after: bytes
+
+
+def read_fields(record: Record | None) -> dict[str, StoredField]:
+    """Return the fields of a record. A missing record has none, and a blob has one."""
+    if record is None:
+        return {}
+    if record.kind is RecordKind.BLOB:
+        return {_BLOB_FIELD: StoredField(msgspec.json.encode(record.body), ("=b",))}
+    return split_body(record.body)
+
+
+def split_body(body: bytes) -> dict[str, StoredField]:
+    """Return the fields of a document."""
+    values = _decode_raw_fields(body)
+    entries = msgspec.json.decode(values.pop(_FIELD_TYPES, b"null"))
+    types: dict[str, tuple[str, ...]] = {}
+    for entry in entries.split(",") if isinstance(entries, str) else ():
+        name, separator, _ = entry.partition(SHAPE_SEPARATOR)
+        # In exports up to 1.7, names may contain `=`.
+        name = name if separator and name in values else entry.rpartition("=")[0]
+        types[name] = (*types.get(name, ()), entry[len(name) :])
+    return {
+        name: StoredField(bytes(value), types.get(name, ()))
+        for name, value in values.items()
+        if name not in _IGNORED_KEYS
+    }
+
+
+def join_fields(fields: Mapping[str, StoredField]) -> bytes:
+    """Return the body of a document with these fields."""
+    values: dict[str, object] = {name: msgspec.Raw(field.value) for name, field in fields.items()}
+    if entries := [name + entry for name, field in fields.items() for entry in field.types]:
+        values[_FIELD_TYPES] = ",".join(entries)
+    return msgspec.json.encode(values)
+
+
+def copy_fields(record: Record, source: Record, names: Collection[str]) -> Record:
+    """Return a record with some fields as in another state of it. Those that `source` lacks are removed."""
+    if not names:
+        return record
+    if record.kind is RecordKind.BLOB:
+        return replace(record, body=source.body)
+    fields, source_fields = split_body(record.body), split_body(source.body)
+    for name in names:
+        if name in source_fields:
+            fields[name] = source_fields[name]
+        else:
+            fields.pop(name, None)
+    return replace(record, body=join_fields(fields))
+
+
+def compare_fields(
+    before: Record | None, after: Record | None, names: Collection[str] | None = None
+) -> Iterator[FieldDifference]:
+    """Yield each field, or each of `names`, whose value or type differs. None is a missing record."""
+    if before is not None and after is not None and before.body == after.body:
+        return
+    old_fields, new_fields = read_fields(before), read_fields(after)
+    for name in {**new_fields, **old_fields} if names is None else names:
+        old, new = old_fields.get(name), new_fields.get(name)
+        if old != new and (old is None or new is None or _has_other_value(old, new)):
+            yield FieldDifference(name, old.value if old else b"", new.value if new else b"")
+
+
+def add_field_changes(message: PlannedRecord | RecordVersion, differences: Iterable[FieldDifference]) -> None:
+    """Show differences in a message, which stays below 8 KiB."""
+    # The caller knows the class of a new or a deleted record.
+    fields = [field for field in differences if field.name != "@class" or (field.before and field.after)]
+    for name, before, after in fields[:_SHOWN_FIELDS]:
+        message.fields.add(name=_shorten(name.encode()), before=_shorten(before), after=_shorten(after))
+    message.more_fields = len(fields[_SHOWN_FIELDS:])
+
+
+def _shorten(text: bytes) -> str:
+    return text.decode() if len(text) <= _SHOWN_BYTES else text[:_SHOWN_BYTES].decode(errors="ignore") + "…"
+
+
+def diff_bodies(before: ExportedRecord, after: ExportedRecord) -> Iterator[Difference]:
+    """Yield the path of each difference between two records, also inside their fields."""
+    # A recovery may put the edges of a vertex back in another order.
+    return diff_records(before, after, versions=False, bag_order=False)
+
+
+def _has_other_value(old: StoredField, new: StoredField) -> bool:
+    """Compare two values whose bytes differ. SQL writes a whole record again, so that alone proves nothing."""
+    # An UPDATE may have changed millions of records. Most differ in a simple value, which is much faster to see.
+    if old.types == new.types and old.value[0] not in b"[{":
+        with contextlib.suppress(msgspec.MsgspecError):
+            old_value, new_value = msgspec.json.decode(old.value), msgspec.json.decode(new.value)
+            if type(old_value) is type(new_value) and old_value != new_value:
+                return True
+    return any(diff_bodies(_rewrite_field(old), _rewrite_field(new)))
+
+
+def _rewrite_field(field: StoredField) -> ExportedRecord:
+    """Return a record with one field, as this client would write it."""
+    body = join_fields({"value": field})
+    # Other clients can store values that this one cannot write.
+    with contextlib.suppress(InvalidDocument):
+        body = encode_columns(decode_document(body), where="a comparison")
+    return ExportedRecord(0, 0, 0, RECORD_KIND_DOCUMENT, body, 0)

@@ -1,0 +1,309 @@
+"""Answers `quiesce history` from an archive: the statements of a database, or the versions of a record.
+
+It needs no cluster. The coordinator runs it for its callers, and the command runs it for `--repository ADDRESS`.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from itertools import islice
+from shlex import quote
+
+from quiesce.errors import (
+    AmbiguousStatement,
+    DatabaseNotInHistory,
+    InvalidRequest,
+    NoArchive,
+    OutsideRecoveryWindow,
+    SeveralClusters,
+    UnknownStatement,
+)
+from quiesce.limits import HISTORY_ENTRIES
+from quiesce.records import RID, Record, RecordKind
+from quiesce.records.changes import ChangePosition, format_statement_id
+from quiesce.text import format_time
+from quiesce.v1.change_pb2 import Change, ClusterChange
+from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, RecordVersion, StatementSummary
+from quiesce.v1.recovery_pb2 import RecoverRequest
+from quiesce.v1.recovery_target_pb2 import ResolvedTarget
+from quiesce_core.recovery.fields import add_field_changes, compare_fields
+from quiesce_core.repository.archive import Archive, list_archived_clusters
+from quiesce_core.repository.archive_format import Header
+from quiesce_core.repository.archive_history import (
+    ArchivedStatement,
+    StatementFilter,
+    find_statements,
+    list_statements,
+    read_record_changes,
+)
+from quiesce_core.repository.archive_outline import ArchiveOutline, compute_window, get_snapshot_position
+from quiesce_core.repository.recovery_point import RecoveryPoint
+from quiesce_core.repository.repository import Repository
+from quiesce_core.snapshot.history import select_cluster_snapshots
+from quiesce_core.snapshot.manifest import Manifest
+
+_DEFAULT_LIMIT = 20
+_NAMED_CLASSES, _NAMED_GAPS, _NAMED_CHOICES = 10, 10, 5
+_MAX_BODY_BYTES = 8 << 10
+
+
+class ObservedArchive(Archive):
+    """An archive that calls `on_read` before it reads a file, in any thread. An error of it stops a search."""
+
+    def __init__(self, repository: Repository, cluster_id: str, on_read: Callable[[], None]) -> None:
+        super().__init__(repository, cluster_id)
+        self._on_read = on_read
+
+    def read_object(self, name: str, number: int, header_type: type[Header]) -> tuple[Header, bytes]:
+        """Report the read, and do it."""
+        self._on_read()
+        return super().read_object(name, number, header_type)
+
+
+def open_only_archive(repository: Repository, cluster: str) -> Archive:
+    """Return the archive of a cluster, given by its name or id. Empty: of the only cluster that has one.
+
+    Raises:
+        NoArchive, SeveralClusters: there is none, or there are several.
+    """
+    manifests = repository.list_snapshots(lambda _: None)
+    selected_ids = {manifest.cluster_id for manifest in select_cluster_snapshots(manifests, cluster)} | {cluster}
+    ids = [cluster_id for cluster_id in list_archived_clusters(repository) if not cluster or cluster_id in selected_ids]
+    if not ids:
+        raise NoArchive(repository=repository.location)
+    if cluster not in ids and len(ids) > 1:
+        choices = ", or ".join(f"--cluster-id {cluster_id}" for cluster_id in ids)
+        raise SeveralClusters(repository=repository.location, clusters=choices)
+    return Archive(repository, cluster if cluster in ids else ids[0])
+
+
+def read_history(archive: Archive, request: GetHistoryRequest, search_s: float = math.inf) -> GetHistoryResponse:
+    """Return the newest statements or versions that a request selects.
+
+    A search for statements ends after `search_s` seconds, with what it has found and a warning.
+
+    Raises:
+        InvalidRequest: the request contradicts itself.
+        NoArchive: the repository has no changes of the cluster.
+        DatabaseNotInHistory: no snapshot and no statement has the database.
+        DamagedObject: a file is damaged, and no check has found that yet.
+    """
+
+    def is_time_over(reached_ms: int) -> bool:
+        if is_over := time.monotonic() > deadline_s:
+            response.warnings.append(
+                f"The search took long, and went back only to {format_time(reached_ms)}. Use --until for earlier times."
+            )
+        return is_over
+
+    _check_request(request)
+    deadline_s = time.monotonic() + search_s
+    window = compute_window(archive)
+    if not window.outline.ranges:
+        raise NoArchive(repository=archive.repository.location)
+    limit, response = (
+        request.limit or _DEFAULT_LIMIT,
+        GetHistoryResponse(warnings=_describe_gaps(window.outline, request)),
+    )
+    selection = StatementFilter(
+        request.database,
+        request.user,
+        request.class_name,
+        request.since_ms,
+        request.until_ms or None,
+        request.min_records,
+    )
+    # Each snapshot, with the position up to which the changes follow it.
+    periods = [
+        period
+        for part in window.ranges
+        for period in zip(part.snapshots, [*map(get_snapshot_position, part.snapshots[1:]), part.end], strict=True)
+    ]
+    if request.HasField("record"):
+        database_id = _find_database_id(archive, request, [snapshot for snapshot, _ in periods])
+        versions = list(islice(_iterate_versions(archive, request, database_id, periods, limit + 1), limit + 1))
+        response.versions.extend(versions[:limit])
+        response.more = len(versions) > limit
+    elif statements := list_statements(archive, selection, limit + 1, is_time_over):
+        response.statements.extend(map(summarize_statement, statements[:limit]))
+        response.more = len(statements) > limit
+    else:
+        # A misspelt name must not look like a quiet database.
+        _find_database_id(archive, GetHistoryRequest(database=request.database), [snapshot for snapshot, _ in periods])
+    return response
+
+
+def _check_request(request: GetHistoryRequest) -> None:
+    if not request.database:
+        raise InvalidRequest(detail="the database name is missing")
+    if request.limit > HISTORY_ENTRIES:
+        raise InvalidRequest(detail=f"the limit is {request.limit:,}, and can be at most {HISTORY_ENTRIES:,}")
+    if 0 < request.until_ms < request.since_ms:
+        raise InvalidRequest(detail="--since is later than --until")
+    if request.HasField("record") and (request.class_name or request.min_records):
+        raise InvalidRequest(detail="--class and --min-records select statements, so they do not apply to --record")
+
+
+def _describe_gaps(outline: ArchiveOutline, request: GetHistoryRequest) -> list[str]:
+    warnings = [
+        f"The changes from {format_time(gap.after_ms)} to {format_time(gap.until_ms)} are missing: {gap.gap}."
+        for gap in outline.gaps
+        if gap.until_ms >= request.since_ms and not 0 < request.until_ms < gap.after_ms
+    ][-_NAMED_GAPS:]
+    if 0 < (request.since_ms or request.until_ms) < (start_ms := outline.ranges[0].after_ms):
+        warnings.insert(0, f"The archive begins at {format_time(start_ms)}.")
+    return warnings
+
+
+def summarize_statement(statement: ArchivedStatement) -> StatementSummary:
+    """Return a statement as a message."""
+    names = [name for name, _ in statement.classes.most_common() if name]
+    return StatementSummary(
+        id=statement.statement_id,
+        user=statement.user,
+        database=statement.database,
+        first=statement.first.to_message(),
+        last=statement.last.to_message(),
+        first_ms=statement.first_ms,
+        last_ms=statement.last_ms,
+        created=statement.created,
+        updated=statement.updated,
+        deleted=statement.deleted,
+        classes=names[:_NAMED_CLASSES],
+        more_classes=len(names[_NAMED_CLASSES:]),
+        changes_schema=statement.changes_schema,
+    )
+
+
+def find_statement(
+    archive: Archive, request: RecoverRequest, is_allowed: Callable[[str], bool]
+) -> tuple[StatementSummary, ResolvedTarget]:
+    """Return the statement of an undo, and the recovery point before it. `is_allowed` tests the name of its database.
+
+    Raises:
+        UnknownStatement, AmbiguousStatement: there is none, or there are several.
+        OutsideRecoveryWindow: no snapshot is before it, or a gap is in between.
+    """
+    undo, location = request.undo, archive.repository.location
+    statement_id = format_statement_id(undo.statement_id)
+    statements = [
+        statement
+        for statement in find_statements(archive, undo.statement_id)
+        if request.database in ("", statement.database) and is_allowed(statement.database)
+        if not undo.HasField("user") or statement.user == undo.user
+    ]
+    if not statements:
+        raise UnknownStatement(statement=statement_id, repository=location)
+    # A replacement changes two databases at one position. The one that gets the name comes first.
+    if len({statement.first for statement in statements}) > 1:
+        choices = (f"--database {quote(statement.database)} --user {quote(statement.user)}" for statement in statements)
+        raise AmbiguousStatement(statement=statement_id, choices=", or ".join(islice(choices, _NAMED_CHOICES)))
+    statement, before = statements[0], statements[0].first.previous()
+    for part in compute_window(archive).ranges:
+        if part.start <= before <= part.end:
+            base = [snapshot for snapshot in part.snapshots if get_snapshot_position(snapshot) <= before][-1]
+            return summarize_statement(statement), ResolvedTarget(
+                snapshot_id=base.snapshot_id,
+                cluster_id=archive.cluster_id,
+                position=before.to_message(),
+                time_ms=statement.first_ms,
+            )
+    detail = "no snapshot is before it without a gap in between. `quiesce status` shows the recovery window"
+    raise OutsideRecoveryWindow(repository=location, target=f"the state before statement {statement_id}", detail=detail)
+
+
+def _find_database_id(archive: Archive, request: GetHistoryRequest, snapshots: list[Manifest]) -> int:
+    """Return the id of the last database that had the name, up to the request's time."""
+    earlier = [snapshot for snapshot in snapshots if not 0 < request.until_ms < snapshot.log_position.time_ms]
+    since_ms, database_id = 0, None
+    for snapshot in earlier or snapshots[:1]:
+        for database in snapshot.databases:
+            if database.name == request.database:
+                since_ms, database_id = snapshot.log_position.time_ms, database.id
+    selection = StatementFilter(request.database, since_ms=since_ms, until_ms=request.until_ms or None)
+    for statement in list_statements(archive, selection, 1):
+        database_id = statement.database_id
+    if database_id is None:
+        raise DatabaseNotInHistory(database=request.database, repository=archive.repository.location)
+    return database_id
+
+
+def _iterate_versions(
+    archive: Archive,
+    request: GetHistoryRequest,
+    database_id: int,
+    periods: list[tuple[Manifest, ChangePosition]],
+    limit: int,
+) -> Iterator[RecordVersion]:
+    """Yield the selected versions of a record, the newest first. It reads only the periods that it needs."""
+
+    def is_selected(version: RecordVersion) -> bool:
+        is_in_time = version.time_ms >= request.since_ms and not 0 < request.until_ms < version.time_ms
+        return is_in_time and request.user in ("", version.user)
+
+    rid = RID.from_proto(request.record)
+    for index, (snapshot, until) in reversed(list(enumerate(periods))):
+        position = get_snapshot_position(snapshot)
+        if 0 < request.until_ms < snapshot.log_position.time_ms:
+            continue
+        record = _read_snapshot_record(archive.repository, snapshot, database_id, rid)
+        changes = read_record_changes(archive, database_id, [rid], position, until)
+        yield from reversed(deque(filter(is_selected, _follow_record(rid, record, changes)), maxlen=limit))
+        if snapshot.log_position.time_ms < request.since_ms:
+            return
+        is_after_gap = not index or periods[index - 1][1] != position
+        if record is not None and is_after_gap and not request.user:
+            found = RecordVersion(position=position.to_message(), time_ms=snapshot.log_position.time_ms)
+            yield _describe_version(found, RecordVersion.EVENT_FOUND, None, record)
+
+
+def _read_snapshot_record(repository: Repository, snapshot: Manifest, database_id: int, rid: RID) -> Record | None:
+    for database in snapshot.databases:
+        if database.id == database_id:
+            opened = RecoveryPoint(repository, snapshot, is_pinned=False).open_database(database.name)
+            return next(map(Record.from_proto, opened.get_records([rid])), None)
+    return None
+
+
+def _follow_record(rid: RID, record: Record | None, changes: Iterator[Change]) -> Iterator[RecordVersion]:
+    """Yield the versions after `record`. A record that an import or a recovery fills appears with its publication."""
+    hidden: Record | None = None
+    for change in changes:
+        previous, schema = record, change.schema
+        if schema.dropped or rid.cluster in schema.dropped_clusters:
+            record = hidden = None
+        if hidden is not None and (schema.published or rid.cluster in schema.published_clusters):
+            record, hidden = hidden, None
+        for cluster in change.clusters:
+            if cluster.cluster == rid.cluster and rid.position in cluster.positions:
+                version = read_version(cluster, list(cluster.positions).index(rid.position))
+                record, hidden = (record, version) if change.hidden or cluster.hidden else (version, None)
+        if record is not previous:
+            event = RecordVersion.EVENT_CREATED if previous is None else RecordVersion.EVENT_UPDATED
+            message = RecordVersion(
+                position=change.position, time_ms=change.time_ms, statement_id=change.statement_id, user=change.user
+            )
+            yield _describe_version(message, RecordVersion.EVENT_DELETED if record is None else event, previous, record)
+
+
+def read_version(cluster: ClusterChange, index: int) -> Record | None:
+    """Return the state of one record of a change. None: it is deleted."""
+    if not (kind := cluster.kinds[index]):
+        return None
+    rid = RID(cluster.cluster, cluster.positions[index])
+    return Record(rid, cluster.versions[index], RecordKind(kind), cluster.bodies[index])
+
+
+def _describe_version(
+    message: RecordVersion, event: RecordVersion.Event.ValueType, previous: Record | None, record: Record | None
+) -> RecordVersion:
+    message.event = event
+    if record is not None:
+        message.version = record.version
+        add_field_changes(message, compare_fields(previous, record))
+        if record.kind is RecordKind.DOCUMENT and len(record.body) <= _MAX_BODY_BYTES:
+            message.body = record.body
+    return message

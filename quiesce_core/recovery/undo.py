@@ -1,0 +1,195 @@
+"""Undoes one statement in the running cluster, and keeps the later work. It is a recovery with another selection.
+
+1. The archive tells which records the statement has written. The recovery point before it has their old states.
+2. `tracing.py` follows each of them to the end of the archive, and makes its tasks.
+3. `part.py` drafts, checks and writes these tasks, as for any part.
+
+All writes of an undo are one statement, which can be undone. A repeated run does the rest. See docs/decisions/0126.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from itertools import groupby
+from shlex import quote
+
+from quiesce.client import AsyncClient
+from quiesce.errors import DatabaseReplacedSince, SchemaChangeNotUndone, UnknownDatabase
+from quiesce.limits import UNDO_OTHER_RECORDS
+from quiesce.records import RID, Record
+from quiesce.records.changes import ChangePosition, format_statement_id
+from quiesce.sql.point_queries import build_visible_definition
+from quiesce.v1.change_pb2 import Change
+from quiesce.v1.recovery_pb2 import RECORD_ACTION_OMIT, RECORD_ACTION_WRITTEN_SINCE, RecoverRequest, RecoveryReport
+from quiesce_core.recovery.attempt import RecoveryAttempt
+from quiesce_core.recovery.history import ObservedArchive, read_version
+from quiesce_core.recovery.part import PartRecovery
+from quiesce_core.recovery.planning import PlanNote, Stage
+from quiesce_core.recovery.selection import iterate_in_thread
+from quiesce_core.recovery.tracing import RecordTrace, derive_undo_id, find_writer
+from quiesce_core.recovery.vertices import GraphSchema
+from quiesce_core.recovery.worksheet import Worksheet, batch_items, open_worksheet
+from quiesce_core.recovery.writer import LiveDatabase
+from quiesce_core.repository.archive_history import read_record_changes, scan_changes
+from quiesce_core.repository.recovery_point import RecoveryPoint, SnapshotDatabase
+from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.snapshot.pages import PAGE_POSITIONS
+
+
+async def undo_statement(
+    client: AsyncClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt
+) -> RecoveryReport:
+    """Undo the statement of a request. `point` is just before its first write. A dry run raises the same errors.
+
+    Raises:
+        SchemaChangeNotUndone: the statement has changed the schema. The error has the command that helps.
+        DatabaseReplacedSince: the database was dropped or replaced after the statement.
+        ArchiveGap, DamagedObject: the later changes are not all known.
+        RecordsConflict, RecordsViolateSchema, RecoveryContended, FailedAfterChange: as in `recover_part`.
+    """
+    tracer = _StatementTracer(point, request, attempt)
+    if request.undo.found.changes_schema:
+        raise await asyncio.to_thread(tracer.explain_schema_change)
+    source = await asyncio.to_thread(point.open_database, request.database)
+    old = DatabaseSchema(build_visible_definition(source))
+    try:
+        schema = DatabaseSchema(await client.database(request.database))
+    except UnknownDatabase:
+        schema = None
+    if schema is None or schema.id != old.id:
+        raise DatabaseReplacedSince(database=request.database, statement=format_statement_id(request.undo.statement_id))
+    live = LiveDatabase(client, schema, derive_undo_id(request.undo.statement_id, attempt.job_id))
+    with open_worksheet() as sheet:
+        recovery = PartRecovery(request, attempt, old, live, sheet, version_jump=1)
+        ids = await asyncio.to_thread(tracer.list_written_ids, old.id)
+        await tracer.trace_records(source, ids, sheet, recovery.graph)
+        written_since = _add_tasks(sheet, recovery.graph, schema, attempt)
+        others = await asyncio.to_thread(tracer.find_other_writes, old.id, ids) if request.dry_run else []
+        sheet.add_notes(others)
+        report = await recovery.apply_tasks()
+    report.part.written_since, report.part.others_written_since = written_since, len(others)
+    return report
+
+
+class _StatementTracer:
+    """Reads a statement, and what has happened after it, from the archive."""
+
+    def __init__(self, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt) -> None:
+        self._point = point
+        self._attempt = attempt
+        self._statement = request.undo.found
+        self._before = ChangePosition.from_message(self._statement.first).previous()
+        self._last = ChangePosition.from_message(self._statement.last)
+        self._archive = ObservedArchive(
+            point.repository, point.snapshot.cluster_id, lambda: attempt.report_progress("read the archive")
+        )
+
+    def _is_own(self, change: Change) -> bool:
+        is_same = change.statement_id == self._statement.id and change.user == self._statement.user
+        return is_same and ChangePosition.from_message(change.position) <= self._last
+
+    def explain_schema_change(self) -> SchemaChangeNotUndone:
+        """Return the error with the command that brings back what the statement has removed."""
+        name, statement_id = self._statement.database, format_statement_id(self._statement.id)
+        changes = [
+            change.schema
+            for change in scan_changes(self._archive, self._before, self._last)
+            if self._is_own(change) and change.database == name and change.HasField("schema")
+        ]
+        recover = f"quiesce recover --before {statement_id} --database {quote(name)}"
+        if all(database.name != name for database in self._point.manifest.databases):
+            remedy = f"It has created the database. To drop it: `quiesce databases drop {quote(name)}`"
+        elif any(change.dropped for change in changes):
+            remedy = f"To bring the database back: `{recover}`"
+        elif any(change.published for change in changes):
+            remedy = f"To bring the replaced database back: `{recover} --replace`"
+        else:
+            owners = DatabaseSchema(build_visible_definition(self._point.open_database(name))).owners
+            dropped_ids = {cluster_id for change in changes for cluster_id in change.dropped_clusters}
+            classes = sorted({owners[cluster_id].name for cluster_id in dropped_ids & owners.keys()})
+            remedy = f"To get the old database beside the present one: `{recover} --as {quote(name[:100] + '_before')}`"
+            if options := "".join(f" --class {quote(class_name)}" for class_name in classes):
+                remedy = f"To bring the dropped records back: `{recover}{options}`"
+        return SchemaChangeNotUndone(statement=statement_id, database=name, remedy=remedy)
+
+    def list_written_ids(self, database_id: int) -> dict[RID, bool]:
+        """Return the records that the statement has written, and for each whether it was missing before that."""
+        ids: dict[RID, bool] = {}
+        for change in filter(self._is_own, scan_changes(self._archive, self._before, self._last, database_id)):
+            for cluster in change.clusters:
+                for position, created in zip(cluster.positions, cluster.created, strict=True):
+                    ids.setdefault(RID(cluster.cluster, position), created)
+        return ids
+
+    async def trace_records(
+        self, source: SnapshotDatabase, ids: dict[RID, bool], sheet: Worksheet, graph: GraphSchema
+    ) -> None:
+        """Fill the worksheet with the traces of the statement's records, up to the end of the archive."""
+        done = 0
+        async for records in iterate_in_thread(_read_old_records(source, [rid for rid in ids if not ids[rid]])):
+            sheet.store_traces((record.rid, RecordTrace(record)) for record in records)
+            done += len(records)
+            self._attempt.report_progress("select", done, len(ids))
+        changes = read_record_changes(self._archive, source.definition.id, ids, self._before)
+        async for batch in iterate_in_thread(batch_items(changes, Change.ByteSize)):
+            for change in batch:
+                self._attempt.report_progress("read the archive")
+                sheet.store_traces(list(self._add_versions(change, ids, sheet, graph)))
+
+    def _add_versions(
+        self, change: Change, ids: dict[RID, bool], sheet: Worksheet, graph: GraphSchema
+    ) -> Iterator[tuple[RID, RecordTrace]]:
+        add_version = RecordTrace.add_own_version if self._is_own(change) else RecordTrace.add_other_version
+        for cluster in change.clusters:
+            for index, position in enumerate(cluster.positions):
+                if (rid := RID(cluster.cluster, position)) in ids:
+                    trace = sheet.find_trace(rid) or RecordTrace(None)
+                    add_version(trace, read_version(cluster, index), change.statement_id, graph)
+                    yield rid, trace
+
+    def find_other_writes(self, database_id: int, own_ids: dict[RID, bool]) -> list[PlanNote]:
+        """Return a note for the first other records that were written after the statement had begun."""
+        notes: dict[RID, PlanNote] = {}
+        for change in scan_changes(self._archive, self._before, None, database_id):
+            for cluster in () if change.hidden else change.clusters:
+                for position in () if cluster.hidden else cluster.positions:
+                    if (rid := RID(cluster.cluster, position)) not in own_ids and rid not in notes:
+                        notes[rid] = _note_later_write(rid, change.statement_id)
+                        if len(notes) == UNDO_OTHER_RECORDS:
+                            return list(notes.values())
+        return list(notes.values())
+
+
+def _read_old_records(source: SnapshotDatabase, ids: list[RID]) -> Iterator[list[Record]]:
+    """Yield the records that exist, a few pages at a time."""
+    pages = (
+        (page, list(page_ids))
+        for page, page_ids in groupby(sorted(ids), lambda rid: (rid.cluster, rid.position // PAGE_POSITIONS))
+    )
+    for batch in batch_items(pages, lambda page: source.estimate_page_bytes(page[0])):
+        yield list(map(Record.from_proto, source.get_records(rid for _, page_ids in batch for rid in page_ids)))
+
+
+def _add_tasks(sheet: Worksheet, graph: GraphSchema, live: DatabaseSchema, attempt: RecoveryAttempt) -> int:
+    """Turn the traces into tasks. Return how many of their records were written since."""
+    written_since = 0
+    for rid, trace in sheet.read_traces():
+        attempt.report_progress("select")
+        if writer := find_writer(trace.record_writers):
+            sheet.add_notes([_note_later_write(rid, writer)])
+            written_since += 1
+        if (task := trace.build_record_task()) is None:
+            continue
+        if rid.cluster not in live.clusters:
+            # The drop is later work, too.
+            sheet.add_notes([] if task.deletes else [PlanNote(rid, RECORD_ACTION_OMIT, "its class was dropped since")])
+            continue
+        stage = Stage.EDGES if graph.is_edge(rid) else Stage.RECORDS
+        sheet.add_wanted_records([(task, 0, Stage.VERTEX_DELETIONS if task.deletes and trace.link_changes else stage)])
+        sheet.add_wanted_links(trace.build_link_tasks(rid))
+    return written_since
+
+
+def _note_later_write(rid: RID, statement_id: int) -> PlanNote:
+    return PlanNote(rid, RECORD_ACTION_WRITTEN_SINCE, f"by statement {format_statement_id(statement_id)}")

@@ -1,0 +1,85 @@
+"""History and undo wait for the archive (neondatabase/neon#2579), and say what is wrong if it does not come."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coordinator.snapshots import statements
+from coordinator.snapshots.statements import StatementSearch
+from quiesce.errors import ArchiveBehind, ChangeLogOff, HistoryTimeout, NoArchive, NoLeader
+from quiesce.v1.history_pb2 import GetHistoryRequest
+from quiesce.v1.node_pb2 import NodeStatus
+from quiesce.v1.recovery_pb2 import RecoverRequest
+from quiesce_core.repository import Repository
+from tests.unit.nodes.state.changes import read_changes
+from tests.unit.quiesce_core.recovery.archived_site import ArchivedSite
+from tests.unit.quiesce_core.recovery.replica_client import NAME
+
+
+class World:
+    """The client and the repository threads of a coordinator. The archiver writes after so many requests."""
+
+    def __init__(self, site: ArchivedSite) -> None:
+        self.site, self.admin = site, self
+        self.is_enabled, self.requests_until_flush = True, -1
+        world: Any = self
+        self.search = StatementSearch(world, world)
+
+    async def list_databases(self) -> None:
+        pass
+
+    async def statuses(self) -> list[tuple[None, object]]:
+        last = read_changes(self.site.replica.state.store)[-1].position
+        current = NodeStatus(applied_index=last.index, change_log={"enabled": self.is_enabled, "last": last})
+        return [(None, NoLeader()), (None, NodeStatus(applied_index=1, change_log={"enabled": True})), (None, current)]
+
+    async def run_with_repository(self, _: str, call: Callable[[Repository], Any]) -> Any:
+        self.requests_until_flush -= 1
+        if not self.requests_until_flush:
+            self.site.flush()
+        return call(self.site.repository)
+
+    def resolve_undo(self, statement_id: int, cluster_id: str = "c1") -> RecoverRequest:
+        request = RecoverRequest(undo={"statement_id": statement_id})
+        asyncio.run(self.search.resolve_undo("here", cluster_id, request))
+        return request
+
+
+@pytest.fixture
+def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
+    monkeypatch.setattr(statements, "_POLL_S", 0)
+    with contextlib.closing(ArchivedSite(tmp_path)) as site:
+        site.sql("CREATE CLASS Note")
+        site.flush()
+        yield World(site)
+
+
+def test_an_undo_waits_until_the_archive_has_its_statement(world: World) -> None:
+    statement_id, world.requests_until_flush = world.site.run("INSERT INTO Note SET n = 1"), 4
+    request = world.resolve_undo(statement_id)
+    assert (request.database, request.undo.found.created) == (NAME, 1)
+
+
+def test_an_archive_that_is_behind_or_off_is_reported(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    def read_history() -> Any:
+        return asyncio.run(world.search.read_history("here", "c1", GetHistoryRequest(database=NAME)))
+
+    monkeypatch.setattr(statements, "ARCHIVE_WAIT_S", -1)
+    statement_id = world.site.run("INSERT INTO Note SET n = 1")
+    with pytest.raises(ArchiveBehind):
+        world.resolve_undo(statement_id)
+    assert "has not got the later changes" in read_history().warnings[0]
+    with pytest.raises(NoArchive):
+        world.resolve_undo(statement_id, "c2")
+    monkeypatch.setattr(statements, "_HISTORY_S", -1)
+    with pytest.raises(HistoryTimeout):
+        read_history()
+    world.is_enabled = False
+    with pytest.raises(ChangeLogOff):
+        read_history()

@@ -1,0 +1,344 @@
+"""The undo and the history, on the real state machine and a real archive: what the property test does not reach."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from quiesce.errors import (
+    AmbiguousStatement,
+    ArchiveGap,
+    DamagedObject,
+    DatabaseNotInHistory,
+    DatabaseReplacedSince,
+    FailedAfterChange,
+    NoLeader,
+    RecordsViolateSchema,
+    SchemaChangeNotUndone,
+    UndoConflict,
+    UnknownStatement,
+)
+from quiesce.records import RID, LinkBag, create, create_blob, delete, update
+from quiesce.records.changes import format_statement_id
+from quiesce.sql import changes as sql_changes
+from quiesce.v1.database_pb2 import DropDatabaseRequest
+from quiesce.v1.history_pb2 import GetHistoryRequest, RecordVersion
+from quiesce.v1.recovery_pb2 import RECORD_ACTION_WRITTEN_SINCE, Recovery
+from quiesce_core.recovery import undo
+from quiesce_core.recovery.history import read_history
+from quiesce_tools.cli.commands.recover import describe_plan, recovery_to_json
+from quiesce_tools.cli.main import run
+from tests.unit.nodes.state import entries
+from tests.unit.quiesce_core.recovery.archived_site import ArchivedSite
+from tests.unit.quiesce_core.recovery.replica_client import NAME
+from tests.unit.quiesce_core.recovery.test_part import ADA, ADA_KNOWS_BOB, BOB, CY, limit_writes
+from tests.unit.quiesce_core.recovery.test_part_properties import count_links
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[ArchivedSite]:
+    """Ada knows Bob. Names are unique."""
+    site = ArchivedSite(tmp_path)
+    site.sql(
+        "CREATE CLASS Person EXTENDS V",
+        "CREATE CLASS Knows EXTENDS E",
+        "CREATE PROPERTY Person.name STRING",
+        "CREATE INDEX Person.name UNIQUE",
+        *(f"CREATE VERTEX Person SET name = '{name}', age = 30" for name in ("Ada", "Bob", "Cy")),
+        f"CREATE EDGE Knows FROM {ADA} TO {BOB}",
+    )
+    yield site
+    site.close()
+
+
+def read_documents(site: ArchivedSite) -> dict[RID, Any]:
+    return {rid: record.document() for rid, record in site.read_all().items()}
+
+
+def read_ages(site: ArchivedSite) -> list[int]:
+    return [site.read(rid)["age"] for rid in (ADA, BOB, CY)]
+
+
+def test_later_writes_to_other_fields_stay_and_are_listed(site: ArchivedSite, monkeypatch: pytest.MonkeyPatch) -> None:
+    wrong = site.run("UPDATE Person SET age = 0 WHERE name <> 'Cy'")
+    site.back_up()
+    site.sql(f"UPDATE {ADA} SET fare = age * 2", f"UPDATE {CY} SET age = 31", "CREATE VERTEX Person")
+    monkeypatch.setattr(undo, "UNDO_OTHER_RECORDS", 1)
+    plan = site.undo(wrong, dry_run=True).part
+    assert (plan.reverted, plan.written_since, plan.others_written_since) == (2, 1, 1)
+    assert [RID.from_proto(one.id) for one in site.changes if one.action == RECORD_ACTION_WRITTEN_SINCE] == [ADA, CY]
+    assert site.undo(wrong).part.atomic
+    assert (read_ages(site), site.read(ADA)["fare"]) == ([30, 30, 31], 0)
+
+
+def test_a_later_write_is_a_conflict_even_with_the_same_value_unless_it_is_undone(site: ArchivedSite) -> None:
+    first, second, third = (site.run(f"UPDATE {ADA} SET age = {age}") for age in (1, 2, 1))
+    with pytest.raises(UndoConflict, match=f"statement {format_statement_id(third)} has changed `age`"):
+        site.undo(first)
+    redo = site.undo(site.undo(third).statement_id).statement_id
+    with pytest.raises(UndoConflict):
+        site.undo(first)
+    for statement_id, age in ((redo, 2), (second, 1), (first, 30)):
+        site.undo(statement_id)
+        assert site.read(ADA)["age"] == age
+
+
+def test_writes_that_the_archive_lacks_are_conflicts_too(site: ArchivedSite) -> None:
+    wrong = site.run(
+        lambda: site.write([create({"name": "Dan"}, class_name="Person"), update(CY, {"@class": "Person"})])
+    )
+    site.flush()
+    site.sql("UPDATE Person SET age = 5")
+    report = site.undo(wrong, "skip", flush=False).part
+    assert (report.skipped, report.reverted, report.deleted) == (2, 1, 0)
+    assert site.read(CY).document() == {"@class": "Person", "name": "Cy", "age": 5}
+
+
+def test_writes_between_those_of_the_statement_stay(site: ArchivedSite, monkeypatch: pytest.MonkeyPatch) -> None:
+    def write_once() -> None:
+        site.between_writes = lambda: None
+        site.sql(f"UPDATE {BOB} SET age = 40", f"CREATE EDGE Knows FROM {CY} TO {BOB}")
+
+    monkeypatch.setattr(sql_changes, "BATCH_RECORDS", 1)
+    site.between_writes = write_once
+    wrong = site.run("DELETE VERTEX Person")
+    assert not site.read_all()
+    assert not site.undo(wrong).part.atomic
+    assert read_ages(site) == [30, 40, 30]
+    assert len(site.read(BOB)["in_Knows"]) == 2
+    assert not site.find_problems()
+
+
+def test_types_blobs_and_foreign_spellings_come_back(site: ArchivedSite) -> None:
+    site.sql("CREATE CLUSTER files ID 40")
+    body = b'{"@class":"Person","born":"2014-05-13 16:53:20","rate":1.50,"prices":[1.50,2],'
+    body += b'"@fieldTypes":"born=t,prices==[*c]"}'
+    site.write([update(CY, body), create_blob(b"old", cluster=40)])
+    wrong = site.run(
+        lambda: site.write(
+            [update(CY, body.replace(b"13 16", b"14 16").replace(b",prices==[*c]", b"")), update(RID(40, 0), b"new")]
+        )
+    )
+    # This writes all values again, some with other bytes.
+    site.sql(f"UPDATE {CY} SET age = 1")
+    site.undo(wrong)
+    cy = site.read(CY)
+    assert (cy["born"].day, cy["prices"], type(cy["prices"][1]), cy["age"]) == (13, [Decimal("1.50"), 2], Decimal, 1)
+    assert site.read(RID(40, 0)).body == b"old"
+
+
+@pytest.mark.parametrize(
+    "accident",
+    [
+        "UPDATE #6:0 REMOVE out_Knows",
+        "UPDATE #6:0 SET out_Knows = 5",
+        "DELETE FROM #6:0 UNSAFE",
+        "UPDATE #7:0 SET in = #6:2",
+    ],
+)
+def test_a_statement_that_has_broken_the_graph_is_undone(site: ArchivedSite, accident: str) -> None:
+    before = read_documents(site)
+    wrong = site.run(accident)
+    assert site.find_broken_edges()
+    site.undo(wrong)
+    assert read_documents(site) == before
+    assert not site.undo(wrong).statement_id
+
+
+def test_a_vertex_that_has_replaced_another_gives_back_its_edges_and_its_key(
+    site: ArchivedSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before, twin = read_documents(site), RID(6, 3)
+    operations = [
+        delete(BOB),
+        create({"name": "Bob", "in_Knows": LinkBag([ADA_KNOWS_BOB])}, class_name="Person"),
+        update(ADA_KNOWS_BOB, {**before[ADA_KNOWS_BOB], "in": twin}),
+        update(CY, {**before[CY], "age": 0}),
+    ]
+    wrong = site.run(lambda: site.write(operations))
+    with monkeypatch.context() as patch, pytest.raises(RecordsViolateSchema, match="until its edges are gone"):  # noqa: PT012
+        limit_writes(patch, 4)
+        site.undo(wrong)
+    site.undo(wrong)
+    assert read_documents(site) == before
+    assert not site.find_problems()
+
+
+def test_overwriting_deletes_a_created_vertex_with_its_later_edges(site: ArchivedSite) -> None:
+    before = {rid: count_links(record) for rid, record in site.read_all().items()}
+    wrong = site.run("CREATE VERTEX Person")
+    site.sql(f"CREATE EDGE Knows FROM #6:3 TO [{ADA}, #6:3]")
+    assert site.undo(wrong, "overwrite").part.deleted == 3
+    assert {rid: count_links(record) for rid, record in site.read_all().items()} == before
+
+
+@pytest.mark.parametrize(
+    "later", ["CREATE VERTEX Person SET name = 'Cy'", "CREATE PROPERTY Person.age INTEGER (MAX 20)"]
+)
+def test_a_newer_key_or_constraint_refuses_the_undo(site: ArchivedSite, later: str) -> None:
+    """dolthub/dolt#4527: a revert broke a newer constraint."""
+    wrong = site.run("UPDATE Person SET name = name.append('!'), age = 0")
+    site.sql(later)
+    before = site.read_all()
+    with pytest.raises(RecordsViolateSchema):
+        site.undo(wrong)
+    assert site.read_all() == before
+
+
+def test_an_interrupted_undo_continues_without_conflicts_with_itself(
+    site: ArchivedSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt() -> None:
+        if site.write_count:
+            raise NoLeader
+
+    before = read_documents(site)
+    deletion = site.run("DELETE VERTEX Person")
+    limit_writes(monkeypatch, 3)
+    wrong = site.undo(deletion).statement_id
+    assert read_documents(site) == before
+    site.before_write = interrupt
+    with pytest.raises(FailedAfterChange):
+        site.undo(wrong)
+    assert site.read_all()
+    site.before_write = lambda: None
+    site.undo(wrong)
+    assert not site.read_all()
+
+
+def test_steps_get_smaller_while_clients_write_the_same_records(
+    site: ArchivedSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site.write([create({"name": str(number), "age": 30}, class_name="Person") for number in range(13)])
+    monkeypatch.setattr(sql_changes, "BATCH_RECORDS", 8)
+    wrong, write = site.run("UPDATE Person SET age = 0"), site.write
+
+    def lose_each_large_write(operations: Any, statement_id: int = 0) -> Any:
+        if len(operations) > 2:
+            rid = RID.from_proto(operations[0].put)
+            write([update(rid, {**site.read(rid), "visits": site.time_ms})])
+        return write(operations, statement_id)
+
+    monkeypatch.setattr(site, "write", lose_each_large_write)
+    assert site.undo(wrong).part.reverted == 16
+    assert {record["age"] for rid, record in site.read_all().items() if rid != ADA_KNOWS_BOB} == {30}
+    assert "visits" in site.read(ADA)
+
+
+def test_a_later_drop_stays(site: ArchivedSite) -> None:
+    wrong = site.run("DELETE EDGE Knows")
+    site.sql("DROP CLASS Knows UNSAFE")
+    assert (site.undo(wrong).part.omitted, site.write_count) == (1, 0)
+    site.replica.apply_ok(entries.command(drop_database=DropDatabaseRequest(name=NAME)), entries.new_database())
+    with pytest.raises(DatabaseReplacedSince):
+        site.undo(wrong)
+
+
+def test_a_schema_change_gets_the_command_that_recovers_it(site: ArchivedSite) -> None:
+    drop = entries.command(drop_database=DropDatabaseRequest(name=NAME))
+    remedies = {
+        site.run("DROP INDEX Person.name"): "recover --before {} --database people --as people_before`",
+        site.run("DROP CLASS Knows UNSAFE"): "recover --before {} --database people --class Knows`",
+        site.run(lambda: site.replica.apply_ok(drop)): "recover --before {} --database people`",
+        site.run(lambda: site.replica.apply_ok(entries.new_database())): "databases drop people`",
+    }
+    for statement_id, remedy in remedies.items():
+        with pytest.raises(SchemaChangeNotUndone, match=remedy.format(format_statement_id(statement_id))):
+            site.undo(statement_id)
+
+
+def test_another_user_cannot_join_a_statement_by_its_id(site: ArchivedSite) -> None:
+    for site.user, rid in (("ada", ADA), ("eve", BOB), ("ada", CY)):
+        site.write([update(rid, {**site.read(rid), "age": 0})], 7)
+    with pytest.raises(AmbiguousStatement, match="--user eve"):
+        site.undo(7)
+    with pytest.raises(UnknownStatement):
+        site.undo(7, database="other")
+    site.undo(7, user="ada")
+    assert read_ages(site) == [30, 0, 30]
+
+
+def test_unknown_later_changes_refuse_the_undo(site: ArchivedSite) -> None:
+    wrong = site.run("UPDATE Person SET age = 0")
+    site.flush()
+    site.sql(f"UPDATE {ADA} SET age = 1", f"UPDATE {ADA} SET age = 0")
+    site.flush(gap="the change log was full")
+    with pytest.raises(ArchiveGap):
+        site.undo(wrong)
+    assert "the change log was full" in site.history().warnings[0]
+    site.repository.objects.delete(site.archive.format_name(2))
+    with pytest.raises(DamagedObject):
+        site.undo(wrong)
+
+
+def test_the_history_finds_statements(site: ArchivedSite, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sql_changes, "BATCH_RECORDS", 2)
+    large, large_ms, site.user = site.run("UPDATE Person SET age = 0"), site.time_ms, "bob"
+    small = site.run(f"DELETE VERTEX {ADA}")
+
+    def list_ids(**filters: Any) -> list[int]:
+        return [statement.id for statement in site.history(**filters).statements]
+
+    history = site.history(limit=2)
+    assert [(one.user, one.created, one.updated, one.deleted, one.classes) for one in history.statements] == [
+        ("bob", 0, 1, 2, ["Person", "Knows"]),
+        ("ada", 0, 3, 0, ["Person"]),
+    ]
+    assert history.more
+    assert list_ids(user="bob") == list_ids(since_ms=large_ms + 1) == list_ids(class_name="knows", limit=1) == [small]
+    assert list_ids(min_records=3, until_ms=large_ms, limit=1) == [large]
+    assert list_ids(user="cy") == []
+    newest = site.run("CREATE VERTEX Person")
+    site.flush()
+    hurried = read_history(site.archive, GetHistoryRequest(database=NAME), search_s=-1)
+    assert [statement.id for statement in hurried.statements] == [newest]
+    assert "went back only to" in hurried.warnings[0]
+    with pytest.raises(DatabaseNotInHistory):
+        site.history(database="peple")
+
+
+def test_the_history_of_a_record_has_each_version_across_snapshots_and_gaps(site: ArchivedSite) -> None:
+    site.sql(f"UPDATE {CY} SET age = 31")
+    site.back_up()
+    site.undo(site.run(f"DELETE VERTEX {CY}"))
+    site.flush()
+    site.sql(f"UPDATE {CY} SET age = 32")
+    site.flush(gap="a test")
+    site.back_up()
+    drop = site.run("DROP CLASS Person UNSAFE")
+    versions = site.history(CY).versions[::-1]
+    assert [
+        (RecordVersion.Event.Name(version.event), *(field.after for field in version.fields if field.name == "age"))
+        for version in versions
+    ] == [
+        ("EVENT_CREATED", "30"),
+        ("EVENT_UPDATED", "31"),
+        ("EVENT_DELETED",),
+        ("EVENT_CREATED", "31"),
+        ("EVENT_FOUND", "32"),
+        ("EVENT_DELETED",),
+    ]
+    assert (versions[1].fields[0].before, versions[1].user, versions[-1].statement_id) == ("30", "ada", drop)
+    assert b'"age":31' in versions[1].body
+    newest = site.history(CY, limit=3)
+    assert (newest.versions[::-1], newest.more) == (versions[-3:], True)
+
+
+def test_the_commands_show_the_history_and_the_plan(site: ArchivedSite, capsys: pytest.CaptureFixture[str]) -> None:
+    wrong = site.run("UPDATE Person SET age = 0")
+    site.sql(f"UPDATE {ADA} SET fare = 1")
+    plan = Recovery(report=site.undo(wrong, dry_run=True), request={"dry_run": True})
+    plan.request.undo.found.CopyFrom(site.history(min_records=3, limit=1).statements[0])
+    assert "changes 3 records (3 reverted).\n" in describe_plan(plan)
+    assert "Written since: 1 of its records, and 0 besides." in describe_plan(plan)
+    assert recovery_to_json(plan)["undo"]["id"] == format_statement_id(wrong)
+    history = ["history", "--database", NAME, "--repository", site.repository.location]
+    for options in ([], ["--record", "6:0"]):
+        assert run([*history, *options, "--output", "json"]) == run([*history, *options]) == 0
+    lines = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
+    for ending in ("ada 0 3 0 Person", "ada age: 30 -> 0"):
+        assert any(format_statement_id(wrong) in line and line.endswith(ending) for line in lines)
