@@ -9,6 +9,9 @@
 | R/16              | all appends. Above it, a new leader can begin its term, so that reads still work |
 
 So a compaction that has begun can always finish. With a reserve of 0, nothing stops.
+
+A large append may not fit although the free space is above all of these. The disk then counts as full. Otherwise the
+leader would accept more writes, no follower would use its reserve, and the log would stand still before the next drop.
 """
 
 from __future__ import annotations
@@ -45,8 +48,8 @@ class Watermark:
         self.may_use_reserve = False
         # Whether the leader has dropped a database that this follower still has. The monitor sets it.
         self.awaits_drop = False
-        # Whether even the reserve was too small for the last append.
-        self._is_stuck = False
+        # The space that the last large append needs, if it was refused and does not fit yet.
+        self._refused_bytes = 0
         # The size of the commands that were admitted and have no outcome yet. Only the event loop changes it.
         self.pending_bytes = 0
         self._written_bytes = 0
@@ -58,7 +61,9 @@ class Watermark:
     @property
     def write_threshold(self) -> int:
         """The free bytes below which the writes of clients are refused."""
-        needed_bytes = max(self.reserve, self.compaction_bytes + self.reserve // 2)
+        needed_bytes = max(
+            self.reserve, self.compaction_bytes + self.reserve // 2, self.append_threshold + self._refused_bytes
+        )
         return self.reserve and needed_bytes + self.missing_ballast_bytes
 
     @property
@@ -84,7 +89,8 @@ class Watermark:
     @property
     def needs_ballast(self) -> bool:
         """Whether the node needs the space of its ballast file. A follower that keeps up saves it for a start."""
-        return self.free < self.floor or (self.nearly_exhausted and (self._is_stuck or self.awaits_drop))
+        is_stuck = self.may_use_reserve and self.free < self.floor // 2 + self._refused_bytes
+        return self.free < self.floor or is_stuck or (self.nearly_exhausted and self.awaits_drop)
 
     def measure_free_space(self) -> None:
         """Measure the free space, and update `full`. Blocking."""
@@ -95,6 +101,8 @@ class Watermark:
             return
         finally:
             self._written_bytes -= written_bytes
+        if self.free >= self.append_threshold + self._refused_bytes:
+            self._refused_bytes = 0
         self.full = self.free < self.write_threshold * (_HYSTERESIS_FACTOR if self.full else 1)
 
     def count_written_bytes(self, size_bytes: int) -> None:
@@ -111,7 +119,8 @@ class Watermark:
         """Return whether a follower accepts a message of `size_bytes` bytes with entries. If so, count it."""
         uses_reserve = self.may_use_reserve or size_bytes <= SMALL_APPEND_BYTES
         accepted = self._has_space(size_bytes, self.floor // 2 if uses_reserve else self.append_threshold)
-        self._is_stuck = self.may_use_reserve and not accepted
+        if size_bytes > SMALL_APPEND_BYTES:
+            self._refused_bytes = 0 if accepted else size_bytes * _WRITE_AMPLIFICATION
         if accepted:
             self.count_written_bytes(size_bytes)
         return accepted

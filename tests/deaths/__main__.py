@@ -50,6 +50,8 @@ from tests.scenarios.daemon import Daemon
 from tests.scenarios.launcher import Launcher
 
 PREFERRED = 2
+# The writers never stop, and each case reads all their records. So later cases get a new cluster.
+CASES_PER_CLUSTER = 15
 
 
 def all_cases() -> list[CrashCase]:
@@ -80,6 +82,11 @@ def all_cases() -> list[CrashCase]:
 
 
 def _run(cases: list[CrashCase]) -> Iterator[CrashResult | str]:
+    for start in range(0, len(cases), CASES_PER_CLUSTER):
+        yield from _run_on_new_cluster(cases[start : start + CASES_PER_CLUSTER])
+
+
+def _run_on_new_cluster(cases: list[CrashCase]) -> Iterator[CrashResult | str]:
     with tempfile.TemporaryDirectory(prefix="deaths-") as directory:
         scratch = Path(directory)
         with CrashHarness(scratch, coordinators=2, prefer=PREFERRED) as field:

@@ -1736,7 +1736,14 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         breaks="after ordinary writes, a node cannot start if another program fills its disk",
         kill="pytest tests/unit/nodes/service/test_compactor.py -k keeps_the_ballast",
         where="nodes.service.watermark:Watermark.admit_append",
-        changes={"self.may_use_reserve and not accepted": "self.may_use_reserve"},
+        changes={"0 if accepted else size_bytes * _WRITE_AMPLIFICATION": "self.reserve"},
+    ),
+    Mutant(
+        "a-follower-hides-a-refused-append",
+        breaks="the log stands still, so that no drop can free the disks",
+        kill="pytest tests/unit/nodes/service/test_free_space.py -k refuses_an_append",
+        where="nodes.service.watermark:Watermark.admit_append",
+        changes={"0 if accepted else size_bytes * _WRITE_AMPLIFICATION": "0"},
     ),
     Mutant(
         "coordinators-ignore-each-other",

@@ -6,6 +6,7 @@ import contextlib
 import os
 import shlex
 import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -21,6 +22,7 @@ from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import SMALL_BALLAST, Daemon
 
 BLOB_BYTES, BLOB_CLUSTER = 100_000, 20
+_MAX_SILENCE_S = 120
 
 
 @contextlib.contextmanager
@@ -77,6 +79,7 @@ def create_blob_database(client: Client, name: str) -> None:
 def write_blobs(client: Client, database: str, total_bytes: int, *, batch_size: int = 3) -> dict[RID, int]:
     """Write random blobs, which do not compress. Stop early if the disks are full. Return the hash of each blob."""
     hashes: dict[RID, int] = {}
+    answered_s = time.monotonic()
     while len(hashes) * BLOB_BYTES < total_bytes:
         blobs = [os.urandom(BLOB_BYTES) for _ in range(batch_size)]
         try:
@@ -84,6 +87,8 @@ def write_blobs(client: Client, database: str, total_bytes: int, *, batch_size: 
         except DiskFull:
             break
         except (DeadlineExceeded, EarlierWriteOpen, OutcomeUnknown, NoLeader):
+            assert time.monotonic() - answered_s < _MAX_SILENCE_S, "the cluster neither accepts nor refuses writes"
             continue
+        answered_s = time.monotonic()
         hashes |= {record.rid: hash(blob) for record, blob in zip(written, blobs, strict=True)}
     return hashes

@@ -8,6 +8,8 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
 
 from nodes.config import parse_node_config
 from nodes.raft.consensus import choose_next_leader
@@ -336,6 +338,23 @@ def test_follower_accepts_smaller_appends_as_disk_fills(free: int, large: bool, 
     watermark = Watermark(FakeDisk(free), LARGE_RESERVE)
     assert watermark.admit_append(SMALL_APPEND_BYTES + 1) is large
     assert watermark.admit_append(SMALL_APPEND_BYTES) is small
+
+
+@given(free=st.integers(0, 4 * LARGE_RESERVE), size=st.integers(SMALL_APPEND_BYTES + 1, LARGE_RESERVE))
+@example(free=LARGE_RESERVE + MEBIBYTE, size=LARGE_RESERVE // 4)
+def test_follower_that_refuses_an_append_reports_a_full_disk(free: int, size: int) -> None:
+    disk = FakeDisk(free)
+    watermark = Watermark(disk, LARGE_RESERVE)
+    if watermark.admit_append(size):
+        return
+    assert watermark.admit_append(SMALL_APPEND_BYTES) or free < LARGE_RESERVE // 8
+    watermark.measure_free_space()
+    assert watermark.full
+    watermark.may_use_reserve = True
+    assert watermark.admit_append(size) or watermark.needs_ballast
+    disk.free = 5 * LARGE_RESERVE
+    watermark.measure_free_space()
+    assert (watermark.full, watermark.write_threshold) == (False, LARGE_RESERVE)
 
 
 def test_failed_measurement_keeps_previous_state() -> None:
