@@ -43,6 +43,10 @@ class MaintenanceCrashes:
     def dies_drilling(self, point: str) -> float:
         """Have it die in a drill; return how long the next drill took."""
         field = self._field
+        field.expect(field.answers, 30, "a coordinator answers")
+        if not field.jobs():
+            # A drill needs a snapshot.
+            field.back_up()
         field.restart(field.cluster.coordinator, point)
         field.expect(field.answers, 30, "a coordinator answers")
         with contextlib.suppress(QuiesceError):
