@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import random
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -18,7 +19,14 @@ from quiesce_core.base.paths import read_free_bytes
 from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import until
-from tests.scenarios.small_disks import create_blob_database, fill_disk, read_disk, run_on_small_disks, write_blobs
+from tests.scenarios.small_disks import (
+    BLOB_BYTES,
+    create_blob_database,
+    fill_disk,
+    read_disk,
+    run_on_small_disks,
+    write_blobs,
+)
 
 pytestmark = [pytest.mark.scenario, pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -32,9 +40,20 @@ def back_up(cluster: Cluster, *options: str) -> None:
     assert answer.code == 0, answer.error
 
 
-def drop_and_await_writes(cluster: Cluster, client: Client) -> None:
-    """Drop `junk`, and wait until every node serves and has free space."""
+def drop_and_await_writes(cluster: Cluster, client: Client, large_fillers: Sequence[Path] = ()) -> None:
+    """Drop `junk`, and wait until every node serves and has free space.
+
+    `large_fillers` are files of another program that take more than the drop frees. They are removed after the drop.
+    """
+    free_bytes = {filler: read_free_bytes(filler.parent) for filler in large_fillers}
     client.drop_database("junk")
+    until(
+        lambda: all(read_free_bytes(filler.parent) > free + 10 * MEBIBYTE for filler, free in free_bytes.items()),
+        120,
+        "the drop frees space below the reserve",
+    )
+    for filler in large_fillers:
+        filler.unlink()
 
     def has_free_space(node: int) -> bool:
         cluster.check_alive()
@@ -81,7 +100,9 @@ def test_cluster_recovers_from_writing_until_refusal(tmp_path: Path, number: int
             stored = {record.rid: hash(record.body) for record in client.scan(database)}
             assert hashes.items() <= stored.items()
         back_up(cluster, "--database", "shop")
-        drop_and_await_writes(cluster, client)
+        junk_bytes = len(acknowledged["junk"]) * BLOB_BYTES
+        fillers = [filler for disk in disks.values() for filler in disk.glob("filler")]
+        drop_and_await_writes(cluster, client, [filler for filler in fillers if filler.stat().st_size > junk_bytes])
 
 
 def test_follower_with_smaller_disk_catches_up_after_drop(tmp_path: Path) -> None:
