@@ -6,14 +6,14 @@ order of their ids, so the memory does not depend on the number of records.
 
 from __future__ import annotations
 
+import contextlib
+import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, Literal, NamedTuple, get_args
 
-import msgspec
-
-from quiesce.errors import UnknownClass
-from quiesce.records import RID
+from quiesce.errors import InvalidDocument, UnknownClass
+from quiesce.records import RID, decode_document, encode_document
 from quiesce.records.point_database import PageSummary, PointDatabase
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.database_access import DatabaseView
@@ -31,7 +31,6 @@ from quiesce_core.orientdb.compare import (
 from quiesce_core.orientdb.record_text import ExportedRecord
 
 ChangeKind = Literal["added", "removed", "changed"]
-_decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 @dataclass(slots=True)
@@ -205,15 +204,23 @@ def _has_other_content(before: ExportedRecord, after: ExportedRecord) -> bool:
     if before.kind != RECORD_KIND_DOCUMENT:
         return True
     # An UPDATE may have changed millions of records. Most differ in a simple value, which is much faster to see.
-    fields_before, fields_after = _decode_fields(before.body), _decode_fields(after.body)
-    for name in fields_before.keys() & fields_after.keys() - {"@fieldTypes"}:
-        values = bytes(fields_before[name]), bytes(fields_after[name])
-        if values[0] != values[1] and not any(value[0] in b"[{" or b"\\" in value for value in values):
-            return True
+    with contextlib.suppress(InvalidDocument):
+        new_fields = decode_document(after.body)
+        for name, value in decode_document(before.body).items():
+            is_simple = isinstance(value, int | str) or (isinstance(value, float) and not math.isnan(value))
+            if is_simple and value != new_fields.get(name):
+                return True
     return any(_diff_fields(before, after))
 
 
 def _diff_fields(before: ExportedRecord, after: ExportedRecord) -> Iterator[Difference]:
+    if before.kind == after.kind == RECORD_KIND_DOCUMENT:
+        # SQL writes a whole record again: `1.0E3` becomes `1000.0 (d)`. A recovery sees no difference in that either.
+        # A document that cannot be written again is compared as it is.
+        with contextlib.suppress(InvalidDocument):
+            before, after = (
+                side._replace(body=encode_document(decode_document(side.body))) for side in (before, after)
+            )
     # A recovery may put the edges of a vertex back in another order.
     return diff_records(before, after, versions=False, bag_order=False)
 

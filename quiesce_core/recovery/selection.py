@@ -85,6 +85,8 @@ class PartSelector:
         self._rules = rules
         self._graph = rules.graph
         self._attempt = attempt
+        # The record clusters whose wanted vertices may have lost the links to their newer edges.
+        self._unlinked_clusters: set[int] = set()
 
     async def select_records(self, selection: RecoverySelection) -> None:
         """Add the records that the user has selected.
@@ -107,6 +109,8 @@ class PartSelector:
                 raise NotInSnapshot(database=self._schema.name, item=f"record {rid}")
         if not selection.where:
             clusters = {cluster for name in selection.classes for cluster in self._schema.list_class_clusters(name)}
+            # An interrupted recovery may have put back the vertices of a class, but not yet their links.
+            self._unlinked_clusters |= clusters & self._graph.vertex_clusters
             async for records in self._read_pages(lambda page: page.cluster in clusters):
                 self._sheet.add_wanted_records(
                     (WantedRecord(record, selected=True), 0, self._graph.is_edge(record.rid)) for record in records
@@ -167,7 +171,9 @@ class PartSelector:
         overwrites = self._rules.on_conflict == ON_CONFLICT_OVERWRITE
         # The links that a live bag has already.
         present_links: set[tuple[RID, str, RID]] = set()
+        missing_vertices = set(bags)
         async for current_records in self._live.read_records(records):
+            missing_vertices.difference_update(current_records)
             for rid, current in current_records.items():
                 if not overwrites and self._graph.list_differences(current, records[rid]):
                     # This record will not be written, so it brings nothing.
@@ -177,6 +183,7 @@ class PartSelector:
                     present_links.update(
                         link[:3] for link in _list_links(rid, bags[rid]) if vertex.count_links(*link[1:3]) >= link.times
                     )
+        self._unlinked_clusters.update(rid.cluster for rid in missing_vertices)
         links = [link for rid in records if rid in bags for link in _list_links(rid, bags[rid])]
         missing_edges = await self._live.find_missing(link.target for link in links if self._graph.is_edge(link.target))
         self._sheet.request_records(missing_edges, depth)
@@ -189,10 +196,10 @@ class PartSelector:
             self._sheet.request_records(await self._live.find_missing(targets), depth + 1)
 
     async def _add_newer_edges(self) -> None:
-        """Let the vertices of a dropped class name the edges that they got after the snapshot. A drop leaves these."""
+        """Let wanted vertices name the edges that they got after the snapshot. DROP and TRUNCATE leave these edges."""
         live = self._live.schema
-        dropped_clusters = (self._graph.vertex_clusters - live.clusters.keys()) & self._sheet.list_wanted_clusters()
-        for cluster in sorted(self._graph.edge_labels.keys() & live.clusters.keys()) if dropped_clusters else ():
+        clusters = self._unlinked_clusters
+        for cluster in sorted(self._graph.edge_labels.keys() & live.clusters.keys()) if clusters else ():
             old_end = self._schema.clusters[cluster].next_position if cluster in self._schema.clusters else 0
             after = RID(cluster, old_end - 1) if old_end else None
             scan = self._live.client.scan(live.name, cluster=cluster, after=after, resume=True)
@@ -202,7 +209,7 @@ class PartSelector:
                     self._sheet.add_wanted_links(
                         WantedLink(end, f"{direction}_{self._graph.edge_labels[cluster]}", edge.rid, 1)
                         for direction, end in self._graph.find_ends(edge).items()
-                        if end.cluster in dropped_clusters and is_record_id(end)
+                        if end.cluster in clusters and is_record_id(end) and self._sheet.find_wanted(end) is not None
                     )
 
 

@@ -21,6 +21,7 @@ import msgspec
 from starlette.datastructures import Headers
 from starlette.responses import Response
 
+from coordinator.health.conditions import ConditionKind
 from coordinator.health.report import fetch_health
 from coordinator.health.rules import check_web_certificate
 from coordinator.health.state import NODE_STATUS_TIMEOUT_S
@@ -150,7 +151,12 @@ class StatusPage:
 
     async def _read_health(self, request: WebRequest) -> dict[str, Any]:
         client = request.session.client
-        report, _ = await fetch_health(client, self._cluster, self._coordinator, client.credentials, refresh=False)
+        report, state = await fetch_health(client, self._cluster, self._coordinator, client.credentials, refresh=False)
+        if isinstance(state.read_error, NotAllowed):
+            # A user who may only read data has come for the data. Nothing is wrong with the cluster.
+            conditions = [known for known in report.conditions if known.kind != ConditionKind.STATE_UNKNOWN]
+            del report.conditions[:]
+            report.conditions.extend(conditions)
         reported_keys = {(condition.kind, condition.subject) for condition in report.conditions}
         for condition in check_web_certificate(self._expiry, clock_ms()):
             if condition.key not in reported_keys:

@@ -192,7 +192,11 @@ def test_snapshot_shows_what_differs_and_its_commands_recover_it(site: Productio
     changes, databases = page.get_by_role("region", name="Changes"), page.get_by_label("Database")
     verdict = changes.locator(".verdict")
 
-    log_in(page, "bob")
+    with page.expect_response("**/status/health") as health:
+        log_in(page, "bob")
+    assert "state-unknown" not in [condition["kind"] for condition in health.value.json()["conditions"]]
+    expect(get_headline(page)).to_contain_text("lacks the right monitor")
+    expect(page.locator("[data-status=bad]")).to_have_count(0)
     open_view(page, "Data")
     page.get_by_label("As of").select_option(index=1)
     expect(verdict).to_contain_text("3 records removed, 4 changed, 1 added. 1 change of the schema.")

@@ -1,7 +1,7 @@
 // The frame of the page: log-in, navigation, and the data that several views need.
 
 import { html, render, useEffect, useState } from "./vendor/preact.js";
-import { CopyableCommand, Message, StatusIcon, Time, fetchJson, timeZone, usePolling } from "./common.js";
+import { CopyableCommand, Message, StatusIcon, Time, fetchJson, getLevel, timeZone, usePolling } from "./common.js";
 import { RestoreView, SnapshotsView } from "./backups.js";
 import { CostView } from "./cost.js";
 import { DatabaseView, QueryView } from "./data.js";
@@ -92,7 +92,6 @@ function Layout({ session, onLogOut }) {
   }, [activeView, clusterName]);
   const resourcesByView = { restore: backups, nodes };
   const backupRunning = backups.data?.jobs[0]?.state === "running";
-  const getLevel = (resource) => (resource?.error ? "bad" : resource?.data?.answer.level);
   const urgentViews = Object.keys(resourcesByView).filter((key) => getLevel(resourcesByView[key]) === "bad");
   async function logOut() {
     await fetchJson("session", undefined, "DELETE").catch(() => null);

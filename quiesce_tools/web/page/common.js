@@ -162,15 +162,18 @@ const Sentence = ({ parts }) => parts.map((part) =>
 const describeError = ({ status, message }) =>
   (status === 0 || status >= 500 ? "Unknown at the moment." : summarizeError(message));
 
+/** How urgent the answer of a resource is. A missing right is no fault of the cluster. */
+export const getLevel = ({ data, error } = {}) => (error ? (error.status === 403 ? "note" : "bad") : data?.answer?.level);
+
 /** The question of a view, and its answer. */
 export function Headline({ question, resource, children }) {
   const { data, error, fetchedMs } = resource;
   const answer = data?.answer;
-  const level = error ? "bad" : answer?.level ?? "none";
+  const level = getLevel(resource) ?? "none";
   return html`
     <header class="headline" data-level=${level}>
       <h1>${question}</h1>
-      ${error && html`<p class="first"><${StatusIcon} status="bad" />
+      ${error && html`<p class="first"><${StatusIcon} status=${level} />
         <span><${Message} text=${describeError(error)} /></span></p>
         <${Details} text=${error.message} />
         ${fetchedMs && html`<p class="stale">What follows is from <${Time} unixMs=${fetchedMs} withSeconds />.</p>`}`}

@@ -16,6 +16,7 @@ from quiesce.records import RID, Record, RecordKind
 from quiesce.sql.point_queries import PointView
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
 from quiesce_core.recovery.diff import DatabaseDiff
+from quiesce_core.recovery.vertices import compare_fields
 from tests.sampling import examples
 from tests.unit.quiesce.sql.memory_point import MemoryPointDatabase
 
@@ -124,6 +125,27 @@ def test_diff_equals_a_naive_diff(
     if not is_live and owners[0] == owners[1]:
         equal_pages = set(before.list_pages()) & set(after.list_pages())
         assert equal_pages.isdisjoint(before.pages_read + after.pages_read)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "differs"),
+    [
+        ('"n":1.50', '"n":1.5,"@fieldTypes":"n=d"', False),
+        ('"n":[1.0E10]', '"n":[10000000000.0]', False),
+        ('"n":5000000000', '"n":5000000000,"@fieldTypes":"n=l"', False),
+        ('"n":"NaNd","@fieldTypes":"n=d"', '"n":"NaN","@fieldTypes":"n=d"', False),
+        ('"n":1', '"n":1.0', True),
+        ('"n":1', '"n":1,"@fieldTypes":"n=l"', True),
+        ('"n":1.50,"@fieldTypes":"n=c"', '"n":1.5,"@fieldTypes":"n=c"', True),
+        ('"a b":[1]', '"a b":[2]', True),
+    ],
+)
+def test_diff_and_recovery_agree_about_numbers(old: str, new: str, differs: bool) -> None:
+    records = [Record(RID(1, 0), 1, RecordKind.DOCUMENT, f"{{{fields}}}".encode()) for fields in (old, new)]
+    before, after = (MemoryPointDatabase(build_definition({1: "A"}), [record]) for record in records)
+    diff = DatabaseDiff.with_live_database(before, PointView(after))
+    assert [len(record.list_fields()) for record in diff.iter_records()] == [1] * differs
+    assert len(list(compare_fields(records[0], records[1]))) == differs
 
 
 def test_schema_changes_are_named_without_the_clusters_of_their_classes() -> None:

@@ -192,6 +192,31 @@ def test_a_dropped_vertex_class_gets_both_ends_of_its_edges_in_steps(
     assert read_documents(site) == old
 
 
+@pytest.mark.parametrize("accident", ["DROP", "TRUNCATE"])
+def test_a_vertex_gets_the_newer_edges_that_its_class_has_left(site: Site, accident: str) -> None:
+    point = site.back_up()
+    site.sql(f"CREATE EDGE Knows FROM {BOB} TO {CY}")
+    newest = read_documents(site)
+    site.sql(f"{accident} CLASS Person UNSAFE")
+    for rid in (ADA, BOB, CY):
+        site.recover(point, rid)
+    assert read_documents(site) == newest
+
+
+def test_a_repeated_recovery_of_a_dropped_class_adds_the_newer_edges(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    point = site.back_up()
+    site.sql(f"CREATE EDGE Knows FROM {BOB} TO {CY}")
+    newest = read_documents(site)
+    site.sql("DROP CLASS Person UNSAFE")
+    with monkeypatch.context() as patch:
+        patch.setattr(worksheet.Worksheet, "add_wanted_links", lambda *_: None)
+        site.recover(point, "Person")
+    site.recover(point, "Person")
+    assert read_documents(site) == newest
+
+
 def test_lightweight_edges_come_back_at_both_ends(site: Site) -> None:
     for rid, bag, target in ((ADA, "out_Knows", CY), (CY, "in_Knows", ADA)):
         document = site.read(rid).document()

@@ -7,13 +7,15 @@ import contextlib
 import json
 import zipfile
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from quiesce.client import AsyncClient, AsyncUsers
-from quiesce.errors import FileUnusable, RequestTooLarge, ServerOverloaded, UnknownDatabase
+from quiesce.errors import FileUnusable, NotAllowed, RequestTooLarge, ServerOverloaded, UnknownDatabase
 from quiesce.limits import HTTP_BODY_BYTES, HTTP_SESSION_S, HTTP_SESSIONS
 from quiesce.v1.database_pb2 import Database
+from quiesce.v1.health_pb2 import HealthReport
 from quiesce_core.server.certificates import create_authority
 from quiesce_tools.web import requests
 from quiesce_tools.web.requests import MemoryBudget, WebSession
@@ -123,6 +125,16 @@ async def test_the_status_page_works_without_a_coordinator(server: WebServer) ->
         assert "--coordinator" in (await send_request(server, "GET", f"/status/{path}")).json["answer"]["parts"][0]
     assert (await send_request(server, "GET", "/status/database/d")).status == 200
     assert (await send_request(server, "GET", "/status/unknown")).status == 404
+
+
+async def test_a_missing_right_to_monitor_is_no_condition(server: WebServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fetch_health(*_: object, **__: object) -> tuple[HealthReport, SimpleNamespace]:
+        report = HealthReport(conditions=[{"kind": "state-unknown"}, {"kind": "node-down"}])
+        return report, SimpleNamespace(read_error=NotAllowed(user="bob", right="monitor"))
+
+    monkeypatch.setattr("quiesce_tools.web.status.fetch_health", fetch_health)
+    conditions = (await send_request(server, "GET", "/status/health")).json["conditions"]
+    assert [condition["kind"] for condition in conditions] == ["node-down"]
 
 
 async def test_the_status_page_has_its_own_session(
