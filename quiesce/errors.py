@@ -424,7 +424,8 @@ class NotInSnapshot(NotApplied, status=Status.NOT_FOUND):
 
 class PartOfOtherDatabase(NotApplied, status=Status.FAILED_PRECONDITION):
     """A part of database `{database}` cannot be recovered, because its old record ids could name other records:
-    {detail}. Nothing was changed. Recover the whole database with `--as NAME`, and copy the records from there.
+    {detail}. Nothing was changed. Recover the whole database with `--as NAME`, without `--class` and `--record`. Then
+    copy the records from there.
     """
 
 

@@ -215,6 +215,8 @@ class AsyncCoordinatorClient(Generic[Stub]):
                 return
             finally:
                 await responses.aclose()
+                if isinstance(request, FileUpload):
+                    request.end_call()
 
     async def _follow_job(
         self,
@@ -767,20 +769,29 @@ class FileUpload(Generic[Request]):
         self._header = header
         self._limit_bytes = 0
         self._advanced = asyncio.Event()
+        self._ended_calls = 0
 
     def acknowledge_bytes(self, received_bytes: int) -> None:
         """Permit the next window."""
         self._limit_bytes = received_bytes + WINDOW_BYTES
         self._advanced.set()
 
+    def end_call(self) -> None:
+        """End the requests of a call that is over. gRPC still reads them, and would take bytes from the next call."""
+        self._ended_calls += 1
+        self._advanced.set()
+
     async def __aiter__(self) -> AsyncIterator[Request]:
+        call_number = self._ended_calls
         yield self._header
         sent_bytes, request_type = 0, cast("Callable[..., Request]", type(self._header))
         while True:
             # The coordinator confirms only a full window, so the client must not wait earlier.
-            while sent_bytes >= self._limit_bytes:
+            while sent_bytes >= self._limit_bytes and call_number == self._ended_calls:
                 self._advanced.clear()
                 await self._advanced.wait()
+            if call_number != self._ended_calls:
+                return
             size = min(_CHUNK_BYTES, self._limit_bytes - sent_bytes)
             if not (data := await asyncio.to_thread(self._file.read, size)):
                 return
@@ -825,6 +836,7 @@ class AsyncTransfers(AsyncCoordinatorClient["transfer_pb2_grpc.TransfersAsyncStu
                     yield response
             finally:
                 await responses.aclose()
+                upload.end_call()
 
     def export(self, database: str, *, plain: bool = False) -> AsyncGenerator[ExportResponse, None]:
         """Yield the progress of an export, then the bytes of the file, then the report.

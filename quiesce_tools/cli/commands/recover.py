@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from quiesce.client import Recoveries
-from quiesce.errors import Unavailable
+from quiesce.errors import RecordsConflict, RecordsViolateSchema, Unavailable
 from quiesce.text import format_amount, format_time
 from quiesce.v1.recovery_pb2 import (
     RECOVERY_STATE_RUNNING,
@@ -49,6 +49,7 @@ from quiesce_tools.json_forms import fields_to_json
 
 # The changes of a part that are shown before the question.
 _PREVIEWED_CHANGES = 10
+_NOT_SHOWN = "The records are not shown, because that needs the right `read`."
 
 
 @click.command(name="recover", cls=MutatingCommand)
@@ -56,7 +57,7 @@ _PREVIEWED_CHANGES = 10
 @click.option(
     "--database", required=True, shell_complete=complete_databases, metavar="NAME", help="Database in the snapshot."
 )
-@click.option("--as", "target", default="", metavar="NAME", help="Its name in the cluster (default: the same).")
+@click.option("--as", "target", metavar="NAME", help="Its name in the cluster (default: the same).")
 @click.option("--replace", is_flag=True, help="Take the name of a database, which stays under another name.")
 @add_part_options
 @click.option("--repository", type=NAMED_REPOSITORY, metavar="NAME", help="A repository of the coordinator.")
@@ -75,6 +76,10 @@ def recover_snapshot(output: Output, /, snapshot: str, repository: str | None, *
     SNAPSHOT is an id, `latest`, or a file. A whole database appears at once and complete. The records of a part get
     their old ids back, and none is deleted. The recovery is a job: it continues after Ctrl-C.
     """
+    # An unset variable of the shell must not select the newest snapshot, or replace the database that is the source.
+    if "" in (snapshot, options["target"]):
+        raise click.UsageError("SNAPSHOT and the name after --as must not be empty.")
+    options["target"] = options["target"] or ""
     source = Path(snapshot) if is_snapshot_file(snapshot) else snapshot
     run_recovery(output, source, repository=repository or "", **parse_part_options(**options))
 
@@ -99,9 +104,15 @@ def run_recovery(
         change_limit = 0 if dry_run else _PREVIEWED_CHANGES
         preview = _ChangePreview(output, change_limit)
         events = recoveries.run(snapshot_id, dry_run=True, change_limit=change_limit, **options)
-        plan = _follow_events(output, events, preview.show_changes)
+        try:
+            plan = _follow_events(output, events, preview.show_changes)
+        except (RecordsConflict, RecordsViolateSchema):
+            # These errors say that a dry run lists the records.
+            if not preview.count:
+                output.print_message(_NOT_SHOWN)
+            raise
         if plan.report.records and plan.report.HasField("part") and not preview.count:
-            output.print_message("The records are not shown, because that needs the right `read`.")
+            output.print_message(_NOT_SHOWN)
         if dry_run:
             output.print_result(recovery_to_json(plan), f"{describe_plan(plan)}\nDry run: nothing was changed.")
             return

@@ -4,13 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import io
+from pathlib import Path
+from typing import Any
 
+import grpc.aio
 import pytest
 
 from quiesce.client.coordinator import AsyncBackups, FileUpload
-from quiesce.errors import DeadlineExceeded, Unavailable
+from quiesce.client.recoveries import AsyncRecoveries
+from quiesce.errors import DeadlineExceeded, NotLeading, Unavailable
 from quiesce.limits import WINDOW_BYTES
+from quiesce.v1.recovery_pb2 import UploadResponse
+from quiesce.v1.recovery_pb2_grpc import RecoveriesServicer, add_RecoveriesServicer_to_server
 from quiesce.v1.transfer_pb2 import ImportHeader, ImportRequest
+from quiesce_core.server.server import RpcServer
 
 
 async def test_list_timeout_is_not_an_unknown_outcome() -> None:
@@ -40,3 +47,29 @@ async def test_upload_ends_if_only_full_windows_are_confirmed(size: int) -> None
             if received_bytes % WINDOW_BYTES == 0:
                 upload.acknowledge_bytes(received_bytes)
     assert received_bytes == size
+
+
+async def test_upload_is_complete_after_a_standby_has_refused_it(tmp_path: Path) -> None:
+    class StandbyThenLeader(RecoveriesServicer):
+        has_refused = False
+
+        async def Upload(self, _: object, context: Any) -> None:  # type: ignore[override]  # noqa: N802
+            await context.read()
+            if not self.has_refused:
+                self.has_refused = True
+                raise NotLeading(address=address, leader_address=address)
+            await context.write(UploadResponse(received=0))
+            while (request := await context.read()) is not grpc.aio.EOF:
+                received.extend(request.data)
+
+    received, path, server = bytearray(), tmp_path / "file", RpcServer("127.0.0.1:0")
+    path.write_bytes(b"the content")
+    add_RecoveriesServicer_to_server(StandbyThenLeader(), server.grpc)  # type: ignore[abstract]
+    address = f"127.0.0.1:{await server.start([])}"
+    try:
+        async with asyncio.timeout(60), AsyncRecoveries(address) as recoveries:
+            async for _ in recoveries.upload(path):
+                pass
+    finally:
+        await server.stop(0)
+    assert received == b"the content"

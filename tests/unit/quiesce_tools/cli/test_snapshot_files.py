@@ -94,3 +94,10 @@ def test_no_file_hides_a_snapshot() -> None:
     for name in names:
         Path(name).touch()
     assert list(filter(snapshot_files.is_snapshot_file, names)) == ["backup"]
+
+
+def test_recover_refuses_empty_names_before_it_connects(capsys: Capture) -> None:
+    for arguments in (("",), ("latest", "--as", "")):
+        code, lines = run_json(capsys, "recover", *arguments, "--database=people", "--replace", "--coordinator=[::1]:1")
+        assert code == 2
+        assert "must not be empty" in str(lines)
