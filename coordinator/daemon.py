@@ -315,6 +315,7 @@ async def _serve_cluster(
             list_repositories=snapshots.list_repositories,
             read_spaces=spaces.read_free_space,
             load_missing_counts=missing.load_missing_counts,
+            load_lost_snapshot_ids=missing.load_lost_snapshot_ids,
             web_servers=config.web_servers,
             expected_policies=list(config.heartbeats),
             get_diverged_nodes=lambda: metrics.diverged_nodes,

@@ -66,6 +66,7 @@ class HealthMonitor(ConditionsServicer):
         list_repositories: asks the repositories for their states.
         read_spaces: returns the free space by the name of the repository.
         load_missing_counts: returns the number of missing snapshots by the name of the repository.
+        load_lost_snapshot_ids: returns the last snapshots of policies that are no longer in their repositories.
         web_servers: the addresses of the web servers whose certificates are watched.
         expected_policies: the names of the policies that have a heartbeat.
         get_diverged_nodes: returns the nodes that differed in their last verification.
@@ -89,6 +90,7 @@ class HealthMonitor(ConditionsServicer):
         list_repositories: Callable[[], Awaitable[Sequence[RepositoryStatus]]],
         read_spaces: Callable[[], Awaitable[Mapping[str, RepositorySpace]]],
         load_missing_counts: Callable[[], Awaitable[Mapping[str, int]]],
+        load_lost_snapshot_ids: Callable[[], Awaitable[Collection[str]]],
         web_servers: Sequence[str],
         expected_policies: Collection[str],
         get_diverged_nodes: Callable[[], Collection[int]],
@@ -98,6 +100,7 @@ class HealthMonitor(ConditionsServicer):
 
         self._client = client
         self._addresses = addresses
+        self._policies = policies
         self._leadership = leadership
         self._registry = registry
         self._get_diverged_nodes = get_diverged_nodes
@@ -111,6 +114,7 @@ class HealthMonitor(ConditionsServicer):
             "repositories": list_repositories,
             "databases": client.list_databases,
             "web_certificates": lambda: fetch_web_certificates(web_servers),
+            "lost_snapshot_ids": load_lost_snapshot_ids,
         }
         # On the monotonic clock.
         self._next_full_refresh_s = -math.inf
@@ -193,6 +197,7 @@ class HealthMonitor(ConditionsServicer):
             coordinators=self._registry.list_coordinators(),
             leadership_error=self._find_leadership_error(),
             read_error=read_error,
+            unreadable_policies=self._policies.unreadable,
             **facts,
         )
 

@@ -333,12 +333,19 @@ def _check_coordinators(state: HealthState) -> Iterator[Condition]:
 def _check_policies(state: HealthState) -> Iterator[Condition]:
     if state.policies is None:
         return
-    if not state.policies:
+    for name, reason in state.unreadable_policies.items():
+        yield Condition(
+            Kind.POLICY_MISSING, name, _ERROR, f"Policy {name} cannot be read, so it makes no backups.",
+            "The coordinators need the version and the time zones with which it was stored. Install them.",
+            detail=reason.rstrip("."),
+        )  # fmt: skip
+    if not state.policies and not state.unreadable_policies:
         yield Condition(
             Kind.NO_POLICY, "", _ERROR, "No backup is scheduled.", "Create a policy.",
             'quiesce policies create nightly --cron "30 2 * * *" --drill-cron "0 4 * * 0"',
         )  # fmt: skip
-    for name in sorted({*state.expected_policies} - {policy.spec.name for policy in state.policies}):
+    stored_names = {*state.unreadable_policies, *(policy.spec.name for policy in state.policies)}
+    for name in sorted({*state.expected_policies} - stored_names):
         yield Condition(
             Kind.POLICY_MISSING, name, _ERROR, f"Policy {name} has a heartbeat, but does not exist.",
             f"Create it. Or correct `heartbeats.{name}` in the configuration, and restart the coordinators.",
@@ -348,6 +355,12 @@ def _check_policies(state: HealthState) -> Iterator[Condition]:
         yield from _check_backups(policy, state.now_ms)
         yield from _check_copies(policy, state.now_ms)
         yield from _check_drills(policy, state.now_ms)
+        if policy.last_snapshot_id in state.lost_snapshot_ids:
+            yield Condition(
+                Kind.NO_SNAPSHOT, policy.spec.name, _WARNING,
+                f"The last snapshot of policy {policy.spec.name} is no longer in its repository.", "Make a backup.",
+                _format_run_command(policy), f"Its id was {policy.last_snapshot_id}",
+            )  # fmt: skip
 
 
 def compute_backup_deadline_ms(schedule: Schedule, since_ms: int) -> int:
@@ -367,7 +380,14 @@ def _check_backups(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
     failures = backups.table.failures
     # Only a snapshot ends this condition, not a pause or a new schedule. A restored policy has neither of these times.
     since_ms = backups.last_success_ms or backups.since_ms
-    if since_ms and now_ms > compute_backup_deadline_ms(schedule, since_ms):
+    if since_ms > now_ms + _CLOCK_SKEW_ERROR_MS:
+        # Otherwise no alarm would come before that time.
+        yield Condition(
+            Kind.SNAPSHOT_TOO_OLD, name, _ERROR, f"The age of the newest snapshot of policy {name} is not known.",
+            "Check the clocks, and make a backup.", _format_run_command(policy),
+            f"The policy has a time in the future: {format_time(since_ms)}",
+        )  # fmt: skip
+    elif since_ms and now_ms > compute_backup_deadline_ms(schedule, since_ms):
         if backups.last_success_ms:
             summary = f"The newest snapshot of policy {name} is too old: it was made {format_age(now_ms - since_ms)}."
         else:

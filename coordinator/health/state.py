@@ -73,6 +73,10 @@ class HealthState:
     policies: Sequence[BackupPolicy] | None = None
     # The names of the policies that have a heartbeat in the configuration.
     expected_policies: Collection[str] = ()
+    # By the name of the policy: why this coordinator cannot decode it.
+    unreadable_policies: Mapping[str, str] = field(default_factory=dict)
+    # The last snapshots of policies that are no longer in their repositories.
+    lost_snapshot_ids: Collection[str] = ()
     databases: Sequence[Database] = ()
     repositories: Sequence[RepositoryStatus] = ()
     # By the name of the repository: its free space, and the number of snapshots that have disappeared.

@@ -7,6 +7,7 @@ leaves a note in the repository, whichever process and cluster it was. All other
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import shlex
 from collections.abc import Callable, Collection
 from functools import partial
@@ -14,12 +15,12 @@ from functools import partial
 import msgspec
 import structlog
 
-from coordinator.repositories.access import RepositoryThreads
+from coordinator.repositories.access import RepositoryThreads, resolve_repository
 from coordinator.repositories.known_repositories import KnownRepositories
-from coordinator.schedule.scheduler import run_periodically
+from coordinator.schedule.scheduler import PolicyStore, run_periodically
 from coordinator.state.documents import DocumentStore, StoredDocument, define_json_class
 from quiesce.client import AsyncClient
-from quiesce.errors import QuiesceError, RepositoryMissing
+from quiesce.errors import QuiesceError, RepositoryMissing, UnknownRepository
 from quiesce.text import format_time
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
 from quiesce_core.repository import Repository, markers
@@ -40,6 +41,8 @@ class RepositoryInventory(msgspec.Struct, frozen=True):
     repository_id: str
     present: list[str] = msgspec.field(name="there")
     missing: dict[str, int]
+    # The last snapshots of policies that are absent, for whatever reason. Their policies only look successful.
+    lost: list[str] = []
 
 
 def update_inventory(
@@ -68,6 +71,7 @@ class MissingSnapshotMonitor:
         self._store = DocumentStore(
             client, define_json_class("Repository", RepositoryInventory, lambda inventory: inventory.location)
         )
+        self._policies = PolicyStore(client)
         self._known_repositories = known_repositories
         self._repositories = known_repositories.configured
         self._clock = clock
@@ -105,6 +109,8 @@ class MissingSnapshotMonitor:
 
         # Read this first. If another coordinator stores snapshots meanwhile, the result of this look is refused.
         entry = (await self._load_inventories()).get(location)
+        # Likewise, a snapshot that is published during the look must not count as lost.
+        last_snapshot_ids = await self._load_last_snapshot_ids(location)
         await self._known_repositories.load()
         try:
             protection, snapshot_ids, deleted_ids = await self._threads.run_with_repository(location, read_snapshot_ids)
@@ -115,6 +121,7 @@ class MissingSnapshotMonitor:
         if before is None or before.repository_id != protection.id:
             before = RepositoryInventory(location, protection.id, [], {})
         after = update_inventory(before, snapshot_ids, deleted_ids, self._clock())
+        after = msgspec.structs.replace(after, lost=sorted(last_snapshot_ids - snapshot_ids))
         for snapshot_id in after.missing.keys() - before.missing.keys():
             log.error("a snapshot has disappeared", snapshot=snapshot_id, repository=location)
         if entry is None:
@@ -129,6 +136,19 @@ class MissingSnapshotMonitor:
         """Read what the leading coordinator has found. Return the number of missing snapshots by repository name."""
         self._missing = {location: entry.value.missing for location, entry in (await self._load_inventories()).items()}
         return {name: len(self._missing.get(location, ())) for name, location in self._repositories.items()}
+
+    async def load_lost_snapshot_ids(self) -> set[str]:
+        """Return the last snapshots of policies that the leading coordinator has not found in their repositories."""
+        inventories = await self._load_inventories()
+        return {snapshot_id for entry in inventories.values() for snapshot_id in entry.value.lost}
+
+    async def _load_last_snapshot_ids(self, location: str) -> set[str]:
+        snapshot_ids = set[str]()
+        for entry in await self._policies.list_policies():
+            with contextlib.suppress(UnknownRepository):
+                if resolve_repository(entry.value.spec.repository_names[0], self._repositories) == location:
+                    snapshot_ids.add(entry.value.last_snapshot_id)
+        return snapshot_ids - {""}
 
     async def _load_inventories(self) -> dict[str, StoredDocument[RepositoryInventory]]:
         return {entry.value.location: entry for entry in await self._store.load_all()}

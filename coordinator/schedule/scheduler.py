@@ -40,6 +40,7 @@ from quiesce.errors import (
     UnknownJob,
     UnknownPolicy,
     UnknownRecord,
+    UnknownRepository,
     UnknownSnapshot,
 )
 from quiesce.v1.backup_pb2 import CreateBackupRequest
@@ -352,9 +353,11 @@ class Scheduler:
             return await self._end_run(entry, kind)
         # Before the record: if this coordinator dies in between, the next one repeats the heartbeat.
         self.on_published(entry.value.spec.name, job.snapshot_id)
-        # The first repository may have changed since the backup began.
-        if job.request.repository == self._locate(entry.value.spec.repository_names[0]):
-            entry.value = replace(entry.value, last_snapshot_id=job.snapshot_id)
+        # The first repository may have changed since the backup began. If this coordinator does not know it, the next
+        # run fails. An error here would stop the other policies too.
+        with contextlib.suppress(UnknownRepository):
+            if job.request.repository == self._locate(entry.value.spec.repository_names[0]):
+                entry.value = replace(entry.value, last_snapshot_id=job.snapshot_id)
         entry.value = entry.value.with_event(self._clock(), f"snapshot {job.snapshot_id} published")
         wait_s = await self._record_success(entry, kind, job.ended_ms)
         self.on_success()

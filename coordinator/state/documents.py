@@ -5,6 +5,7 @@ All state of the coordinator is stored there, so another coordinator can continu
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Generic, TypeAlias, TypeVar
@@ -90,6 +91,8 @@ class DocumentStore(Generic[Value]):
     def __init__(self, client: AsyncClient, document_class: DocumentClass[Value]) -> None:
         self._client = client
         self._class = document_class
+        # The documents that the last `load_all` has left out: the reason for each key.
+        self.unreadable: dict[str, str] = {}
 
     async def ensure_class(self) -> None:
         """Create the database and the class if they are missing. Several coordinators may do this at the same time."""
@@ -161,15 +164,18 @@ class DocumentStore(Generic[Value]):
 
     async def load_all(self) -> list[StoredDocument[Value]]:
         """Return all documents, in no order. Documents that cannot be decoded are logged and left out."""
-        entries = []
+        entries, unreadable = [], {}
         try:
             async for record in self._client.scan(SYSTEM, class_name=self._class.name):
                 try:
                     entries.append(StoredDocument(record.rid, record.version, self._class.decode(record.document())))
                 except (QuiesceError, KeyError, TypeError, ValueError) as error:
                     log.warning("document cannot be read", of=self._class.name, rid=str(record.rid), error=str(error))
+                    with contextlib.suppress(QuiesceError):
+                        unreadable[str(record.document().get(self._class.key))] = str(error)
         except (UnknownDatabase, UnknownClass):
-            return []
+            entries = []
+        self.unreadable = unreadable
         return entries
 
     def _encode_document(self, value: Value) -> dict[str, Any]:

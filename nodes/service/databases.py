@@ -16,6 +16,7 @@ from nodes.raft import Consensus
 from nodes.service.requests import ClientCalls, Proposer, ViewProvider
 from nodes.service.validation import (
     needs_stepwise_index_build,
+    only_frees_space,
     validate_alter_request,
     validate_database_name,
     validate_used_ids,
@@ -78,7 +79,7 @@ class DatabasesService(database_pb2_grpc.DatabasesServicer):
         # Only this node needs the limit. It is no part of the command in the log.
         request.ClearField("max_response_bytes")
         timeout_s = self._calls.admit_change(context, request)
-        level = 0
+        level, frees_space = 0, False
         # This node may not know a new database yet. The state machine does.
         with (
             contextlib.suppress(UnknownDatabase),
@@ -86,7 +87,10 @@ class DatabasesService(database_pb2_grpc.DatabasesServicer):
         ):
             if needs_stepwise_index_build(request, view):
                 level = INDEX_BUILDS_LEVEL
-        outcome = await self._proposals.propose(timeout_s=timeout_s, alter_schema=request, level=level)
+            frees_space = only_frees_space(request, view.get_schema(request.database))
+        outcome = await self._proposals.propose(
+            timeout_s=timeout_s, frees_space=frees_space, alter_schema=request, level=level
+        )
         return strip_definition_if_too_large(outcome.database, limit)
 
     async def Publish(self, request: database_pb2.PublishDatabaseRequest, context: Context) -> database_pb2.Database:

@@ -466,8 +466,8 @@ class Proposer:
             self._consensus.check_can_propose()
             raise
 
-    async def propose(self, *, timeout_s: float, **command: Any) -> peer_pb2.Outcome:
-        """Propose one command, named as in `Command`, and return its outcome.
+    async def propose(self, *, timeout_s: float, frees_space: bool = False, **command: Any) -> peer_pb2.Outcome:
+        """Propose one command, named as in `Command`, and return its outcome. `frees_space`: it may use the reserve.
 
         Raises:
             NotLeader, NoLeader, Overloaded, DiskFull: the command was not proposed.
@@ -477,7 +477,8 @@ class Proposer:
         """
         proposed = peer_pb2.Command(time_ms=self._clock.now_ms(), **command)
         self.check_level(proposed)
-        may_use_reserve = not _BACKUP_COMMANDS.isdisjoint(command) or SYSTEM in (
+        is_essential = frees_space or not _BACKUP_COMMANDS.isdisjoint(command)
+        may_use_reserve = is_essential or SYSTEM in (
             proposed.create_database.name,
             proposed.alter_schema.database,
         )

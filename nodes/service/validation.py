@@ -128,6 +128,34 @@ def needs_stepwise_index_build(request: database_pb2.AlterSchemaRequest, view: S
     )
 
 
+def only_frees_space(request: database_pb2.AlterSchemaRequest, schema: DatabaseSchema) -> bool:
+    """Return whether a request only drops data, and writes almost nothing for that. A full disk accepts it.
+
+    An index that stays loses the dropped records one by one. That could take the last free space of all nodes.
+    """
+
+    def has_indexes(class_name: str, *, inherited_only: bool) -> bool:
+        classes = schema.list_class_with_ancestors(class_name)[1 if inherited_only else 0 :]
+        names = {to_lower_case(definition.name) for definition in classes}
+        return any(to_lower_case(index.class_name) in names for index in schema.message.indexes)
+
+    def is_range_deletion(change: database_pb2.SchemaChange) -> bool:
+        match change.WhichOneof("change"):
+            case "drop_class":
+                is_known = to_lower_case(change.drop_class) in schema.classes
+                return not (is_known and has_indexes(change.drop_class, inherited_only=True))
+            case "drop_cluster":
+                return not any(
+                    has_indexes(owner.name, inherited_only=False)
+                    for cluster, owner in schema.owners.items()
+                    if to_lower_case(schema.clusters[cluster].name) == to_lower_case(change.drop_cluster)
+                )
+            case kind:
+                return kind in ("drop_index", "discard_cluster")
+
+    return all(map(is_range_deletion, request.changes))
+
+
 def validate_get_request(request: record_pb2.GetRequest) -> None:
     """Check a read of records.
 

@@ -15,6 +15,7 @@ import pytest
 
 from quiesce import Client
 from quiesce.limits import MEBIBYTE
+from quiesce.v1.database_pb2 import SchemaChange
 from quiesce_core.base.paths import read_free_bytes
 from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import Cluster
@@ -114,6 +115,15 @@ def test_follower_with_smaller_disk_catches_up_after_drop(tmp_path: Path) -> Non
         write_blobs(client, "junk", 50 * MEBIBYTE)
         assert read_disk(cluster, follower, client).full
         drop_and_await_writes(cluster, client)
+
+
+def test_drop_of_a_record_cluster_brings_writes_back(tmp_path: Path) -> None:
+    with run_on_small_disks(tmp_path, 60 * MEBIBYTE) as (cluster, _), cluster.client(timeout_s=5) as client:
+        for database in ("shop", "junk"):
+            create_blob_database(client, database)
+        write_blobs(client, "junk", 60 * MEBIBYTE)
+        client.alter_schema("junk", [SchemaChange(drop_cluster="blobs")], timeout_s=60)
+        until(lambda: write_blobs(client, "shop", 10 * MEBIBYTE), 120, "writes are accepted again")
 
 
 def test_command_removes_checkpoint_that_holds_dropped_data(tmp_path: Path) -> None:

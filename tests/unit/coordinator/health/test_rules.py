@@ -63,6 +63,24 @@ def test_only_a_snapshot_ends_too_old() -> None:
     assert [*find_problems(policies=[old.reset_for_restored_cluster()])] == [ConditionKind.POLICY_PAUSED]
 
 
+def test_success_in_the_future_is_not_recent() -> None:
+    assert not find_problems(policies=[make_policy(NOW_MS + 60_000)])
+    assert [*find_problems(policies=[make_policy(NOW_MS + 365 * DAY_MS)])] == [ConditionKind.SNAPSHOT_TOO_OLD]
+
+
+def test_policy_without_its_last_snapshot_is_not_healthy() -> None:
+    assert not find_problems(lost_snapshot_ids={"earlier"})
+    assert find_problems(lost_snapshot_ids={"s"})[ConditionKind.NO_SNAPSHOT].command == "quiesce policies run p --wait"
+
+
+def test_unreadable_policy_is_an_error_and_cannot_be_created() -> None:
+    for policies in ([], [make_policy()]):
+        [condition] = find_problems(
+            policies=policies, unreadable_policies={"nightly": "no zone"}, expected_policies=["nightly"]
+        ).values()
+        assert (condition.key, condition.command) == ((ConditionKind.POLICY_MISSING, "nightly"), "")
+
+
 def test_remembered_policy_becomes_too_old_without_the_cluster() -> None:
     conditions = find_problems(nodes=(), cluster_error=NO_ANSWER, read_error=NO_ANSWER, now_ms=NOW_MS + 2 * DAY_MS)
     assert [*conditions] == [ConditionKind.CLUSTER_UNREACHABLE, ConditionKind.SNAPSHOT_TOO_OLD]

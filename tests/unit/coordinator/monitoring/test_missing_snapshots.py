@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from coordinator.monitoring.missing_snapshots import MissingSnapshotMonitor
 from coordinator.repositories.known_repositories import KnownRepositories
+from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec
+from coordinator.schedule.scheduler import PolicyStore
 from quiesce_core.repository import open_repository, storage
 from quiesce_core.repository.copying import copy_snapshot
 from quiesce_core.repository.garbage import ABANDONED_MS, collect_garbage
@@ -71,6 +74,18 @@ def test_missing_snapshot_is_reported_until_restored_or_force_deleted(place: str
         assert reported() == []
 
     asyncio.run(check())
+
+
+async def test_last_snapshot_of_a_policy_is_lost_also_after_a_deletion(place: str) -> None:
+    cluster = FakeCluster()
+    for snapshot_id, repository in (("s4", ""), ("elsewhere", "offsite"), ("", "")):
+        spec = BackupPolicySpec(name=f"p{snapshot_id}", every_ms=60_000, repositories=(repository,))
+        await PolicyStore(cluster).add_policy(replace(BackupPolicy.from_spec(spec, 1), last_snapshot_id=snapshot_id))
+    watch = MissingSnapshotMonitor(cluster, KnownRepositories(cluster, {"default": place}), lambda: START)
+    for deleted_id, lost_ids in (("s3", set()), ("s4", {"s4"})):
+        remove_snapshot(open_repository(place), deleted_id, lambda _: None, now_ms=START)
+        await watch.check_repository(place)
+        assert await watch.load_lost_snapshot_ids() == lost_ids
 
 
 async def test_forged_tombstone_does_not_hide_missing_snapshot(place: str) -> None:

@@ -328,6 +328,35 @@ async def test_policies_take_turns(running: tuple[Coordinator, AsyncPolicies], c
     assert [job.request.policy for job in await coordinator.jobs.list_jobs(0)] == ["a", "b", "a"]
 
 
+async def test_repository_that_leaves_the_configuration_does_not_stop_other_policies(
+    running: tuple[Coordinator, AsyncPolicies], cluster: FakeCluster
+) -> None:
+    coordinator, client = running
+    cluster.worker_may_end.clear()
+    for name in ("a", "b"):
+        await client.create(make_policy_spec(name))
+    await client.run("a")
+    await until(lambda: cluster.drained)
+    # As after a takeover by a coordinator with other repositories.
+    await coordinator.policies.update_policy(
+        "a", lambda policy: replace(policy, spec=replace(policy.spec, repositories=("unknown",)))
+    )
+    coordinator.scheduler._started_s.clear()
+    await client.run("b")
+    cluster.worker_may_end.set()
+    await wait_for_jobs(coordinator, 2)
+
+
+async def test_policy_with_unknown_time_zone_is_named(cluster: FakeCluster) -> None:
+    store, spec = PolicyStore(cluster), BackupPolicySpec(name="p", every_ms=HOUR)
+    await store.add_policy(BackupPolicy.from_spec(spec, START))
+    [entry] = await store.list_policies()
+    object.__setattr__(entry.value.spec, "zone", "Lost/Zone")
+    await store.compare_and_set(entry, entry.value)
+    assert await store.list_policies() == []
+    assert "Lost/Zone" in store.unreadable["p"]
+
+
 async def test_hanging_repository_does_not_delay_other_policies(running: tuple[Coordinator, AsyncPolicies]) -> None:
     coordinator, client = running
     coordinator.offsite_timeout = asyncio.Event()

@@ -244,6 +244,8 @@ async def test_full_disk_refuses_growth_first_and_backups_last(free: int) -> Non
     for command, request in {"open_session": {}, "drain": {}, "checkpoint": {}, **system}.items():
         with pytest.raises(DiskFull) if free < RESERVE // 8 else contextlib.nullcontext():
             await proposals.propose(timeout_s=1, **{command: request})
+    with pytest.raises(DiskFull) if free < RESERVE // 8 else contextlib.nullcontext():
+        await proposals.propose(timeout_s=1, frees_space=True, alter_schema={"database": "shop"})
     # The leader elsewhere may have free space.
     node.is_leader = False
     with pytest.raises(NotLeader):

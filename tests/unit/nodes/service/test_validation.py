@@ -11,6 +11,7 @@ from nodes.service.validation import (
     check_index_key_bytes,
     may_exceed_index_key_limit,
     needs_stepwise_index_build,
+    only_frees_space,
     validate_alter_request,
     validate_and_encode_write,
     validate_get_request,
@@ -258,7 +259,36 @@ async def test_only_a_large_index_needs_nodes_that_build_in_steps(records: int, 
     leader: Any = FakeLeader(make_schema(0), records=records)
     request = db.AlterSchemaRequest(database="people", changes=[new_index("A", "k")])
     await DatabasesService(leader, leader, leader).AlterSchema(request, FakeContext())
-    assert leader.proposed == {"alter_schema": request, "level": level}
+    assert leader.proposed == {"alter_schema": request, "level": level, "frees_space": False}
+
+
+@pytest.mark.parametrize(
+    ("change", "frees_space"),
+    [
+        ({"drop_class": "Indexed"}, True),
+        ({"drop_class": "child"}, False),
+        ({"drop_class": "Unknown"}, True),
+        ({"drop_cluster": "Plain"}, True),
+        ({"drop_cluster": "Child"}, False),
+        ({"drop_cluster": "indexed"}, False),
+        ({"drop_index": "Indexed.k"}, True),
+        ({"discard_cluster": "hidden"}, True),
+        ({"create_cluster": {"name": "new"}}, False),
+    ],
+)
+def test_full_disk_accepts_drops_that_write_no_index_entries(change: dict[str, Any], frees_space: bool) -> None:
+    classes = [new_class("Plain"), new_class("Indexed"), new_class("Child", super_classes=["Indexed"])]
+    changes = [*classes, new_index("Indexed", "k")]
+    database = change_schema(make_schema(0).message, changes, next_cluster=20, next_index=20).message
+    request = db.AlterSchemaRequest(changes=[db.SchemaChange(drop_index="other"), db.SchemaChange(**change)])
+    assert only_frees_space(request, DatabaseSchema(database)) is frees_space
+
+
+async def test_drop_of_a_class_may_use_the_reserve() -> None:
+    leader: Any = FakeLeader(make_schema(0))
+    request = db.AlterSchemaRequest(database="people", changes=[db.SchemaChange(drop_class="A")])
+    await DatabasesService(leader, leader, leader).AlterSchema(request, FakeContext())
+    assert leader.proposed["frees_space"]
 
 
 @pytest.mark.parametrize(
