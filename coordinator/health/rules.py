@@ -354,13 +354,13 @@ def _check_policies(state: HealthState) -> Iterator[Condition]:
     for policy in state.policies:
         yield from _check_backups(policy, state.now_ms)
         yield from _check_copies(policy, state.now_ms)
-        yield from _check_drills(policy, state.now_ms)
         if policy.last_snapshot_id in state.lost_snapshot_ids:
             yield Condition(
                 Kind.NO_SNAPSHOT, policy.spec.name, _WARNING,
                 f"The last snapshot of policy {policy.spec.name} is no longer in its repository.", "Make a backup.",
                 _format_run_command(policy), f"Its id was {policy.last_snapshot_id}",
             )  # fmt: skip
+        yield from _check_drills(policy, state.now_ms)
 
 
 def compute_backup_deadline_ms(schedule: Schedule, since_ms: int) -> int:
