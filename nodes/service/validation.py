@@ -133,27 +133,24 @@ def only_frees_space(request: database_pb2.AlterSchemaRequest, schema: DatabaseS
 
     An index that stays loses the dropped records one by one. That could take the last free space of all nodes.
     """
-
-    def has_indexes(class_name: str, *, inherited_only: bool) -> bool:
-        classes = schema.list_class_with_ancestors(class_name)[1 if inherited_only else 0 :]
-        names = {to_lower_case(definition.name) for definition in classes}
-        return any(to_lower_case(index.class_name) in names for index in schema.message.indexes)
-
-    def is_range_deletion(change: database_pb2.SchemaChange) -> bool:
-        match change.WhichOneof("change"):
-            case "drop_class":
-                is_known = to_lower_case(change.drop_class) in schema.classes
-                return not (is_known and has_indexes(change.drop_class, inherited_only=True))
-            case "drop_cluster":
-                return not any(
-                    has_indexes(owner.name, inherited_only=False)
-                    for cluster, owner in schema.owners.items()
-                    if to_lower_case(schema.clusters[cluster].name) == to_lower_case(change.drop_cluster)
-                )
-            case kind:
-                return kind in ("drop_index", "discard_cluster")
-
-    return all(map(is_range_deletion, request.changes))
+    kinds = {change.WhichOneof("change") for change in request.changes}
+    if not kinds <= {"drop_class", "drop_cluster", "drop_index", "discard_cluster"}:
+        return False
+    indexed_classes = {to_lower_case(index.class_name) for index in schema.message.indexes}
+    # The classes whose records are in an index of a super-class.
+    inheriting_classes, frontier = set[str](), indexed_classes
+    while frontier := {child for name in frontier for child in schema.subclasses.get(name, ())} - inheriting_classes:
+        inheriting_classes |= frontier
+    indexed_classes |= inheriting_classes
+    indexed_clusters = {
+        to_lower_case(schema.clusters[cluster].name)
+        for cluster, owner in schema.owners.items()
+        if to_lower_case(owner.name) in indexed_classes
+    }
+    return not any(
+        to_lower_case(change.drop_class) in inheriting_classes or to_lower_case(change.drop_cluster) in indexed_clusters
+        for change in request.changes
+    )
 
 
 def validate_get_request(request: record_pb2.GetRequest) -> None:
