@@ -641,7 +641,7 @@ class SnapshotNotLocked(QuiesceError, status=Status.FAILED_PRECONDITION):
 
 
 class RepositoryFull(QuiesceError, status=Status.RESOURCE_EXHAUSTED):
-    """Repository {repository} is full: {detail}. Free some space, then run the backup again."""
+    """Repository {repository} is full: {detail}. Free some space, then try again."""
 
 
 class RepositoryBusy(QuiesceError, status=Status.RESOURCE_EXHAUSTED, exit_code=ExitCode.UNAVAILABLE, retryable=True):

@@ -23,6 +23,7 @@ from coordinator.schedule.policies import BackupPolicy, RetentionSettings, RunKi
 from coordinator.schedule.scheduler import PolicyStore, run_periodically
 from quiesce.errors import (
     QuiesceError,
+    RepositoryFull,
     RepositoryMissing,
     RepositoryStalled,
     UnknownRepository,
@@ -481,8 +482,8 @@ class Pruner:
                 result.removed.append(snapshot_id)
         except StillRetained as refusal:
             result.refused[snapshot_id] = str(refusal)
-        except RepositoryStalled:
-            # Each further snapshot would wait as long.
+        except (RepositoryStalled, RepositoryFull):
+            # Each further snapshot would fail in the same way.
             raise
         except QuiesceError as error:
             result.refused[snapshot_id] = error.message()

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
+import os
 import shutil
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
+from unittest import mock
 from zoneinfo import ZoneInfo
 
 import msgspec
@@ -269,6 +272,20 @@ async def test_a_long_plan_reads_each_manifest_a_few_times(
     monkeypatch.setattr(Repository, "read_manifest", lambda *given: reads.append(given) or read_manifest(*given))
     assert len((await client.apply("nightly")).removed) == 29
     assert len(reads) < 5 * 30
+
+
+async def test_prune_fails_if_the_repository_has_no_space_for_its_notes(
+    running: tuple[Coordinator, AsyncRetention], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    coordinator, client = running
+    await coordinator.add(last=1)
+    for number in range(2):
+        coordinator.snapshot(f"s{number}", START + number * HOUR)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "fsync", mock.Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+        with pytest.raises(errors.RepositoryFull):
+            await client.apply("nightly")
+    assert list((await client.apply("nightly")).removed) == ["s0"]
 
 
 async def test_manual_snapshot_deletion(running: tuple[Coordinator, AsyncRetention]) -> None:
