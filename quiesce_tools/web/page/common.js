@@ -77,7 +77,7 @@ const weekdayFormat =
 const numberFormat = new Intl.NumberFormat("en-GB");
 
 /** The first clause of an error. The rest says why, and what to do. */
-const summarizeError = (message) => `${message.split(/: |\. /)[0].replace(/\.$/, "")}.`;
+const summarizeError = (message) => `${message.split(/: (?![^(]*\))|\. /)[0].replace(/\.$/, "")}.`;
 export const formatNumber = (value) => numberFormat.format(value);
 export const formatDate = (isoDate) => weekdayFormat.format(new Date(isoDate));
 
