@@ -430,7 +430,8 @@ class NotInSnapshot(NotApplied, status=Status.NOT_FOUND):
 
 class PartOfOtherDatabase(NotApplied, status=Status.FAILED_PRECONDITION):
     """A part of database `{database}` cannot be recovered, because its old record ids could name other records:
-    {detail}. Nothing was changed. Recover the whole database with `--as NAME`, and copy the records from there.
+    {detail}. Nothing was changed. Recover the whole database with `--as NAME`, without `--class` and `--record`. Then
+    copy the records from there.
     """
 
 
@@ -758,7 +759,7 @@ class SnapshotNotLocked(QuiesceError, status=Status.FAILED_PRECONDITION):
 
 
 class RepositoryFull(QuiesceError, status=Status.RESOURCE_EXHAUSTED):
-    """Repository {repository} is full: {detail}. Free some space, then run the backup again."""
+    """Repository {repository} is full: {detail}. Free some space, then try again."""
 
 
 class RepositoryBusy(QuiesceError, status=Status.RESOURCE_EXHAUSTED, exit_code=ExitCode.UNAVAILABLE, retryable=True):

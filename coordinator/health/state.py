@@ -76,6 +76,10 @@ class HealthState:
     expected_policies: Collection[str] = ()
     # None: continuous backup is off, or has not begun.
     archive: ArchiveState | None = None
+    # By the name of the policy: why this coordinator cannot decode it.
+    unreadable_policies: Mapping[str, str] = field(default_factory=dict)
+    # The last snapshots of policies that are no longer in their repositories.
+    lost_snapshot_ids: Collection[str] = ()
     databases: Sequence[Database] = ()
     repositories: Sequence[RepositoryStatus] = ()
     # By the name of the repository: its free space, and the number of snapshots that have disappeared.

@@ -128,6 +128,31 @@ def needs_stepwise_index_build(request: database_pb2.AlterSchemaRequest, view: S
     )
 
 
+def only_frees_space(request: database_pb2.AlterSchemaRequest, schema: DatabaseSchema) -> bool:
+    """Return whether a request only drops data, and writes almost nothing for that. A full disk accepts it.
+
+    An index that stays loses the dropped records one by one. That could take the last free space of all nodes.
+    """
+    kinds = {change.WhichOneof("change") for change in request.changes}
+    if not kinds <= {"drop_class", "drop_cluster", "drop_index", "discard_cluster"}:
+        return False
+    indexed_classes = {to_lower_case(index.class_name) for index in schema.message.indexes}
+    # The classes whose records are in an index of a super-class.
+    inheriting_classes, frontier = set[str](), indexed_classes
+    while frontier := {child for name in frontier for child in schema.subclasses.get(name, ())} - inheriting_classes:
+        inheriting_classes |= frontier
+    indexed_classes |= inheriting_classes
+    indexed_clusters = {
+        to_lower_case(schema.clusters[cluster].name)
+        for cluster, owner in schema.owners.items()
+        if to_lower_case(owner.name) in indexed_classes
+    }
+    return not any(
+        to_lower_case(change.drop_class) in inheriting_classes or to_lower_case(change.drop_cluster) in indexed_clusters
+        for change in request.changes
+    )
+
+
 def validate_get_request(request: record_pb2.GetRequest) -> None:
     """Check a read of records.
 

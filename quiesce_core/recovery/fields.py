@@ -124,7 +124,7 @@ def _shorten(text: bytes) -> str:
 def diff_bodies(before: ExportedRecord, after: ExportedRecord) -> Iterator[Difference]:
     """Yield the path of each difference between two records, also inside their fields."""
     # A recovery may put the edges of a vertex back in another order.
-    return diff_records(before, after, versions=False, bag_order=False)
+    return diff_records(_normalise_body(before), _normalise_body(after), versions=False, bag_order=False)
 
 
 def _has_other_value(old: StoredField, new: StoredField) -> bool:
@@ -135,13 +135,14 @@ def _has_other_value(old: StoredField, new: StoredField) -> bool:
             old_value, new_value = msgspec.json.decode(old.value), msgspec.json.decode(new.value)
             if type(old_value) is type(new_value) and old_value != new_value:
                 return True
-    return any(diff_bodies(_rewrite_field(old), _rewrite_field(new)))
+    records = (ExportedRecord(0, 0, 0, RECORD_KIND_DOCUMENT, join_fields({"value": side}), 0) for side in (old, new))
+    return any(diff_bodies(*records))
 
 
-def _rewrite_field(field: StoredField) -> ExportedRecord:
-    """Return a record with one field, as this client would write it."""
-    body = join_fields({"value": field})
-    # Other clients can store values that this one cannot write.
-    with contextlib.suppress(InvalidDocument):
-        body = encode_columns(decode_document(body), where="a comparison")
-    return ExportedRecord(0, 0, 0, RECORD_KIND_DOCUMENT, body, 0)
+def _normalise_body(record: ExportedRecord) -> ExportedRecord:
+    """Return a record as this client would write it. SQL does that too: `1.0E3` becomes `1000.0`, with its type."""
+    if record.kind == RECORD_KIND_DOCUMENT:
+        # Other clients can store values that this one cannot write.
+        with contextlib.suppress(InvalidDocument):
+            return record._replace(body=encode_columns(decode_document(record.body), where="a comparison"))
+    return record

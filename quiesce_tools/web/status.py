@@ -21,6 +21,7 @@ import msgspec
 from starlette.datastructures import Headers
 from starlette.responses import Response
 
+from coordinator.health.conditions import ConditionKind
 from coordinator.health.report import fetch_health
 from coordinator.health.rules import check_web_certificate
 from coordinator.health.state import NODE_STATUS_TIMEOUT_S
@@ -152,7 +153,12 @@ class StatusPage:
 
     async def _fetch_report(self, request: WebRequest) -> HealthReport:
         client = request.session.client
-        report, _ = await fetch_health(client, self._cluster, self._coordinator, client.credentials, refresh=False)
+        report, state = await fetch_health(client, self._cluster, self._coordinator, client.credentials, refresh=False)
+        if isinstance(state.read_error, NotAllowed):
+            # A user who may only read data has come for the data. Nothing is wrong with the cluster.
+            conditions = [known for known in report.conditions if known.kind != ConditionKind.STATE_UNKNOWN]
+            del report.conditions[:]
+            report.conditions.extend(conditions)
         return report
 
     async def _read_health(self, request: WebRequest) -> dict[str, Any]:

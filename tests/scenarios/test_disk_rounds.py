@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import random
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -14,11 +15,19 @@ import pytest
 
 from quiesce import Client
 from quiesce.limits import MEBIBYTE
+from quiesce.v1.database_pb2 import SchemaChange
 from quiesce_core.base.paths import read_free_bytes
 from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import until
-from tests.scenarios.small_disks import create_blob_database, fill_disk, read_disk, run_on_small_disks, write_blobs
+from tests.scenarios.small_disks import (
+    BLOB_BYTES,
+    create_blob_database,
+    fill_disk,
+    read_disk,
+    run_on_small_disks,
+    write_blobs,
+)
 
 pytestmark = [pytest.mark.scenario, pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -32,9 +41,20 @@ def back_up(cluster: Cluster, *options: str) -> None:
     assert answer.code == 0, answer.error
 
 
-def drop_and_await_writes(cluster: Cluster, client: Client) -> None:
-    """Drop `junk`, and wait until every node serves and has free space."""
+def drop_and_await_writes(cluster: Cluster, client: Client, large_fillers: Sequence[Path] = ()) -> None:
+    """Drop `junk`, and wait until every node serves and has free space.
+
+    `large_fillers` are files of another program that take more than the drop frees. They are removed after the drop.
+    """
+    free_bytes = {filler: read_free_bytes(filler.parent) for filler in large_fillers}
     client.drop_database("junk")
+    until(
+        lambda: all(read_free_bytes(filler.parent) > free + 10 * MEBIBYTE for filler, free in free_bytes.items()),
+        120,
+        "the drop frees space below the reserve",
+    )
+    for filler in large_fillers:
+        filler.unlink()
 
     def has_free_space(node: int) -> bool:
         cluster.check_alive()
@@ -81,7 +101,9 @@ def test_cluster_recovers_from_writing_until_refusal(tmp_path: Path, number: int
             stored = {record.rid: hash(record.body) for record in client.scan(database)}
             assert hashes.items() <= stored.items()
         back_up(cluster, "--database", "shop")
-        drop_and_await_writes(cluster, client)
+        junk_bytes = len(acknowledged["junk"]) * BLOB_BYTES
+        fillers = [filler for disk in disks.values() for filler in disk.glob("filler")]
+        drop_and_await_writes(cluster, client, [filler for filler in fillers if filler.stat().st_size > junk_bytes])
 
 
 def test_follower_with_smaller_disk_catches_up_after_drop(tmp_path: Path) -> None:
@@ -93,6 +115,15 @@ def test_follower_with_smaller_disk_catches_up_after_drop(tmp_path: Path) -> Non
         write_blobs(client, "junk", 50 * MEBIBYTE)
         assert read_disk(cluster, follower, client).full
         drop_and_await_writes(cluster, client)
+
+
+def test_drop_of_a_record_cluster_brings_writes_back(tmp_path: Path) -> None:
+    with run_on_small_disks(tmp_path, 60 * MEBIBYTE) as (cluster, _), cluster.client(timeout_s=5) as client:
+        for database in ("shop", "junk"):
+            create_blob_database(client, database)
+        write_blobs(client, "junk", 60 * MEBIBYTE)
+        client.alter_schema("junk", [SchemaChange(drop_cluster="blobs")], timeout_s=60)
+        until(lambda: write_blobs(client, "shop", 10 * MEBIBYTE), 120, "writes are accepted again")
 
 
 def test_command_removes_checkpoint_that_holds_dropped_data(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from quiesce.client import Recoveries
-from quiesce.errors import Unavailable
+from quiesce.errors import RecordsConflict, RecordsViolateSchema, Unavailable
 from quiesce.records.changes import format_statement_id
 from quiesce.records.recovery_target import format_point, point_to_json
 from quiesce.text import format_amount, format_time
@@ -55,6 +55,7 @@ from quiesce_tools.json_forms import fields_to_json
 
 # The changes of a part that are shown before the question.
 _PREVIEWED_CHANGES = 10
+_NOT_SHOWN = "The records are not shown, because that needs the right `read`."
 
 
 @click.command(name="recover", cls=MutatingCommand)
@@ -62,7 +63,7 @@ _PREVIEWED_CHANGES = 10
 @click.option(
     "--database", required=True, shell_complete=complete_databases, metavar="NAME", help="Database in the snapshot."
 )
-@click.option("--as", "target", default="", metavar="NAME", help="Its name in the cluster (default: the same).")
+@click.option("--as", "target", metavar="NAME", help="Its name in the cluster (default: the same).")
 @click.option("--replace", is_flag=True, help="Take the name of a database, which is kept.")
 @add_target_options
 @add_part_options
@@ -84,6 +85,10 @@ def recover_snapshot(
     SNAPSHOT is an id, `latest`, or a file. A whole database appears at once and complete. The records of a part get
     their old ids back, and none is deleted. The recovery is a job: it continues after Ctrl-C.
     """
+    # An unset variable of the shell must not select the newest snapshot, or replace the database that is the source.
+    if "" in (snapshot, options["target"]):
+        raise click.UsageError("SNAPSHOT and the name after --as must not be empty.")
+    options["target"] = options["target"] or ""
     snapshot, at = choose_source(snapshot, targets)
     source = Path(snapshot) if is_snapshot_file(snapshot) else snapshot
     run_recovery(output, source, repository=repository or "", at=at, **parse_part_options(**options))
@@ -133,11 +138,17 @@ def confirm_and_run(
     """Show a dry run, ask the user, and follow the job. The functions get a limit for changes, and the plan."""
     change_limit = 0 if dry_run else _PREVIEWED_CHANGES
     preview = _ChangePreview(output, change_limit)
-    plan = _follow_events(output, start_dry_run(change_limit), preview.show_changes)
+    try:
+        plan = _follow_events(output, start_dry_run(change_limit), preview.show_changes)
+    except (RecordsConflict, RecordsViolateSchema):
+        # These errors say that a dry run lists the records.
+        if not preview.count:
+            output.print_message(_NOT_SHOWN)
+        raise
     if plan.request.HasField("at"):
         print_point(output, plan.request.point)
     if plan.report.records and plan.report.HasField("part") and not preview.count:
-        output.print_message("The records are not shown, because that needs the right `read`.")
+        output.print_message(_NOT_SHOWN)
     if dry_run:
         output.print_result(recovery_to_json(plan), f"{describe_plan(plan)}\nDry run: nothing was changed.")
         return
