@@ -60,7 +60,8 @@ class Follower:
 def write_until(client: Client, counter: RID, stop: threading.Event) -> None:
     created: list[RID] = []
     for number in itertools.takewhile(lambda _: not stop.is_set(), itertools.count(1_000)):
-        operations = [create(person(number), class_name="Person"), update(counter, person(-1, count=number))]
+        counted = {"@class": "Person", **person(-1, count=number)}
+        operations = [create(person(number), class_name="Person"), update(counter, counted)]
         if len(created) > 5:
             operations.append(delete(created.pop(0)))
         try:
@@ -79,7 +80,7 @@ def test_scan_then_watch_loses_nothing_under_drains_and_kills(tmp_path: Path) ->
         turn_on_change_log(client)
         try:
             writing = threads.submit(write_until, client, counter, stop_writing)
-            until(lambda: client.get(DATABASE, [counter])[counter].version > 3, 60, "the load runs")
+            until(lambda: client.get(DATABASE, [counter])[counter].version > 3 or writing.done(), 60, "the load runs")
             follower = Follower(client)
             following = threads.submit(follower.follow, stop_following)
 
