@@ -209,8 +209,6 @@ class _WriteApplier:
     def put_record(self, put: Put) -> None:
         """Put a record back under its old id. If it is absent, its version rises above all that it ever had."""
         schema, write_set, cluster, position = self.schema, self.write_set, put.cluster, put.position
-        if put.database_id != schema.id:
-            raise InvalidRequest(detail=f"database `{schema.name}` has the id {schema.id} now, not {put.database_id}")
         if put.expected_version:
             self.update_record(
                 Update(cluster=cluster, position=position, body=put.body, expected_version=put.expected_version)

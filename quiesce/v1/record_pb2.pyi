@@ -631,7 +631,7 @@ Global___Fill: _TypeAlias = Fill  # noqa: Y015
 class Put(_message.Message):
     """Puts a record back under an id that it had before. Only a recovery needs this operation. The caller needs
     RIGHT_RESTORE in addition to RIGHT_WRITE, and the write gets an entry in the audit log. Below cluster level 3, the
-    batch is refused with LEVEL_TOO_LOW. Today's constraints and unique keys apply.
+    batch is refused with LEVEL_TOO_LOW. Today's constraints and unique keys apply. Set `WriteRequest.database_id`, too.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -642,7 +642,6 @@ class Put(_message.Message):
     BODY_FIELD_NUMBER: _builtins.int
     EXPECTED_VERSION_FIELD_NUMBER: _builtins.int
     MIN_VERSION_FIELD_NUMBER: _builtins.int
-    DATABASE_ID_FIELD_NUMBER: _builtins.int
     cluster: _builtins.int
     position: _builtins.int
     """Must be below the next position of the record cluster."""
@@ -654,8 +653,6 @@ class Put(_message.Message):
     """An absent record gets a version above all that the cluster has written in its record cluster, and at least this
     one. The cluster does not know the versions from before level 3, or from before its restore.
     """
-    database_id: _builtins.int
-    """The id of the database. If another database has the name now, the batch is refused with INVALID_REQUEST."""
     def __init__(
         self,
         *,
@@ -665,11 +662,10 @@ class Put(_message.Message):
         body: _builtins.bytes = ...,
         expected_version: _builtins.int = ...,
         min_version: _builtins.int = ...,
-        database_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "cluster", b"cluster", "database_id", b"database_id", "expected_version", b"expected_version", "kind", b"kind", "min_version", b"min_version", "position", b"position"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "cluster", b"cluster", "expected_version", b"expected_version", "kind", b"kind", "min_version", b"min_version", "position", b"position"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -175,7 +175,6 @@ class PartWriter:
                 body=after.body,
                 expected_version=0 if before is None else before.version,
                 min_version=after.version + self._version_jump,
-                database_id=self._live.schema.id,
             )
             operations.append(record_pb2.Operation(put=put))
         hit_failpoint("recovery.part.write.before")

@@ -139,7 +139,6 @@ def check_wrong_update(site: Production, client: Client) -> None:
     assert read_documents(client, "Person") == old
 
     put = Put(cluster=rival.cluster, position=rival.position, kind=RECORD_KIND_DOCUMENT, body=b'{"@class":"Person"}')
-    put.database_id = client.database(DATABASE).id
     with pytest.raises(NotAllowed, match="restore"):
         client.write(DATABASE, [Operation(put=put)])
 

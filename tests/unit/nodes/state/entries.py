@@ -67,7 +67,7 @@ def update(cluster: int, position: int, raw: bytes, version: int | None = None) 
 
 
 def put(cluster: int, position: int, raw: bytes, version: int = 0, **fields: Any) -> record_pb2.Operation:
-    fields = {"kind": DOCUMENT, "database_id": 1, **fields}
+    fields = {"kind": DOCUMENT, **fields}
     return record_pb2.Operation(
         put=record_pb2.Put(cluster=cluster, position=position, body=raw, expected_version=version, **fields)
     )

@@ -76,7 +76,6 @@ def test_put_takes_a_key_that_another_put_releases(people: Replica) -> None:
 def test_put_is_refused_without_a_trace(people: Replica) -> None:
     for operation, reason in (
         (put(PERSON, 2, ADA), "INVALID_REQUEST"),
-        (put(PERSON, 0, ADA, database_id=2), "INVALID_REQUEST"),
         (put(PERSON, 0, ADA, min_version=keys.MAX_VERSION + 1), "INVALID_REQUEST"),
         (put(PERSON, 0, ADA, kind=BLOB), "INVALID_REQUEST"),
         (put(PERSON, 0, ADA, kind=0), "INVALID_REQUEST"),
