@@ -130,7 +130,8 @@ def diff_bodies(before: ExportedRecord, after: ExportedRecord) -> Iterator[Diffe
 def _has_other_value(old: StoredField, new: StoredField) -> bool:
     """Compare two values whose bytes differ. SQL writes a whole record again, so that alone proves nothing."""
     # An UPDATE may have changed millions of records. Most differ in a simple value, which is much faster to see.
-    if old.types == new.types and old.value[0] not in b"[{":
+    # With a type, two texts can mean one value, as "NaN" and "NaNd" do.
+    if old.types == new.types and old.value[0] not in (b'[{"' if old.types else b"[{"):
         with contextlib.suppress(msgspec.MsgspecError):
             old_value, new_value = msgspec.json.decode(old.value), msgspec.json.decode(new.value)
             if type(old_value) is type(new_value) and old_value != new_value:
