@@ -27,7 +27,7 @@ help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 .PHONY: demo
-demo: $(BUILT) ## Start a cluster, load it, back it up under load, restore it, compare
+demo: $(BUILT) ## Back up a cluster under load, undo a wrong UPDATE, lose the cluster, restore it, compare
 	@$(BIN)/python -m demo
 
 # Tests wait half of their time, scenarios even longer. So more of them run than there are processors.

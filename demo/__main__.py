@@ -1,4 +1,4 @@
-"""`make demo`: a cluster of three backs itself up while it serves, and proves it.
+"""`make demo`: a cluster backs itself up while it serves, undoes a mistake, is lost, and comes back.
 
 Exit code 0 only if all of it held.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import os
 import shutil
 import sys
 import time
@@ -15,24 +16,30 @@ from pathlib import Path
 
 import grpc
 from rich.console import Console
+from rich.markup import escape
 from rich.table import Table
 
 from demo.backup import Backup, take_backup
 from demo.expected import Content, differences, index_differences, play, read_content
 from demo.journal import Acknowledged, Request, read_journal
 from demo.running import Cluster, CommandFailed, free_ports, load_process, run
+from quiesce import AsyncClient, Backups, Document, SnapshotRecords
 from quiesce.errors import QuiesceError
+from quiesce.records import decode_document
 from quiesce.text import format_duration
 
 ROOT = Path(__file__).resolve().parent.parent
 WORLD = ROOT / "examples" / "world-3.2.49.json.gz"
-SETTLE_S = 6.0
+ZONE, WRONG_ZONE = "America/Sao_Paulo", "America/Sao Paolo"
+WRONG_UPDATE = f"UPDATE City SET timezone = '{WRONG_ZONE}' WHERE timezone = '{ZONE}'"  # noqa: S608
+SETTLE_S, GOOD_WRITES_S = 3.0, 1.0
+MAX_LOSS_S = 5.0
 # How far the answers may be behind at the end of the backup. A shared machine can stand still for a moment.
 ANSWER_S = 1.0
 COLUMNS = 60
 BARS, ASCII_BARS = "▁▂▃▄▅▆▇█", "_.:-=+*#"
 
-console = Console(highlight=False)
+console = Console(highlight=False, soft_wrap=True)
 
 
 @dataclass
@@ -78,8 +85,8 @@ def chart(requests: list[Request], backup: Backup, bars: str) -> list[str]:
 
 
 def report_load(requests: list[Request], backup: Backup, rate: float, claims: Claims) -> None:
-    """Print requests and latencies inside and outside the backup, and check P2."""
-    table = Table("", "requests", "failed", "per second", "p50", "p99", "slowest")
+    """Print requests and latencies inside and outside the backup, and check that clients were served."""
+    table = Table("", "requests", "failed", "per second", "p50", "p99", "slowest", box=None, pad_edge=True)
     begin, end = requests[0].due, max(request.due for request in requests)
     inside = [r for r in requests if backup.started <= r.due < backup.ended]
     outside = [r for r in requests if not backup.started <= r.due < backup.ended]
@@ -102,7 +109,7 @@ def report_load(requests: list[Request], backup: Backup, rate: float, claims: Cl
         console.print(f"  [red]{error}[/]")
     failed = sum(bool(request.error) for request in inside)
     claims.check(
-        "no client request failed during the backup (P2)", failed == 0 and bool(inside), f"{failed} of {len(inside)}"
+        "no client request failed during the backup", failed == 0 and bool(inside), f"{failed} of {len(inside)}"
     )
     # The last of them are answered a moment after the end.
     answered = sum(r.due + r.latency < backup.ended + ANSWER_S for r in inside if not r.error)
@@ -114,71 +121,91 @@ def report_load(requests: list[Request], backup: Backup, rate: float, claims: Cl
     )
 
 
-async def compare_restored(
-    cluster: Cluster, before: Content, journal: list[Request | Acknowledged], backup: Backup, claims: Claims
-) -> None:
-    """Compare each node of the restored cluster with what was acknowledged up to the log position."""
-    writes = [entry for entry in journal if isinstance(entry, Acknowledged)]
-    expected = play(before, writes, backup.log_index)
-    later = sum(write.index > backup.log_index for write in writes)
-    console.print(f"  {len(writes):,} acknowledged record changes, {later:,} after the log position")
-    for node, address in cluster.members.items():
+def wait_for_first_snapshot(cluster: Cluster) -> None:
+    """Wait until the backup that continuous backup starts by itself has ended."""
+    deadline = time.monotonic() + 120
+    with Backups(cluster.coordinator) as backups:
+        while not any(job.snapshot_id and job.ended_ms for job in backups.list()):
+            if time.monotonic() > deadline:
+                raise CommandFailed("the policy made no snapshot within two minutes")
+            time.sleep(0.1)
+
+
+def make_and_undo_mistake(cluster: Cluster) -> None:
+    title("3. A wrong UPDATE. The clients keep changing the populations of the same cities")
+    run("console", "--database", "world", "-c", WRONG_UPDATE)
+    time.sleep(GOOD_WRITES_S)
+
+    title("4. Find the statement, and undo it. The clients still write")
+    statement = run("history", "--database", "world", "--min-records", "100").splitlines()[-1].split()[0]
+    run("undo", statement, "--yes")
+    with SnapshotRecords(cluster.coordinator) as records:
+        # This returns when the archive has the undo.
+        records.get_history("world", limit=1)
+
+
+async def compare_restored(cluster: Cluster, before: Content, writes: list[Acknowledged], claims: Claims) -> None:
+    """Compare each node of the restored cluster with what the clients saw confirmed."""
+    async with AsyncClient(cluster.addresses) as client:
+        end_index = (await client.admin.members()).ancestors[0].index
+    expected = play(before, writes, end_index)
+    documents = {place: decode_document(body) for place, (_, body) in before.records.items() if ZONE.encode() in body}
+    undone = {
+        place: Document(timezone=ZONE)
+        for place, document in documents.items()
+        if document.class_name == "City" and document.get("timezone") == ZONE
+    }
+    wrong, wrong_entries, entries = [], [], 0
+    for address in cluster.members.values():
         restored = await read_content(address, "world")
-        wrong = differences(expected, restored.records)
-        claims.check(f"node {node}: all records match the log position (P1)", not wrong, f"{len(expected):,} records")
-        entries, wrong_entries = await index_differences(address, restored.database, expected)
-        claims.check(f"node {node}: all index entries match the records", not wrong_entries, f"{entries:,} entries")
-        for line in (wrong + wrong_entries)[:5]:
-            console.print(f"    [red]{line}[/]")
+        wrong += differences(expected, restored.records, undone)
+        entries, lines = await index_differences(address, restored.database, expected)
+        wrong_entries += lines
+    good = [write for write in writes if write.index <= end_index]
+    same_cities = sum(bool(write.body and WRONG_ZONE.encode() in write.body) for write in good)
+    claims.check(
+        "the UPDATE is gone, and the later writes to its cities are there",
+        not wrong and same_cities > 0,
+        f"{len(undone):,} cities, {same_cities:,} writes",
+    )
+    claims.check("each node has the confirmed records", not wrong, f"{len(expected):,} records, {len(good):,} changes")
+    claims.check("each index fits the records", not wrong_entries, f"{entries:,} entries")
+    for line in (wrong + wrong_entries)[:5]:
+        console.print(f"    [red]{escape(line)}[/]")
+    lost_s = writes[-1].at - min((write.at for write in writes if write.index > end_index), default=writes[-1].at)
+    claims.check(f"less than {MAX_LOSS_S:g} s of writes are lost", lost_s < MAX_LOSS_S, f"the last {lost_s:.1f} s")
 
 
-def demonstrate(directory: Path, claims: Claims) -> None:
-    repository = directory / "repository"
-    journal_path = directory / "journal"
-    first_port = str(free_ports(4))
-    options = ("--nodes", "3", "--first-port", first_port, "--repository", str(repository))
-    with Cluster(directory / "cluster", *options) as cluster:
-        title("1. Import what real OrientDB exported")
-        run("import", str(WORLD), "--database", "world", "--cluster", cluster.addresses)
+def demonstrate(claims: Claims) -> None:
+    journal_path = Path("journal")
+    nodes = ("--nodes", "3", "--first-port", str(free_ports(4)))
+    title("1. Start three nodes, import what real OrientDB exported, and turn continuous backup on")
+    with Cluster(Path("cluster"), *nodes, "--repository", "./repository") as cluster:
+        run("import", os.path.relpath(WORLD), "--database", "world", shown=lambda line: "is imported" in line)
+        run("policies", "create", "nightly", "--every", "1d", "--continuous", "7d", shown=lambda _: False)
         before = asyncio.run(read_content(next(iter(cluster.members.values())), "world"))
+        wait_for_first_snapshot(cluster)
 
-        title("2. Read and write at about half of what this cluster can do, and back it up meanwhile")
+        title("2. Read and write at a third of what this cluster can do, and back it up meanwhile")
         with load_process(cluster, journal_path, seed=time.time_ns()) as (_, measured):
-            console.print(
-                f"  the cluster answers {measured['capacity']:,.0f} requests/s; paced at {measured['rate']:,.0f}/s"
-            )
             time.sleep(SETTLE_S)
-            first = asyncio.run(take_backup(cluster, console, node_id=0))
+            backup = asyncio.run(take_backup(cluster, console))
             time.sleep(SETTLE_S)
+            requests = [entry for entry in read_journal(journal_path) if isinstance(entry, Request)]
+            report_load(requests, backup, measured["rate"], claims)
+            make_and_undo_mistake(cluster)
+            time.sleep(GOOD_WRITES_S)
+        title("5. Lose the whole cluster, and restore a new one to the last second")
+        cluster.destroy()
+
+    run("restore", "--at", "end", "--repository", "./repository", "--data", "restored", *nodes)
+    with Cluster(Path("restored")) as restored:
+        title("6. Compare it with what the clients saw confirmed")
         journal = list(read_journal(journal_path))
-        report_load([entry for entry in journal if isinstance(entry, Request)], first, measured["rate"], claims)
-
-        title("3. The load has ended: a second snapshot from another replica, a third from the first one")
-        other = next(node for node in cluster.members if node not in (first.node_id, first.leader_id))
-        second = asyncio.run(take_backup(cluster, console, node_id=other))
-        third = asyncio.run(take_backup(cluster, console, node_id=first.node_id))
-        claims.check(
-            f"nodes {second.node_id} and {third.node_id} give the same content id (P6)",
-            second.content_id == third.content_id and second.node_id != third.node_id,
-            third.content_id[:16],
-        )
-
-        title("4. Export in OrientDB's format")
-        run("export", "world", str(directory / "world.json.gz"), "--cluster", cluster.addresses)
-
-    title("5. Restore the first snapshot into a new cluster of three, and compare")
-    new = directory / "restored"
-    run(
-        "restore", first.snapshot_id, "--repository", str(repository), "--data", str(new),
-        "--nodes", "3", "--first-port", first_port,
-    )  # fmt: skip
-    with Cluster(new) as restored:
-        asyncio.run(compare_restored(restored, before, journal, first, claims))
-
-    title("Summary")
-    console.print(f"  snapshot {first.snapshot_id} at log position (term {first.log_term}, index {first.log_index})")
-    console.print(f"  repository {repository}")
-    console.print(f"  export     {directory / 'world.json.gz'}")
+        failed = sum(bool(entry.error) for entry in journal if isinstance(entry, Request))
+        claims.check("no client request failed at any step", not failed, f"{failed} failed")
+        writes = [entry for entry in journal if isinstance(entry, Acknowledged)]
+        asyncio.run(compare_restored(restored, before, writes, claims))
 
 
 def main() -> int:
@@ -188,10 +215,11 @@ def main() -> int:
     if directory.exists():
         shutil.rmtree(directory)
     directory.mkdir(parents=True)
+    os.chdir(directory)
     claims = Claims()
     started = time.monotonic()
     try:
-        demonstrate(directory, claims)
+        demonstrate(claims)
     except (CommandFailed, QuiesceError, grpc.RpcError) as error:
         claims.check("the demo ran to its end", False, f"{type(error).__name__}: {error}")
     held = sum(held for _, held, _ in claims.rows)

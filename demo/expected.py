@@ -5,11 +5,12 @@ That is the records before the load, changed by each write that was acknowledged
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from demo.journal import Acknowledged
 from quiesce.indexing import build_index_entries
+from quiesce.records import Document, decode_document
 from quiesce.rpc import open_channel
 from quiesce.rpc.credentials import build_auth_metadata, resolve_credentials
 from quiesce.v1 import database_pb2, record_pb2, record_pb2_grpc
@@ -94,12 +95,21 @@ def play(before: Content, writes: Iterable[Acknowledged], log_position: int) -> 
     return records
 
 
-def differences(expected: dict[Place, tuple[int, bytes]], found: dict[Place, tuple[int, bytes]]) -> list[str]:
-    """Return what is wrong with `found`, a line each."""
+def differences(
+    expected: dict[Place, tuple[int, bytes]], found: dict[Place, tuple[int, bytes]], undone: Mapping[Place, Document]
+) -> list[str]:
+    """Return what is wrong with `found`, a line each.
+
+    `undone` has the old values of the fields that the undo has reverted. No client saw that write, nor its versions.
+    """
     wrong = [f"#{place[0]}:{place[1]} is missing" for place in expected.keys() - found.keys()]
     wrong += [f"#{place[0]}:{place[1]} must not be there" for place in found.keys() - expected.keys()]
     for place in expected.keys() & found.keys():
-        if expected[place] != found[place]:
+        if place in undone:
+            is_right = decode_document(expected[place][1]) | undone[place] == decode_document(found[place][1])
+        else:
+            is_right = expected[place] == found[place]
+        if not is_right:
             wrong.append(f"#{place[0]}:{place[1]} is {found[place]}, not {expected[place]}")
     return sorted(wrong)
 

@@ -19,8 +19,12 @@ class Request(msgspec.Struct, frozen=True, tag="r", array_like=True):
 
 
 class Acknowledged(msgspec.Struct, frozen=True, tag="a", array_like=True):
-    """One record of an acknowledged write: the write's log index, and the record as it left it; no body: removed."""
+    """One record of an acknowledged write: the write's log index, and the record as it left it; no body: removed.
 
+    `at` is when the client got the answer, in Unix seconds.
+    """
+
+    at: float
     index: int
     cluster: int
     position: int
@@ -41,6 +45,9 @@ class Journal:
     def acknowledged(self, acknowledged: Acknowledged) -> None:
         self._file.write(self._encoder.encode(acknowledged) + b"\n")
 
+    def flush(self) -> None:
+        self._file.flush()
+
     def __enter__(self) -> Journal:
         return self
 
@@ -51,8 +58,9 @@ class Journal:
 
 
 def read_journal(path: Path) -> Iterator[Request | Acknowledged]:
-    """Yield what was written, in order."""
+    """Yield what was written, in order. The last line may not be complete yet."""
     decoder: msgspec.json.Decoder[Request | Acknowledged] = msgspec.json.Decoder(Request | Acknowledged)
     with path.open("rb") as file:
         for line in file:
-            yield decoder.decode(line)
+            if line.endswith(b"\n"):
+                yield decoder.decode(line)

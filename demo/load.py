@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import random
 import signal
 import sys
@@ -21,7 +22,7 @@ import msgspec
 from demo.journal import Acknowledged, Journal, Request
 from quiesce import RID, AsyncClient
 from quiesce.client import WriteResult
-from quiesce.errors import QuiesceError
+from quiesce.errors import QuiesceError, StaleVersion
 from quiesce.records import create, decode_document, delete, update
 
 READ_SHARE = 0.8
@@ -67,16 +68,21 @@ class Load:
         free = [rid for rid in self._random.sample(self._cities, 2 * BATCH) if rid not in self._busy][:BATCH]
         self._busy.update(free)
         try:
-            found = await self._client.get(self._database, free)
-            operations, bodies = [], []
-            for rid, record in found.items():
-                document = decode_document(record.body)
-                document["population"] = self._random.randrange(1, 40_000_000)
-                operations.append(update(rid, document, expected_version=record.version))
-                bodies.append(operations[-1].update.body)
-            self._note(await self._client.write(self._database, operations), bodies)
+            # The wrong UPDATE and its undo write the same cities. Like any application, read them again then.
+            while True:
+                with contextlib.suppress(StaleVersion):
+                    return await self._set_populations(free)
         finally:
             self._busy.difference_update(free)
+
+    async def _set_populations(self, ids: list[RID]) -> None:
+        operations = []
+        for rid, record in (await self._client.get(self._database, ids)).items():
+            document = decode_document(record.body)
+            document["population"] = self._random.randrange(1, 40_000_000)
+            operations.append(update(rid, document, expected_version=record.version))
+        answer = await self._client.write(self._database, operations)
+        self._note(answer, [operation.update.body for operation in operations])
 
     async def _make(self) -> None:
         self._count += 1
@@ -102,7 +108,7 @@ class Load:
 
     def _note(self, answer: WriteResult, bodies: Sequence[bytes | None]) -> None:
         for (rid, version), body in zip(answer, bodies, strict=True):
-            self.acknowledged.append(Acknowledged(answer.log_index, *rid, version, body))
+            self.acknowledged.append(Acknowledged(time.time(), answer.log_index, *rid, version, body))
 
     def pick(self) -> tuple[str, Callable[[], Awaitable[None]]]:
         """Return what the next request is."""
@@ -149,6 +155,7 @@ async def open_loop(load: Load, rate: float, journal: Journal, stop: asyncio.Eve
         for acknowledged in load.acknowledged:
             journal.acknowledged(acknowledged)
         load.acknowledged.clear()
+        journal.flush()
         await asyncio.sleep(max(0.0, started + sent / rate - time.time()))
     await asyncio.gather(*running)
     for acknowledged in load.acknowledged:
@@ -160,7 +167,7 @@ async def main() -> None:
     parser.add_argument("--cluster", required=True)
     parser.add_argument("--database", required=True)
     parser.add_argument("--journal", type=Path, required=True)
-    parser.add_argument("--share", type=float, default=0.5, help="of what the cluster can do")
+    parser.add_argument("--share", type=float, default=1 / 3, help="of what the cluster can do")
     parser.add_argument("--seed", type=int, required=True)
     options = parser.parse_args()
     stop = asyncio.Event()
@@ -171,7 +178,7 @@ async def main() -> None:
         for name, rids in places.items():
             rids += [record.rid async for record in client.scan(options.database, class_name=name)]
         load = Load(client, options.database, places["City"], places["Country"], options.seed)
-        capacity = await closed_loop(load, seconds=4, in_flight=32)
+        capacity = await closed_loop(load, seconds=2, in_flight=32)
         rate = capacity * options.share
         with Journal(options.journal) as journal:
             for acknowledged in load.acknowledged:

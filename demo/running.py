@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shlex
+import shutil
 import signal
 import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import TracebackType
 
@@ -23,12 +25,15 @@ class CommandFailed(Exception):
     """A command of the demo did not do what it should."""
 
 
-def run(*arguments: str) -> None:
-    """Run `quiesce ARGUMENTS` to its end, its output on ours."""
-    print(f"\n$ quiesce {' '.join(arguments)}", flush=True)
-    code = subprocess.run([*QUIESCE, *arguments], check=False).returncode
-    if code != 0:
-        raise CommandFailed(f"quiesce {arguments[0]} ended with code {code}")
+def run(*arguments: str, shown: Callable[[str], object] = bool) -> str:
+    """Run `quiesce ARGUMENTS` to its end, and return its output. Print the lines that `shown` accepts."""
+    print(f"$ quiesce {shlex.join(arguments)}", flush=True)
+    result = subprocess.run([*QUIESCE, *arguments], check=False, text=True, capture_output=True)
+    if result.returncode != 0:
+        raise CommandFailed(f"quiesce {arguments[0]} ended with code {result.returncode}: {result.stderr}")
+    for line in filter(shown, result.stdout.splitlines()):
+        print(f"  {line}", flush=True)
+    return result.stdout
 
 
 def free_ports(count: int) -> int:
@@ -51,17 +56,19 @@ class Cluster:
     def __init__(self, data: Path, *options: str) -> None:
         self.data = data
         self._options = options
+        self._result_file = data.with_suffix(".json")
         self._process: subprocess.Popen[bytes] | None = None
 
     def __enter__(self) -> Cluster:
         arguments = ("up", "--data", str(self.data), *self._options)
-        print(f"\n$ quiesce {' '.join(arguments)} &", flush=True)
-        # The result tells a user what to type next. Here the demo does it.
+        print(f"$ quiesce {shlex.join(arguments)} &", flush=True)
         # In its own process group, it does not get Ctrl-C. It shares the session with the load, because Linux may not
         # apply the idle priority of its workers beyond the session.
-        self._process = subprocess.Popen([*QUIESCE, *arguments], process_group=0, stdout=subprocess.DEVNULL)
+        with self._result_file.open("wb") as result:
+            self._process = subprocess.Popen([*QUIESCE, *arguments, "--output", "json"], process_group=0, stdout=result)
         self._wait()
-        print(f"{len(self.members)} nodes serve: {self.addresses}", flush=True)
+        # Later commands mean this cluster, whatever the user's context says.
+        os.environ.update(QUIESCE_CLUSTER=self.addresses, QUIESCE_COORDINATOR=self.coordinator)
         return self
 
     @property
@@ -82,6 +89,18 @@ class Cluster:
     @property
     def coordinator(self) -> str:
         return str(self.description["coordinator"])
+
+    def destroy(self) -> None:
+        """Kill all processes at once, and delete their disks."""
+        assert self._process is not None
+        lines = map(json.loads, self._result_file.read_text().splitlines())
+        pids = next(line["pids"] for line in lines if line["type"] == "result")
+        print(f"$ kill -9 {' '.join(map(str, pids.values()))}; rm -r {self.data}", flush=True)
+        for pid in (*pids.values(), self._process.pid):
+            os.kill(pid, signal.SIGKILL)
+        self._process.wait()
+        # A process that is dying may still create a file.
+        shutil.rmtree(self.data, ignore_errors=True)
 
     def _wait(self) -> None:
         from quiesce import Client
@@ -120,9 +139,9 @@ def load_process(
     """Run demo.load; yields when it has measured what the cluster can do and runs at its pace."""
     command = [
         sys.executable, "-m", "demo.load", "--cluster", cluster.addresses, "--database", "world",
-        "--journal", str(journal), "--seed", str(seed),
+        "--journal", str(journal.resolve()), "--seed", str(seed),
     ]  # fmt: skip
-    process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+    process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=Path(__file__).parent.parent)
     try:
         assert process.stdout is not None
         line = process.stdout.readline()

@@ -99,7 +99,7 @@ class ArchiveCrashes:
         if point in _TURN_ON_POINTS or point == _TURN_OFF_POINT:
             self._die_switching(point)
         else:
-            self._turn_on()
+            self.turn_on()
             gaps_before = self._count_gaps()
             if point in _TRIM_POINTS:
                 self._die_trimming(point)
@@ -157,7 +157,7 @@ class ArchiveCrashes:
         field, coordinator = self._field, self._cluster.coordinator
         is_turning_off = point == _TURN_OFF_POINT
         if is_turning_off:
-            self._turn_on()
+            self.turn_on()
         else:
             self.turn_off()
         with held_at(field, coordinator, point, self._file) as is_held, ThreadPoolExecutor(1) as threads:
@@ -172,7 +172,7 @@ class ArchiveCrashes:
             self._is_on = any(policy.spec.continuous_ms for policy in policies.list())
         if not self._is_on:
             self.turn_off()
-        self._turn_on()
+        self.turn_on()
 
     def _die_trimming(self, point: str) -> None:
         """The leader dies while it trims archived changes. No change that is not archived may be lost."""
@@ -231,7 +231,8 @@ class ArchiveCrashes:
             policies.delete(CONTINUOUS_POLICY)
         self._is_on = False
 
-    def _turn_on(self) -> None:
+    def turn_on(self) -> None:
+        """Create the policy, unless it exists, and wait until the recovery window has all changes."""
         if not self._is_on:
             self._create_policy()
             self._is_on = True

@@ -26,8 +26,8 @@ from tests.deaths.harness import (
     held_at,
 )
 from tests.deaths.maintenance_crashes import MaintenanceCrashes
+from tests.deaths.recovery_crashes import UNDO, RecoveryCrashes
 from tests.deaths.recovery_crashes import VICTIMS as RECOVERY_VICTIMS
-from tests.deaths.recovery_crashes import RecoveryCrashes
 from tests.scenarios.backup import Backup
 
 COORDINATOR, REPLICA, ITSELF, TWICE = "coordinator", "replica", "replica itself", "coordinator twice"
@@ -88,8 +88,8 @@ class CrashInjector:
         # It runs only where a case needs it.
         field.cluster.coordinators[1].stop()
         self._keeping = MaintenanceCrashes(field, scratch / "drills")
-        self._recoveries = RecoveryCrashes(field, self._file)
         self._archive = ArchiveCrashes(field, self._file)
+        self._recoveries = RecoveryCrashes(field, self._file, self._archive.turn_on)
 
     def deal(self, case: CrashCase) -> CrashResult:
         """Have one die, and see what must hold.
@@ -107,7 +107,8 @@ class CrashInjector:
         if case.victim in ARCHIVE_VICTIMS:
             self._archive.deal(case.point, case.victim)
             return CrashResult(case, "archived", 1, 0.0)
-        self._archive.turn_off()
+        if not case.point.startswith(UNDO):
+            self._archive.turn_off()
         if case.victim in RECOVERY_VICTIMS:
             recovery = self._recoveries.deal(case.point, case.victim)
             state = RecoveryState.Name(recovery.state).removeprefix("RECOVERY_STATE_").lower()

@@ -10,7 +10,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from quiesce import RID, Client, Recoveries
+from quiesce import RID, Client, Recoveries, SnapshotRecords
 from quiesce.errors import NotLeading, QuiesceError, RecoveryUnfinished, Scope
 from quiesce.limits import BATCH_OPERATIONS
 from quiesce.records import create, delete
@@ -22,6 +22,8 @@ from tests.scenarios.people import contents, make_database, person
 DATABASE = "recovered"
 # A part of this size needs several writes.
 _PEOPLE = BATCH_OPERATIONS + 500
+# The kind of recovery that needs continuous backup. Its statement must fit into the small change log of the harness.
+UNDO, _UPDATED_PEOPLE = "undo", 1_200
 COORDINATOR_DIES = "recovery: coordinator"
 # The coordinator and its child stand still. They continue after another coordinator has finished the job.
 COORDINATOR_REPLACED = "recovery: replaced"
@@ -39,7 +41,7 @@ def list_recovery_cases() -> list[tuple[str, str]]:
     """Return each point with each victim that can be hit there. A point is the kind of recovery and a failpoint."""
     return [
         (f"{kind} {point}", victim)
-        for kind, child_points in (("whole", _WHOLE_POINTS), ("part", _PART_POINTS))
+        for kind, child_points in (("whole", _WHOLE_POINTS), ("part", _PART_POINTS), (UNDO, _PART_POINTS[1:]))
         for point in (*_COORDINATOR_POINTS, *child_points)
         for victim in VICTIMS
         if point in child_points or victim not in (CHILD_DIES, CANCELLED)
@@ -49,9 +51,10 @@ def list_recovery_cases() -> list[tuple[str, str]]:
 class RecoveryCrashes:
     """Damages a database, recovers it, and disturbs the recovery. The writers of the harness use another database."""
 
-    def __init__(self, field: CrashHarness, file: Path) -> None:
+    def __init__(self, field: CrashHarness, file: Path, start_archive: Callable[[], None]) -> None:
         self._field = field
         self._file = file
+        self._start_archive = start_archive
         self._snapshot_id = ""
         self._original: dict[RID, bytes] = {}
         # The id of the database in the snapshot. A part needs the same one in the cluster.
@@ -64,7 +67,8 @@ class RecoveryCrashes:
             self._back_up(client, for_part=kind == "part")
             # Only the damaged database has this record. No later record may get its id.
             [(newest, _)] = client.write(DATABASE, [create(person(-1), class_name="Person")])
-            job = (self._deal_whole if kind == "whole" else self._deal_part)(client, failpoint, victim)
+            deal_kind = {"whole": self._deal_whole, "part": self._deal_part, UNDO: self._deal_undo}[kind]
+            job = deal_kind(client, failpoint, victim)
             client.command(DATABASE, "DELETE FROM Person WHERE number = -1")
             [(following, _)] = client.write(DATABASE, [create(person(-1), class_name="Person")])
             if following <= newest:
@@ -91,8 +95,25 @@ class RecoveryCrashes:
         return job
 
     def _deal_part(self, client: Client, failpoint: str, victim: str) -> Recovery:
-        options = {"classes": ["Person"]}
         client.drop_class(DATABASE, "Person")
+        job = self._finish_part(client, failpoint, victim, {"classes": ["Person"]})
+        self._check_recovered(client)
+        return job
+
+    def _deal_undo(self, client: Client, failpoint: str, victim: str) -> Recovery:
+        self._start_archive()
+        client.command(DATABASE, "UPDATE Person SET name = 'wrong' WHERE number < ?", _UPDATED_PEOPLE)
+        with SnapshotRecords(self._field.cluster.coordinator_address) as records:
+            statement_id = records.get_history(DATABASE).statements[0].id
+        client.command(DATABASE, "UPDATE Person SET later = true WHERE number = 7")
+        job = self._finish_part(client, failpoint, victim, {"statement": statement_id})
+        if client.command(DATABASE, "UPDATE Person REMOVE later WHERE later = true").count != 1:
+            raise InvariantViolated("a later write is lost")
+        client.command(DATABASE, "DELETE FROM Person WHERE number = -1")
+        self._check_recovered(client)
+        return job
+
+    def _finish_part(self, client: Client, failpoint: str, victim: str, options: Mapping[str, Any]) -> Recovery:
         job = self._run_disturbed(client, failpoint, victim, options)
         if job.state == RECOVERY_STATE_SUCCEEDED:
             if victim in (CHILD_DIES, CANCELLED):
@@ -104,7 +125,6 @@ class RecoveryCrashes:
             self._field.expect(self._field.answers, 60, "the coordinator leads")
             if isinstance(error := self._recover(options), QuiesceError):
                 raise InvariantViolated(f"the same request does not finish the part: {error}")
-        self._check_recovered(client)
         return job
 
     def _run_disturbed(self, client: Client, failpoint: str, victim: str, options: Mapping[str, Any]) -> Recovery:
@@ -141,7 +161,11 @@ class RecoveryCrashes:
         """Return what a client that waits for the recovery gets."""
         with self._connect() as recoveries:
             try:
-                return list(recoveries.run(self._snapshot_id, DATABASE, **options))[-1].recovery
+                is_undo = "statement" in options
+                events = (
+                    recoveries.undo(**options) if is_undo else recoveries.run(self._snapshot_id, DATABASE, **options)
+                )
+                return list(events)[-1].recovery
             except QuiesceError as error:
                 return error
 
@@ -220,7 +244,9 @@ def _has_hidden_database(client: Client) -> bool:
 
 
 def _list_children(pid: int) -> list[int]:
-    return [int(child) for file in Path(f"/proc/{pid}/task").glob("*/children") for child in file.read_text().split()]
+    """Return the processes of recoveries. The archiver is a child, too."""
+    children = (child for file in Path(f"/proc/{pid}/task").glob("*/children") for child in file.read_text().split())
+    return [int(child) for child in children if b"coordinator.recovery" in Path(f"/proc/{child}/cmdline").read_bytes()]
 
 
 def _is_alive(pid: int) -> bool:
