@@ -24,6 +24,7 @@ import click
 
 from benchmarks import graph_export
 from benchmarks.graph_export import EDGES, VERTICES
+from benchmarks.measure import cpu_seconds
 from benchmarks.memory_use import list_descendants, read_peak_bytes
 from benchmarks.report import rows_table, write_json
 from quiesce import RID, Client
@@ -54,6 +55,8 @@ class Cost:
 
     seconds: float
     processor_s: float
+    # Of all nodes together.
+    nodes_processor_s: float
     memory_mib: float
     requests: int
     fetched_mb: float
@@ -74,6 +77,8 @@ class Site:
         """Run `quiesce`, and return its cost."""
         variables = {"QUIESCE_CLUSTER": self.cluster.addresses, "QUIESCE_COORDINATOR": self.cluster.coordinator_address}
         requests, sent_bytes, began = len(self.proxy.requests), sum(self.proxy.answer_bytes), time.perf_counter()
+        node_pids = [node.pid for node in self.cluster.nodes.values() if node.running]
+        nodes_processor_s = cpu_seconds(node_pids)
         command = [sys.executable, *python_options, "-m", "quiesce_tools", *arguments]
         with tempfile.TemporaryFile() as log:
             process = subprocess.Popen(command, env=os.environ | variables, stdout=log, stderr=log)
@@ -87,6 +92,7 @@ class Site:
         return Cost(
             seconds,
             usage.ru_utime + usage.ru_stime,
+            cpu_seconds(node_pids) - nodes_processor_s,
             max(peak_bytes) / 2**20,
             len(self.proxy.requests) - requests,
             (sum(self.proxy.answer_bytes) - sent_bytes) / 1e6,

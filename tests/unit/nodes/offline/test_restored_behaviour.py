@@ -207,8 +207,8 @@ class OriginalAndRestored(RuleBasedStateMachine):
         definition = self.definition(name)
         owner = next((owner.name for owner in definition.classes if cluster in owner.cluster_ids), None)
         # A restored store does not know the versions of deleted records. So a recovery names a high one.
-        options = {"database_id": definition.id, "min_version": 100 * self.original.state.applied[0]}
-        self.apply(write(entries.put(cluster, position, body(owner, **fields), **options), database=name))
+        min_version = 100 * self.original.state.applied[0]
+        self.apply(write(entries.put(cluster, position, body(owner, **fields), min_version=min_version), database=name))
 
     @rule(name=DATABASES, cluster=CLUSTER_NAMES, cluster_id=CLUSTER_IDS, owner=CLASSES, end=st.integers(0, 2),
           records=st.dictionaries(st.sampled_from([0, 1, 5, 1024, 5000]), DOCUMENTS, min_size=1))  # fmt: skip
