@@ -456,7 +456,7 @@ class SchemaChangeNotUndone(NotApplied, status=Status.FAILED_PRECONDITION):
 
 class DatabaseReplacedSince(NotApplied, status=Status.FAILED_PRECONDITION):
     """Database `{database}` was dropped or replaced after statement {statement}. Nothing was changed. To get it as it
-    was before the statement: `quiesce recover --before {statement} --database {database} --as NAME`.
+    was before the statement: `quiesce recover --before {statement} --database {database} --as recovered`.
     """
 
 
@@ -660,8 +660,8 @@ class ArchiveGap(QuiesceError, status=Status.FAILED_PRECONDITION):
 
 
 class NoArchive(QuiesceError, status=Status.FAILED_PRECONDITION):
-    """Repository {repository} has no archived changes of this cluster. Turn continuous backup on with
-    `quiesce policies update NAME --continuous 7d`, or name the repository of that policy with `--repository`.
+    """Repository {repository} has no archived changes of this cluster. Turn continuous backup on: see the option
+    --continuous in `quiesce policies update --help`. Or name the repository of that policy with `--repository`.
     """
 
 

@@ -310,7 +310,7 @@ def test_the_dashboard_has_the_form_that_grafana_imports(project_root: Path) -> 
     # Without an id, Grafana creates the dashboard, or replaces the one with the same uid.
     assert ("id" in board, board["uid"], board["schemaVersion"] >= 36) == (False, "quiesce", True)
     assert [panel["title"] for panel in board["panels"] if panel["type"] == "row"] == [
-        *("Cluster", "Requests", "Backups", "Repositories")
+        *("Cluster", "Requests", "Backups", "Repositories", "Continuous backup")
     ]
     covered = set[tuple[int, int]]()
     for panel in board["panels"]:

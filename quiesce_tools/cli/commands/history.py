@@ -58,7 +58,7 @@ _TIME = ParsedValue("time", _parse_past_time_ms)
 def show_history(output: Output, /, repository: str, coordinator: str, cluster_id: str, **options: Any) -> None:
     """List the statements that have changed a database, the newest last.
 
-    $ quiesce history --database shop --since 09:45 --until 10:15 --min-records 100
+    $ quiesce history --database shop --since 09:45 --min-records 100
 
     It needs continuous backup. `quiesce undo` and `--before` take the id of a statement.
     """

@@ -18,8 +18,9 @@ from quiesce_tools.json_forms import TIMESTAMP_FIELDS, fields_to_json, job_to_js
 DURATIONS = {
     "age_ms", "budget_ms", "clock_ahead_ms", "clock_error_ms", "every_ms", "expires_after_ms", "grace_ms", "jitter_ms",
     "latency_budget_ms", "lease_ms", "over_budget_ms", "retry_pause_ms", "took_ms", "ttl_ms", "verified_age_ms",
-    "wait_ms", "within_ms",
+    "wait_ms", "within_ms", "clock_lead_ms", "continuous_ms", "lag_ms", "step_ms",
 }  # fmt: skip
+LISTS_OF_TIMES = {"snapshots_ms"}
 
 
 def test_every_field_in_milliseconds_is_known_as_a_time_or_a_duration() -> None:
@@ -30,7 +31,7 @@ def test_every_field_in_milliseconds_is_known_as_a_time_or_a_duration() -> None:
             for message in messages:
                 messages += message.nested_types
                 found |= {field.name for field in message.fields if field.name.endswith("_ms")}
-    assert found == TIMESTAMP_FIELDS | DURATIONS
+    assert found == TIMESTAMP_FIELDS | DURATIONS | LISTS_OF_TIMES
     assert not TIMESTAMP_FIELDS & DURATIONS
 
 
