@@ -91,7 +91,7 @@ def _run(cases: list[CrashCase]) -> Iterator[CrashResult | str]:
 def _run_on_new_cluster(cases: list[CrashCase]) -> Iterator[CrashResult | str]:
     with tempfile.TemporaryDirectory(prefix="deaths-") as directory:
         scratch = Path(directory)
-        with CrashHarness(scratch, coordinators=2, prefer=PREFERRED) as field:
+        with CrashHarness(scratch, coordinators=2, prefer=PREFERRED, small_change_log=True) as field:
             dealer = CrashInjector(field, PREFERRED, scratch)
             for case in cases:
                 try:

@@ -38,11 +38,13 @@ class InvariantViolated(Exception):
 class CrashHarness:
     """A context manager: three nodes, coordinators, and writers that must not notice anything."""
 
-    def __init__(self, directory: Path, *, coordinators: int = 1, prefer: int = 0) -> None:
+    def __init__(
+        self, directory: Path, *, coordinators: int = 1, prefer: int = 0, small_change_log: bool = False
+    ) -> None:
         self.cluster = Cluster(
             directory,
             coordinators=coordinators,
-            node_options={"change-log-limit": str(CHANGE_LOG_BYTES)},
+            node_options={"change-log-limit": str(CHANGE_LOG_BYTES)} if small_change_log else {},
             coordinator_options={
                 "lease": f"{LEASE_S:g}s",
                 "recover-timeout": "30s",
