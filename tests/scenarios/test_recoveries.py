@@ -121,8 +121,8 @@ def check_rights(site: Production, client: Client, foreign_job_id: str) -> None:
 
 def read_table_commands() -> dict[str, list[str]]:
     """Return the arguments of each command in the first table of the guide, by the first cell of its row."""
-    introduction = (ROOT / "docs" / "guide" / "disaster.md").read_text().partition("\n## ")[0]
-    rows = re.findall(r"^\| (.+) \| `quiesce (.+)` \|$", introduction, re.MULTILINE)
+    first_table = (ROOT / "docs" / "guide" / "disaster.md").read_text().partition("|\n\n")[0] + "|"
+    rows = re.findall(r"^\| (.+) \| `quiesce (.+)` \|$", first_table, re.MULTILINE)
     return {mistake: shlex.split(command) for mistake, command in rows}
 
 
