@@ -192,7 +192,7 @@ def test_time_line_shows_gaps_and_a_click_opens_its_time(site: Production, page:
     for name, count in {"range": 2, "gap": 1, "snapshot": 2, "bar": 1}.items():
         expect(line.locator(f".{name}")).to_have_count(count)
     expect(timeline).to_contain_text("continuous backup was off")
-    timeline.get_by_label("Day").check()
+    timeline.get_by_role("radio", name="Day").check()
     line.hover()
     take_screenshot(page, site, "timeline")
     paste_into_shell(page, site, page.locator(".next"))
@@ -323,6 +323,9 @@ def use_query_view(page: Page) -> None:
     page.locator(".graph").wait_for()
     run_query("SELECT FROM Friend")
     expect(get_headline(page)).to_have_text("The query failed.")
+    page.get_by_label("Time", exact=True).fill("2020-01-01T10:00:01")
+    expect(page).to_have_url(re.compile("20(19|20)-"))
+    page.go_back()
     open_view(page, "Query")
 
 
