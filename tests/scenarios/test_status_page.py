@@ -369,7 +369,9 @@ def use_restore_and_cost_views(page: Page, site: Production, offsite_job_id: str
     assert len((backup.error + backup.output).splitlines()) <= 10
     open_view(page, "Backup cost")
     expect(get_headline(page)).to_have_text("Nothing: clients made no calls.")
-    expect(page.get_by_text("p99")).to_have_count(0)
+    # A step may name the latency of this test's own calls in the ten seconds before the backup.
+    expect(page.get_by_text(re.compile("^p99"))).to_have_count(0)
+    expect(page.locator(".chart")).to_have_count(0)
     take_screenshot(page, site, "cost")
 
 
