@@ -278,8 +278,15 @@ def test_snapshot_shows_what_differs_and_its_commands_recover_it(site: Productio
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
 
 
+def use_time_field(page: Page) -> None:
+    page.get_by_label("Time", exact=True).fill("2020-01-01T10:00:01")
+    expect(page).to_have_url(re.compile("20(19|20)-"))
+    page.go_back()
+
+
 def use_data_view(page: Page) -> None:
     open_view(page, "Data")
+    use_time_field(page)
     page.get_by_role("link", name="Invoice").wait_for()
     page.get_by_label("Database").select_option(label="people")
     page.get_by_role("link", name="Friend").click()
@@ -323,9 +330,7 @@ def use_query_view(page: Page) -> None:
     page.locator(".graph").wait_for()
     run_query("SELECT FROM Friend")
     expect(get_headline(page)).to_have_text("The query failed.")
-    page.get_by_label("Time", exact=True).fill("2020-01-01T10:00:01")
-    expect(page).to_have_url(re.compile("20(19|20)-"))
-    page.go_back()
+    use_time_field(page)
     open_view(page, "Query")
 
 
