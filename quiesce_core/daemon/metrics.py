@@ -25,6 +25,7 @@ from quiesce.addresses import split_address
 from quiesce.errors import AddressInUse
 from quiesce.limits import METRICS_CONNECTIONS
 from quiesce_core.server.measurements import BUCKETS_S, RequestCounts
+from quiesce_core.server.shares import CallerClass, Pool
 from quiesce_core.server.tls import read_certificate_expiry
 
 # Shorter than the ten seconds that Prometheus waits for an answer.
@@ -61,6 +62,23 @@ def build_request_metrics(requests: RequestCounts) -> list[Metric]:
         buckets = list(zip(bounds, accumulate(counts.buckets), strict=True))
         duration.add_metric([method], buckets, counts.seconds)
     return [total, duration]
+
+
+def build_admission_metrics(pools: Iterable[Pool]) -> list[Metric]:
+    """Return how full the pools of a daemon are, and which callers were refused."""
+    capacity = build_gauge("admission_capacity", "Capacity of a pool.", (), ["pool"])
+    used = build_gauge("admission_used", "What a class of callers holds of a pool.", (), ["pool", "class"])
+    refused = CounterMetricFamily(
+        "quiesce_admission_refused", "Refusals and evictions by pool and caller.", labels=["pool", "class", "caller"]
+    )
+    for pool in pools:
+        capacity.add_metric([pool.name], pool.capacity)
+        for caller_class in CallerClass:
+            used.add_metric([pool.name, caller_class.name.lower()], pool.used_by_class[caller_class])
+        # A copy, because another thread may own the pool.
+        for principal, count in dict(pool.refusals).items():
+            refused.add_metric([pool.name, principal.caller_class.name.lower(), principal.name], count)
+    return [capacity, used, refused]
 
 
 class _EventLoopCollector(Collector):

@@ -69,6 +69,7 @@ from quiesce.v1.recovery_pb2 import RecoverRequest
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.audit_trail import AuditTrail
 from quiesce_core.server.calls import Context, get_peer_host
+from quiesce_core.server.shares import CallerClass, Principal
 
 Rights = frozenset[Right.ValueType]
 
@@ -146,6 +147,14 @@ class Caller:
         """Return what a user may do."""
         rights = frozenset[Right.ValueType]().union(*(ROLE_RIGHTS.get(role, ()) for role in user.roles))
         return cls(user.name, rights | {RIGHT_CONNECT}, frozenset(user.databases))
+
+    @property
+    def principal(self) -> Principal:
+        """The owner of this caller's shares. Operators and the role `backup` count as administrators."""
+        if RIGHT_COORDINATE in self.rights:
+            return Principal(CallerClass.DAEMON, self.name)
+        is_administrator = RIGHT_BACKUP in self.rights and not self.databases
+        return Principal(CallerClass.ADMINISTRATOR if is_administrator else CallerClass.USER, self.name)
 
     def require_right(self, required_right: Right.ValueType) -> None:
         """Raise NotAllowed if the caller lacks a right."""
