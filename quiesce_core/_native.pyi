@@ -154,8 +154,9 @@ def segment_rows(cluster: bytes, page: int, segment: bytes) -> list[tuple[bytes,
 
 @final
 class Pattern:
-    """A regular expression of Java, matched in time linear in the text; raises ValueError where it cannot be."""
+    """A regular expression of Java, matched in time linear in the text."""
 
-    def __new__(cls, text: str, max_bytes: int) -> Pattern: ...
     def matches(self, text: str) -> bool:
         """Return whether the whole text matches."""
+
+def build_pattern(text: str, max_bytes: int, max_steps: int | None) -> tuple[Pattern | str, int]: ...

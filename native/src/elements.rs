@@ -3,9 +3,13 @@
 //! An empty element takes two bytes in the message and about a hundred in memory, so the size of a
 //! request says little about its cost.
 
-use prost::encoding::{decode_key, decode_varint, skip_field, DecodeContext, WireType};
+use prost::encoding::{decode_key, skip_field, DecodeContext, WireType};
+use prost::DecodeError;
+use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use std::collections::HashMap;
+
+use crate::wire::read_delimited;
 
 /// Marks a field whose value is a list of packed numbers.
 const PACKED: usize = usize::MAX;
@@ -36,64 +40,46 @@ impl MessageShape {
     /// Returns whether `data` has more than `most` elements. Each value of a field is an element,
     /// at every level.
     ///
-    /// Counting stops at a damaged field, because a parser stops there, too.
-    fn exceeds(&self, data: &[u8], most: usize) -> bool {
-        let mut remaining = most;
-        !self.count_elements(0, data, &mut remaining, MAX_DEPTH)
+    /// Raises ValueError: a field cannot be read. The caller must refuse the message, because
+    /// another parser may accept that field and continue.
+    fn exceeds(&self, data: &[u8], most: usize) -> PyResult<bool> {
+        let mut count = 0;
+        self.count_elements(0, data, &mut count, most, MAX_DEPTH)
+            .map_err(|error| PyValueError::new_err(error.to_string()))?;
+        Ok(count > most)
     }
 }
 
 impl MessageShape {
-    /// Subtracts the number of elements in a message of type `type_index` from `remaining`. Returns false if
-    /// `remaining` is too small.
+    /// Adds the elements of a message of type `type_index` to `count`, until that exceeds `most`.
     fn count_elements(
         &self,
         type_index: usize,
         mut data: &[u8],
-        remaining: &mut usize,
+        count: &mut usize,
+        most: usize,
         depth: usize,
-    ) -> bool {
+    ) -> Result<(), DecodeError> {
         let (Some(fields), 1..) = (self.0.get(type_index), depth) else {
-            return true;
+            return Err(DecodeError::new("it is nested too deeply"));
         };
-        while !data.is_empty() {
-            if *remaining == 0 {
-                return false;
-            }
-            *remaining -= 1;
-            let Ok((field, wire_type)) = decode_key(&mut data) else {
-                return true;
-            };
-            if wire_type != WireType::LengthDelimited {
-                if skip_field(wire_type, field, &mut data, DecodeContext::default()).is_err() {
-                    return true;
-                }
-                continue;
-            }
-            let length = decode_varint(&mut data).map(usize::try_from);
-            let Some((value, rest)) = length
-                .ok()
-                .and_then(Result::ok)
-                .and_then(|length| data.split_at_checked(length))
-            else {
-                return true;
-            };
-            data = rest;
-            let fits = match fields.get(&field) {
-                None => true,
-                Some(&PACKED) => {
+        while !data.is_empty() && *count <= most {
+            *count += 1;
+            let (field, wire_type) = decode_key(&mut data)?;
+            match (wire_type, fields.get(&field)) {
+                (WireType::LengthDelimited, Some(&PACKED)) => {
                     // The last byte of a number is below 128.
-                    let numbers = value.iter().filter(|byte| **byte < 128).count();
-                    let fits = numbers <= *remaining;
-                    *remaining = remaining.saturating_sub(numbers);
-                    fits
+                    let numbers = read_delimited(&mut data)?;
+                    *count += numbers.iter().filter(|byte| **byte < 128).count();
                 }
-                Some(&inner) => self.count_elements(inner, value, remaining, depth - 1),
-            };
-            if !fits {
-                return false;
+                (WireType::LengthDelimited, Some(&inner)) => {
+                    self.count_elements(inner, read_delimited(&mut data)?, count, most, depth - 1)?
+                }
+                // The protocol has no groups, and skipping one would hide its elements.
+                (WireType::StartGroup, _) => return Err(DecodeError::new("it has a group")),
+                _ => skip_field(wire_type, field, &mut data, DecodeContext::default())?,
             }
         }
-        true
+        Ok(())
     }
 }

@@ -5,11 +5,30 @@
 //! possessive quantifiers and atomic groups), and patterns that versions of Java read differently.
 //! The errors are shown to users.
 
+use std::sync::LazyLock;
+
 use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, HirKind, Look};
 
 /// The limit on recursion, here and in all code that walks the tree.
 const MAX_DEPTH: usize = 100;
 const LINE_ENDS: &str = r"[\n\r\x{85}\x{2028}\x{2029}]";
+/// The steps for looking up a property of Unicode. `Age` takes longest: it joins 27 tables.
+const PROPERTY_STEPS: usize = 30_000;
+
+/// Each character that has other cases, with each of them, ascending.
+///
+/// `case_fold_simple` looks up every character of a range, which may have a million.
+static OTHER_CASES: LazyLock<Vec<(char, char)>> = LazyLock::new(|| {
+    let mut pairs = Vec::new();
+    let cased = parse_class(r"[\p{Cased}\p{Changes_When_Casemapped}]").expect("a valid class");
+    for ch in cased.iter().flat_map(|range| range.start()..=range.end()) {
+        let mut cases = ClassUnicode::new([ClassUnicodeRange::new(ch, ch)]);
+        cases.case_fold_simple();
+        let others = cases.iter().flat_map(|range| range.start()..=range.end());
+        pairs.extend(others.filter(|other| *other != ch).map(|other| (ch, other)));
+    }
+    pairs
+});
 
 pub enum Node {
     /// One character of a set. The number is the index in `Syntax::sets`.
@@ -51,11 +70,13 @@ struct Parser {
     words: bool,
     flags: Flags,
     sets: Vec<ClassUnicode>,
+    steps: usize,
 }
 
 type Parsed<T> = Result<T, String>;
 
-pub fn parse(text: &str) -> Parsed<Syntax> {
+/// Parses a pattern, and adds the work for that to `steps`, also if the pattern is invalid.
+pub fn parse(text: &str, steps: &mut usize) -> Parsed<Syntax> {
     let mut parser = Parser {
         text: text.chars().collect(),
         at: 0,
@@ -63,8 +84,11 @@ pub fn parse(text: &str) -> Parsed<Syntax> {
         words: false,
         flags: Flags::default(),
         sets: Vec::new(),
+        steps: 0,
     };
-    let fragment = parser.parse_alternation()?;
+    let fragment = parser.parse_alternation();
+    *steps += parser.steps + 300 * parser.at;
+    let fragment = fragment?;
     if parser.peek().is_some() {
         return Err("a `)` closes no group".into());
     }
@@ -106,7 +130,14 @@ impl Parser {
         }
     }
 
+    /// Counts the work of joining or intersecting two sets, and returns the second one.
+    fn count_merge<'set>(&mut self, a: &ClassUnicode, b: &'set ClassUnicode) -> &'set ClassUnicode {
+        self.steps += 4 * (a.ranges().len() + b.ranges().len());
+        b
+    }
+
     fn intern_set(&mut self, set: ClassUnicode) -> Fragment {
+        self.steps += self.sets.len() * (1 + set.ranges().len() / 8);
         let index = self.sets.iter().position(|known| *known == set);
         let index = index.unwrap_or_else(|| {
             self.sets.push(set);
@@ -125,10 +156,18 @@ impl Parser {
     }
 
     /// Returns a range of characters, with both cases if the flags require it.
-    fn case_folded_range(&self, first: char, last: char) -> ClassUnicode {
+    fn case_folded_range(&mut self, first: char, last: char) -> ClassUnicode {
         let mut set = ClassUnicode::new([ClassUnicodeRange::new(first, last)]);
         if self.flags.ignore_case && self.flags.unicode_case {
-            set.case_fold_simple();
+            let pairs = &OTHER_CASES[OTHER_CASES.partition_point(|(ch, _)| *ch < first)..];
+            let pairs = &pairs[..pairs.partition_point(|(ch, _)| *ch <= last)];
+            let outside: Vec<_> = pairs
+                .iter()
+                .filter(|(_, other)| !(first..=last).contains(other))
+                .map(|(_, other)| ClassUnicodeRange::new(*other, *other))
+                .collect();
+            self.steps += pairs.len() / 2 + 10 * outside.len();
+            set.union(&ClassUnicode::new(outside));
         } else if self.flags.ignore_case {
             for (from, to) in [('A', 'a'), ('a', 'A')] {
                 let letters = ClassUnicodeRange::new(from, (from as u8 + 25) as char);
@@ -336,6 +375,7 @@ impl Parser {
             _ if category(&name) => name.clone(),
             _ => return Err(format!("the character property `{name}` is not supported")),
         };
+        self.steps += PROPERTY_STEPS;
         let plain = unicode
             .chars()
             .all(|ch| ch.is_ascii_alphanumeric() || "_= -".contains(ch));
@@ -529,7 +569,8 @@ impl Parser {
                 ']' if !empty => break,
                 '[' => {
                     plain(negate)?;
-                    set.union(&self.parse_bracket_class()?);
+                    let inner = self.parse_bracket_class()?;
+                    set.union(self.count_merge(&set, &inner));
                 }
                 '&' if self.peek() == Some('&') => {
                     plain(negate)?;
@@ -537,11 +578,12 @@ impl Parser {
                     if empty {
                         return Err("`&&` has nothing before it".into());
                     }
-                    set.intersect(&self.parse_operand()?);
+                    let operand = self.parse_operand()?;
+                    set.intersect(self.count_merge(&set, &operand));
                 }
                 ch => {
                     let range = self.parse_range(ch)?;
-                    set.union(&range);
+                    set.union(self.count_merge(&set, &range));
                 }
             }
             empty = false;
@@ -572,7 +614,7 @@ impl Parser {
                 '[' => return Err("after `&&` there is either one class or characters".into()),
                 ch => {
                     let range = self.parse_range(ch)?;
-                    set.union(&range);
+                    set.union(self.count_merge(&set, &range));
                 }
             }
         }

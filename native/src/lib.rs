@@ -56,7 +56,7 @@ mod _native {
     #[pymodule_export]
     use super::index_keys::index_keys;
     #[pymodule_export]
-    use super::pattern::Pattern;
+    use super::pattern::{build_pattern, Pattern};
     #[pymodule_export]
     use super::ready::{LightReady, Ready};
     #[pymodule_export]

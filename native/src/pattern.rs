@@ -7,10 +7,12 @@
 //!
 //! Characters that no part of the pattern distinguishes share one symbol, which is a byte. So
 //! `\p{L}{1,100}` needs a hundred states. An automaton over UTF-8 would need twenty thousand.
+//!
+//! The work of compiling is counted in steps. A step takes 10 ns at most. Their number depends on
+//! the text alone.
 
 use std::collections::HashMap;
 
-use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::PyString;
 use regex_automata::dfa::{dense, Automaton, StartKind};
@@ -23,6 +25,11 @@ use regex_syntax::hir::{Class, ClassBytes, ClassBytesRange, ClassUnicode, Hir, R
 use crate::java_syntax::{parse, parse_class, Node, Syntax};
 
 const MAX_CHARACTERS: usize = 4_096;
+/// The size of a transition in the automaton.
+const TRANSITION_BYTES: usize = 4;
+const TOO_LARGE: &str = "its automaton would be too large: use fewer or smaller repetitions";
+const TOO_SLOW: &str = "it takes too long to compile: use fewer classes and smaller repetitions";
+
 /// A pattern that must match the whole text, like `String.matches` in Java.
 #[pyclass(frozen, module = "quiesce_core._native")]
 pub struct Pattern {
@@ -33,14 +40,6 @@ pub struct Pattern {
 
 #[pymethods]
 impl Pattern {
-    /// `most_bytes` limits the size of the automaton, and so the time to build it.
-    ///
-    /// Raises ValueError: the pattern cannot be used. The message gives the reason.
-    #[new]
-    fn new(text: &Bound<'_, PyString>, most_bytes: usize) -> PyResult<Self> {
-        compile(&text.to_string_lossy(), most_bytes).map_err(PyValueError::new_err)
-    }
-
     /// Returns whether the whole text matches.
     fn matches(&self, text: &Bound<'_, PyString>) -> bool {
         let mut state = self.start;
@@ -55,7 +54,38 @@ impl Pattern {
     }
 }
 
-fn compile(text: &str, max_bytes: usize) -> Result<Pattern, String> {
+/// Compiles a pattern, without the interpreter lock.
+///
+/// Args:
+/// * `max_bytes`: the maximum size of the automaton.
+/// * `max_steps`: give up if the work exceeds this. None: only `max_bytes` limits the work.
+///
+/// Returns the pattern or the reason why it cannot be used, and the number of steps. If that number
+/// is at most `max_steps`, the limit had no effect on the result.
+#[pyfunction]
+pub fn build_pattern<'py>(
+    text: &Bound<'py, PyString>,
+    max_bytes: usize,
+    max_steps: Option<usize>,
+) -> PyResult<(Bound<'py, PyAny>, usize)> {
+    let (py, text) = (text.py(), text.to_string_lossy());
+    let mut steps = 0;
+    let max_steps = max_steps.unwrap_or(usize::MAX);
+    let result = match py.detach(|| compile(&text, max_bytes, max_steps, &mut steps)) {
+        Ok(pattern) => Bound::new(py, pattern)?.into_any(),
+        Err(reason) => PyString::new(py, &reason).into_any(),
+    };
+    Ok((result, steps))
+}
+
+/// Adds the work of each stage to `steps`. The length of the text bounds the work of the parser.
+/// Each later stage begins only if the steps that are left allow it.
+fn compile(
+    text: &str,
+    max_bytes: usize,
+    max_steps: usize,
+    steps: &mut usize,
+) -> Result<Pattern, String> {
     if text.chars().count() > MAX_CHARACTERS {
         return Err(format!("it is longer than {MAX_CHARACTERS} characters"));
     }
@@ -63,33 +93,46 @@ fn compile(text: &str, max_bytes: usize) -> Result<Pattern, String> {
         root,
         mut sets,
         words,
-    } = parse(text)?;
+    } = parse(text, steps)?;
     if words {
         sets.push(parse_class(r"[\p{L}\p{Nd}\p{Mn}_]")?);
     }
+    let ranges: usize = sets.iter().map(|set| set.ranges().len()).sum();
+    *steps += ranges * (20 + sets.len() / 32) + 100 * sets.len();
+    if *steps > max_steps {
+        return Err(TOO_SLOW.into());
+    }
     let symbols = Symbols::new(&sets, words)?;
-    let too_large_error =
-        |_| "its automaton would be too large: use fewer or smaller repetitions".to_string();
     let config = thompson::Config::new()
         .utf8(false)
         .nfa_size_limit(Some(2 * max_bytes))
         .which_captures(WhichCaptures::None);
     let nfa = thompson::Compiler::new()
         .configure(config)
-        .build_from_hir(&build_hir(&root, &symbols))
-        .map_err(|_| too_large_error(()))?;
+        .build_from_hir(&build_hir(&root, &symbols));
+    *steps += nfa.as_ref().map_or(2 * max_bytes, |nfa| nfa.memory_usage());
+    let nfa = nfa.map_err(|_| TOO_LARGE)?;
+    // To compute a transition, the engine may visit all of the nondeterministic automaton.
+    let transition_steps = 20 + nfa.memory_usage() / 32;
+    let affordable_transitions = max_steps.saturating_sub(*steps) / transition_steps;
+    let allowed_bytes = max_bytes.min(affordable_transitions.saturating_mul(TRANSITION_BYTES));
     let config = dense::Config::new()
         .start_kind(StartKind::Anchored)
         // With the default, the first branch that matches would hide longer matches of other
         // branches.
         .match_kind(MatchKind::All)
         .accelerate(false)
-        .dfa_size_limit(Some(max_bytes))
+        .dfa_size_limit(Some(allowed_bytes))
         .determinize_size_limit(Some(2 * max_bytes));
-    let automaton = dense::Builder::new()
-        .configure(config)
-        .build_from_nfa(&nfa)
-        .map_err(|_| too_large_error(()))?;
+    let automaton = dense::Builder::new().configure(config).build_from_nfa(&nfa);
+    let bytes = automaton
+        .as_ref()
+        .map_or(max_bytes, dense::DFA::memory_usage);
+    *steps += bytes / TRANSITION_BYTES * transition_steps;
+    if *steps > max_steps {
+        return Err(TOO_SLOW.into());
+    }
+    let automaton = automaton.map_err(|_| TOO_LARGE)?;
     let start = automaton
         .start_state(&start::Config::new().anchored(Anchored::Yes))
         .map_err(|error| error.to_string())?;

@@ -195,6 +195,9 @@ fn decode_created_documents(mut write: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
             skip_field(wire_type, field, &mut write, DecodeContext::default()).ok()?;
             continue;
         }
+        if wire_type != WireType::LengthDelimited {
+            return None;
+        }
         let mut operation = read_delimited(&mut write).ok()?;
         if decode_key(&mut operation).ok()? != (CREATE, WireType::LengthDelimited) {
             return None;
@@ -213,7 +216,8 @@ fn decode_created_documents(mut write: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
                 _ => return None,
             }
         }
-        if class.is_empty() || kind != u64::from(DOCUMENT) {
+        // A further field of the operation would replace the first one, or be merged into it.
+        if !operation.is_empty() || class.is_empty() || kind != u64::from(DOCUMENT) {
             return None;
         }
         documents.push((class, body));

@@ -21,17 +21,21 @@ struct InvalidKey {
 
 /// Returns why a reserved key of a document is invalid, or None if all are valid.
 ///
-/// The caller checks that the body is a JSON object. Other bodies have no invalid keys.
+/// The caller checks that the body is a JSON object. Its parser may accept more than this one, so
+/// a body that may have such a key and cannot be read is refused.
 #[pyfunction]
 pub fn reserved_key_error(body: &[u8]) -> Option<&'static str> {
-    find_invalid_keys(body).first().map(|key| key.reason)
+    match find_invalid_keys(body) {
+        Some(keys) => keys.first().map(|key| key.reason),
+        None => Some("it is not strict JSON, or is nested too deeply"),
+    }
 }
 
 /// Returns a document without its invalid reserved keys. All other bytes stay as they are.
 #[pyfunction]
 pub fn remove_invalid_keys<'py>(document: &Bound<'py, PyBytes>) -> Bound<'py, PyBytes> {
     let body = document.as_bytes();
-    let keys = find_invalid_keys(body);
+    let keys = find_invalid_keys(body).unwrap_or_default();
     if keys.is_empty() {
         return document.clone();
     }
@@ -54,14 +58,14 @@ pub fn remove_invalid_keys<'py>(document: &Bound<'py, PyBytes>) -> Bound<'py, Py
     PyBytes::new(document.py(), &cleaned_body)
 }
 
-/// Returns the invalid keys of a document, in the order of the text.
-fn find_invalid_keys(body: &[u8]) -> Vec<InvalidKey> {
+/// Returns the invalid keys of a document, in the order of the text. None: it cannot be read.
+fn find_invalid_keys(body: &[u8]) -> Option<Vec<InvalidKey>> {
     let mut keys = Vec::new();
-    if !needs_parsing(body) || check_object(body, 0, 1, &mut keys).is_none() {
-        return Vec::new();
+    if needs_parsing(body) {
+        check_object(body, 0, 1, &mut keys)?;
     }
     keys.sort_by_key(|key| key.span.start);
-    keys
+    Some(keys)
 }
 
 /// Returns false if a body certainly has no invalid key. This is much faster than parsing it.

@@ -148,6 +148,9 @@ fn visit_records(
 ) -> PyResult<()> {
     let [slots, versions, kinds, lengths, mut bodies] =
         split_columns(segment).ok_or_else(|| malformed("it does not begin like a segment"))?;
+    let first_position = page
+        .checked_mul(PAGE_POSITIONS)
+        .ok_or_else(|| malformed("the number of its page is too large"))?;
     let headers = versions.chunks_exact(4).zip(kinds);
     let sizes = lengths
         .chunks_exact(4)
@@ -168,7 +171,7 @@ fn visit_records(
             .split_at_checked(size)
             .ok_or_else(|| malformed("it is too short for its records"))?;
         bodies = rest;
-        visit(page * PAGE_POSITIONS + slot, [version, &[*kind], body])?;
+        visit(first_position + slot, [version, &[*kind], body])?;
     }
     if !bodies.is_empty() {
         return Err(malformed("it is too long for its records"));

@@ -1,6 +1,8 @@
 //! `@fieldTypes`: the types of fields, as `name=code,name=code`. Engines from 3.2 on write it
 //! twice.
 
+use std::collections::HashSet;
+
 /// Whether a list contains every entry of an earlier list, so that the earlier one can be dropped.
 pub fn contains_all_entries(later_types: &[u8], earlier_types: &[u8]) -> bool {
     if later_types == earlier_types
@@ -9,12 +11,9 @@ pub fn contains_all_entries(later_types: &[u8], earlier_types: &[u8]) -> bool {
     {
         return true;
     }
+    let later_entries: HashSet<_> = later_types.split(|byte| *byte == b',').collect();
     earlier_types
         .split(|byte| *byte == b',')
         .filter(|entry| !entry.is_empty())
-        .all(|entry| {
-            later_types
-                .split(|byte| *byte == b',')
-                .any(|other| other == entry)
-        })
+        .all(|entry| later_entries.contains(entry))
 }

@@ -221,17 +221,21 @@ fn are_links_typed(body: &[u8]) -> Option<bool> {
         }
         at = skip_byte(body, at, b',')?;
     }
-    Some(link_fields.into_iter().all(|name| is_link(name, types)))
-}
-
-/// Whether the last entry of a field in `@fieldTypes` is a link type.
-fn is_link(name: &[u8], types: &[u8]) -> bool {
-    let code =
-        types
-            .rsplit(|byte| *byte == b',')
-            .find_map(|entry| match entry.strip_prefix(name)? {
-                [b'=', code] => Some(*code),
-                _ => None,
-            });
-    matches!(code, Some(b'x' | b'z' | b'n' | b'g' | b'm'))
+    // The last entry of a field counts.
+    let entries = types
+        .rsplit(|byte| *byte == b',')
+        .filter_map(|entry| match entry {
+            [name @ .., b'=', code] => Some((name, *code)),
+            _ => None,
+        });
+    let is_link = |code: u8| matches!(code, b'x' | b'z' | b'n' | b'g' | b'm');
+    link_fields.sort_unstable();
+    link_fields.dedup();
+    let mut codes = vec![None; link_fields.len()];
+    for (name, code) in entries {
+        if let Ok(index) = link_fields.binary_search(&name) {
+            codes[index].get_or_insert(code);
+        }
+    }
+    Some(codes.into_iter().all(|code| code.is_some_and(is_link)))
 }
