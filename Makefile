@@ -96,6 +96,17 @@ nemesis: tools ## Kill, stop, partition and slow down five nodes, and judge what
 deaths: $(BUILT) ## Send SIGKILL, SIGTERM or SIGSTOP to a daemon at every named point of a backup or recovery; SAMPLE=4, POINTS="part of a name"
 	@$(BIN)/python -m tests.deaths $(if $(SAMPLE),--sample $(SAMPLE)) $(POINTS)
 
+TARGETS ?= documents messages patterns
+FUZZ_SECONDS ?= 300
+FUZZ_COUNTERS := level=3 inline-8bit-counters pc-table trace-compares
+.PHONY: fuzz
+fuzz: $(BUILT) ## Fuzz the native parsers with libFuzzer; TARGETS=patterns, FUZZ_SECONDS=300 of processor time for each
+	@test -d build/fuzz/python || $(BIN)/python -m pip install --quiet --no-deps --target build/fuzz/python atheris==3.0.0
+	@PYO3_PYTHON=$(CURDIR)/$(BIN)/python PYO3_BUILD_EXTENSION_MODULE=1 cargo rustc --quiet --release --locked \
+		--features extension-module $(CARGO_MANIFEST) --target-dir build/fuzz -- \
+		-Coverflow-checks -Cpasses=sancov-module $(FUZZ_COUNTERS:%=-Cllvm-args=-sanitizer-coverage-%)
+	@for target in $(TARGETS); do $(BIN)/python -m tests.fuzz $$target --seconds $(FUZZ_SECONDS) || exit; done
+
 .PHONY: upgrade
 upgrade: $(BUILT) ## Build the last version, and exchange the nodes of a running cluster in both directions; SEED=7
 	$(call say,upgrade: the last version and this one in the same cluster)

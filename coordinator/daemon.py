@@ -485,19 +485,19 @@ class CallerCache:
 
     def __init__(self, users: AsyncUsers) -> None:
         self._users = users
-        self._cache: dict[str, tuple[Caller, float]] = {}
+        self._cache: dict[tuple[str, bool], tuple[Caller, float]] = {}
 
-    async def find_caller(self, token: str) -> Caller:
-        """Return the user of a token.
+    async def find_caller(self, token: str, confirmed: bool) -> Caller:
+        """Return the user of a token. `confirmed`: do not accept the answer of a node that is cut off.
 
         Raises:
             NotAuthenticated: the token is unknown, revoked or expired, or its user is locked.
             NoAnswer, NoLeader: the cluster does not answer.
         """
-        caller, expires_s = self._cache.get(token, (None, 0.0))
+        caller, expires_s = self._cache.get((token, confirmed), (None, 0.0))
         if caller is None or expires_s < time.monotonic():
-            caller = Caller.from_user(await self._users.who_am_i(token))
+            caller = Caller.from_user(await self._users.who_am_i(token, confirmed=confirmed))
             if len(self._cache) >= _MAX_CACHED_TOKENS:
                 self._cache.clear()
-            self._cache[token] = caller, time.monotonic() + _TOKEN_CACHE_TTL_S
+            self._cache[token, confirmed] = caller, time.monotonic() + _TOKEN_CACHE_TTL_S
         return caller

@@ -389,8 +389,8 @@ class RunningNode:
         clients = self._admission.as_server
         record_pb2_grpc.add_RecordsServicer_to_server(records, clients)
         database_pb2_grpc.add_DatabasesServicer_to_server(DatabasesService(self._calls, reads, proposals), clients)
-        tokens = UserTokens(reads, self._state)
-        users = UsersService(self._calls, tokens, proposals, self._state)
+        self._tokens = UserTokens(reads, self._state)
+        users = UsersService(self._calls, self._tokens, proposals, self._state)
         access_pb2_grpc.add_UsersServicer_to_server(users, clients)
         audit_pb2_grpc.add_AuditServicer_to_server(AuditService(self._calls, reads, proposals), clients)
         changes = ChangesService(
@@ -404,7 +404,7 @@ class RunningNode:
         )
         change_pb2_grpc.add_ChangesServicer_to_server(changes, clients)
         if server.authorizer is not None:
-            server.authorizer.authenticate_user = tokens.authenticate
+            server.authorizer.authenticate_user = self._tokens.authenticate
         # Not limited like the calls of clients: a node under load must still answer `Status`, and it must be possible
         # to drain it.
         node_pb2_grpc.add_NodeServicer_to_server(self._node_service, server.grpc)
@@ -462,6 +462,7 @@ class RunningNode:
             self._address_reconciler.run(self._consensus, self._proposals),
             self._node_service.members.raise_level_when_supported(),
             run_index_builds(self._consensus, self._state, self._proposals),
+            self._tokens.confirm_periodically(),
             self._forward_audit_entries(),
             self._become_voter(),
             warn_while_leaderless(

@@ -19,6 +19,8 @@ FIRST_LEVEL = 1
 CHECKSUMS_LEVEL = 3
 # From this level on, all members fold case with the same tables, and `ci` indexes are rebuilt.
 UNICODE_LEVEL = 3
+# From this level on, the regular expressions of a database share a limit of work.
+PATTERN_STEPS_LEVEL = 3
 # From this level on, the new records of a write may have temporary ids.
 TEMPORARY_IDS_LEVEL = 3
 # From this level on, a write can put a record back under its old id, and stores keep the highest versions.

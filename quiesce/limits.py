@@ -78,6 +78,8 @@ AUDIT_SOURCES = 100
 AUDIT_REPEAT_S = 600
 # The regular expression of a property counts as this many bytes of the definition.
 PATTERN_BYTES = 8 << 10
+# The work of compiling all regular expressions of a database, a request or a query. A step takes up to 10 ns.
+PATTERN_STEPS = 50_000_000
 # Existing records that one log entry adds to new indexes. Each takes 3 to 6 µs on every node, and
 # writes wait meanwhile.
 INDEX_BUILD_BATCH_RECORDS = 2_000

@@ -31,7 +31,7 @@ from quiesce.errors import DamagedObject, InvalidRequest, LastSnapshot, QuiesceE
 from quiesce.limits import RESPONSE_BYTES
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import node_pb2, retention_pb2, snapshot_pb2, snapshot_pb2_grpc
-from quiesce.v1.access_pb2 import RIGHT_PURGE
+from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_PURGE
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce.v1.retention_pb2_grpc import RetentionServicer
 from quiesce_core.repository import Repository, VerifyProgress, markers
@@ -45,7 +45,7 @@ from quiesce_core.repository.removal import (
 )
 from quiesce_core.repository.restore_check import check_restorable
 from quiesce_core.repository.targets import check_no_later_changes
-from quiesce_core.server.access import require_right
+from quiesce_core.server.access import CALLER, require_right
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context
 from quiesce_core.snapshot import Manifest
@@ -307,6 +307,9 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         if not request.reason or len(request.reason) > MAX_REASON_CHARACTERS:
             raise InvalidRequest(detail=f"a pin needs a reason of 1 to {MAX_REASON_CHARACTERS} characters")
         now_ms, author = self._clock(), request.by or markers.describe_process()
+        if (caller := CALLER.get()) is not None and RIGHT_COORDINATE not in caller.rights:
+            # A user cannot pin in the name of another one.
+            author = caller.name
 
         def pin_in_repository(repository: Repository) -> str:
             snapshot_id = repository.find_snapshot(require_snapshot_id(request.snapshot_id)).snapshot_id

@@ -12,7 +12,7 @@ use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, HirKind, Look};
 /// The limit on recursion, here and in all code that walks the tree.
 const MAX_DEPTH: usize = 100;
 const LINE_ENDS: &str = r"[\n\r\x{85}\x{2028}\x{2029}]";
-/// The steps for looking up a property of Unicode. `Age` takes longest: it joins 27 tables.
+/// The steps for looking up a property of Unicode. `Age` takes longest, because it joins tables.
 const PROPERTY_STEPS: usize = 30_000;
 
 /// Each character that has other cases, with each of them, ascending.

@@ -112,8 +112,9 @@ fn compile(
         .build_from_hir(&build_hir(&root, &symbols));
     *steps += nfa.as_ref().map_or(2 * max_bytes, |nfa| nfa.memory_usage());
     let nfa = nfa.map_err(|_| TOO_LARGE)?;
-    // To compute a transition, the engine may visit all of the nondeterministic automaton.
-    let transition_steps = 20 + nfa.memory_usage() / 32;
+    // To compute a transition, the engine visits the active states before and after it.
+    let (width, _) = measure_width(&root, &symbols, true);
+    let transition_steps = 20 + width.min(nfa.memory_usage() / 32);
     let affordable_transitions = max_steps.saturating_sub(*steps) / transition_steps;
     let allowed_bytes = max_bytes.min(affordable_transitions.saturating_mul(TRANSITION_BYTES));
     let config = dense::Config::new()
@@ -141,6 +142,41 @@ fn compile(
         start,
         symbols,
     })
+}
+
+/// Returns an upper bound for the states of a node that are active at the same time, and the length
+/// of its matches if all have the same.
+///
+/// `has_one_start`: all matches of the node begin at the same character of the text.
+fn measure_width(node: &Node, symbols: &Symbols, has_one_start: bool) -> (usize, Option<usize>) {
+    match node {
+        // The engine searches the ranges of a set one by one.
+        Node::Set(set) => (2 + symbols.sets[*set].ranges().len() / 4, Some(1)),
+        Node::Look(_) => (2, Some(0)),
+        Node::Concat(nodes) => nodes.iter().fold((1, Some(0)), |(width, length), node| {
+            let next = measure_width(node, symbols, has_one_start && length.is_some());
+            let length = length.zip(next.1).and_then(|(a, b)| a.checked_add(b));
+            (width.saturating_add(next.0), length)
+        }),
+        Node::Alternation(nodes) => nodes
+            .iter()
+            .map(|node| measure_width(node, symbols, has_one_start))
+            .reduce(|a, b| (a.0.saturating_add(b.0), a.1.filter(|_| a.1 == b.1)))
+            .unwrap_or((1, None)),
+        Node::Repeat(node, min, max) => {
+            let (width, length) = measure_width(node, symbols, false);
+            let copies = match length {
+                // One copy ends where the next one begins, as in `.{1,1000}`.
+                Some(1..) if has_one_start => 2,
+                _ => max.unwrap_or(*min).max(1) as usize,
+            };
+            let length = length.filter(|_| *max == Some(*min));
+            (
+                width.saturating_add(2).saturating_mul(copies),
+                length.and_then(|length| length.checked_mul(*min as usize)),
+            )
+        }
+    }
 }
 
 /// Returns the pattern with symbols instead of characters.

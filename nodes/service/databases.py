@@ -28,10 +28,12 @@ from quiesce.limits import BATCH_OPERATIONS, INDEX_BUILD_BATCH_RECORDS, MEBIBYTE
 from quiesce.v1 import database_pb2, database_pb2_grpc, record_pb2
 from quiesce.v1.access_pb2 import RIGHT_MONITOR, RIGHT_READ
 from quiesce.v1.peer_pb2 import BuildIndex, ComputeChecksums
+from quiesce_core.schema.patterns import check_pattern_steps, list_new_patterns
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.server.admission import get_max_response_bytes, paginate
 from quiesce_core.server.calls import Context
+from quiesce_core.server.shares import SOLE_USER, Pool
 
 # Pauses of `run_index_builds`: if there is nothing to build, and after an error, such as a full disk.
 _POLL_INTERVAL_S = 0.1
@@ -42,6 +44,8 @@ _REBUILD_RETRY_S = 10.0
 _STEP_BYTES = 4 * MEBIBYTE
 # A step of the checksums takes about 10 ms.
 _CHECKSUM_STEP_RECORDS = 5_000
+# One user gets only one of them.
+_PATTERN_THREADS = 2
 _log = structlog.get_logger("indexes")
 
 
@@ -52,6 +56,9 @@ class DatabasesService(database_pb2_grpc.DatabasesServicer):
         self._calls = calls
         self._reads = reads
         self._proposals = proposals
+        self._pattern_checks = Pool(
+            "pattern_checks", _PATTERN_THREADS, lambda pool, _: calls.build_overloaded_error(pool.used)
+        )
 
     async def Create(self, request: database_pb2.CreateDatabaseRequest, context: Context) -> database_pb2.Database:
         """Propose a new database."""
@@ -79,6 +86,11 @@ class DatabasesService(database_pb2_grpc.DatabasesServicer):
         # Only this node needs the limit. It is no part of the command in the log.
         request.ClearField("max_response_bytes")
         timeout_s = self._calls.admit_change(context, request)
+        if patterns := list_new_patterns(request.changes):
+            self._proposals.check_accepts_writes()
+            caller = CALLER.get()
+            slot = await self._pattern_checks.wait_and_acquire(caller.principal if caller else SOLE_USER, timeout_s)
+            await slot.run_in_thread(lambda: check_pattern_steps(request.database, patterns))
         level, frees_space = 0, False
         # This node may not know a new database yet. The state machine does.
         with (

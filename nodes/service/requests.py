@@ -16,9 +16,10 @@ from __future__ import annotations
 import asyncio
 import heapq
 import itertools
+import math
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from types import TracebackType
 from typing import Any
 from urllib.parse import unquote
@@ -76,6 +77,9 @@ _MIN_CLOCK_LEAD_MS = 250
 # the same time.
 _MAX_TOKEN_REFRESHES = 20
 _TOKEN_REFRESH_TIMEOUT_S = 2.0
+# A node that is cut off misses revocations. So it trusts its tokens for this long after a majority has confirmed them.
+TOKEN_TRUST_S = 10.0
+_TOKEN_CONFIRM_INTERVAL_S = 2.0
 # Commands that make the store grow. Those that are in neither set work on any disk: leases end, nodes are replaced, and
 # dropping a database frees space.
 _SPACE_CONSUMING_COMMANDS = frozenset(
@@ -309,28 +313,41 @@ class UserTokens:
         # The accounts from which `_tokens` was made: the caller behind each token, and when the token expires.
         self._cached_accounts: Mapping[str, Account] = {}
         self._tokens: dict[str, tuple[Caller, int]] = {}
+        # This node has applied all changes from before this time of the monotonic clock.
+        self._confirmed_at_s = -math.inf
 
-    async def authenticate(self, token: str) -> Caller:
-        """Return the user of a token.
+    async def confirm_periodically(self) -> None:
+        """Keep the tokens confirmed, so that no call must wait for that. Runs until cancelled."""
+        while True:
+            await asyncio.sleep(_TOKEN_CONFIRM_INTERVAL_S)
+            with suppress(QuiesceError):
+                await self._catch_up(TOKEN_TRUST_S)
+
+    async def authenticate(self, token: str, confirmed: bool) -> Caller:
+        """Return the user of a token. `confirmed`: this node was up to date at most TOKEN_TRUST_S seconds ago.
 
         Raises:
             NotAuthenticated: the token is unknown or has expired, or its user is locked.
-            NoLeader: this node does not know the token, and cannot ask the leader.
+            NoLeader: this node does not know the token or must confirm it, and cannot ask the leader.
         """
         caller = self._find_cached_caller(token)
-        if caller is None:
-            async with self._refresh_slots:
-                try:
-                    (
-                        await self._reads.open_view(record_pb2.READ_CONSISTENCY_LINEARIZABLE, _TOKEN_REFRESH_TIMEOUT_S)
-                    ).close()
-                except QuiesceError:
-                    # Another node may know the token.
-                    raise NoLeader from None
+        if caller is None or (confirmed and time.monotonic() - self._confirmed_at_s > TOKEN_TRUST_S):
+            try:
+                async with asyncio.timeout(_TOKEN_REFRESH_TIMEOUT_S), self._refresh_slots:
+                    await self._catch_up(_TOKEN_REFRESH_TIMEOUT_S)
+            except (QuiesceError, TimeoutError):
+                # Another node may know the token.
+                raise NoLeader from None
             caller = self._find_cached_caller(token)
         if caller is None:
             raise NotAuthenticated(detail="the token is unknown, revoked or expired, or its user is locked")
         return caller
+
+    async def _catch_up(self, timeout_s: float) -> None:
+        """Wait until this node has applied all changes that were acknowledged before this call."""
+        started_s = time.monotonic()
+        (await self._reads.open_view(record_pb2.READ_CONSISTENCY_LINEARIZABLE, timeout_s)).close()
+        self._confirmed_at_s = max(self._confirmed_at_s, started_s)
 
     def _find_cached_caller(self, token: str) -> Caller | None:
         accounts = self._state.store.state.accounts

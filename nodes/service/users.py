@@ -26,6 +26,7 @@ from nodes.state import ReplicatedState
 from quiesce.errors import (
     InvalidRequest,
     LogInFailed,
+    NotAllowed,
     NotAuthenticated,
     TooManyLogIns,
     UnknownToken,
@@ -39,11 +40,13 @@ from quiesce.text import clock_ms
 from quiesce.v1 import access_pb2, access_pb2_grpc
 from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_USERS, Token, TokenInfo, User
 from quiesce.v1.peer_pb2 import Account, ChangeAccount
-from quiesce_core.server.access import CALLER, ROLE_RIGHTS, hash_token
+from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Caller, hash_token
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context, get_peer_host
 
 _USER_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,99}")
+# The names that Quiesce gives to certificates. Audit log, history and sessions identify a caller only by its name.
+_DAEMON_NAME_PATTERN = re.compile(r"(node|coordinator)(-\d+)?|daemon|first-admin", re.IGNORECASE)
 _PASSWORD_CHARACTERS = range(8, 1_001)
 _DESCRIPTION_CHARACTERS = 200
 # Callers see only this beginning of the hash of a token, as its id.
@@ -91,7 +94,7 @@ class UsersService(access_pb2_grpc.UsersServicer):
             raise NotAuthenticated(detail="this cluster has no certificates, and so no users")
         if request.token:
             caller.require_right(RIGHT_COORDINATE)
-            caller = await self._tokens.authenticate(request.token)
+            caller = await self._tokens.authenticate(request.token, request.confirmed)
         account = self._state.store.state.accounts.get(caller.name)
         return _hide_token_hashes(account.user) if account is not None else User(name=caller.name)
 
@@ -101,6 +104,8 @@ class UsersService(access_pb2_grpc.UsersServicer):
             raise InvalidRequest(
                 detail=f"`{request.name}` is not a user name of 1 to 100 letters, digits and the characters . _ - @"
             )
+        if _DAEMON_NAME_PATTERN.fullmatch(request.name):
+            raise InvalidRequest(detail=f"the name `{request.name}` is reserved for daemons. Choose another one")
         user = User(name=request.name, roles=request.roles, databases=request.databases, created_ms=clock_ms())
         _validate_user(user)
         password_hash = await _validate_and_hash_password(request.password) if request.password else ""
@@ -244,9 +249,11 @@ class UsersService(access_pb2_grpc.UsersServicer):
             current_account = self._state.store.state.accounts.get(name)
             copy = None
             if current_account is not None:
+                _check_caller_may_manage(current_account.user)
                 copy = Account()
                 copy.CopyFrom(current_account)
             changed = change(copy)
+            _check_caller_may_manage(changed.user)
             command = ChangeAccount(
                 account=changed, delete=delete, expected_version=current_account.version if current_account else 0
             )
@@ -273,6 +280,17 @@ def _require_account(account: Account | None, name: str) -> Account:
     if account is None:
         raise UnknownUser(user=name)
     return account
+
+
+def _check_caller_may_manage(user: User) -> None:
+    """Check that a caller who is limited to databases has all databases and rights of a user. Raises NotAllowed."""
+    caller = CALLER.get()
+    if caller is None or not caller.databases:
+        return
+    managed = Caller.from_user(user)
+    # An empty set stands for all databases.
+    if not (managed.databases and managed.databases <= caller.databases and managed.rights <= caller.rights):
+        raise NotAllowed(user=caller.name, right=f"to manage `{user.name}` with more databases or rights than its own")
 
 
 def _check_password_unchanged(account: Account, verified_account: Account | None) -> None:

@@ -6,6 +6,7 @@ once. `commands.py` does both.
 
 from __future__ import annotations
 
+from nodes.levels import PATTERN_STEPS_LEVEL
 from nodes.state.used_ids import remember_used_ids
 from nodes.state.working import WorkingState
 from nodes.store import index_entries, keys
@@ -37,6 +38,7 @@ from quiesce_core.schema.changes import (
     measure_definition_bytes,
 )
 from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.patterns import check_pattern_steps, list_class_patterns, list_new_patterns
 
 
 def create_database(working: WorkingState, request: CreateDatabaseRequest, log_index: int) -> Database:
@@ -135,6 +137,9 @@ def alter_schema(working: WorkingState, request: AlterSchemaRequest, log_index: 
                 definition.maintained = False
                 definition.build.SetInParent()
     _check_definition_size(working, result)
+    if working.state.level.level >= PATTERN_STEPS_LEVEL and list_new_patterns(request.changes):
+        # The leader has checked the patterns of the request, but not those of the whole database.
+        check_pattern_steps(request.database, list_class_patterns(result.message.classes))
     if _affects_stored_data(working, old_schema, result):
         _migrate_data_to_schema(working, old_schema, result)
     _reserve_positions(working, result)

@@ -520,15 +520,17 @@ class AsyncUsers:
                 addresses.rotate(-1)
                 await attempts.back_off()
 
-    async def who_am_i(self, token: str = "") -> User:
+    async def who_am_i(self, token: str = "", *, confirmed: bool = False) -> User:
         """Return the user of a token (default: of the caller). Only coordinators may ask for other tokens.
+
+        With `confirmed`, a node that has been cut off for ten seconds does not answer for such a token.
 
         Raises:
             NotAuthenticated: the token is unknown, revoked or expired, or its user is locked.
         """
         if token:
             require_tls(self._calls.connections.credentials, "token")
-        request = arguments.build_message(access_pb2.WhoAmIRequest, token=token)
+        request = arguments.build_message(access_pb2.WhoAmIRequest, token=token, confirmed=confirmed)
         return await self._calls.call_any_node(lambda node: node.users.WhoAmI, request, "asking for the user")
 
     async def create(

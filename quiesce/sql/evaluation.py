@@ -32,6 +32,7 @@ from quiesce.sql.operators import (
     is_between,
     negate_number,
 )
+from quiesce.sql.patterns import RegexMatcher
 from quiesce.sql.rows import ComputedRow, RecordRow, Row, SizeMeter
 from quiesce.sql.syntax import (
     CONDITIONS,
@@ -75,6 +76,7 @@ class EvaluationContext:
     meter: SizeMeter
     catalog: Catalog
     subqueries: Mapping[Select, list[Row]] = field(default_factory=dict)
+    regexes: RegexMatcher = field(default_factory=RegexMatcher)
     # The time of the statement, in milliseconds since 1970.
     now_ms: int = field(default_factory=lambda: time.time_ns() // 1_000_000)
 
@@ -318,7 +320,7 @@ def _compile_comparison(expression: Comparison, context: EvaluationContext) -> E
     if operator in (Comparator.IN, Comparator.NOT_IN) and _is_constant_list(expression.right):
         is_member = compile_membership_test(right(ComputedRow({})))
         return lambda row: is_member(left(row)) is (operator is Comparator.IN)
-    test = COMPARISONS[operator]
+    test = context.regexes.matches if operator is Comparator.MATCHES else COMPARISONS[operator]
     field_names = [side.name for side in (expression.left, expression.right) if isinstance(side, Field)]
     if not field_names or operator not in SINGLE_VALUE_OPERATORS:
         return lambda row: test(left(row), right(row))

@@ -27,7 +27,6 @@ from quiesce.sql.conversion import (
     to_text,
     unwrap_column,
 )
-from quiesce.sql.patterns import matches_regex
 from quiesce.sql.syntax import Comparator
 from quiesce.sql.values import (
     are_equal,
@@ -272,9 +271,6 @@ COMPARISONS: dict[Comparator, Callable[[Any, Any], bool]] = {
     Comparator.GREATER: _make_order_test(lambda order: order > 0),
     Comparator.GREATER_OR_EQUAL: _make_order_test(lambda order: order >= 0),
     Comparator.LIKE: matches_like_pattern,
-    Comparator.MATCHES: lambda value, pattern: (
-        isinstance(value, str) and isinstance(pattern, str) and matches_regex(value, pattern)
-    ),
     Comparator.CONTAINS: _contains_item,
     Comparator.CONTAINS_ALL: _make_items_test(all),
     Comparator.CONTAINS_ANY: _make_items_test(any),

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from functools import lru_cache
 
 from quiesce.errors import ServerDistributionMissing, UnfitValue
-from quiesce.unicode import to_lower_case
+from quiesce.limits import PATTERN_STEPS
+from quiesce.unicode import format_short_repr, to_lower_case
 
 _MAX_LIKE_CHARACTERS = 4_096
 # OrientDB turns the wildcards into `.` and `.*` of Java, which match none of these.
@@ -72,19 +74,36 @@ def compile_like_pattern(pattern: str) -> LikePattern:
     return LikePattern(pattern)
 
 
-def matches_regex(text: str, regex: str) -> bool:
-    """Return whether a whole text matches a regular expression in Java's syntax.
+class RegexMatcher:
+    """Evaluates MATCHES for one query. Its regular expressions share PATTERN_STEPS, which also bounds their memory."""
 
-    Raises:
-        ServerDistributionMissing: only the client is installed.
-        UnfitValue: the regular expression is invalid or not supported.
-    """
-    try:
-        # The only import from a higher layer. The engine is native code, which the client's wheel does not have.
-        from quiesce_core.schema.patterns import compile_pattern
-    except ModuleNotFoundError:
-        raise ServerDistributionMissing from None
-    try:
-        return compile_pattern(regex, _MAX_AUTOMATON_BYTES).matches(text)
-    except ValueError as error:
-        raise UnfitValue(detail=f"the regular expression `{regex}` cannot be used: {error}") from None
+    def __init__(self) -> None:
+        self._tests: dict[str, Callable[[str], bool]] = {}
+        self._remaining_steps = PATTERN_STEPS
+
+    def matches(self, text: object, regex: object) -> bool:
+        """Return whether a whole text matches a regular expression in Java's syntax. Other values never match.
+
+        Raises:
+            ServerDistributionMissing: only the client is installed.
+            UnfitValue: the regular expression is invalid, is not supported, or takes too long to compile.
+        """
+        if not isinstance(text, str) or not isinstance(regex, str):
+            return False
+        if regex not in self._tests:
+            self._tests[regex] = self._compile(regex)
+        return self._tests[regex](text)
+
+    def _compile(self, regex: str) -> Callable[[str], bool]:
+        try:
+            # The only import from a higher layer. The engine is native code, which the client's wheel does not have.
+            from quiesce_core.schema.patterns import build_pattern
+        except ModuleNotFoundError:
+            raise ServerDistributionMissing from None
+        result, steps = build_pattern(regex, _MAX_AUTOMATON_BYTES, self._remaining_steps)
+        if steps > self._remaining_steps and self._tests:
+            result = f"together with {len(self._tests):,} others in this query, it takes too long to compile"
+        if isinstance(result, str):
+            raise UnfitValue(detail=f"the regular expression {format_short_repr(regex, 200)} cannot be used: {result}")
+        self._remaining_steps -= steps
+        return result.matches

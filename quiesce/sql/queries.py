@@ -17,6 +17,7 @@ from quiesce.sql.evaluation import EvaluationContext, Evaluator, compile_conditi
 from quiesce.sql.formatting import get_column_name
 from quiesce.sql.functions import AggregateExtractor, RowGroup, group_rows
 from quiesce.sql.link_cache import LinkCache
+from quiesce.sql.patterns import RegexMatcher
 from quiesce.sql.planner import (
     MAX_SORT_ROWS,
     CountRecords,
@@ -195,6 +196,7 @@ class QueryExecutor:
         self._limits = limits or MemoryLimits()
         self._subquery_bytes = 0
         self._meter = SizeMeter()
+        self._regexes = RegexMatcher()
         self.links = LinkCache(view.get, self._meter, view.catalog.time_zone)
 
     def build_context(self, node: Any) -> EvaluationContext:
@@ -204,7 +206,7 @@ class QueryExecutor:
             rows = subquery_rows[select] = self._limits.collect_rows(self.execute_select(select))
             self._subquery_bytes += sum(row.size for row in rows)
             self._limits.check(0, self._subquery_bytes)
-        return EvaluationContext(self.links, self._meter, self._catalog, subquery_rows)
+        return EvaluationContext(self.links, self._meter, self._catalog, subquery_rows, self._regexes)
 
     def execute_select(self, select: Select) -> Iterator[Row]:
         """Yield the rows of a query.

@@ -269,16 +269,22 @@ class WhoAmIRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     TOKEN_FIELD_NUMBER: _builtins.int
+    CONFIRMED_FIELD_NUMBER: _builtins.int
     token: _builtins.str
     """Empty: the token that comes with the call. Any other token needs RIGHT_COORDINATE."""
+    confirmed: _builtins.bool
+    """With `token`: answer only if a majority has confirmed within 10 seconds that this node is up to date. Otherwise the
+    call fails with NO_LEADER.
+    """
     def __init__(
         self,
         *,
         token: _builtins.str = ...,
+        confirmed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirmed", b"confirmed", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -53,7 +53,9 @@ class _ReadConsistencyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ReadC
     READ_CONSISTENCY_LINEARIZABLE: _ReadConsistency.ValueType  # 1
     """Sees every write that was acknowledged before the read began."""
     READ_CONSISTENCY_STALE: _ReadConsistency.ValueType  # 2
-    """Returns the state that this node has applied. The answer has its log index."""
+    """Returns the state that this node has applied. The answer has its log index. After 10 seconds without a majority,
+    a node answers users with NO_LEADER, because their tokens may have been revoked.
+    """
 
 class ReadConsistency(_ReadConsistency, metaclass=_ReadConsistencyEnumTypeWrapper): ...
 
@@ -62,7 +64,9 @@ READ_CONSISTENCY_UNSPECIFIED: ReadConsistency.ValueType  # 0
 READ_CONSISTENCY_LINEARIZABLE: ReadConsistency.ValueType  # 1
 """Sees every write that was acknowledged before the read began."""
 READ_CONSISTENCY_STALE: ReadConsistency.ValueType  # 2
-"""Returns the state that this node has applied. The answer has its log index."""
+"""Returns the state that this node has applied. The answer has its log index. After 10 seconds without a majority,
+a node answers users with NO_LEADER, because their tokens may have been revoked.
+"""
 Global___ReadConsistency: _TypeAlias = ReadConsistency  # noqa: Y015
 
 @_typing.final

@@ -695,7 +695,7 @@ class PinSnapshotRequest(_message.Message):
     snapshot_id: _builtins.str
     reason: _builtins.str
     by: _builtins.str
-    """The person or program that pins the snapshot. For people."""
+    """The person or program that pins the snapshot. For people. If a user calls, the pin has that user's name instead."""
     def __init__(
         self,
         *,

@@ -61,6 +61,7 @@ from quiesce_core.orientdb.reader import ExportReader
 from quiesce_core.orientdb.record_text import ExportedRecord
 from quiesce_core.orientdb.survey import ExportSurvey, SkippedRecord, select_for_import, survey_export_incrementally
 from quiesce_core.schema.changes import check_database_name
+from quiesce_core.schema.patterns import check_pattern_steps, list_class_patterns
 
 CLEANUP_TIMEOUT_S = 30.0
 
@@ -122,6 +123,7 @@ class _Importer:
         await self._survey_file()
         survey.target_classes = list(target.classes) if target is not None else []
         select_for_import(survey, options)
+        await asyncio.to_thread(check_pattern_steps, self._database, list_class_patterns(survey.schema.classes))
         if target is not None:
             return await self._merge_into_database(target)
         plan = ImportPlan(survey, options, build_rid_map_for_new_database(survey, options))

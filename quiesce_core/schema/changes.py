@@ -33,6 +33,7 @@ from quiesce.v1.database_pb2 import (
     SchemaChange,
 )
 from quiesce_core.schema.constraints import PROPERTY_TYPES, find_bound_problem
+from quiesce_core.schema.patterns import list_class_patterns
 
 # The parts of a property that determine the keys of an index.
 _KEY_ATTRIBUTES = ("type", "linked_type", "collate")
@@ -44,12 +45,8 @@ _DATABASE_NAME = re.compile(r"[A-Za-z0-9$_-]{1,128}")
 
 
 def measure_definition_bytes(database: Database) -> int:
-    """Return the size of a definition in bytes: its message, and the automata of its regular expressions.
-
-    An automaton also takes up to 4 ms to build.
-    """
-    patterns = sum(declared.HasField("regexp") for owner in database.classes for declared in owner.properties)
-    return database.ByteSize() + patterns * PATTERN_BYTES
+    """Return the size of a definition in bytes: its message, and the automata of its regular expressions."""
+    return database.ByteSize() + len(list_class_patterns(database.classes)) * PATTERN_BYTES
 
 
 def check_definition_size(database: Database) -> None:

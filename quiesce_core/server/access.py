@@ -106,6 +106,10 @@ _AUDITED_METHODS = _SNAPSHOT_READ_METHODS | {
 }
 # The rights of strangers and applications. Their calls must not push the calls of administrators out of the audit log.
 _UNPRIVILEGED_RIGHTS = {RIGHT_PUBLIC, RIGHT_CONNECT, RIGHT_READ, RIGHT_WRITE}
+# An operator needs these to examine and repair a cluster without a majority. For all other calls, a majority must have
+# confirmed the token recently. See docs/decisions/0134-a-majority-confirms-tokens.md.
+_REPAIR_RIGHTS = {RIGHT_CONNECT, RIGHT_MONITOR, RIGHT_MEMBERS}
+_REPAIR_METHODS = {"/quiesce.v1.Snapshots/PlanRestore", "/quiesce.v1.Snapshots/Restore"}
 _MAX_SUBJECT_CHARACTERS = 200
 # The fields of a request that say what it is about. Others may have secrets, or be long.
 _SUBJECT_FIELDS = (
@@ -267,15 +271,15 @@ class Authorizer:
         authorities: returns the certificates of the authorities that issue the certificates of daemons.
 
     Attributes:
-        authenticate_user: returns the user of a token, or raises NotAuthenticated. Until it is set, only daemons may
-            call.
+        authenticate_user: returns the user of a token, or raises NotAuthenticated. Its second argument says whether a
+            majority must have confirmed the token recently. Until it is set, only daemons may call.
     """
 
     def __init__(self, authorities: Callable[[], bytes]) -> None:
         self._authorities = authorities
         # The daemon must run it. Until then, it keeps the first entries.
         self.audit = AuditTrail()
-        self.authenticate_user: Callable[[str], Awaitable[Caller]] | None = None
+        self.authenticate_user: Callable[[str, bool], Awaitable[Caller]] | None = None
         # The error for users until then.
         self.not_ready_error: QuiesceError = NoLeader()
         # Signed tokens that were verified, with the time of their next verification in Unix seconds.
@@ -293,11 +297,11 @@ class Authorizer:
         """End the streams whose callers have lost the right to them, until cancelled. A stream may last for hours."""
         while True:
             await asyncio.sleep(_REAUTHORIZE_INTERVAL_S)
-            for stream in [*self.streams]:
-                await stream.reauthorize()
+            # At the same time, because each one may wait for a majority that does not answer.
+            await asyncio.gather(*(stream.reauthorize() for stream in [*self.streams]))
 
-    async def authenticate_caller(self, context: Context) -> Caller:
-        """Return the caller of a call.
+    async def authenticate_caller(self, context: Context, *, confirmed: bool) -> Caller:
+        """Return the caller of a call. `confirmed`: a majority must have confirmed a user's token recently.
 
         Raises:
             NotAuthenticated: there is no valid token.
@@ -311,7 +315,7 @@ class Authorizer:
             return self._authenticate_daemon(token)
         if self.authenticate_user is None:
             raise type(self.not_ready_error)(**self.not_ready_error.fields)
-        return await self.authenticate_user(token)
+        return await self.authenticate_user(token, confirmed)
 
     def _authenticate_daemon(self, token: str) -> Caller:
         cached = self._token_cache.get(token)
@@ -359,9 +363,10 @@ class UserStream:
             await self._access.authorize_call(self._context)
         except (NotAuthenticated, NotAllowed) as error:
             self._abort_stream(error)
-        except QuiesceError:
-            # The cluster does not answer now.
-            pass
+        except QuiesceError as error:
+            # The cluster does not answer now, and may have revoked the token.
+            if self._access.needs_confirmed_token:
+                self._abort_stream(error)
         else:
             caller, previous_databases = CALLER.get(), self._caller.databases
             # An empty set stands for all databases.
@@ -392,6 +397,7 @@ class MethodAccess:
         self._authorizer = authorizer
         self._method = method
         self._required_right = required_right or get_required_right(method)
+        self.needs_confirmed_token = self._required_right not in _REPAIR_RIGHTS and method not in _REPAIR_METHODS
 
     @property
     def exists(self) -> bool:
@@ -413,7 +419,7 @@ class MethodAccess:
         if self._authorizer is None or self._required_right == RIGHT_PUBLIC:
             return
         try:
-            caller = await self._authorizer.authenticate_caller(context)
+            caller = await self._authorizer.authenticate_caller(context, confirmed=self.needs_confirmed_token)
             caller.require_right(self._required_right)
         except (NotAuthenticated, NotAllowed) as error:
             self._log_refusal(context, error)

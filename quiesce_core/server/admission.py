@@ -550,12 +550,12 @@ def make_bounded_parser(method: str, parse: Callable[[bytes], Any] | None) -> Ca
     def parse_within_limits(data: bytes) -> Any:
         if len(data) > limit:
             raise RequestTooLarge(method=method, limit=limit, unit="bytes")
-        # An element takes at least one byte, so shorter requests need not be counted.
-        if len(data) > REQUEST_ELEMENTS and shape is not None and shape.exceeds(data, REQUEST_ELEMENTS):
-            raise RequestTooLarge(method=method, limit=REQUEST_ELEMENTS, unit="elements")
         try:
+            # An element takes at least one byte, so shorter requests need not be counted.
+            if len(data) > REQUEST_ELEMENTS and shape is not None and shape.exceeds(data, REQUEST_ELEMENTS):
+                raise RequestTooLarge(method=method, limit=REQUEST_ELEMENTS, unit="elements")
             request = data if parse is None else parse(data)
-        except DecodeError as error:
+        except (DecodeError, ValueError) as error:
             raise InvalidRequest(detail=f"the message is not a request to {method}: {error}") from None
         if len(data) > REQUEST_TEXT and method not in REQUEST_BYTES_BY_METHOD and isinstance(request, Message):
             for name, text in _iterate_string_fields(request):

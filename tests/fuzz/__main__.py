@@ -44,13 +44,19 @@ def main() -> None:
         start_s = time.process_time()
         # The limits of libFuzzer use the clock, which says little on a busy machine.
         if start_s > end_s:
-            print(f"{count:,} inputs, no failure. The slowest took {slowest[0]:.3f} s: {slowest[1][:200]!r}", flush=True)
+            print(
+                f"{count:,} inputs, no failure. The slowest took {slowest[0]:.3f} s: {slowest[1][:200]!r}", flush=True
+            )
             os._exit(0)
         target.check(data)
         count, slowest = count + 1, max(slowest, (time.process_time() - start_s, data))
         assert slowest[0] < _MAX_INPUT_S, f"this input took {slowest[0]:.1f} s"
 
-    options = [f"-max_len={_MAX_INPUT_BYTES}", f"-artifact_prefix={BUILD}/{arguments.target}-", "-report_slow_units=1200"]
+    options = [
+        f"-max_len={_MAX_INPUT_BYTES}",
+        f"-artifact_prefix={BUILD}/{arguments.target}-",
+        "-report_slow_units=1200",
+    ]
     atheris.Setup([sys.argv[0], *options, str(corpus)], check_and_measure)
     atheris.Fuzz()
 

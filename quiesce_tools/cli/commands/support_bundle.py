@@ -243,7 +243,7 @@ def _read_log_tail(log: Path) -> str:
 _REDACTED = "[removed]"
 # The address of a webhook permits everyone to send messages there.
 _SENSITIVE_KEYWORDS = (
-    r"password|passwd|secret|token|authorization|credential|access_?key|private_?key|signature|webhook"
+    r"password|passwd|passphrase|secret|token|authorization|credential|access_?key|private_?key|signature|webhook"
 )
 _SECRET_PATTERNS = (
     (re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(-----END [A-Z ]*PRIVATE KEY-----|\Z)", re.DOTALL), _REDACTED),
@@ -254,6 +254,8 @@ _SECRET_PATTERNS = (
     (re.compile(r"(?i)\b(bearer\s+)[\w.~+/=-]+"), rf"\1{_REDACTED}"),
     # `password=x` and `"secret_key": "x"`. Nothing before the word: a long text would take hours.
     (re.compile(rf"(?i)((?:{_SENSITIVE_KEYWORDS})[\w-]*[\"']?\s*[=:]\s*[\"']?)[^\s\"',;&}}]+"), rf"\1{_REDACTED}"),
+    # A sentence that ends with a password, as in the output of `quiesce up`.
+    (re.compile(r"(?i)(\bpassword of [^:\n]{1,200}: )\S+"), rf"\1{_REDACTED}"),
     (re.compile(r"\b(?:AKIA|ASIA)[A-Z0-9]{16}\b"), _REDACTED),
 )
 

@@ -13,11 +13,11 @@ import pytest
 from coordinator.snapshots.service import RetentionService
 from quiesce.errors import LastSnapshot, NotAllowed, QuiesceError
 from quiesce.text import DAY_MS
-from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_PURGER
+from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_BACKUP, ROLE_PURGER
 from quiesce.v1.retention_pb2 import ApplyRetentionRequest, CollectGarbageRequest
-from quiesce.v1.snapshot_pb2 import DeleteSnapshotRequest, UnpinSnapshotRequest
+from quiesce.v1.snapshot_pb2 import DeleteSnapshotRequest, PinSnapshotRequest, UnpinSnapshotRequest
 from quiesce_core.repository import markers, open_repository, storage
-from quiesce_core.repository.removal import pin_snapshot
+from quiesce_core.repository.removal import list_active_pins, pin_snapshot
 from quiesce_core.repository.repository import list_snapshot_objects
 from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Caller, get_required_right
 from tests.unit.coordinator.fakes import FakeCluster, make_snapshots_service, new_repository
@@ -115,3 +115,11 @@ async def test_concurrent_calls_without_purge_leave_pinned_and_last_snapshots(
     left = coordinator.snapshot_ids()
     assert "pinned" in left
     assert len(left) == 2
+
+
+async def test_pin_has_the_name_of_the_user_who_calls(coordinator: Coordinator) -> None:
+    coordinator.snapshot("last", START, "")
+    request = PinSnapshotRequest(snapshot_id="last", reason="legal hold", by="admin")
+    await call(coordinator, Caller("bob", ROLE_RIGHTS[ROLE_BACKUP]), "Snapshots/Pin", request)
+    [pin] = list_active_pins(open_repository(coordinator.repository), START)
+    assert pin.value.by == "bob"

@@ -3,20 +3,40 @@
 from __future__ import annotations
 
 import asyncio
+import io
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
+from unittest import mock
 
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
-from nodes.service import users
+from nodes.service import requests, users
 from nodes.service.databases import filter_visible_databases
 from nodes.service.requests import ViewProvider
 from nodes.service.users import LogInLimiter, UsersService
-from quiesce.errors import LogInFailed, SessionExpired, TooManyLogIns
+from quiesce.errors import (
+    InvalidRequest,
+    LogInFailed,
+    NoLeader,
+    NotAllowed,
+    SessionExpired,
+    TooManyLogIns,
+    UnknownUser,
+    UserExists,
+)
+from quiesce.rpc.credentials import AUTHORIZATION, BEARER
+from quiesce.v1 import access_pb2
 from quiesce.v1.access_pb2 import (
+    RIGHT_PUBLIC,
+    ROLE_ADMIN,
     ROLE_BACKUP,
+    ROLE_PURGER,
     ROLE_READER,
     CreateTokenRequest,
+    CreateUserRequest,
     ListUsersRequest,
     LogInRequest,
     RevokeTokensRequest,
@@ -29,7 +49,17 @@ from quiesce.v1.database_pb2 import ClassDefinition, Database, RecordCluster
 from quiesce.v1.peer_pb2 import Account, ChangeAccount, Command
 from quiesce.v1.record_pb2 import OpenSessionRequest, WriteRequest
 from quiesce_core.schema.system import SYSTEM
-from quiesce_core.server.access import ALL_RIGHTS, CALLER, Caller, hash_token
+from quiesce_core.server.access import (
+    ALL_RIGHTS,
+    CALLER,
+    ROLE_RIGHTS,
+    Authorizer,
+    Caller,
+    MethodAccess,
+    get_required_right,
+    hash_token,
+)
+from tests.sampling import examples
 from tests.unit.nodes.state.entries import Replica, command
 
 
@@ -150,6 +180,117 @@ async def test_a_session_belongs_to_the_user_who_has_opened_it(tmp_path: Path) -
         reads.check_session_owner(WriteRequest(session_id=opened[0]))
     CALLER.set(Caller("ada", ALL_RIGHTS))
     reads.check_session_owner(WriteRequest(session_id=opened[0]))
+
+
+_SCOPES = st.lists(st.sampled_from(["a", "b", "c"]), unique=True)
+_USERS = st.builds(User, roles=st.lists(st.sampled_from(sorted(ROLE_RIGHTS)), unique=True), databases=_SCOPES)
+_ADMINS = st.builds(
+    User,
+    name=st.just("limited"),
+    roles=st.sampled_from([[ROLE_ADMIN], [ROLE_ADMIN, ROLE_PURGER]]),
+    databases=_SCOPES.filter(bool),
+)
+
+
+def list_permissions(user: User) -> set[tuple[int, str]]:
+    """Return each right of a user with each database. The name `later` stands for those that will be created."""
+    caller = Caller.from_user(user)
+    return {
+        (right, name) for right in caller.rights for name in ("a", "b", "c", "later") if caller.can_use_database(name)
+    }
+
+
+class AccountsInMemory(FakeLeader):
+    """A leader whose state has only accounts."""
+
+    def __init__(self, *initial_users: User) -> None:
+        self.accounts = {user.name: Account(user=user) for user in initial_users}
+        self.store = SimpleNamespace(state=self)
+
+    async def propose(self, *, change_account: ChangeAccount, timeout_s: float) -> None:
+        name = change_account.account.user.name
+        self.accounts = self.accounts | {name: change_account.account}
+        if change_account.delete:
+            del self.accounts[name]
+
+
+@settings(max_examples=examples(1_000), deadline=None)
+@given(admin=_ADMINS, other=_USERS, wanted=_USERS, fields=st.sets(st.sampled_from(["roles", "databases", "locked"])))
+def test_limited_administrator_reaches_nothing_beyond_its_own_permissions(
+    admin: User, other: User, wanted: User, fields: set[str]
+) -> None:
+    other.name = "other"
+    other.tokens.add(id="1")
+
+    async def try_method(method: Any, name: str) -> None:
+        leader: Any = AccountsInMemory(admin, other)
+        before, request_type = leader.accounts, getattr(access_pb2, method.input_type.name)
+        values = {"name": name, "user": wanted if method.name == "Update" else name, "password": "long enough"}
+        values |= {"roles": wanted.roles, "databases": wanted.databases, "fields": {"paths": ["locked", *fields]}}
+        request = request_type(**{key: values[key] for key in values if key in method.input_type.fields_by_name})
+        CALLER.set(Caller.from_user(admin))
+        try:
+            await getattr(UsersService(leader, leader, leader, leader), method.name)(request, FakeContext())
+        except (UnknownUser, UserExists):
+            return
+        except NotAllowed:
+            assert leader.accounts == before
+            # It manages all users within its own permissions.
+            assert not list_permissions(other) | list_permissions(wanted) <= list_permissions(admin)
+        for account in (before.get(name), leader.accounts.get(name)):
+            if account is not None and leader.accounts is not before:
+                assert list_permissions(account.user) <= list_permissions(admin), (method.name, name)
+
+    async def try_all() -> None:
+        for method in access_pb2.DESCRIPTOR.services_by_name["Users"].methods:
+            if get_required_right(f"/quiesce.v1.Users/{method.name}") != RIGHT_PUBLIC:
+                for name in ("limited", "other", "new"):
+                    await try_method(method, name)
+
+    async def hash_quickly(password: str, *_: object) -> str:
+        return password
+
+    with mock.patch.object(users, "_validate_and_hash_password", hash_quickly):
+        asyncio.run(try_all())
+
+
+@pytest.mark.parametrize("name", ["coordinator", "Coordinator-2", "node-1", "daemon", "first-admin"])
+async def test_user_cannot_have_the_name_of_a_daemon(name: str) -> None:
+    leader: Any = AccountsInMemory()
+    with pytest.raises(InvalidRequest, match="reserved"):
+        await UsersService(leader, leader, leader, leader).Create(CreateUserRequest(name=name), leader)
+
+
+async def test_node_that_is_cut_off_stops_trusting_its_tokens(monkeypatch: pytest.MonkeyPatch) -> None:
+    node: Any = AccountsInMemory(User(name="ada", roles=[ROLE_ADMIN], tokens=[{"id": hash_token("secret")}]))
+    now_s, has_majority = 0.0, True
+
+    async def open_view(*_: object) -> io.BytesIO:
+        if not has_majority:
+            raise NoLeader
+        return io.BytesIO()
+
+    async def is_admitted(method: str) -> bool:
+        context: Any = SimpleNamespace(invocation_metadata=lambda: [(AUTHORIZATION, f"{BEARER}secret")])
+        try:
+            await MethodAccess(guard, f"/quiesce.v1.{method}").authorize_call(context)
+        except NoLeader:
+            return False
+        return True
+
+    monkeypatch.setattr(requests, "time", SimpleNamespace(monotonic=lambda: now_s))
+    node.open_view, guard = open_view, Authorizer(lambda: b"")
+    guard.authenticate_user = requests.UserTokens(node, node).authenticate
+    assert await is_admitted("Records/Scan")
+    now_s, has_majority = requests.TOKEN_TRUST_S, False
+    assert await is_admitted("Records/Scan")
+    now_s += 1
+    for method in ("Records/Scan", "Records/Get", "Records/OpenView", "Records/Combine", "Changes/Watch", "Users/List"):
+        assert not await is_admitted(method)
+    for method in ("Node/GetStatus", "Node/ReleaseSpace", "Conditions/GetHealth", "Snapshots/Restore"):
+        assert await is_admitted(method)
+    has_majority = True
+    assert await is_admitted("Records/Scan")
 
 
 def test_a_list_has_only_the_databases_of_the_caller() -> None:

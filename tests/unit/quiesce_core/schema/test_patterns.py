@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from nodes.levels import PATTERN_STEPS_LEVEL
+from quiesce.errors import InvalidSchemaChange
+from quiesce.limits import PATTERN_STEPS
 from quiesce.v1 import database_pb2 as db
 from quiesce_core.orientdb import ImportOptions, import_database
-from quiesce_core.schema.patterns import compile_pattern
-from tests.unit.nodes.state.entries import Replica, alter, create, new_class, new_database
+from quiesce_core.schema.patterns import build_pattern, check_pattern_steps, compile_pattern, list_new_patterns
+from tests.unit.nodes.state.entries import Replica, alter, command, create, new_class, new_database
 from tests.unit.nodes.state.entries import write as written
 from tests.unit.quiesce_core.orientdb.export_builder import CLUSTERS, INDEXES, SCHEMA, build_record_json, write_export
 
@@ -58,6 +63,25 @@ JAVA = [
     ("([01]?\\d\\d?|2[0-4]\\d|25[0-5])(\\.([01]?\\d\\d?|2[0-4]\\d|25[0-5])){3}", ["10.0.255.1"], ["10.0.256.1"]),
 ]
 
+_MANY_SYMBOLS = "|".join(chr(0x100 + 2 * number) for number in range(250))
+# The worst patterns that are known for each stage of the compiler.
+COSTLY = {
+    "case of wide ranges": "(?iu)[" + " -\U0010ffff" * 1_360 + "]",
+    "case of cut ranges": "(?iu)" + "[\u1f08-\uab6f]" * 800,
+    "unions": "[" + r"\pL\PL\pC" * 450 + "]",
+    "intersections": "[" + r"\pL&&" * 800 + r"\pL]",
+    "nested classes": ("[" * 99 + r"\pL" + "x]" * 99) * 13,
+    "properties": r"\p{Isage=V16_0}" * 270,
+    "similar sets": "".join(rf"[\pL{chr(0xF0000 + 2 * (number % 240))}]" for number in range(680)),
+    "many sets": "".join(f"[{chr(0x100 + number % 40)}-{chr(0x200 + number // 40)}]" for number in range(800)),
+    "empty repetitions": r"((|\b|^){99}a?){99}",
+    "wide states": f"(?s)({_MANY_SYMBOLS})(.*a){{55}}(.*){{700}}",
+    "one wide state": f"(?s)({_MANY_SYMBOLS})?a{{0,55}}.(.*){{900}}",
+    "optional parts": "(.?){400}",
+    "exponential": "(a|b)*a(a|b){50}(.*){900}",
+}
+ABOVE_THE_LIMIT = "[" + r"\pC\pL" * 675 + "]{1,3}"
+
 
 @pytest.mark.parametrize(("pattern", "matches", "others"), JAVA, ids=[pattern for pattern, _, _ in JAVA])
 def test_patterns_match_java_semantics(pattern: str, matches: list[str], others: list[str]) -> None:
@@ -100,6 +124,69 @@ def test_patterns_match_java_semantics(pattern: str, matches: list[str], others:
 def test_unsupported_pattern_is_refused_with_reason(pattern: str, reason: str) -> None:
     with pytest.raises(ValueError, match=reason):
         compile_pattern(pattern)
+
+
+def test_unicode_case_of_a_range_is_that_of_its_characters() -> None:
+    pattern = compile_pattern("(?iu)[j-k\u03a0-\u03a3\u2160-\u2161\U0001e921-\U0010ffff]")
+    assert all(map(pattern.matches, "JK\u212a\u03c0\u03d6\u03c2\u2171\U0001e900\U0001e943"))
+    assert not any(map(pattern.matches, "iL\u03c4\u2172"))
+
+
+def declare(*regexps: str, name: str = "A") -> db.SchemaChange:
+    properties = [db.PropertyDefinition(name=f"p{n}", type="STRING", regexp=text) for n, text in enumerate(regexps)]
+    return new_class(name, properties=properties)
+
+
+def test_steps_of_each_stage_are_counted_and_never_change() -> None:
+    """Replicas of different versions must refuse the same patterns. Other numbers need a new cluster level."""
+    thousands = [build_pattern(pattern, 64 << 10, PATTERN_STEPS)[1] // 1_000 for pattern in COSTLY.values()]
+    assert thousands == [3_301, 4_387, 45_489, 31_748, 8_554, 9_627, 0, 12_078, 924, 872, 1_279, 10_442, 30_803]
+
+
+def test_a_thousand_ordinary_patterns_fit_the_limit() -> None:
+    check_pattern_steps("d", (rf"[A-Z]{{2}}-{number}-\d{{4}}" for number in range(1_000)))
+    check_pattern_steps("d", [pattern for pattern, _, _ in JAVA] + ["(?=a)", "(a|b)*a(a|b){50}"] * 99)
+    # The longer ones are too large. An import keeps them.
+    check_pattern_steps("d", (f".{{1,{length}}}" for length in range(100, 4_000, 100)))
+
+
+def test_patterns_are_found_in_every_kind_of_change() -> None:
+    def list_variants(descriptor: Any) -> list[dict[str, Any]]:
+        if descriptor is db.PropertyDefinition.DESCRIPTOR:
+            return [{"regexp": "a"}]
+        return [
+            {field.name: [value] if field.is_repeated else value}
+            for field in descriptor.fields
+            if field.message_type is not None
+            for value in list_variants(field.message_type)
+        ]
+
+    changes = [db.SchemaChange(**fields) for fields in list_variants(db.SchemaChange.DESCRIPTOR)]
+    # An altered class keeps its properties.
+    assert [change.WhichOneof("change") for change in changes if not list_new_patterns([change])] == ["alter_class"]
+
+
+def test_patterns_of_a_database_share_the_limit_from_level_3_on(tmp_path: Path) -> None:
+    replica = Replica(tmp_path)
+    replica.apply_ok(new_database())
+    replica.apply_ok(alter(declare(ABOVE_THE_LIMIT, name="Old")))
+    replica.apply_ok(command(raise_level={"level": PATTERN_STEPS_LEVEL}))
+    replica.reopen()
+    replica.apply_ok(written(create("Old", p0="aaa")))
+    assert replica.apply_refused(written(create("Old", p0="aaaa")))[0] == "CONSTRAINT_VIOLATED"
+    replica.apply_ok(alter(new_class("WithoutPatterns")))
+    assert replica.apply_refused(alter(declare("a")))[0] == "INVALID_SCHEMA_CHANGE"
+    replica.apply_ok(alter(db.SchemaChange(drop_class="Old"), declare(COSTLY["intersections"])))
+    more = declare(COSTLY["intersections"] + "?", name="B")
+    check_pattern_steps("d", list_new_patterns([more]))
+    assert replica.apply_refused(alter(more))[0] == "INVALID_SCHEMA_CHANGE"
+
+
+async def test_import_refuses_costly_patterns(tmp_path: Path) -> None:
+    schema = SCHEMA.replace('"name":"code",', '"name":"code","regexp":' + json.dumps(ABOVE_THE_LIMIT) + ",")
+    path = write_export(tmp_path / "x.json", build_record_json(14, 0, code="a"), sections=(CLUSTERS, schema, INDEXES))
+    with pytest.raises(InvalidSchemaChange, match="steps to compile"):
+        await import_database(None, path, "x", ImportOptions(dry_run=True))
 
 
 def test_lone_surrogate_counts_as_character() -> None:

@@ -14,6 +14,7 @@ from quiesce.errors import (
     DeadlineExceeded,
     InvalidRequest,
     MaxResponseBytesExceeded,
+    NoLeader,
     NotAllowed,
     NotAuthenticated,
     NotLeader,
@@ -362,6 +363,18 @@ def test_elements_are_counted_at_every_level() -> None:
         assert raised.value.fields["unit"] == "elements"
 
 
+@pytest.mark.parametrize(
+    "field",
+    [b"\x18" + b"\x80" * 9 + b"\x02", b"\x9b\x06\x9c\x06", b"\x12\x0b\x18" + b"\x80" * 9 + b"\x02"],
+    ids=["number above 64 bits", "group", "in an operation"],
+)
+def test_request_is_refused_if_its_elements_cannot_be_counted(field: bytes) -> None:
+    record_pb2.WriteRequest.FromString(field)
+    parse = admission.make_bounded_parser("/quiesce.v1.Records/Write", record_pb2.WriteRequest.FromString)
+    with pytest.raises(InvalidRequest):
+        parse(field + b"\x12\x00" * REQUEST_ELEMENTS)
+
+
 def test_the_largest_batches_pass() -> None:
     parse = admission.make_bounded_parser("/quiesce.v1.Records/Write", record_pb2.WriteRequest.FromString)
     create = record_pb2.Create(class_name="C" * 100, kind=1, body=b"{" * 1_600, position=1 << 60)
@@ -489,18 +502,20 @@ async def test_a_stream_ends_if_its_caller_reads_nothing(monkeypatch: pytest.Mon
         assert isinstance(await refusal(read_all()), DeadlineExceeded)
 
 
-@pytest.mark.parametrize("change", ["nothing", "revoked", "role", "databases", "more databases"])
+@pytest.mark.parametrize("change", ["nothing", "revoked", "cut off", "role", "databases", "more databases"])
 async def test_a_stream_ends_if_its_user_loses_the_right_to_it(monkeypatch: pytest.MonkeyPatch, change: str) -> None:
     monkeypatch.setattr(access, "_REAUTHORIZE_INTERVAL_S", 0.01)
     user, checks = User(name="ada", roles=[ROLE_READER]), 0
     if change == "more databases":
         user.databases[:] = ["shop"]
 
-    async def find(_: str) -> Caller:
+    async def find(*_: object) -> Caller:
         nonlocal checks
         checks += 1
         if checks == 3 and change == "revoked":
             raise NotAuthenticated(detail="the token is revoked")
+        if checks == 3 and change == "cut off":
+            raise NoLeader
         if checks == 3 and change == "role":
             user.roles[:] = [ROLE_BACKUP]
         if checks == 3 and change == "databases":
@@ -529,9 +544,12 @@ async def test_a_stream_ends_if_its_user_loses_the_right_to_it(monkeypatch: pyte
                 pass
         except grpc.aio.AioRpcError as failed:
             error = from_rpc_error(failed, addresses="")
-    expected = {"nothing": type(None), "more databases": type(None), "revoked": NotAuthenticated}.get(
-        change, NotAllowed
-    )
+    expected = {
+        "nothing": type(None),
+        "more databases": type(None),
+        "revoked": NotAuthenticated,
+        "cut off": NoLeader,
+    }.get(change, NotAllowed)
     assert type(error) is expected
     await server.stop(0)
     await until(lambda: not guard.streams)

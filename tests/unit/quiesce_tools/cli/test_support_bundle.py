@@ -5,12 +5,14 @@ from __future__ import annotations
 import errno
 import tarfile
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from quiesce.contexts import ClusterContext, Contexts, write_contexts
 from quiesce.errors import FileUnusable, NoAnswer
-from quiesce_tools.cli.commands import support_bundle
+from quiesce_tools.cli.commands import support_bundle, up
 from quiesce_tools.cli.commands.support_bundle import SupportBundle, collect_known_secrets, redact_secrets
 
 KEY = "-----BEGIN PRIVATE KEY-----\nMIGHAgEAMB\nhunter2\n-----END PRIVATE KEY-----"
@@ -29,6 +31,7 @@ KEY = "-----BEGIN PRIVATE KEY-----\nMIGHAgEAMB\nhunter2\n-----END PRIVATE KEY---
         '{"secret_access_key": "hunter2", "a": 1}',
         "AWS_SESSION_TOKEN='hunter2'",
         "https://bucket/x?X-Amz-Credential=hunter2&X-Amz-Signature=hunter2",
+        "QUIESCE_PASSPHRASE=hunter2",
         "key AKIAIOSFODNN7EXAMPLE",
         '{"webhook": "https://hooks.example.com/T0/hunter2"}',
     ],
@@ -43,6 +46,13 @@ def test_secret_patterns_are_redacted(text: str) -> None:
 @pytest.mark.parametrize("text", ["node 2 at 10.0.0.2:7101", "s3://bucket/x?endpoint=https://s3.local:9000", "term=3"])
 def test_harmless_text_is_not_redacted(text: str) -> None:
     assert redact_secrets(text) == text
+
+
+def test_password_in_the_output_of_up_is_redacted() -> None:
+    layout: Any = SimpleNamespace(cluster_name="c", members={}, coordinator="", repository="", repositories={})
+    output = up._format_welcome(layout, 1, {"user": "admin", "password": "hunter2"}, is_new=True)
+    assert "hunter2" in output
+    assert "hunter2" not in redact_secrets(output)
 
 
 def test_known_secrets_are_redacted(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -1,0 +1,99 @@
+"""Costly patterns and uncountable requests harm no other user, and a node that is cut off stops trusting tokens."""
+
+from __future__ import annotations
+
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import grpc
+import pytest
+
+from quiesce import Client, create
+from quiesce.errors import InvalidSchemaChange
+from quiesce.v1.access_pb2 import ROLE_DEVELOPER, ROLE_READER, WhoAmIRequest
+from quiesce.v1.access_pb2_grpc import UsersStub
+from quiesce.v1.database_pb2 import SchemaChange
+from quiesce.v1.record_pb2 import READ_CONSISTENCY_STALE, OpenViewRequest
+from quiesce.v1.record_pb2_grpc import RecordsStub
+from tests.scenarios.bystanders import Bystanders
+from tests.scenarios.cluster import Cluster, open_blocking_channel
+from tests.scenarios.daemon import until
+from tests.scenarios.test_security import channel_to, refusal
+
+pytestmark = pytest.mark.long
+
+# Each took 15 s to compile.
+_WIDE_RANGES = "(?iu)[" + " -\U0010ffff" * 1_360 + "]"
+
+
+@pytest.fixture(scope="module")
+def bystanders(cluster: Cluster) -> Bystanders:
+    return Bystanders(cluster)
+
+
+def declare(client: Client, class_name: str, regexps: list[str]) -> None:
+    properties = [{"name": f"p{number}", "type": "STRING", "regexp": text} for number, text in enumerate(regexps)]
+    changes = [SchemaChange(create_property={"class_name": class_name, "property": item}) for item in properties]
+    client.alter_schema("attacked", changes)
+
+
+def test_costly_patterns_and_uncountable_requests_harm_no_other_user(cluster: Cluster, bystanders: Bystanders) -> None:
+    token, stop = bystanders.create_user("attacker", [ROLE_DEVELOPER], database="attacked"), threading.Event()
+    uncountable = b"\x18" + b"\x80" * 9 + b"\x02" + b"\x12\x00" * 12_000_000
+    with bystanders.connect(token) as attacker, channel_to(cluster.members[cluster.leader()]) as leader:
+        write: Any = leader.unary_unary("/quiesce.v1.Records/Write")
+
+        def attack() -> None:
+            while not stop.wait(0.5):
+                with pytest.raises(InvalidSchemaChange, match="steps to compile"):
+                    declare(attacker, "E", [_WIDE_RANGES + os.urandom(4).hex() for _ in range(500)])
+                with pytest.raises(grpc.RpcError, match="not a request"):
+                    write(uncountable, metadata=[("authorization", f"Bearer {token}")], timeout=60)
+
+        with ThreadPoolExecutor(1) as threads:
+            attacking = threads.submit(attack)
+            try:
+                with bystanders.unharmed():
+                    declare(attacker, "V", [_WIDE_RANGES + str(number) for number in range(10)])
+                    attacker.write("attacked", [create({"p0": "x0"}, class_name="V")])
+            finally:
+                stop.set()
+            attacking.result()
+    for node in cluster.nodes.values():
+        node.kill()
+        node.start()
+    cluster.wait_until_serving()
+    with bystanders.connect(token) as attacker:
+        attacker.write("attacked", [create({"p0": "x0"}, class_name="V")])
+
+
+def test_node_that_is_cut_off_ends_the_reads_of_users(cluster: Cluster, bystanders: Bystanders) -> None:
+    token = bystanders.create_user("leaked", [ROLE_READER], database="secrets")
+    metadata, node_id = (("authorization", f"Bearer {token}"),), cluster.leader()
+    request = OpenViewRequest(database="secrets", consistency=READ_CONSISTENCY_STALE)
+    others = [node for other_id, node in cluster.nodes.items() if other_id != node_id]
+    with channel_to(cluster.members[node_id]) as channel, open_blocking_channel(cluster.members[node_id]) as as_daemon:
+        view: Any = RecordsStub(channel).OpenView(request, metadata=metadata, timeout=120)
+        next(view)
+        for node in others:
+            node.pause()
+        try:
+            with pytest.raises(grpc.RpcError, match="no leader"):
+                list(view)
+            with pytest.raises(grpc.RpcError, match="no leader"):
+                next(RecordsStub(channel).OpenView(request, metadata=metadata, timeout=60))
+            # A coordinator asks in this way.
+            with pytest.raises(grpc.RpcError, match="no leader"):
+                UsersStub(as_daemon).WhoAmI(WhoAmIRequest(token=token, confirmed=True), timeout=60)
+            assert UsersStub(as_daemon).WhoAmI(WhoAmIRequest(token=token), timeout=60).name == "leaked"
+            assert refusal(channel, "/quiesce.v1.Node/GetStatus", token) is None
+        finally:
+            for node in others:
+                node.resume()
+        until(
+            lambda: refusal(channel, "/quiesce.v1.Records/Get", token) is grpc.StatusCode.INVALID_ARGUMENT,
+            60,
+            "the node accepts the token again",
+        )

@@ -1,0 +1,16 @@
+"""The fuzz targets accept their seeds. These include each input with which a target has ever failed."""
+
+from __future__ import annotations
+
+import importlib
+
+import pytest
+
+from tests.fuzz import TARGETS
+
+
+@pytest.mark.parametrize("name", TARGETS)
+def test_fuzz_target_accepts_its_seeds(name: str) -> None:
+    target = importlib.import_module(f"tests.fuzz.{name}")
+    for seed in (b"", *target.SEEDS):
+        target.check(seed)
