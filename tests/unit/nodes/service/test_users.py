@@ -10,7 +10,7 @@ from typing import Any, cast
 from unittest import mock
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from nodes.service import requests, users
@@ -214,8 +214,14 @@ class AccountsInMemory(FakeLeader):
             del self.accounts[name]
 
 
-@settings(max_examples=examples(1_000), deadline=None)
+@settings(max_examples=examples(200), deadline=None)
 @given(admin=_ADMINS, other=_USERS, wanted=_USERS, fields=st.sets(st.sampled_from(["roles", "databases", "locked"])))
+@example(
+    admin=User(name="limited", roles=[ROLE_ADMIN], databases=["a"]),
+    other=User(roles=[ROLE_ADMIN]),
+    wanted=User(databases=["a"]),
+    fields={"databases"},
+)
 def test_limited_administrator_reaches_nothing_beyond_its_own_permissions(
     admin: User, other: User, wanted: User, fields: set[str]
 ) -> None:

@@ -49,11 +49,12 @@ def test_matches_names_the_missing_distribution(monkeypatch: pytest.MonkeyPatch)
     assert matches_like_pattern("a", "?")
 
 
-def test_regular_expressions_of_a_query_share_a_limit_of_work() -> None:
+def test_regular_expressions_of_a_query_share_a_limit_of_work(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quiesce.sql.patterns.PATTERN_STEPS", 1_000_000)
     matcher = RegexMatcher()
     # An equal pattern is compiled once.
     assert all(matcher.matches("a", ".{1,1000}") for _ in range(100))
     with pytest.raises(UnfitValue, match="others in this query"):
-        all(matcher.matches("a", f".{{1,{length}}}") for length in range(9_000, 10_000))
+        all(matcher.matches("a", f".{{1,{length}}}") for length in range(900, 1_000))
     with pytest.raises(UnfitValue, match="too long to compile"):
         RegexMatcher().matches("a", "(.?){900}(a|b)*a(a|b){50}")

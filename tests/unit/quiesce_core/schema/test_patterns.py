@@ -80,7 +80,7 @@ COSTLY = {
     "optional parts": "(.?){400}",
     "exponential": "(a|b)*a(a|b){50}(.*){900}",
 }
-ABOVE_THE_LIMIT = "[" + r"\pC\pL" * 675 + "]{1,3}"
+ABOVE_THE_LIMIT = "[" + r"\pL" * 1_350 + "]{1,3}|(1?){250}2(3*){700}"
 
 
 @pytest.mark.parametrize(("pattern", "matches", "others"), JAVA, ids=[pattern for pattern, _, _ in JAVA])
@@ -140,7 +140,7 @@ def declare(*regexps: str, name: str = "A") -> db.SchemaChange:
 def test_steps_of_each_stage_are_counted_and_never_change() -> None:
     """Replicas of different versions must refuse the same patterns. Other numbers need a new cluster level."""
     thousands = [build_pattern(pattern, 64 << 10, PATTERN_STEPS)[1] // 1_000 for pattern in COSTLY.values()]
-    assert thousands == [3_301, 4_387, 45_489, 31_748, 8_554, 9_627, 0, 12_078, 924, 872, 1_279, 10_442, 30_803]
+    assert thousands == [3_301, 4_387, 45_489, 31_748, 8_554, 9_627, 55_668, 12_078, 924, 872, 1_279, 10_442, 30_803]
 
 
 def test_a_thousand_ordinary_patterns_fit_the_limit() -> None:

@@ -48,7 +48,8 @@ def test_harmless_text_is_not_redacted(text: str) -> None:
     assert redact_secrets(text) == text
 
 
-def test_password_in_the_output_of_up_is_redacted() -> None:
+def test_password_in_the_output_of_up_is_redacted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(up, "_resolve_current_addresses", str)
     layout: Any = SimpleNamespace(cluster_name="c", members={}, coordinator="", repository="", repositories={})
     output = up._format_welcome(layout, 1, {"user": "admin", "password": "hunter2"}, is_new=True)
     assert "hunter2" in output
