@@ -14,7 +14,7 @@ from quiesce import Client, create
 from quiesce.errors import InvalidSchemaChange
 from quiesce.v1.access_pb2 import ROLE_DEVELOPER, ROLE_READER, WhoAmIRequest
 from quiesce.v1.access_pb2_grpc import UsersStub
-from quiesce.v1.database_pb2 import SchemaChange
+from quiesce.v1.database_pb2 import CreateProperty, PropertyDefinition, SchemaChange
 from quiesce.v1.record_pb2 import READ_CONSISTENCY_STALE, OpenViewRequest
 from quiesce.v1.record_pb2_grpc import RecordsStub
 from tests.scenarios.bystanders import Bystanders
@@ -34,8 +34,12 @@ def bystanders(cluster: Cluster) -> Bystanders:
 
 
 def declare(client: Client, class_name: str, regexps: list[str]) -> None:
-    properties = [{"name": f"p{number}", "type": "STRING", "regexp": text} for number, text in enumerate(regexps)]
-    changes = [SchemaChange(create_property={"class_name": class_name, "property": item}) for item in properties]
+    properties = [
+        PropertyDefinition(name=f"p{number}", type="STRING", regexp=text) for number, text in enumerate(regexps)
+    ]
+    changes = [
+        SchemaChange(create_property=CreateProperty(class_name=class_name, property=item)) for item in properties
+    ]
     client.alter_schema("attacked", changes)
 
 
