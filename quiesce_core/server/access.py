@@ -361,11 +361,9 @@ class UserStream:
         """End the stream if its user could not begin it now."""
         try:
             await self._access.authorize_call(self._context)
-        except (NotAuthenticated, NotAllowed) as error:
-            self._abort_stream(error)
         except QuiesceError as error:
-            # The cluster does not answer now, and may have revoked the token.
-            if self._access.needs_confirmed_token:
+            # Other errors mean that the cluster does not answer now. It may have revoked the token.
+            if isinstance(error, NotAuthenticated | NotAllowed) or self._access.needs_confirmed_token:
                 self._abort_stream(error)
         else:
             caller, previous_databases = CALLER.get(), self._caller.databases
