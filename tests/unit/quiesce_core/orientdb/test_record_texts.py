@@ -18,7 +18,7 @@ from quiesce.records import encode_document
 from quiesce.records.types import MAX_POSITION
 from quiesce.v1.database_pb2 import Database, RecordCluster
 from quiesce.v1.record_pb2 import Record, RecordKind, ScanResponse
-from quiesce_core._native import RecordTexts, cut_records, maybe_dated
+from quiesce_core._native import RecordTexts, cut_records, maybe_dated, maybe_untyped_links
 from quiesce_core.orientdb import ImportOptions, ImportReport, import_database
 from quiesce_core.orientdb.dates import parse_date_ms
 from quiesce_core.orientdb.export_text import ENGINE_RECORD_STUBS, ClusterIdMapper, format_record
@@ -66,6 +66,16 @@ def test_native_parser_accepts_any_key_order_and_white_space() -> None:
     assert record[:3] == (7, 9, 1)
     assert record.body == b'{"@class":"x y","b":[1,{}],"c":" ","@fieldTypes":"b=e"}'
     assert parse_natively('{"@rid":"#7:9"}')[0][0].body == b"{}"
+
+
+@pytest.mark.timeout(60)
+def test_long_lists_of_field_types_take_no_quadratic_time() -> None:
+    names = [f"f{number}" for number in range(200_000)]
+    fields, entries = ",".join(f'"{name}":"#1:1"' for name in names), [f"{name}=x" for name in names]
+    types = ",".join(f'"@fieldTypes":"{text}"' for text in map(",".join, (entries, entries[::-1])))
+    records, *_ = parse_natively(f'{{"@rid":"#1:1",{fields},{types}}}')
+    assert len(records) == 1
+    assert maybe_untyped_links(records, KIND) == []
 
 
 def test_native_parser_counts_extra_commas() -> None:

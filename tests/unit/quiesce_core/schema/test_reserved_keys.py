@@ -231,6 +231,12 @@ def test_every_reader_accepts_what_a_node_has_stored(lenient: Replica, strict: R
     assert decode_document(copied).keys() - {"@class"} == decode_document(body).keys() - {"@class"}
 
 
+def test_body_that_the_native_check_cannot_read_is_refused() -> None:
+    # The standard library of Python accepts both.
+    for value in (b"NaN", b'"\\ud800"'):
+        assert reserved_key_error(b'{"a":%s,"@rid":"#1:1"}' % value) is not None
+
+
 async def test_an_export_names_the_records_whose_keys_it_leaves_out(tmp_path: Path) -> None:
     copied, report = await copy_by_export(database_with(b'{"@rid":"#4:7","a":1}'), tmp_path / "export.json")
     assert copied == b'{"a":1}'
