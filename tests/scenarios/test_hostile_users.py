@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
 import grpc
@@ -12,13 +13,15 @@ import pytest
 
 from quiesce import Client, create
 from quiesce.errors import InvalidSchemaChange
+from quiesce.rpc.credentials import build_auth_metadata
 from quiesce.v1.access_pb2 import ROLE_DEVELOPER, ROLE_READER, WhoAmIRequest
 from quiesce.v1.access_pb2_grpc import UsersStub
 from quiesce.v1.database_pb2 import CreateProperty, PropertyDefinition, SchemaChange
 from quiesce.v1.record_pb2 import READ_CONSISTENCY_STALE, OpenViewRequest
 from quiesce.v1.record_pb2_grpc import RecordsStub
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from tests.scenarios.bystanders import Bystanders
-from tests.scenarios.cluster import Cluster, open_blocking_channel
+from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import until
 from tests.scenarios.test_security import channel_to, refusal
 
@@ -78,7 +81,8 @@ def test_node_that_is_cut_off_ends_the_reads_of_users(cluster: Cluster, bystande
     metadata, node_id = (("authorization", f"Bearer {token}"),), cluster.leader()
     request = OpenViewRequest(database="secrets", consistency=READ_CONSISTENCY_STALE)
     others = [node for other_id, node in cluster.nodes.items() if other_id != node_id]
-    with channel_to(cluster.members[node_id]) as channel, open_blocking_channel(cluster.members[node_id]) as as_daemon:
+    with channel_to(cluster.members[node_id]) as channel:
+        who_am_i: Any = partial(UsersStub(channel).WhoAmI, metadata=build_auth_metadata(get_daemon_credentials()))
         view: Any = RecordsStub(channel).OpenView(request, metadata=metadata, timeout=120)
         next(view)
         for node in others:
@@ -90,8 +94,8 @@ def test_node_that_is_cut_off_ends_the_reads_of_users(cluster: Cluster, bystande
                 next(RecordsStub(channel).OpenView(request, metadata=metadata, timeout=60))
             # A coordinator asks in this way.
             with pytest.raises(grpc.RpcError, match="no leader"):
-                UsersStub(as_daemon).WhoAmI(WhoAmIRequest(token=token, confirmed=True), timeout=60)
-            assert UsersStub(as_daemon).WhoAmI(WhoAmIRequest(token=token), timeout=60).name == "leaked"
+                who_am_i(WhoAmIRequest(token=token, confirmed=True), timeout=60)
+            assert who_am_i(WhoAmIRequest(token=token), timeout=60).name == "leaked"
             assert refusal(channel, "/quiesce.v1.Node/GetStatus", token) is None
         finally:
             for node in others:
