@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from nodes.levels import PATTERN_STEPS_LEVEL
+from nodes.service.databases import DatabasesService
 from quiesce.errors import InvalidSchemaChange
 from quiesce.limits import PATTERN_STEPS
 from quiesce.v1 import database_pb2 as db
@@ -180,6 +182,14 @@ def test_patterns_of_a_database_share_the_limit_from_level_3_on(tmp_path: Path) 
     more = declare(COSTLY["intersections"] + "?", name="B")
     check_pattern_steps("d", list_new_patterns([more]))
     assert replica.apply_refused(alter(more))[0] == "INVALID_SCHEMA_CHANGE"
+
+
+async def test_costly_patterns_do_not_reach_the_log() -> None:
+    node = mock.Mock(**{"admit_change.return_value": 10.0})
+    request = db.AlterSchemaRequest(database="d", changes=[declare(ABOVE_THE_LIMIT)])
+    with pytest.raises(InvalidSchemaChange, match="steps to compile"):
+        await DatabasesService(node, node, node).AlterSchema(request, node)
+    node.propose.assert_not_called()
 
 
 async def test_import_refuses_costly_patterns(tmp_path: Path) -> None:
