@@ -180,7 +180,7 @@ KEYS = (
     ),
     ConfigKey("transfer_limit", parse_size_setting, "16GiB",
         "Maximum total size of the files of imports and exports.", SIZE, rare=True),
-    ConfigKey("transfers", make_integer_parser(0, 64), 2, "Maximum number of imports and exports at a time.",
+    ConfigKey("transfers", make_integer_parser(0, 64), 4, "Maximum number of imports and exports at a time.",
         rare=True),
     ConfigKey(
         "lease", make_duration_parser(MIN_LEASE_MS, MAX_LEASE_MS), "30s",

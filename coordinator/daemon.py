@@ -55,7 +55,6 @@ from coordinator.state.leadership import Leadership, run_while_leading
 from coordinator.transfer.process import Spool
 from coordinator.transfer.service import TRANSFER_SERVICE, TransferService
 from quiesce.client import AsyncAdmin, AsyncClient, AsyncUsers
-from quiesce.limits import SNAPSHOT_READ_CALLS
 from quiesce.text import clock_ms
 from quiesce.v1 import (
     backup_pb2_grpc,
@@ -74,6 +73,7 @@ from quiesce_core.daemon.process import notify_systemd, report_ready_to_systemd,
 from quiesce_core.server.access import Caller
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.server.server import RpcServer
+from quiesce_core.server.shares import AdmissionController
 from quiesce_core.snapshot import build_snapshot_id
 
 log = structlog.get_logger()
@@ -128,9 +128,15 @@ def make_drills(
     )
 
 
-def make_transfers(config: CoordinatorConfig) -> TransferService:
+def make_transfers(config: CoordinatorConfig, admission: AdmissionController) -> TransferService:
     """Return the service for imports and exports."""
-    spool = Spool(config.transfer_directory, max_bytes=config.transfer_limit, max_transfers=config.transfers)
+    spool = Spool(
+        config.transfer_directory,
+        admission,
+        "transfer",
+        max_bytes=config.transfer_limit,
+        max_transfers=config.transfers,
+    )
     stall_s = config.timeouts.stall_ms / 1000
     return TransferService(spool=spool, cluster=config.cluster, stall_s=stall_s, idle_s=TRANSFER_IDLE_S)
 
@@ -152,6 +158,7 @@ def serve_recoveries(
         statements=statements,
         locate=lambda repository: resolve_repository(repository, config.repositories),
         directory=config.transfer_directory / "recoveries",
+        admission=server.admission,
         max_bytes=config.transfer_limit,
         stall_s=config.timeouts.stall_ms / 1000,
     )
@@ -228,7 +235,9 @@ async def _serve_cluster(
         )
         server = RpcServer(config.listen)
         if server.authorizer is not None:
-            server.authorizer.authenticate_user = CallerCache(client.users).find_caller
+            callers = CallerCache(client.users)
+            server.authorizer.authenticate_user = callers.find_caller
+            server.authorizer.find_cached_user = callers.find_cached_caller
             repositories.list_authority_fingerprints = server.authorizer.list_authority_fingerprints
         backup_pb2_grpc.add_BackupsServicer_to_server(BackupsService(jobs=jobs, locate=locate_repository), server.grpc)
         drills = make_drills(config, client, repositories, leadership.check_is_leader)
@@ -329,10 +338,9 @@ async def _serve_cluster(
                 locate=locate_repository,
                 fetch_members=client.admin.members,
                 statements=statements,
-                address=address,
+                admission=server.admission,
             ),
-            # Readers that are slow to receive their answers must not delay the answers to operators.
-            server.create_separate_intake(SNAPSHOT_READ_CALLS),
+            server.grpc,
         )
 
         spaces = FreeSpaceReader(config.repositories)
@@ -364,7 +372,7 @@ async def _serve_cluster(
             get_diverged_nodes=lambda: metrics.diverged_nodes,
         )
         health_pb2_grpc.add_ConditionsServicer_to_server(monitor, server.grpc)
-        transfers = make_transfers(config)
+        transfers = make_transfers(config, server.admission)
         transfer_pb2_grpc.add_TransfersServicer_to_server(transfers, server.grpc)
         recoveries = serve_recoveries(config, server, client, repositories, leadership, jobs.histories, statements)
         await server.set_serving("", True)
@@ -381,7 +389,7 @@ async def _serve_cluster(
                 *build_request_metrics(server.requests),
             ]
 
-        endpoint = serve_metrics(config.metrics, collect_metrics, jobs.ready.is_set)
+        endpoint = serve_metrics(config.metrics, collect_metrics, jobs.ready.is_set, lambda: server.admission)
         leader_loops = [
             jobs.run_as_leader, scheduler.run, recoveries.run_as_leader, lambda: archive.run(jobs.ready),
             lambda: pruner.run(jobs.ready), lambda: copier.run(jobs.ready), lambda: missing.run(jobs.ready),
@@ -487,6 +495,11 @@ class CallerCache:
         self._users = users
         self._cache: dict[tuple[str, bool], tuple[Caller, float]] = {}
 
+    def find_cached_caller(self, token: str, confirmed: bool) -> Caller | None:
+        """Return the user of a token, or None if the cluster must be asked."""
+        caller, expires_s = self._cache.get((token, confirmed), (None, 0.0))
+        return caller if expires_s >= time.monotonic() else None
+
     async def find_caller(self, token: str, confirmed: bool) -> Caller:
         """Return the user of a token. `confirmed`: do not accept the answer of a node that is cut off.
 
@@ -494,8 +507,8 @@ class CallerCache:
             NotAuthenticated: the token is unknown, revoked or expired, or its user is locked.
             NoAnswer, NoLeader: the cluster does not answer.
         """
-        caller, expires_s = self._cache.get((token, confirmed), (None, 0.0))
-        if caller is None or expires_s < time.monotonic():
+        caller = self.find_cached_caller(token, confirmed)
+        if caller is None:
             caller = Caller.from_user(await self._users.who_am_i(token, confirmed=confirmed))
             if len(self._cache) >= _MAX_CACHED_TOKENS:
                 self._cache.clear()

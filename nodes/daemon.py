@@ -82,6 +82,7 @@ from quiesce_core.daemon.process import HeapTrimmer, notify_systemd, report_read
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.server.server import RpcServer
+from quiesce_core.server.shares import Pool
 
 _POLL_INTERVAL_S = 0.1
 _WARNING_INTERVAL_S = 10.0
@@ -129,7 +130,7 @@ async def run_daemon(config: NodeConfig) -> None:
         try:
             # A restore may take hours. Without an answer to its probe, Kubernetes would end it.
             monitor = NodeMonitor()
-            with serve_metrics(config.metrics, monitor.collect_metrics, monitor.is_ready):
+            with serve_metrics(config.metrics, monitor.collect_metrics, monitor.is_ready, monitor.list_pools):
                 if await _wait_for_disk_reserve(config, data, stop):
                     await _identify_and_run_node(config, data, server, peer_server, monitor, stop)
         finally:
@@ -223,6 +224,10 @@ class NodeMonitor:
         """Return the metrics of the node."""
         return [] if self.node is None else self.node.collect_metrics()
 
+    def list_pools(self) -> list[Pool]:
+        """Return the pools of the node."""
+        return [] if self.node is None else self.node.list_pools()
+
 
 class RunningNode:
     """Serves until it is stopped, or until one of its parts fails."""
@@ -279,6 +284,7 @@ class RunningNode:
             gate=gate,
             has_leader=lambda: self._consensus.get_status().leader_id != 0,
             on_damage=self._on_damage,
+            admission=server.admission,
             max_scans=config.max_scans,
         )
         clock = LogClock(self._consensus.get_quorum_time_ms, time.monotonic)
@@ -375,9 +381,8 @@ class RunningNode:
             scan_stall_s=config.scan_stall,
             authorizer=server.authorizer,
         )
-        self._admission = server.create_admission_control(
-            max_calls=config.max_requests,
-            refusal=self._calls.build_overloaded_error,
+        self._intake = server.create_intake(
+            self._calls.create_pool("data_calls", config.max_requests),
             admit={f"/{RECORDS}/Write": records.writes.admit_call},
             packed={f"/{RECORDS}/Scan", f"/{_CHANGES}/Watch", f"/{_CHANGES}/WatchAll"},
             latencies={
@@ -386,7 +391,7 @@ class RunningNode:
                 f"/{RECORDS}/Write": latencies.writes,
             },
         )
-        clients = self._admission.as_server
+        clients = self._intake.as_server
         record_pb2_grpc.add_RecordsServicer_to_server(records, clients)
         database_pb2_grpc.add_DatabasesServicer_to_server(DatabasesService(self._calls, reads, proposals), clients)
         self._tokens = UserTokens(reads, self._state)
@@ -405,8 +410,8 @@ class RunningNode:
         change_pb2_grpc.add_ChangesServicer_to_server(changes, clients)
         if server.authorizer is not None:
             server.authorizer.authenticate_user = self._tokens.authenticate
-        # Not limited like the calls of clients: a node under load must still answer `Status`, and it must be possible
-        # to drain it.
+            server.authorizer.find_cached_user = self._tokens.find_cached_caller
+        # Its calls have another pool, because a client with too many reads and writes must still learn the members.
         node_pb2_grpc.add_NodeServicer_to_server(self._node_service, server.grpc)
 
     async def run(self, monitor: NodeMonitor, stop: asyncio.Event) -> None:
@@ -447,6 +452,10 @@ class RunningNode:
     def collect_metrics(self) -> list[Metric]:
         """Return the metrics of the node and of its requests."""
         return [*build_node_metrics(self._node_service.get_status()), *build_request_metrics(self._server.requests)]
+
+    def list_pools(self) -> list[Pool]:
+        """Return the pools of both ports."""
+        return [*self._server.admission, self._peer_server.connections]
 
     async def _run_background_tasks(self, stop: asyncio.Event) -> None:
         await run_until_first_completes(
@@ -536,8 +545,8 @@ class RunningNode:
         await self._snapshots.stop()
         await self._verification.stop()
         await self._serving_control.try_transfer_leadership(self._config.stop_grace)
-        if not await self._admission.wait_until_idle(self._config.stop_grace):
-            _log.warning("cancelling calls that are still running", running=len(self._admission.open_calls))
+        if not await self._intake.wait_until_idle(self._config.stop_grace):
+            _log.warning("cancelling calls that are still running", running=self._intake.calls.used)
             self._calls.cancel_reads()
         await self._server.stop(_CANCEL_GRACE_S)
         await self._peer_server.stop()

@@ -260,7 +260,7 @@ class OutOfService(NotApplied, status=Status.UNAVAILABLE, scope=Scope.CLUSTER, r
 class Overloaded(
     NotApplied, status=Status.RESOURCE_EXHAUSTED, exit_code=ExitCode.UNAVAILABLE, scope=Scope.CLUSTER, retryable=True
 ):
-    """Node {node_id} is overloaded: it has {waiting} waiting requests. Try again after {retry_ms} ms."""
+    """Node {node_id} is overloaded: {detail}. Try again after {retry_ms} ms."""
 
 
 class NoLeader(NotApplied, status=Status.UNAVAILABLE, scope=Scope.CLUSTER, retryable=True):

@@ -31,14 +31,12 @@ READ_RESPONSE_BYTES = 16 * MEBIBYTE
 VIEW_S = 24 * 3_600
 # Reads of snapshots through a coordinator: calls that run at the same time for each repository, the seconds for one,
 # and the size at which its answer ends. Also the databases whose page tables a coordinator keeps in memory.
-SNAPSHOT_READS = 4
+SNAPSHOT_READS = 6
 SNAPSHOT_READ_S = 45
 SNAPSHOT_READ_BYTES = 4 * MEBIBYTE
 OPEN_SNAPSHOT_DATABASES = 4
 # The changed records that a coordinator reads for one time between snapshots. They go into a temporary file.
 SERVED_CHANGES_BYTES = 2048 * MEBIBYTE
-# Such calls that are open at the same time, including those that wait.
-SNAPSHOT_READ_CALLS = 128
 # Any message to a client that sets no `max_response_bytes`. gRPC clients refuse larger ones by default.
 RESPONSE_BYTES = 4 * MEBIBYTE
 
@@ -133,45 +131,51 @@ REQUEST_TEXT = 4_096
 # The values of fields in one request, at all levels. An empty value takes 2 bytes on the wire and a hundred in memory.
 REQUEST_ELEMENTS = 250_000
 
-# --- limits of a whole server
+# --- limits of a whole server. Most are the capacities of pools, which callers share: quiesce_core/server/shares.py
 
 # Open files that are reserved for the store, the log, other nodes and child processes. Connections get the rest.
 RESERVED_FILES = 768
 # Connections. Further ones are closed at once. The number is lower if few files may be open.
 CONNECTIONS = 2_048
-# Connections to the metrics port that have sent no request; a further one closes the oldest. Also requests that are
-# answered there at the same time.
-METRICS_CONNECTIONS = 64
+# Connections to the metrics port.
+METRICS_CONNECTIONS = 128
 # Calls of one connection. The caller's gRPC delays further calls. So one connection cannot use up OPEN_CALLS.
 CONNECTION_CALLS = 512
 # Calls that are open at the same time, for all services without a limit of their own.
 OPEN_CALLS = 4_096
-# Calls of WatchDrain that wait at one node. They count towards OPEN_CALLS.
-DRAIN_WATCHES = 2_048
+# Calls with an unknown token, while the cluster is asked about it.
+TOKEN_CHECKS = 128
+# Passwords that are hashed at the same time, each in 64 MiB of memory. And the same including those that wait.
+PASSWORD_HASHES = 2
+LOG_INS = 20
+# Seconds until the request of a caller without a token must have arrived.
+STRANGER_REQUEST_S = 5
 # The requests that calls of `Combine` carry at the same time.
 OPEN_BATCHED_REQUESTS = 16_384
 # Requests that are read at the same time. Further ones wait in the callers' gRPC. Each may take MESSAGE_BYTES.
-RECEIVE_SLOTS = 8
+RECEIVE_SLOTS = 12
 # The same for one connection, so that a few connections cannot take all places with requests that never come.
 RECEIVE_SLOTS_PER_CONNECTION = 2
 # The same for connections that recently had a late request, so that they do not delay the others.
-RECEIVE_SLOTS_SUSPECT = 2
+RECEIVE_SLOTS_SUSPECT = 4
 # Late requests: they are large, the network is slow, or they never come.
-LATE_REQUESTS = 4
+LATE_REQUESTS = 6
 # Calls that stream requests and are open at the same time: imports and reflection.
 REQUEST_STREAMS = 14
 # The memory that a server may need for all requests that have not fully arrived.
 REQUESTS_MEMORY = 1_024 * MEBIBYTE
+# The requests of all open calls, except for small ones.
+OPEN_REQUESTS_BYTES = 256 * MEBIBYTE
 # Answers to reads of more than a quarter of a mebibyte, from their creation until they are sent.
-LARGE_RESPONSES = 4
+LARGE_RESPONSES = 6
 # All answers that are being sent, except for small ones. Each takes three times its size during this time.
-IN_FLIGHT_RESPONSES_BYTES = 64 * MEBIBYTE
+IN_FLIGHT_RESPONSES_BYTES = 96 * MEBIBYTE
 
 # --- the internal port of a node
 
-# Connections. A further one closes the one that has sent nothing for the longest time.
+# Connections, from before their TLS handshake.
 PEER_CONNECTIONS = 128
-# The first message of a connection, and seconds until it must have arrived.
+# The first message of a connection. Seconds until it must have arrived, including the TLS handshake.
 PEER_HELLO_BYTES = 4 << 10
 PEER_HELLO_S = 10
 # Seconds from the first byte of a message to its last.
@@ -255,6 +259,8 @@ SERVER_OPTIONS: list[tuple[str, int]] = [
     # Data that arrives with a call before it is read. Without these options it can grow to megabytes for each call.
     ("grpc.http2.bdp_probe", 0),
     ("grpc.http2.lookahead_bytes", 64 << 10),
+    # gRPC would unpack a request before its size is checked. Now the intake gets it packed, and refuses it.
+    ("grpc.per_message_decompression", 0),
     ("grpc.max_concurrent_streams", CONNECTION_CALLS),
     # Calls that arrived while the event loop was busy. Above the first number gRPC cancels some of them at random, from
     # any caller. Its default is 1,000.

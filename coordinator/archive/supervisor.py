@@ -41,6 +41,7 @@ from quiesce.text import clock_ms, format_duration
 from quiesce.v1.change_pb2 import ChangeLogStatus
 from quiesce_core.base.failpoints import get_failpoint_environment, hit_failpoint
 from quiesce_core.daemon.child_process import ChildCommand, describe_exit_code
+from quiesce_core.server.shares import AdmissionController
 
 log = structlog.get_logger("archive")
 
@@ -97,7 +98,7 @@ class ArchiveSupervisor:
             threads=RepositoryThreads(repositories.known_repositories),
             histories=histories,
             settings=settings,
-            spool=Spool(settings.directory, max_bytes=0, max_transfers=1),
+            spool=Spool(settings.directory, AdmissionController(""), "archiver", max_bytes=0, max_transfers=1),
             on_window=self._wake_event.set,
         )
         self._running: tuple[_ArchiverRunner, asyncio.Task[None]] | None = None

@@ -27,13 +27,14 @@ from quiesce.v1.recovery_pb2 import RECOVERY_STATE_UNSPECIFIED, RecoverRequest, 
 from quiesce_core.base.failpoints import get_failpoint_environment
 from quiesce_core.daemon.child_process import ChildCommand, describe_exit_code
 from quiesce_core.repository.protection import Protection
+from quiesce_core.server.shares import AdmissionController
 from quiesce_core.snapshot.history import Lineage
 from quiesce_core.snapshot.manifest import LATEST, Manifest
 
 log = structlog.get_logger("recovery")
 
-# One for each job and each dry run.
-_MAX_DIRECTORIES = 2 * RECOVERIES
+# One for each job and each dry run, also if one caller has started them all.
+_MAX_DIRECTORIES = 2 * RECOVERIES + 2
 # A short `stall_timeout` is meant for repositories. On a busy machine, the start of Python may take longer.
 _MIN_START_TIMEOUT_S = 120.0
 
@@ -61,6 +62,7 @@ class RecoveryProcesses:
         statements: StatementSearch,
         locate: Callable[[str], str],
         directory: Path,
+        admission: AdmissionController,
         max_bytes: int,
         stall_s: float,
     ) -> None:
@@ -69,9 +71,9 @@ class RecoveryProcesses:
         self._histories = histories
         self._statements = statements
         self._locate = locate
-        self._spool = Spool(directory / "processes", max_bytes=0, max_transfers=_MAX_DIRECTORIES)
+        self._spool = Spool(directory / "processes", admission, "recovery", max_bytes=0, max_transfers=_MAX_DIRECTORIES)
         self.uploads = SnapshotUploads(
-            Spool(directory / "uploads", max_bytes=max_bytes, max_transfers=_MAX_DIRECTORIES)
+            Spool(directory / "uploads", admission, "upload", max_bytes=max_bytes, max_transfers=_MAX_DIRECTORIES)
         )
         self.stall_s = stall_s
 

@@ -54,6 +54,7 @@ from quiesce_core.repository.summary import (
 )
 from quiesce_core.repository.targets import resolve_target
 from quiesce_core.server.daemon_certificate import get_process_certificate
+from quiesce_core.server.shares import PRINCIPAL, AdmissionController
 from quiesce_core.snapshot import Manifest, decode_manifest
 from quiesce_core.snapshot.containers import MalformedObject
 from quiesce_core.snapshot.history import Lineage, build_exact_selector, find_latest_snapshot
@@ -78,8 +79,7 @@ class BackgroundThreads:
     """Runs each call that may hang in its own thread. These threads do not keep the process from ending."""
 
     def __init__(self, limit: int = MAX_THREADS) -> None:
-        self._limit = limit
-        self._running_count = 0
+        self.slots = AdmissionController("").create_pool("threads", limit)
 
     async def run(self, repository: str, call: Callable[[], Result]) -> Result:
         """Return the result of `call`. A cancellation stops the waiting, but not the call.
@@ -87,13 +87,13 @@ class BackgroundThreads:
         Raises:
             RepositoryBusy: too many earlier calls are still running.
         """
-        if self._running_count >= self._limit:
-            raise RepositoryBusy(repository=repository, running=self._running_count, retry_ms=_RETRY_MS)
+        if (slot := self.slots.try_acquire(PRINCIPAL.get())) is None:
+            raise RepositoryBusy(repository=repository, running=self.slots.used, retry_ms=_RETRY_MS)
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Result] = loop.create_future()
 
         def resolve_future(result: Result | None, error: BaseException | None) -> None:
-            self._running_count -= 1
+            slot.release()
             if future.done():
                 return
             if error is not None:
@@ -110,7 +110,6 @@ class BackgroundThreads:
             if not loop.is_closed():
                 loop.call_soon_threadsafe(resolve_future, result, error)
 
-        self._running_count += 1
         threading.Thread(target=run_call, name="background", daemon=True).start()
         return await future
 

@@ -54,6 +54,7 @@ from quiesce_core.repository.recovery_point import RecoveryPoint, Segment, Snaps
 from quiesce_core.server.access import CALLER, Caller, format_roles_with_right
 from quiesce_core.server.admission import get_max_response_bytes, paginate
 from quiesce_core.server.calls import Context
+from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool
 from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.history import Lineage
 from quiesce_core.snapshot.manifest import LATEST, encode_manifest, reduce_manifest
@@ -62,7 +63,6 @@ from quiesce_core.snapshot.pages import PAGE_POSITIONS, SegmentRow
 SNAPSHOT_RECORDS_SERVICE = messages.DESCRIPTOR.services_by_name["SnapshotRecords"].full_name
 # A call that has waited this long for its turn is refused, and the client repeats it.
 _QUEUE_S = 5.0
-_RETRY_MS = 300
 # A database that no call has used for this time is closed.
 _IDLE_S = 60.0
 # The tag and the length of an item in a list, and the other fields of an answer.
@@ -105,7 +105,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         locate: returns the address of the repository that a request names.
         fetch_members: asks the cluster for its members, name and ancestors.
         statements: searches the archive.
-        address: the address of this coordinator, for errors.
+        admission: gets a pool for each repository.
     """
 
     def __init__(
@@ -115,7 +115,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         locate: Callable[[str], str],
         fetch_members: Callable[[], Awaitable[MemberList]],
         statements: StatementSearch,
-        address: str,
+        admission: AdmissionController,
     ) -> None:
         # Readers have threads of their own, so that they cannot delay retention, drills or the commands of operators.
         self._threads = RepositoryThreads(known_repositories)
@@ -123,10 +123,9 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         self._locate = locate
         self._fetch_members = fetch_members
         self._statements = statements
-        self._address = address
         # A service lives no longer than its cluster, so this never changes.
         self._lineage: Lineage | None = None
-        self._slots = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(SNAPSHOT_READS))
+        self._slots = defaultdict[str, Pool](lambda: admission.create_pool("snapshot_reads", SNAPSHOT_READS))
         # The database that was used last comes last.
         self._open_databases: dict[_DatabaseKey, _OpenDatabase] = {}
         self._openings: dict[_DatabaseKey, asyncio.Future[_OpenDatabase]] = {}
@@ -338,17 +337,14 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
             ServerOverloaded: no slot became free.
             SnapshotReadTimeout: the work takes too long.
         """
-        slots = self._slots[location]
         try:
-            async with asyncio.timeout(_QUEUE_S):
-                await slots.acquire()
-        except TimeoutError:
+            slot = await self._slots[location].wait_and_acquire(PRINCIPAL.get(), _QUEUE_S)
+        except ServerOverloaded:
             self._threads.check_not_stalled(location)
-            detail = f"{SNAPSHOT_READS} other calls read snapshots in this repository"
-            raise ServerOverloaded(address=self._address, detail=detail, retry_ms=_RETRY_MS) from None
+            raise
 
         def release_slot(ended: asyncio.Future[Result]) -> None:
-            slots.release()
+            slot.release()
             with contextlib.suppress(asyncio.CancelledError):
                 # The caller may have gone. Without this, asyncio would log the error.
                 ended.exception()

@@ -28,6 +28,7 @@ from quiesce.errors import (
 )
 from quiesce_core.base.file_locks import lock_private_directory
 from quiesce_core.daemon.child_process import ChildCommand
+from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool, Slot
 
 _LOCK_FILE = "transfers.lock"
 _PREFIX = "transfer-"
@@ -38,16 +39,21 @@ class Spool:
 
     Args:
         path: the parent directory. It is created at its first use.
+        admission: gets the two pools of this spool.
+        name: what a directory is for, in the singular. The names of the pools begin with it.
         max_bytes: maximum bytes of all transfers together.
         max_transfers: maximum number of transfers at a time.
     """
 
-    def __init__(self, path: Path, *, max_bytes: int, max_transfers: int) -> None:
+    def __init__(
+        self, path: Path, admission: AdmissionController, name: str, *, max_bytes: int, max_transfers: int
+    ) -> None:
+        def build_error(_pool: Pool, detail: str) -> TransferRefused:
+            return TransferRefused(detail=f"{detail}. See the settings `transfers` and `transfer_limit`")
+
         self.path = path
-        self.max_bytes = max_bytes
-        self.max_transfers = max_transfers
-        self._used_bytes = 0
-        self._active_transfers = 0
+        self._directories = admission.create_pool(f"{name}_directories", max_transfers, build_error)
+        self._bytes = admission.create_pool(f"{name}_bytes", max_bytes, build_error)
         self._lock: int | None = None
 
     @contextlib.contextmanager
@@ -55,38 +61,25 @@ class Spool:
         """Provide a directory for one transfer, and remove it after the block.
 
         Raises:
-            TransferRefused: too many transfers are running.
+            TransferRefused: the caller has used up its share of the transfers.
             FileUnusable, DirectoryInUse, DiskFailed: the directory cannot be used.
         """
-        if self._active_transfers >= self.max_transfers:
-            raise TransferRefused(
-                detail=f"{self._active_transfers} transfers are running, which is the limit `transfers`"
-            )
-        self._lock_and_clean_directory()
         try:
-            directory = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=self.path))
-        except OSError as error:
-            raise build_disk_error("mkdir", self.path, error) from error
-        self._active_transfers += 1
-        transfer_directory = TransferDirectory(self, directory)
-        try:
-            yield transfer_directory
+            with self._directories.acquire(PRINCIPAL.get()), Slot(self._bytes, PRINCIPAL.get()) as size:
+                self._lock_and_clean_directory()
+                try:
+                    directory = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=self.path))
+                except OSError as error:
+                    raise build_disk_error("mkdir", self.path, error) from error
+                try:
+                    yield TransferDirectory(directory, size)
+                finally:
+                    shutil.rmtree(directory, ignore_errors=True)
         finally:
-            self._active_transfers -= 1
-            self._used_bytes -= transfer_directory.size_bytes
-            shutil.rmtree(directory, ignore_errors=True)
-            if not self._active_transfers and self._lock is not None:
+            if not self._directories.used and self._lock is not None:
                 # After a salvage or a restore of its cluster, this process uses the directory with a new object.
                 os.close(self._lock)
                 self._lock = None
-
-    def reserve_bytes(self, size: int) -> None:
-        """Add to the total size. Raises TransferRefused if it exceeds the limit."""
-        if self._used_bytes + size > self.max_bytes:
-            raise TransferRefused(
-                detail=f"the files of all transfers would exceed {self.max_bytes} bytes, the limit `transfer_limit`"
-            )
-        self._used_bytes += size
 
     def _lock_and_clean_directory(self) -> None:
         """Lock the directory, and remove what a crashed coordinator has left in it."""
@@ -100,20 +93,17 @@ class Spool:
 class TransferDirectory:
     """The directory of one transfer."""
 
-    def __init__(self, spool: Spool, path: Path) -> None:
-        self._spool = spool
+    def __init__(self, path: Path, size: Slot) -> None:
         self.path = path
-        self.size_bytes = 0
+        self._size = size
 
     def reserve_bytes(self, size: int) -> None:
         """Add to the size of this transfer. Raises TransferRefused."""
-        self._spool.reserve_bytes(size)
-        self.size_bytes += size
+        self._size.resize(self._size.amount + size)
 
     def reserve_up_to(self, total_bytes: int) -> None:
         """Update the size of this transfer after a child process has written to it. Raises TransferRefused."""
-        if total_bytes > self.size_bytes:
-            self.reserve_bytes(total_bytes - self.size_bytes)
+        self._size.resize(max(self._size.amount, total_bytes))
 
 
 def append_to_file(file: IO[bytes], data: bytes) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import shutil
 from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 
@@ -115,7 +116,7 @@ class TransferService(TransfersServicer):
         try:
             yield directory, process
         finally:
-            task = asyncio.create_task(_clean_up_transfer(process, resources))
+            task = asyncio.create_task(_clean_up_transfer(process, directory, resources))
             self._cleanup_tasks.add(task)
             task.add_done_callback(self._cleanup_tasks.discard)
 
@@ -161,11 +162,13 @@ def _measure_directory_bytes(directory: Path) -> int:
     return size
 
 
-async def _clean_up_transfer(process: TransferProcess, resources: contextlib.ExitStack) -> None:
-    try:
+async def _clean_up_transfer(
+    process: TransferProcess, directory: TransferDirectory, resources: contextlib.ExitStack
+) -> None:
+    with resources:
         await process.terminate()
-    finally:
-        await asyncio.to_thread(resources.close)
+        # Deleting large files takes time, and the pools of the spool must stay on the event loop.
+        await asyncio.to_thread(shutil.rmtree, directory.path, ignore_errors=True)
 
 
 def _to_progress_message(line: OutputLine) -> TransferProgress:

@@ -27,6 +27,7 @@ from quiesce.v1.peer_pb2 import ReceivedState, StateChunk, StateOffer
 from quiesce_core._native import describe_snapshot
 
 _log = structlog.get_logger(__name__)
+_BUSY = "it is busy with another state transfer"
 _RETRY_MS = 1000
 _PART_SUFFIX = ".part"
 _CHECKPOINT_ID = re.compile(r"[0-9a-f]{32}")
@@ -131,13 +132,13 @@ class CheckpointReceiver:
                 self._receiving = None
             self._schedule_expiry()
         if receiving.cancelled():
-            raise Overloaded(node_id=self._node_id, waiting=1, retry_ms=_RETRY_MS)
+            raise Overloaded(node_id=self._node_id, detail=_BUSY, retry_ms=_RETRY_MS)
         receiving.result()
         _log.info("checkpoint received", sender=sender, index=index, bytes=header.total_bytes)
         # The installation continues even if this call is cancelled.
         self._installing = asyncio.create_task(self._install_and_clean_up(header, index))
         if not await asyncio.shield(self._installing):
-            raise Overloaded(node_id=self._node_id, waiting=1, retry_ms=_RETRY_MS)
+            raise Overloaded(node_id=self._node_id, detail=_BUSY, retry_ms=_RETRY_MS)
 
     async def _receive_chunks(self, header: StateChunk.Header, chunks: AsyncIterator[StateChunk]) -> None:
         writer: CheckpointWriter | None = None
@@ -166,7 +167,7 @@ class CheckpointReceiver:
         if leader not in (0, sender):
             raise NotLeader(node_id=sender, leader_address=f"node {leader}")
         if self._installing is not None:
-            raise Overloaded(node_id=self._node_id, waiting=1, retry_ms=_RETRY_MS)
+            raise Overloaded(node_id=self._node_id, detail=_BUSY, retry_ms=_RETRY_MS)
         if self._receiving is not None:
             self._receiving.cancel()
             self._receiving = None

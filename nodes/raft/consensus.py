@@ -328,7 +328,7 @@ class Consensus:
         waiting = max(self._pending_commands, self._enqueued_commands - self._node.processed_commands)
         size = max(self._pending_bytes, self._enqueued_bytes - self._node.processed_bytes)
         if waiting >= self._options.waiting_proposals or (waiting and size >= self._options.waiting_bytes):
-            raise Overloaded(node_id=self._node_id, waiting=waiting, retry_ms=_RETRY_MS)
+            raise Overloaded(node_id=self._node_id, detail=f"{waiting} proposals are waiting", retry_ms=_RETRY_MS)
 
     def _build_membership_event(self, proposal: Proposal, command: Command) -> Callable[[], None]:
         """Return the event that proposes a change of the members."""
@@ -375,7 +375,9 @@ class Consensus:
         if not self._running:
             raise NoLeader
         if len(self._readers) >= self._options.waiting_readers:
-            raise Overloaded(node_id=self._node_id, waiting=len(self._readers), retry_ms=_RETRY_MS)
+            raise Overloaded(
+                node_id=self._node_id, detail=f"{len(self._readers)} reads are waiting", retry_ms=_RETRY_MS
+            )
         reader: asyncio.Future[int] = self._loop.create_future()
         self._readers.add(reader)
         self._next_readers.add(reader)

@@ -237,7 +237,7 @@ class RaftNode:
         """Append the waiting proposals to the log of the core, or refuse them. `_handle_ready` writes them to disk."""
         proposals = self._waiting
         if self.log.size > self._options.memory_bytes:
-            error = Overloaded(node_id=self.node_id, waiting=len(proposals), retry_ms=500)
+            error = Overloaded(node_id=self.node_id, detail="its log is full", retry_ms=500)
             self._fail_proposals([proposal.proposal_id for proposal in proposals], error)
         else:
             packed = pack_proposals(

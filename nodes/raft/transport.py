@@ -13,7 +13,7 @@ import socket
 import ssl
 import struct
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager, nullcontext, suppress
 from enum import IntEnum
 from typing import TypeVar
@@ -23,7 +23,15 @@ from google.protobuf.message import DecodeError, Message
 
 from quiesce import errors
 from quiesce.addresses import join_address, split_address
-from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, Unavailable, WrongCertificate, WrongNode
+from quiesce.errors import (
+    DeadlineExceeded,
+    InvalidRequest,
+    QuiesceError,
+    ServerOverloaded,
+    Unavailable,
+    WrongCertificate,
+    WrongNode,
+)
 from quiesce.limits import (
     MEBIBYTE,
     MESSAGE_BYTES,
@@ -39,6 +47,7 @@ from quiesce.text import clock_ms
 from quiesce.v1.peer_pb2 import Failure, PeerHello
 from quiesce_core.server.daemon_certificate import CERTIFICATE, get_process_certificate
 from quiesce_core.server.server import open_listening_socket
+from quiesce_core.server.shares import AdmissionController, CallerClass, Principal, Slot
 from quiesce_core.server.tls import (
     create_internal_client_context,
     create_internal_server_context,
@@ -56,6 +65,7 @@ _HEADER = struct.Struct(">IB")
 _READ_BYTES = 256 << 10
 _LARGE_FRAME_BYTES = MEBIBYTE + (64 << 10)
 _CONNECT_TIMEOUT_S = 5.0
+_ACCEPT_RETRY_S = 0.1
 # After its answer, a server reads what still arrives. If it closed the connection at once, the caller could lose the
 # answer.
 _LINGER_S = 1.0
@@ -318,18 +328,14 @@ class IncomingCall:
         self._frames = FrameReader(reader)
         self._writer = writer
         self._large_frame_slots = large_frame_slots
-        self._clock = asyncio.get_running_loop().time
-        # When the last complete frame arrived.
-        self.last_frame_at = self._clock()
         # Who calls.
         self.caller = PeerHello()
 
     async def read_hello(self) -> None:
         """Read the first message. Raises EOFError, TimeoutError, InvalidRequest or DecodeError."""
-        async with asyncio.timeout(PEER_HELLO_S):
-            if await self._reader.readexactly(len(MAGIC)) != MAGIC:
-                raise InvalidRequest(detail="the caller is no node of this version")
-            _, payload = await self._frames.read_frame(PEER_HELLO_BYTES)
+        if await self._reader.readexactly(len(MAGIC)) != MAGIC:
+            raise InvalidRequest(detail="the caller is no node of this version")
+        _, payload = await self._frames.read_frame(PEER_HELLO_BYTES)
         self.caller = PeerHello.FromString(payload)
 
     def check_caller_certificate(self) -> None:
@@ -357,7 +363,6 @@ class IncomingCall:
     async def read_request(self, request_type: type[M]) -> M:
         """Return the next request. Raises EOFError if the caller has closed the connection."""
         _, payload = await self._frames.read_frame(large_frame_slots=self._large_frame_slots)
-        self.last_frame_at = self._clock()
         return request_type.FromString(payload)
 
     async def read_requests(self, request_type: type[M]) -> AsyncIterator[M]:
@@ -375,12 +380,15 @@ class IncomingCall:
 
     def send_keepalive(self) -> None:
         """Tell the caller that this node is alive."""
-        if self.caller.method:
-            self._write_if_open(encode_frame(FrameKind.KEEPALIVE))
+        self._write_if_open(encode_frame(FrameKind.KEEPALIVE))
 
     def _write_if_open(self, data: bytes) -> None:
         if not self._writer.is_closing():
             self._writer.write(data)
+
+    def close(self) -> None:
+        """Close the connection at once."""
+        self._writer.transport.abort()
 
     async def send_final_frame(self, response_frame: bytes) -> None:
         """Send the last frame, and wait until the caller has closed the connection."""
@@ -397,19 +405,22 @@ PeerHandlers = Mapping["PeerHello.Method.ValueType", PeerHandler]
 class PeerServer:
     """Answers the calls to the node `node_id` at `address`, a host with an internal port.
 
-    Any caller may connect. If there are too many connections, the one that has been silent for the longest time is
-    closed: that of a stranger, or one that its node will open again.
+    Any caller may connect. Until its certificate and its first message are checked, it is a stranger. If strangers have
+    too many connections, the oldest one of the address with the most is closed. That never closes the call of a node.
     """
 
     def __init__(self, node_id: int, address: str) -> None:
         self._node_id = node_id
         self.address = address
-        self._server: asyncio.Server | None = None
+        self.connections = AdmissionController(address).create_pool(
+            "internal_connections", PEER_CONNECTIONS, stranger_share=0.5
+        )
         self._handlers: PeerHandlers = {}
         self._refusal_detail = "the node is still starting"
-        self._calls: dict[asyncio.Task[None], IncomingCall] = {}
+        self._calls: set[IncomingCall] = set()
         self._large_frame_slots = asyncio.Semaphore(PEER_LARGE_FRAMES)
-        self._keepalive_task: asyncio.Task[None] | None = None
+        self._listener: socket.socket | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
 
     async def start(self) -> None:
         """Accept calls, and refuse them until `set_handlers`.
@@ -417,14 +428,14 @@ class PeerServer:
         Raises:
             AddressInUse: the address is in use, or does not belong to this machine.
         """
-        listener = open_listening_socket(self.address)
+        context = create_internal_server_context()
+        listener = self._listener = open_listening_socket(self.address)
+        listener.setblocking(False)
         if sys.platform == "linux":
             # Accepted connections inherit this. If a caller no longer confirms what it gets, its connection ends.
             listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(PEER_SILENCE_S * 1000))
-        self._server = await asyncio.start_server(
-            self._handle_connection, sock=listener, ssl=create_internal_server_context()
-        )
-        self._keepalive_task = asyncio.create_task(self._send_keepalives())
+        self._start_task(self._accept_connections(listener, context))
+        self._start_task(self._send_keepalives())
 
     def set_handlers(self, handlers: PeerHandlers, refusal_detail: str = "the node does not offer this call") -> None:
         """Answer calls with these handlers from now on, and refuse all others with `refusal_detail`."""
@@ -432,38 +443,59 @@ class PeerServer:
 
     async def stop(self) -> None:
         """Cancel all calls, and close the port."""
-        if self._keepalive_task is not None:
-            self._keepalive_task.cancel()
-        if self._server is not None:
-            self._server.close()
-        calls = list(self._calls)
-        for call in calls:
-            call.cancel()
-        await asyncio.gather(*calls, return_exceptions=True)
+        tasks = list(self._tasks)
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        if self._listener is not None:
+            self._listener.close()
 
-    async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        task = asyncio.current_task()
-        assert task is not None  # noqa: S101 - asyncio runs this in a task
-        if len(self._calls) >= PEER_CONNECTIONS:
-            oldest = min(self._calls, key=lambda call_task: self._calls[call_task].last_frame_at)
-            del self._calls[oldest]
-            oldest.cancel()
-        call = self._calls[task] = IncomingCall(reader, writer, self._large_frame_slots)
-        try:
-            await call.read_hello()
+    def _start_task(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def _accept_connections(self, listener: socket.socket, context: ssl.SSLContext | None) -> None:
+        """Count each connection before any work for it. A server of asyncio would report it after the TLS handshake."""
+        while True:
             try:
-                response_frame = encode_frame(FrameKind.RESPONSE, await self._find_handler(call)(call))
+                connection, peer = await asyncio.get_running_loop().sock_accept(listener)
+            except OSError as error:
+                _log.warning("cannot accept a connection of a peer", error=str(error))
+                await asyncio.sleep(_ACCEPT_RETRY_S)
+                continue
+            try:
+                slot = self.connections.acquire(Principal.from_address(peer[0]))
+            except ServerOverloaded:
+                connection.close()
+            else:
+                slot.evict = self._start_task(self._handle_connection(connection, context, slot)).cancel
+            # Under a flood, `sock_accept` never waits. The new task must begin, and an evicted one must end.
+            await asyncio.sleep(0)
+
+    async def _handle_connection(self, connection: socket.socket, context: ssl.SSLContext | None, slot: Slot) -> None:
+        call = None
+        try:
+            async with asyncio.timeout(PEER_HELLO_S):
+                call = IncomingCall(*await _open_streams(connection, context), self._large_frame_slots)
+                await call.read_hello()
+            self._calls.add(call)
+            try:
+                handler = self._find_handler(call)
+                slot.release()
+                slot = self.connections.acquire(Principal(CallerClass.DAEMON, f"node-{call.caller.from_node_id}"))
+                response_frame = encode_frame(FrameKind.RESPONSE, await handler(call))
             except QuiesceError as error:
                 response_frame = encode_frame(FrameKind.FAILURE, Failure(reason=error.reason(), fields=error.fields))
             await call.send_final_frame(response_frame)
         except (EOFError, OSError, InvalidRequest, DecodeError) as error:
-            _log.debug("connection of a peer ended", peer=call.caller.from_node_id, error=str(error))
-        except asyncio.CancelledError:
-            # The server stops, or needs the place of this connection.
-            pass
+            _log.debug("connection of a peer ended", peer=str(slot.principal), error=str(error))
         finally:
-            self._calls.pop(task, None)
-            writer.transport.abort()
+            slot.release()
+            if call is not None:
+                self._calls.discard(call)
+                call.close()
 
     def _find_handler(self, call: IncomingCall) -> PeerHandler:
         """Return the handler of a call. Raises WrongCertificate, WrongNode or Unavailable."""
@@ -477,5 +509,18 @@ class PeerServer:
     async def _send_keepalives(self) -> None:
         while True:
             await asyncio.sleep(PEER_SILENCE_S / 3)
-            for call in self._calls.values():
+            for call in self._calls:
                 call.send_keepalive()
+
+
+async def _open_streams(
+    connection: socket.socket, context: ssl.SSLContext | None
+) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Return the streams of an accepted connection, after its TLS handshake. After a failure, it is closed."""
+    loop, reader = asyncio.get_running_loop(), asyncio.StreamReader()
+    protocol = asyncio.StreamReaderProtocol(reader)
+    # Answers are small, and must not wait for each other.
+    with suppress(OSError):
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    transport, _ = await loop.connect_accepted_socket(lambda: protocol, connection, ssl=context)
+    return reader, asyncio.StreamWriter(transport, protocol, reader, loop)

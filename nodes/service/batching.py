@@ -44,6 +44,7 @@ from quiesce.v1.record_pb2 import (
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import OK, ClientLatencies, get_cancellation_code, is_client_request
+from quiesce_core.server.shares import PRINCIPAL
 
 Part = CombineResponse.Part
 Request = TypeVar("Request", GetRequest, WriteRequest, CombineRequest.Part)
@@ -80,25 +81,23 @@ class BatchExecutor:
         self._reads = reads
         self._proposals = proposals
         self._latencies = latencies
-        # The number of requests that have no answer yet.
-        self._in_flight = 0
+        self._open_requests = calls.create_pool("combined_requests", OPEN_BATCHED_REQUESTS)
 
     async def execute(self, request: CombineRequest, context: Context) -> AsyncIterator[CombineResponse]:
         """Execute the requests at the same time, and yield the answers as they come.
 
         Raises:
             InvalidRequest: there is no request, or there are too many.
-            Overloaded: the calls of all clients carry too many.
+            Overloaded: the open calls of this caller carry too many.
         """
         count = len(request.parts)
         if not 0 < count <= BATCHED_REQUESTS:
             raise InvalidRequest(detail=f"the call has {count} parts; it must have 1 to {BATCHED_REQUESTS}")
-        if self._in_flight + count > OPEN_BATCHED_REQUESTS:
-            raise self._calls.build_overloaded_error(self._in_flight)
         limit_bytes = max(1, get_max_response_bytes(request) // count - _PART_BYTES)
-        running = {asyncio.ensure_future(work) for work in self._split_into_groups(request.parts, limit_bytes, context)}
-        self._in_flight += count
+        slot = self._open_requests.acquire(PRINCIPAL.get(), count)
+        running: set[asyncio.Future[CombineResponse]] = set()
         try:
+            running.update(map(asyncio.ensure_future, self._split_into_groups(request.parts, limit_bytes, context)))
             while running:
                 finished, running = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
                 response = finished.pop().result()
@@ -106,7 +105,7 @@ class BatchExecutor:
                     response.MergeFrom(task.result())
                 yield response
         finally:
-            self._in_flight -= count
+            slot.release()
             for task in running:
                 task.cancel()
 

@@ -39,6 +39,7 @@ from quiesce.v1.peer_pb2 import AdvanceClock, SetChangeLog, TrimChanges
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
+from quiesce_core.server.shares import PRINCIPAL, EvictableBlock
 
 # A watch looks for new changes this often. So one message carries many small writes.
 _POLL_INTERVAL_S = 0.05
@@ -88,19 +89,14 @@ class ChangesService(change_pb2_grpc.ChangesServicer):
         self._threads = threads
         self._get_limit_bytes = get_limit_bytes
         self._stall_s = stall_s
-        self._watch_count = 0
-        self._large_answers = asyncio.Semaphore(LARGE_RESPONSES)
+        self._watches = calls.create_pool("watches", WATCHES)
+        self._large_answers = calls.create_pool("large_changes", LARGE_RESPONSES)
 
     async def Watch(self, request: WatchRequest, context: Context) -> None:  # type: ignore[override]
         """Stream the changes of one database."""
         validate_database_name(request.database)
-        if self._watch_count >= WATCHES:
-            raise self._calls.build_overloaded_error(self._watch_count)
-        self._watch_count += 1
-        try:
+        with self._watches.acquire(PRINCIPAL.get()) as slot, EvictableBlock(slot):
             await self._stream_changes(request, context)
-        finally:
-            self._watch_count -= 1
 
     async def WatchAll(self, request: WatchRequest, context: Context) -> None:  # type: ignore[override]
         """Stream all changes. The limits of `Watch` do not apply, so that clients cannot delay the archive."""
@@ -185,12 +181,12 @@ class ChangesService(change_pb2_grpc.ChangesServicer):
         if not (step.has_answer or needs_progress):
             return step
         is_limited = bool(request.database) and len(answer) > _LARGE_ANSWER_BYTES
-        if is_limited and self._large_answers.locked():
+        slot = self._large_answers.try_acquire(PRINCIPAL.get()) if is_limited else None
+        if is_limited and slot is None:
             # Wait without the answer in memory, and show the client that this node is alive.
             answer, step = WatchResponse(token=token.to_message()).SerializeToString(), _WatchStep(after)
-            is_limited = False
             await asyncio.sleep(_PROGRESS_INTERVAL_S)
-        async with self._large_answers if is_limited else contextlib.nullcontext():
+        with slot or contextlib.nullcontext():
             for message in split_into_fragments(answer, get_max_response_bytes(request)):
                 await send_stream_message(context, message, self._stall_s)
         return step._replace(has_answer=True)

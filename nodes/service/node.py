@@ -7,7 +7,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator
 from contextlib import aclosing
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from prometheus_client import Metric
 
@@ -26,7 +26,6 @@ from nodes.state.divergence import list_diverged_members
 from nodes.state.leases import SOFT_DRAIN_LEVEL
 from nodes.store.change_log import build_change_log_status
 from quiesce.errors import ClusterDegraded, InvalidRequest, NotAwaitingRestore, ReplicaDiverged
-from quiesce.limits import DRAIN_WATCHES
 from quiesce.text import clock_ms
 from quiesce.v1 import latency_pb2, node_pb2, node_pb2_grpc, verify_pb2
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, SERVING_STATE_SERVING, NodeStatus, ServingState
@@ -63,7 +62,6 @@ class NodeService(node_pb2_grpc.NodeServicer):
     latencies: ClientLatencies
     watermark: Watermark
     compactor: Compactor
-    _drain_watches: int = field(default=0, init=False)
 
     async def GetStatus(self, _request: node_pb2.GetStatusRequest, context: Context) -> node_pb2.NodeStatus:
         """Return the node's status."""
@@ -129,14 +127,8 @@ class NodeService(node_pb2_grpc.NodeServicer):
         self.calls.check_cluster_id(context)
         if self.gate.stopping:
             raise self.calls.build_not_serving_error()
-        if self._drain_watches >= DRAIN_WATCHES:
-            raise self.calls.build_overloaded_error(self._drain_watches)
-        self._drain_watches += 1
-        try:
-            wait_s = min(request.wait_ms / 1000, get_remaining_timeout_s(context))
-            await self.serving_control.wait_for_drain_change(request.drained_node_id, wait_s)
-        finally:
-            self._drain_watches -= 1
+        wait_s = min(request.wait_ms / 1000, get_remaining_timeout_s(context))
+        await self.serving_control.wait_for_drain_change(request.drained_node_id, wait_s)
         return self.members.build_member_list()
 
     async def TransferLeadership(

@@ -41,6 +41,7 @@ from quiesce_core.server.access import CALLER, Authorizer
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import ClientLatencies
+from quiesce_core.server.shares import PRINCIPAL, Slot
 
 # Callers that read their answers slowly must not block others until their deadlines.
 SLOT_TIMEOUT_S = 2.0
@@ -77,7 +78,7 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
         self._threads = threads
         self._scan_stall_s = scan_stall_s
         self._views = OpenViews(calls, reads, stall_s=scan_stall_s)
-        self._large_slots = LargeResponseSlots(calls)
+        self._large_slots = calls.create_pool("large_responses", LARGE_RESPONSES)
         self.writes = WriteHandler(calls, reads, proposals, threads, authorizer)
         self._batch_executor = BatchExecutor(
             calls, reads, proposals, latencies, writes=self.writes, get=self.Get, lookup=self.Lookup
@@ -162,6 +163,7 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
         Close the view after the thread has finished.
         """
         future: Future[Response] | None = None
+        slot: Slot | None = None
         limit = _get_response_limit(request)
         try:
             if inline:
@@ -171,7 +173,7 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
                     if limit <= _INLINE_BYTES:
                         raise
             if limit > _INLINE_BYTES:
-                await self._large_slots.acquire(context)
+                slot = await self._large_slots.wait_and_acquire(PRINCIPAL.get(), SLOT_TIMEOUT_S)
             future = self._threads.submit(read, view, request, limit)
             return await asyncio.wrap_future(future)
         except AnswerTooLarge:
@@ -184,6 +186,8 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
             else:
                 # The callback also runs if the read was cancelled before it began.
                 future.add_done_callback(lambda _: view.close())
+            if slot is not None:
+                _release_after_call_and_thread(slot, context, future)
 
 
 def _get_response_limit(request: record_pb2.GetRequest | record_pb2.LookupRequest) -> int:
@@ -202,29 +206,13 @@ def _look_up_keys(view: StoreView, request: record_pb2.LookupRequest, max_bytes:
     return record_pb2.LookupResponse(index=view.index, matches=matches)
 
 
-class LargeResponseSlots:
-    """Gives each large answer a place until the caller has read it or has gone."""
-
-    def __init__(self, calls: ClientCalls) -> None:
-        self._calls = calls
-        self._slots = asyncio.Semaphore(LARGE_RESPONSES)
-        self.waiting = 0
-
-    async def acquire(self, context: Context) -> None:
-        """Wait for a place. It is released at the end of the call.
-
-        Raises:
-            Overloaded: no place became free in time.
-        """
-        self.waiting += 1
-        try:
-            async with asyncio.timeout(SLOT_TIMEOUT_S):
-                await self._slots.acquire()
-        except TimeoutError:
-            raise self._calls.build_overloaded_error(self.waiting) from None
-        finally:
-            self.waiting -= 1
-        context.add_done_callback(cast("Any", lambda _: self._slots.release()))
+def _release_after_call_and_thread(slot: Slot, context: Context, thread: Future[Any] | None) -> None:
+    """Keep the slot of a large answer until the caller has read it. If the caller has gone, wait for the thread."""
+    if thread is None or thread.done():
+        context.add_done_callback(cast("Any", slot.release))
+    else:
+        loop = asyncio.get_running_loop()
+        thread.add_done_callback(lambda _: loop.call_soon_threadsafe(slot.release))
 
 
 def validate_scan_request(request: record_pb2.ScanRequest) -> None:

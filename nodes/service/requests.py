@@ -57,6 +57,7 @@ from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, Caller, hash_token
 from quiesce_core.server.calls import Context
 from quiesce_core.server.server import RpcServer
+from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool, Slot
 
 CLUSTER_ID_KEY = "quiesce-cluster-id"
 NODE, RECORDS = "quiesce.v1.Node", "quiesce.v1.Records"
@@ -73,9 +74,7 @@ _POLL_INTERVAL_S = 0.005
 _CLOCK_SYNC_INTERVAL_S = 0.05
 # If log time is less far ahead of the clocks, it counts as calendar time.
 _MIN_CLOCK_LEAD_MS = 250
-# If this node does not know a token, it may be new, and the node asks the leader. Maximum number of such questions at
-# the same time.
-_MAX_TOKEN_REFRESHES = 20
+# If this node does not know a token, it may be new, and the node asks the leader.
 _TOKEN_REFRESH_TIMEOUT_S = 2.0
 # A node that is cut off misses revocations. So it trusts its tokens for this long after a majority has confirmed them.
 TOKEN_TRUST_S = 10.0
@@ -105,7 +104,8 @@ class ClientCalls:
         gate: the serving gate. It applies to reads but not to changes, because a drained leader must still write.
         has_leader: returns whether this node knows a leader.
         on_damage: called with disk damage that a read has found. The node must stop then.
-        max_scans: maximum number of running scans.
+        admission: gets the pools of the services.
+        max_scans: maximum number of running scans and open views.
     """
 
     def __init__(
@@ -117,12 +117,14 @@ class ClientCalls:
         gate: ServingGate,
         has_leader: Callable[[], bool],
         on_damage: Callable[[QuiesceError], None],
+        admission: AdmissionController,
         max_scans: int,
     ) -> None:
         self.gate = gate
         # When each running scan or view began, in seconds of the monotonic clock.
         self.scans: dict[ReadCall, float] = {}
-        self.max_scans = max_scans
+        self.admission = admission
+        self.views = self.create_pool("views", max_scans)
         # The running reads, by the timeout that can end them.
         self.reads: set[asyncio.Timeout] = set()
         self._node_id = node_id
@@ -183,9 +185,11 @@ class ClientCalls:
         self._on_damage(error)
         return OutOfService(node_id=self._node_id, why=f"disk error: {error}", others=self._other_addresses())
 
-    def build_overloaded_error(self, waiting: int) -> Overloaded:
-        """Return the error for a call beyond a limit."""
-        return Overloaded(node_id=self._node_id, waiting=waiting, retry_ms=_RETRY_MS)
+    def create_pool(self, name: str, capacity: int) -> Pool:
+        """Return a new pool of this node, which refuses with Overloaded."""
+        return self.admission.create_pool(
+            name, capacity, lambda _, detail: Overloaded(node_id=self._node_id, detail=detail, retry_ms=_RETRY_MS)
+        )
 
     def build_not_serving_error(self, reason: str = "") -> QuiesceError:
         """Return the error that sends a read to another node. The default reason is that of the gate."""
@@ -201,10 +205,10 @@ class ReadCall:
     """Context manager for a read. Its value is the number of seconds that the read may wait.
 
     The read ends with OutOfService if the gate cuts it off, or if it finds damage on this node's disk. The caller then
-    reads from another node, and after damage this node stops.
+    reads from another node, and after damage this node stops. A scan ends with Overloaded if its slot is evicted.
     """
 
-    __slots__ = ("_calls", "_cancel_reason", "_context", "_gated", "_scan", "_scope")
+    __slots__ = ("_calls", "_cancel_reason", "_context", "_gated", "_scan", "_scope", "_slot")
 
     def __init__(self, calls: ClientCalls, context: Context, *, scan: bool, gated: bool = True) -> None:
         self._calls = calls
@@ -213,13 +217,14 @@ class ReadCall:
         self._gated = gated
         self._scope = asyncio.timeout(None)
         self._cancel_reason = ""
+        self._slot: Slot | None = None
 
     @property
     def peer(self) -> str:
         """The address of the client."""
         return unquote(self._context.peer()).partition(":")[2]
 
-    def cancel(self, reason: str) -> None:
+    def cancel(self, reason: str = "") -> None:
         """End this running read with OutOfService."""
         self._cancel_reason = reason
         if not self._scope.expired():
@@ -228,11 +233,14 @@ class ReadCall:
     async def __aenter__(self) -> float:
         calls = self._calls
         calls.check_cluster_id(self._context)
-        if self._scan and len(calls.scans) >= calls.max_scans:
-            raise calls.build_overloaded_error(len(calls.scans))
         if self._gated and not calls.gate.try_begin_read():
             raise calls.build_not_serving_error()
         if self._scan:
+            try:
+                self._slot = calls.views.acquire(PRINCIPAL.get(), evict=self.cancel)
+            except QuiesceError:
+                calls.gate.end_read()
+                raise
             calls.scans[self] = time.monotonic()
         calls.reads.add(self._scope)
         await self._scope.__aenter__()
@@ -245,12 +253,16 @@ class ReadCall:
         try:
             await self._scope.__aexit__(kind, error, trace)
         except TimeoutError:
+            if self._slot is not None and not self._slot.amount:
+                raise calls.views.build_error(self._slot.principal) from None
             raise calls.build_not_serving_error(self._cancel_reason) from None
         else:
             if isinstance(error, DamagedStore | DiskFailed):
                 raise calls.report_damage(error) from error
         finally:
-            calls.scans.pop(self, None)
+            if self._slot is not None:
+                self._slot.release()
+                del calls.scans[self]
             calls.reads.discard(self._scope)
             if self._gated:
                 calls.gate.end_read()
@@ -309,7 +321,6 @@ class UserTokens:
     def __init__(self, reads: ViewProvider, state: ReplicatedState) -> None:
         self._reads = reads
         self._state = state
-        self._refresh_slots = asyncio.Semaphore(_MAX_TOKEN_REFRESHES)
         # The accounts from which `_tokens` was made: the caller behind each token, and when the token expires.
         self._cached_accounts: Mapping[str, Account] = {}
         self._tokens: dict[str, tuple[Caller, int]] = {}
@@ -330,18 +341,22 @@ class UserTokens:
             NotAuthenticated: the token is unknown or has expired, or its user is locked.
             NoLeader: this node does not know the token or must confirm it, and cannot ask the leader.
         """
-        caller = self._find_cached_caller(token)
-        if caller is None or (confirmed and time.monotonic() - self._confirmed_at_s > TOKEN_TRUST_S):
+        caller = self.find_cached_caller(token, confirmed)
+        if caller is None:
             try:
-                async with asyncio.timeout(_TOKEN_REFRESH_TIMEOUT_S), self._refresh_slots:
-                    await self._catch_up(_TOKEN_REFRESH_TIMEOUT_S)
-            except (QuiesceError, TimeoutError):
+                await self._catch_up(_TOKEN_REFRESH_TIMEOUT_S)
+            except QuiesceError:
                 # Another node may know the token.
                 raise NoLeader from None
-            caller = self._find_cached_caller(token)
+            caller = self._look_up_token(token)
         if caller is None:
             raise NotAuthenticated(detail="the token is unknown, revoked or expired, or its user is locked")
         return caller
+
+    def find_cached_caller(self, token: str, confirmed: bool) -> Caller | None:
+        """Return the user of a token, or None if this node must ask the leader first."""
+        is_outdated = confirmed and time.monotonic() - self._confirmed_at_s > TOKEN_TRUST_S
+        return None if is_outdated else self._look_up_token(token)
 
     async def _catch_up(self, timeout_s: float) -> None:
         """Wait until this node has applied all changes that were acknowledged before this call."""
@@ -349,7 +364,7 @@ class UserTokens:
         (await self._reads.open_view(record_pb2.READ_CONSISTENCY_LINEARIZABLE, timeout_s)).close()
         self._confirmed_at_s = max(self._confirmed_at_s, started_s)
 
-    def _find_cached_caller(self, token: str) -> Caller | None:
+    def _look_up_token(self, token: str) -> Caller | None:
         accounts = self._state.store.state.accounts
         if accounts is not self._cached_accounts:
             self._cached_accounts = accounts

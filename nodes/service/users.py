@@ -7,16 +7,16 @@ third of a second on purpose. So a password is only checked at log-in.
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import contextlib
 import os
 import re
 import secrets
 import time
-from collections import Counter
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass
+from functools import partial
+from typing import TypeVar
 
 from cryptography.exceptions import InvalidKey
 from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
@@ -34,7 +34,7 @@ from quiesce.errors import (
     UserChanged,
     UserExists,
 )
-from quiesce.limits import TOKENS, USER_DATABASES
+from quiesce.limits import LOG_INS, PASSWORD_HASHES, TOKENS, USER_DATABASES
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.text import clock_ms
 from quiesce.v1 import access_pb2, access_pb2_grpc
@@ -43,6 +43,9 @@ from quiesce.v1.peer_pb2 import Account, ChangeAccount
 from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Caller, hash_token
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context, get_peer_host
+from quiesce_core.server.shares import PRINCIPAL, AdmissionController, EvictableBlock, Pool, Principal
+
+Result = TypeVar("Result")
 
 _USER_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,99}")
 # The names that Quiesce gives to certificates. Audit log, history and sessions identify a caller only by its name.
@@ -56,7 +59,8 @@ LOG_IN_TTL_MS = 7 * 24 * 3_600_000
 _MAX_CHANGE_ATTEMPTS = 5
 # The parameters that RFC 9106 recommends for little memory: 64 MiB and three passes.
 _MEMORY_KIB, _PASSES = 64 << 10, 3
-_MAX_CONCURRENT_LOG_INS, _MAX_WAITING_LOG_INS, _MAX_LOG_INS_PER_ADDRESS = 2, 20, 10
+# Seconds for which a log-in waits until its password is hashed.
+_HASH_WAIT_S = 10.0
 _FAILURES_WITHOUT_DELAY, _MAX_DELAY_S, _MAX_TRACKED_FAILURES = 3, 60.0, 10_000
 
 
@@ -69,6 +73,7 @@ class UsersService(access_pb2_grpc.UsersServicer):
         self._proposals = proposals
         self._state = state
         self._log_in_limiter = LogInLimiter(time.monotonic)
+        self._hasher = PasswordHasher(calls.admission)
 
     async def LogIn(self, request: access_pb2.LogInRequest, context: Context) -> Token:
         """Exchange a password for a token."""
@@ -80,7 +85,9 @@ class UsersService(access_pb2_grpc.UsersServicer):
             account = self._state.store.state.accounts.get(request.name)
             # A user that does not exist must take the same time.
             password_hash = (account.password_hash if account is not None else "") or _generate_dummy_password_hash()
-            matches = await asyncio.to_thread(_verify_password, request.password, password_hash)
+            matches = await self._hasher.verify(
+                request.password, password_hash, Principal.from_address(source), context
+            )
             if account is None or account.user.locked or not matches:
                 raise LogInFailed(user=request.name)
             attempt.succeeded = True
@@ -108,7 +115,7 @@ class UsersService(access_pb2_grpc.UsersServicer):
             raise InvalidRequest(detail=f"the name `{request.name}` is reserved for daemons. Choose another one")
         user = User(name=request.name, roles=request.roles, databases=request.databases, created_ms=clock_ms())
         _validate_user(user)
-        password_hash = await _validate_and_hash_password(request.password) if request.password else ""
+        password_hash = await self._hasher.validate_and_hash(request.password, context) if request.password else ""
 
         def create_account(account: Account | None) -> Account:
             if account is not None:
@@ -141,14 +148,14 @@ class UsersService(access_pb2_grpc.UsersServicer):
                 caller.require_right(RIGHT_USERS)
             else:
                 async with self._log_in_limiter.admit_attempt(request.name, "") as attempt:
-                    if not await asyncio.to_thread(
-                        _verify_password, request.old_password, verified_account.password_hash
+                    if not await self._hasher.verify(
+                        request.old_password, verified_account.password_hash, caller.principal, context
                     ):
                         raise LogInFailed(user=request.name)
                     attempt.succeeded = True
         elif caller is not None:
             caller.require_right(RIGHT_USERS)
-        password_hash = await _validate_and_hash_password(request.password)
+        password_hash = await self._hasher.validate_and_hash(request.password, context)
 
         def replace_password(account: Account | None) -> Account:
             changed = _require_account(account, request.name)
@@ -313,10 +320,31 @@ def _validate_user(user: User) -> None:
         raise InvalidRequest(detail=f"a user can be limited to {USER_DATABASES} databases, not {len(user.databases)}")
 
 
-async def _validate_and_hash_password(password: str) -> str:
-    if len(password) not in _PASSWORD_CHARACTERS:
-        raise InvalidRequest(detail=f"a password has at least {_PASSWORD_CHARACTERS.start} characters")
-    return await asyncio.to_thread(_hash_password, password)
+class PasswordHasher:
+    """Limits the processor time and the memory for passwords. Its methods raise TooManyLogIns."""
+
+    def __init__(self, admission: AdmissionController) -> None:
+        def build_error(_pool: Pool, _detail: str) -> TooManyLogIns:
+            return TooManyLogIns(retry_ms=1_000)
+
+        self._log_ins = admission.create_pool("log_ins", LOG_INS, build_error, stranger_share=1)
+        self._hashes = admission.create_pool("password_hashes", PASSWORD_HASHES, build_error, stranger_share=1)
+
+    async def verify(self, password: str, password_hash: str, principal: Principal, context: Context) -> bool:
+        """Return whether a password has this hash."""
+        return await self._run_in_slot(partial(_verify_password, password, password_hash), principal, context)
+
+    async def validate_and_hash(self, password: str, context: Context) -> str:
+        """Return the hash of a new password. Raises InvalidRequest if it is too short or too long."""
+        if len(password) not in _PASSWORD_CHARACTERS:
+            raise InvalidRequest(detail=f"a password has at least {_PASSWORD_CHARACTERS.start} characters")
+        return await self._run_in_slot(partial(_hash_password, password), PRINCIPAL.get(), context)
+
+    async def _run_in_slot(self, work: Callable[[], Result], principal: Principal, context: Context) -> Result:
+        with self._log_ins.acquire(principal, connection=context.peer()) as log_in:
+            with EvictableBlock(log_in):
+                slot = await self._hashes.wait_and_acquire(principal, _HASH_WAIT_S)
+            return await slot.run_in_thread(work)
 
 
 def _hash_password(password: str) -> str:
@@ -346,48 +374,45 @@ class LogInAttempt:
 
 
 class LogInLimiter:
-    """Limits the processor time and memory for passwords, and slows down attempts to guess them.
+    """Slows down attempts to guess passwords.
 
     After a few failures for the same user from the same address, each further one doubles the time until the next.
     """
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
-        self._slots = asyncio.Semaphore(_MAX_CONCURRENT_LOG_INS)
-        # By address, so that one of them cannot take all places.
-        self._waiting: Counter[str] = Counter()
         # The number of failures, and when the next attempt is allowed. The oldest come first.
         self._failures: dict[tuple[str, str], tuple[int, float]] = {}
 
     @contextlib.asynccontextmanager
     async def admit_attempt(self, name: str, source_address: str) -> AsyncGenerator[LogInAttempt]:
-        """Wait for a place for an attempt.
+        """Count the attempt that the block makes. One that is cancelled counts as a failure.
 
         Raises:
-            TooManyLogIns: it is too early after failures, or too many attempts are waiting.
+            TooManyLogIns: it is too early after failures.
         """
         key, now = (name[:100], source_address), self._monotonic()
-        failure_count, allowed_at = self._failures.get(key, (0, now))
-        full = (
-            self._waiting.total() >= _MAX_WAITING_LOG_INS or self._waiting[source_address] >= _MAX_LOG_INS_PER_ADDRESS
-        )
-        if allowed_at > now or full:
+        _, allowed_at = self._failures.get(key, (0, now))
+        if allowed_at > now:
             raise TooManyLogIns(retry_ms=max(1_000, int((allowed_at - now) * 1000) + 1))
-        self._waiting[source_address] += 1
-        attempt = LogInAttempt()
+        attempt, was_refused = LogInAttempt(), False
         try:
-            async with self._slots:
-                yield attempt
+            yield attempt
+        except TooManyLogIns:
+            # Its password was not checked.
+            was_refused = True
+            raise
         finally:
-            self._waiting[source_address] -= 1
-            self._waiting += Counter()  # removes addresses without attempts
-            self._failures.pop(key, None)
-            if not attempt.succeeded:
-                delay_s = (
-                    min(2.0 ** (failure_count + 1 - _FAILURES_WITHOUT_DELAY), _MAX_DELAY_S)
-                    if failure_count >= _FAILURES_WITHOUT_DELAY
-                    else 0.0
-                )
-                self._failures[key] = failure_count + 1, self._monotonic() + delay_s
-                if len(self._failures) > _MAX_TRACKED_FAILURES:
-                    del self._failures[next(iter(self._failures))]
+            if attempt.succeeded:
+                self._failures.pop(key, None)
+            elif not was_refused:
+                self._count_failure(key)
+
+    def _count_failure(self, key: tuple[str, str]) -> None:
+        failure_count = self._failures.pop(key, (0, 0.0))[0] + 1
+        # The exponent is bounded, because a float overflows.
+        doublings = min(failure_count - _FAILURES_WITHOUT_DELAY, 30)
+        delay_s = min(2.0**doublings, _MAX_DELAY_S) if doublings > 0 else 0.0
+        self._failures[key] = failure_count, self._monotonic() + delay_s
+        if len(self._failures) > _MAX_TRACKED_FAILURES:
+            del self._failures[next(iter(self._failures))]

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from quiesce.client.calls import CallDispatcher, Idempotency, RetryState, is_outcome_ambiguous
 from quiesce.client.connections import Connection, Request, Response
 from quiesce.client.results import WriteResult
-from quiesce.errors import DatabaseReplaced, InvalidRequest, Overloaded, QuiesceError, ViewClosed
+from quiesce.errors import DatabaseReplaced, InvalidRequest, Overloaded, QuiesceError, ServerOverloaded, ViewClosed
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import RID, Record, arguments, encode_key
 from quiesce.sql.catalog import Catalog
@@ -392,7 +392,7 @@ class NodeView:
                 return await self._calls.connections.call_unary(
                     self._address, select_method, request, _OPERATION, timeout_s
                 )
-            except Overloaded as error:
+            except (Overloaded, ServerOverloaded) as error:
                 attempts.last_error = error
                 await attempts.back_off()
             except QuiesceError as error:

@@ -347,7 +347,9 @@ class SessionWriter:
                     self._woken_waiters -= 1
                     self._wake_waiting_writes()
                 if isinstance(error, TimeoutError):
-                    raise Overloaded(node_id="(this client)", waiting=SESSION_WINDOW, retry_ms=100) from None
+                    raise Overloaded(
+                        node_id="(this client)", detail=f"{SESSION_WINDOW} writes are open", retry_ms=100
+                    ) from None
                 raise
             self._woken_waiters -= 1
         return session

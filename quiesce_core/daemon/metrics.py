@@ -7,11 +7,13 @@ of the daemon must not be read from other threads.
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import contextlib
-import select
 import socket
 import threading
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import accumulate
 from socketserver import ThreadingMixIn
 from typing import Any, cast
@@ -22,10 +24,10 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from quiesce.addresses import split_address
-from quiesce.errors import AddressInUse
+from quiesce.errors import AddressInUse, ServerOverloaded
 from quiesce.limits import METRICS_CONNECTIONS
 from quiesce_core.server.measurements import BUCKETS_S, RequestCounts
-from quiesce_core.server.shares import CallerClass, Pool
+from quiesce_core.server.shares import AdmissionController, CallerClass, Pool, Principal, Slot
 from quiesce_core.server.tls import read_certificate_expiry
 
 # Shorter than the ten seconds that Prometheus waits for an answer.
@@ -66,25 +68,33 @@ def build_request_metrics(requests: RequestCounts) -> list[Metric]:
 
 def build_admission_metrics(pools: Iterable[Pool]) -> list[Metric]:
     """Return how full the pools of a daemon are, and which callers were refused."""
-    capacity = build_gauge("admission_capacity", "Capacity of a pool.", (), ["pool"])
-    used = build_gauge("admission_used", "What a class of callers holds of a pool.", (), ["pool", "class"])
+    capacities, used, refusals = Counter[tuple[str, ...]](), Counter[tuple[str, ...]](), Counter[tuple[str, ...]]()
+    for pool in pools:
+        capacities[pool.name,] += pool.capacity
+        for caller_class in CallerClass:
+            used[pool.name, caller_class.name.lower()] += pool.used_by_class[caller_class]
+        # A copy, because another thread may own the pool.
+        for principal, count in dict(pool.refusals).items():
+            refusals[pool.name, principal.caller_class.name.lower(), principal.name] += count
     refused = CounterMetricFamily(
         "quiesce_admission_refused", "Refusals and evictions by pool and caller.", labels=["pool", "class", "caller"]
     )
-    for pool in pools:
-        capacity.add_metric([pool.name], pool.capacity)
-        for caller_class in CallerClass:
-            used.add_metric([pool.name, caller_class.name.lower()], pool.used_by_class[caller_class])
-        # A copy, because another thread may own the pool.
-        for principal, count in dict(pool.refusals).items():
-            refused.add_metric([pool.name, principal.caller_class.name.lower(), principal.name], count)
-    return [capacity, used, refused]
+    for labels, count in refusals.items():
+        refused.add_metric(labels, count)
+    return [
+        build_gauge("admission_capacity", "Capacity of a pool.", capacities.items(), ["pool"]),
+        build_gauge("admission_used", "What a class of callers holds of a pool.", used.items(), ["pool", "class"]),
+        refused,
+    ]
 
 
 class _EventLoopCollector(Collector):
     def __init__(self, collect: Callable[[], Awaitable[list[Metric]]]) -> None:
         self._collect = collect
         self._loop = asyncio.get_running_loop()
+        # Requests that overlap share one collection, so that many of them do not keep the daemon busy.
+        self._collection: concurrent.futures.Future[list[Metric]] | None = None
+        self._lock = threading.Lock()
 
     def collect(self) -> Iterable[Metric]:
         """Return the current metrics. If the daemon is too slow, the request fails, and Prometheus reports it."""
@@ -93,7 +103,11 @@ class _EventLoopCollector(Collector):
             async with asyncio.timeout(_COLLECT_TIMEOUT_S):
                 return await self._collect()
 
-        metrics = asyncio.run_coroutine_threadsafe(collect_with_timeout(), self._loop).result(_COLLECT_TIMEOUT_S + 1)
+        with self._lock:
+            if self._collection is None or self._collection.done():
+                self._collection = asyncio.run_coroutine_threadsafe(collect_with_timeout(), self._loop)
+            collection = self._collection
+        metrics = [*collection.result(_COLLECT_TIMEOUT_S + 1)]
         if expires_ms := read_certificate_expiry().chain_expires_ms:
             help_text = "When the certificate of this daemon expires, or its authority if that is earlier."
             metrics.append(build_unlabeled_gauge(CERTIFICATE_EXPIRES, help_text, expires_ms / 1000))
@@ -105,58 +119,48 @@ class _EventLoopCollector(Collector):
 
 
 class _MetricsServer(ThreadingMixIn, WSGIServer):
-    """Runs one thread for each connection, and limits the number of connections."""
+    """Runs one thread for each connection. Until its request has arrived, a connection can be evicted."""
 
     daemon_threads = True
     request_queue_size = 128
 
     def __init__(self, host: str, port: int) -> None:
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        # Connections whose request has not been read, the oldest first.
-        self._idle_connections: list[socket.socket] = []
-        self._active_connections: set[socket.socket] = set()
+        self.connections = AdmissionController(host).create_pool(
+            "metrics_connections", METRICS_CONNECTIONS, stranger_share=1
+        )
+        self._slots: dict[socket.socket, Slot] = {}
         self._lock = threading.Lock()
         super().__init__((host, port), _MetricsHandler)
 
-    def process_request(self, request: Any, client_address: Any) -> None:
-        with self._lock:
-            self._idle_connections.append(request)
-            if len(self._idle_connections) > METRICS_CONNECTIONS:
-                # Prefer one that has really sent nothing: the thread of another may not have had its turn.
-                evicted = next(
-                    (connection for connection in self._idle_connections if not _has_data(connection)),
-                    self._idle_connections[0],
-                )
-                self._idle_connections.remove(evicted)
-                # The thread of this connection closes the socket.
-                with contextlib.suppress(OSError):
-                    evicted.shutdown(socket.SHUT_RDWR)
-        super().process_request(request, client_address)
+    def verify_request(self, request: Any, client_address: Any) -> bool:
+        """Return whether a new connection gets a slot, and so a thread."""
+        with self._lock, contextlib.suppress(ServerOverloaded):
+            stranger = Principal.from_address(client_address[0])
+            self._slots[request] = self.connections.acquire(stranger, evict=partial(_shut_down_socket, request))
+        return request in self._slots
 
-    def try_admit_request(self, request: socket.socket) -> bool:
-        """Return whether a request that has begun is answered; False if too many are being answered."""
-        with self._lock, contextlib.suppress(ValueError):
-            self._idle_connections.remove(request)
-            if len(self._active_connections) < METRICS_CONNECTIONS:
-                self._active_connections.add(request)
-                return True
-        return False
+    def begin_answer(self, request: socket.socket) -> bool:
+        """Keep the slot of a connection until its thread ends. Return False if it was evicted already."""
+        with self._lock:
+            slot = self._slots[request]
+            slot.evict = None
+            return bool(slot.amount)
 
     def shutdown_request(self, request: Any) -> None:
-        with self._lock, contextlib.suppress(ValueError):
-            self._active_connections.discard(request)
-            self._idle_connections.remove(request)
+        with self._lock:
+            if (slot := self._slots.pop(request, None)) is not None:
+                slot.release()
         super().shutdown_request(request)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
         """Print nothing if a client has disconnected."""
 
 
-def _has_data(connection: socket.socket) -> bool:
-    # Not `select`, which cannot watch file descriptors above 1,023.
-    poller = select.poll()
-    poller.register(connection, select.POLLIN)
-    return bool(poller.poll(0))
+def _shut_down_socket(connection: socket.socket) -> None:
+    """Wake the thread of a connection, which then closes the socket."""
+    with contextlib.suppress(OSError):
+        connection.shutdown(socket.SHUT_RDWR)
 
 
 class _MetricsHandler(WSGIRequestHandler):
@@ -164,8 +168,8 @@ class _MetricsHandler(WSGIRequestHandler):
     timeout = 10
 
     def parse_request(self) -> bool:
-        """Called when the first line has arrived. Return False to close the connection."""
-        return cast("_MetricsServer", self.server).try_admit_request(self.connection) and super().parse_request()
+        """Read the header of a request. Return False to close the connection."""
+        return super().parse_request() and cast("_MetricsServer", self.server).begin_answer(self.connection)
 
     def log_message(self, *_: object) -> None:
         """Print nothing."""
@@ -187,7 +191,10 @@ def _add_health_probes(metrics_app: Any, is_ready: Callable[[], bool]) -> Any:
 
 @contextlib.contextmanager
 def serve_metrics(
-    address: str, collect: Callable[[], Awaitable[list[Metric]]], is_ready: Callable[[], bool]
+    address: str,
+    collect: Callable[[], Awaitable[list[Metric]]],
+    is_ready: Callable[[], bool],
+    list_pools: Callable[[], Iterable[Pool]] = tuple,
 ) -> Iterator[int]:
     """Serve metrics and probes at `host:port` while the block runs, and yield the port.
 
@@ -197,6 +204,7 @@ def serve_metrics(
         address: the address.
         collect: returns the metrics.
         is_ready: returns whether the daemon serves clients. It is called in another thread.
+        list_pools: returns the pools of the daemon, whose metrics are added.
 
     Raises:
         AddressInUse: the address is in use, or does not belong to this machine.
@@ -205,12 +213,16 @@ def serve_metrics(
         yield 0
         return
     host, port = split_address(address)
-    registry = CollectorRegistry()
-    registry.register(_EventLoopCollector(collect))
     try:
         server = _MetricsServer(host, port)
     except OSError as error:
         raise AddressInUse(address=address, detail=error.strerror or str(error)) from error
+
+    async def collect_with_pools() -> list[Metric]:
+        return [*await collect(), *build_admission_metrics([*list_pools(), server.connections])]
+
+    registry = CollectorRegistry()
+    registry.register(_EventLoopCollector(collect_with_pools))
     server.set_app(_add_health_probes(make_wsgi_app(registry), is_ready))
     threading.Thread(target=server.serve_forever, name="metrics", daemon=True).start()
     try:

@@ -203,12 +203,13 @@ class HeapTrimmer:
                 await asyncio.to_thread(self.release_free_memory)
                 # The rest is in use, so look again only after further growth.
                 current_bytes = baseline_bytes = read_resident_bytes()
-            baseline_bytes = min(baseline_bytes, current_bytes)
+            baseline_bytes = min(baseline_bytes, current_bytes or baseline_bytes)
 
 
 def read_resident_bytes(status_file: Path = _PROC_STATUS) -> int:
     """Return the memory of this process in bytes, without mapped files; 0 if the system does not report it."""
-    if status_file.exists():
+    # The process may have no free file descriptor. That must not end it.
+    with contextlib.suppress(OSError):
         for line in status_file.read_text().splitlines():
             if line.startswith("RssAnon:"):
                 return int(line.split()[1]) * 1024

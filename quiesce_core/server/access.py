@@ -72,6 +72,8 @@ from quiesce_core.server.calls import Context, get_peer_host
 from quiesce_core.server.shares import CallerClass, Principal
 
 Rights = frozenset[Right.ValueType]
+# Returns the context manager in which the cluster is asked about the token of a call.
+TokenCheckLimit = Callable[[Context], AbstractContextManager[object]]
 
 ALL_RIGHTS: Rights = frozenset(Right.values()) - {RIGHT_UNSPECIFIED}
 ROLE_RIGHTS: Mapping[Role.ValueType, Rights] = {
@@ -273,6 +275,7 @@ class Authorizer:
     Attributes:
         authenticate_user: returns the user of a token, or raises NotAuthenticated. Its second argument says whether a
             majority must have confirmed the token recently. Until it is set, only daemons may call.
+        find_cached_user: the same without a question to the cluster. It returns None if one is needed.
     """
 
     def __init__(self, authorities: Callable[[], bytes]) -> None:
@@ -280,6 +283,7 @@ class Authorizer:
         # The daemon must run it. Until then, it keeps the first entries.
         self.audit = AuditTrail()
         self.authenticate_user: Callable[[str, bool], Awaitable[Caller]] | None = None
+        self.find_cached_user: Callable[[str, bool], Caller | None] = lambda _, __: None
         # The error for users until then.
         self.not_ready_error: QuiesceError = NoLeader()
         # Signed tokens that were verified, with the time of their next verification in Unix seconds.
@@ -300,7 +304,7 @@ class Authorizer:
             # At the same time, because each one may wait for a majority that does not answer.
             await asyncio.gather(*(stream.reauthorize() for stream in [*self.streams]))
 
-    async def authenticate_caller(self, context: Context, *, confirmed: bool) -> Caller:
+    async def authenticate_caller(self, context: Context, limit: TokenCheckLimit, *, confirmed: bool) -> Caller:
         """Return the caller of a call. `confirmed`: a majority must have confirmed a user's token recently.
 
         Raises:
@@ -315,7 +319,10 @@ class Authorizer:
             return self._authenticate_daemon(token)
         if self.authenticate_user is None:
             raise type(self.not_ready_error)(**self.not_ready_error.fields)
-        return await self.authenticate_user(token, confirmed)
+        if (caller := self.find_cached_user(token, confirmed)) is not None:
+            return caller
+        with limit(context):
+            return await self.authenticate_user(token, confirmed)
 
     def _authenticate_daemon(self, token: str) -> Caller:
         cached = self._token_cache.get(token)
@@ -403,26 +410,32 @@ class MethodAccess:
         return self._required_right != RIGHT_UNSPECIFIED
 
     @property
+    def is_public(self) -> bool:
+        """Whether this method needs no token."""
+        return self._required_right == RIGHT_PUBLIC
+
+    @property
     def is_mutating(self) -> bool:
         """Whether a call of this method may change something."""
         return self._required_right not in (RIGHT_READ, RIGHT_MONITOR) or self._method == _COMBINE_METHOD
 
-    async def authorize_call(self, context: Context) -> None:
-        """Find the caller, and check its right, before the request is read.
+    async def authorize_call(self, context: Context, limit: TokenCheckLimit = nullcontext) -> Caller | None:
+        """Find the caller, and check its right, before the request is read. None: there is no guard, or no need for it.
 
         Raises:
             NotAuthenticated: there is no valid token.
             NotAllowed: the caller lacks the right.
         """
         if self._authorizer is None or self._required_right == RIGHT_PUBLIC:
-            return
+            return None
         try:
-            caller = await self._authorizer.authenticate_caller(context, confirmed=self.needs_confirmed_token)
+            caller = await self._authorizer.authenticate_caller(context, limit, confirmed=self.needs_confirmed_token)
             caller.require_right(self._required_right)
         except (NotAuthenticated, NotAllowed) as error:
             self._log_refusal(context, error)
             raise
         CALLER.set(caller)
+        return caller
 
     def track_stream(self, context: Context) -> AbstractContextManager[None]:
         """Return the context manager for a call that streams and was admitted."""

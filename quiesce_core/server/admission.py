@@ -1,18 +1,16 @@
-"""Limits the requests that a server accepts and the answers that it has not sent yet, for every method.
+"""The path of every gRPC call, from its arrival to its answer: who calls, a slot, the request, the handler.
 
 gRPC reads a whole request before it calls the handler. A limit in the handler is therefore too late: the large batches
 of a thousand callers are in memory by then. So the intake registers every handler as a streaming handler, which makes
-no difference on the wire. It reads a request only when it has a free place. Before it parses the request, it checks the
-size and the number of elements.
+no difference on the wire. Each check comes before the work that it limits:
 
-`AdmissionControl` has the path of a call from its arrival to its answer. Handlers raise QuiesceErrors, and the intake
-sends them.
+1. The token and the right of the caller (`access.py`). They give the principal.
+2. A slot in the principal's share of the calls (`shares.py`).
+3. A slot in which the request is read (`receiving.py`).
+4. The size of the request and the number of its elements. Only then is it parsed.
 
-Callers say how large an answer may be. By default, gRPC clients accept 4 MiB. `paginate` fits a list into that.
-
-`ReceiveSlots` ensures that no connection delays the others. The size of a request is unknown until it has arrived. But
-a small request arrives together with its call. A request that takes longer than LATE_AFTER_S is called late: it is
-large, the network is slow, or it never comes.
+Handlers raise QuiesceErrors, and the intake sends them. Callers say how large an answer may be. By default, gRPC
+clients accept 4 MiB. `paginate` fits a list into that.
 """
 
 from __future__ import annotations
@@ -20,10 +18,9 @@ from __future__ import annotations
 import asyncio
 import inspect
 import time
-from collections import Counter, deque
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
-from contextlib import aclosing, suppress
-from typing import Any, NamedTuple, Protocol, TypeVar, cast
+from contextlib import aclosing, contextmanager, nullcontext
+from typing import Any, Protocol, TypeVar, cast
 
 import grpc
 import grpc.aio
@@ -33,22 +30,20 @@ from google.protobuf.message import DecodeError, Message
 from quiesce.errors import DeadlineExceeded, InvalidRequest, MaxResponseBytesExceeded, QuiesceError, RequestTooLarge
 from quiesce.limits import (
     IN_FLIGHT_RESPONSES_BYTES,
-    LATE_REQUESTS,
     MESSAGE_BYTES,
-    RECEIVE_SLOTS,
-    RECEIVE_SLOTS_PER_CONNECTION,
-    RECEIVE_SLOTS_SUSPECT,
+    OPEN_REQUESTS_BYTES,
     REQUEST_BYTES,
     REQUEST_BYTES_BY_METHOD,
     REQUEST_ELEMENTS,
     REQUEST_STREAMS,
     REQUEST_TEXT,
     RESPONSE_BYTES,
+    TOKEN_CHECKS,
 )
 from quiesce.rpc.error_status import abort_call, to_grpc_status
 from quiesce_core._native import MessageShape
 from quiesce_core.server.access import Authorizer, MethodAccess
-from quiesce_core.server.calls import Context
+from quiesce_core.server.calls import Context, get_peer_host
 from quiesce_core.server.measurements import (
     IS_CLIENT_CALL,
     MethodCounts,
@@ -56,35 +51,52 @@ from quiesce_core.server.measurements import (
     RequestCounts,
     is_client_request,
 )
+from quiesce_core.server.receiving import RequestReader
+from quiesce_core.server.shares import (
+    OWN_WORK,
+    PRINCIPAL,
+    SOLE_USER,
+    AdmissionController,
+    CallerClass,
+    EvictableBlock,
+    Pool,
+    Principal,
+    Slot,
+)
 
 AdmissionCheck = Callable[[Context], None] | None
 Item = TypeVar("Item", bound=Message)
-# Smaller answers are not counted, because those of all open calls together take no more memory than a few large ones.
-SMALL_RESPONSE_BYTES = 32 << 10
+# Smaller messages are not counted, because those of all open calls together take no more memory than a few large ones.
+_SMALL_MESSAGE_BYTES = 32 << 10
 # The number of methods whose handlers are cached. A service that refuses every call accepts any name of a method.
 _HANDLER_CACHE_SIZE = 1_000
-LATE_AFTER_S = 0.25
-# A late request is given up if it has not arrived after this time.
-RECEIVE_TIMEOUT_S = 30.0
-# A call is refused if it waits longer than this until its request can be read.
-SLOT_TIMEOUT_S = 5.0
-# After a late request, its connection counts as doubtful for this time.
-SLOW_PENALTY_S = 5.0
 # A stream of answers ends if its caller reads nothing for this time.
 STALL_S = 60.0
 _IDLE_POLL_S = 0.01
+# The first bytes of gzip and of deflate. As a tag, they are invalid, or mean field 15, which no request begins with.
+_COMPRESSED_PREFIXES = (b"\x1f\x8b", b"\x78\x01", b"\x78\x5e", b"\x78\x9c", b"\x78\xda")
 _clock = time.monotonic
 
 
-class AdmissionControl:
-    """Add servicers to an intake instead of the server, so that their calls are limited.
+class ServerPools:
+    """The pools that all services of a gRPC server share."""
+
+    def __init__(self, admission: AdmissionController) -> None:
+        self.token_checks = admission.create_pool("token_checks", TOKEN_CHECKS, stranger_share=1)
+        self.reader = RequestReader(admission)
+        self.request_streams = admission.create_pool("request_streams", REQUEST_STREAMS)
+        self.request_bytes = admission.create_pool("request_bytes", OPEN_REQUESTS_BYTES)
+        self.response_bytes = admission.create_pool("response_bytes", IN_FLIGHT_RESPONSES_BYTES)
+
+
+class Intake:
+    """Add servicers to an intake instead of the server, so that their calls are admitted.
 
     Args:
         server: the server that gets the handlers.
+        pools: the other pools of the server.
+        calls: the open calls of these services. A call stays open until its caller has received the answer.
         authorizer: checks who calls. None: everybody may call everything.
-        max_calls: the maximum number of open calls, and also of calls whose request has not arrived. A call stays open
-            until its caller has received the answer.
-        refusal: creates the error for a call above the limit, given the number of open calls.
         admit: functions by the full name of a method, `/package.Service/Method`. They are called before the request is
             read, and raise an error if the method would refuse it anyway.
         packed: the full names of the methods whose handlers return serialized answers.
@@ -96,9 +108,9 @@ class AdmissionControl:
     def __init__(
         self,
         server: grpc.aio.Server,
+        pools: ServerPools,
+        calls: Pool,
         *,
-        max_calls: int,
-        refusal: Callable[[int], QuiesceError],
         authorizer: Authorizer | None = None,
         admit: Mapping[str, Callable[[Context], None]] | None = None,
         packed: Container[str] = (),
@@ -106,19 +118,13 @@ class AdmissionControl:
         requests: RequestCounts | None = None,
     ) -> None:
         self._server = server
+        self._pools = pools
+        self.calls = calls
         self._authorizer = authorizer
         self._admission_checks = dict(admit or {})
         self._packed_methods = packed
         self._latencies = dict(latencies or {})
         self._requests = requests or RequestCounts()
-        self._max_calls = max_calls
-        self._make_overload_error = refusal
-        self.open_calls: set[Context] = set()
-        # Calls whose request has not arrived.
-        self.unread_calls = CallLimit(max_calls)
-        self.receive_slots = ReceiveSlots()
-        self.streams = CallLimit(REQUEST_STREAMS)
-        self.unsent_response_bytes = 0
 
     @property
     def as_server(self) -> grpc.aio.Server:
@@ -135,16 +141,18 @@ class AdmissionControl:
     async def wait_until_idle(self, timeout_s: float) -> bool:
         """Wait until no call is open. Return False if one still is after `timeout_s` seconds."""
         deadline_s = _clock() + timeout_s
-        while self.open_calls and _clock() < deadline_s:  # noqa: ASYNC110 - a daemon waits for this once, when it stops
+        while self.calls.used and _clock() < deadline_s:  # noqa: ASYNC110 - a daemon waits for this once, when it stops
             await asyncio.sleep(_IDLE_POLL_S)
-        return not self.open_calls
+        return not self.calls.used
 
     def wrap_with_limits(self, method: str, handler: Any) -> Any:
         """Return the handler of a method behind the limits."""
         access = MethodAccess(self._authorizer, method)
         admit = self._admission_checks.get(method)
-        serializers = {
-            "request_deserializer": make_bounded_parser(method, handler.request_deserializer),
+        parse = make_bounded_parser(method, handler.request_deserializer)
+        serializers: dict[str, Any] = {
+            # The intake reads a single request itself, and needs its size.
+            "request_deserializer": parse if handler.request_streaming else lambda data: (parse(data), len(data)),
             "response_serializer": None if method in self._packed_methods else handler.response_serializer,
         }
         call = access.wrap_with_audit(
@@ -169,19 +177,20 @@ class AdmissionControl:
         self, handler: Callable[[Any, Context], Any], access: MethodAccess, admit: AdmissionCheck
     ) -> Callable[..., Any]:
         async def handle_unary_call(_: object, context: Context) -> Any:
-            request = response = None
+            request = response = slot = None
             try:
-                request = await self._admit_and_read_request(context, access, admit)
-                IS_CLIENT_CALL.set(is_client_request(request))
+                slot = await self._admit_call(context, access, self.calls)
+                request = await self._read_request(context, access, admit, slot)
                 # The handler may change the request.
                 limit = get_max_response_bytes(request)
                 response = await handler(request, context)
-                size = _check_response_size(response, limit)
-                if size <= SMALL_RESPONSE_BYTES or self._try_reserve_response_bytes(context, size):
-                    return response
-                status = to_grpc_status(self._make_overload_error(len(self.open_calls)))
+                _hold_message(self._pools.response_bytes, context, _check_response_size(response, limit))
             except QuiesceError as error:
                 status = to_grpc_status(error)
+            else:
+                return response
+            finally:
+                _release_if_stranger(slot)
             request = response = None
             return await abort_call(context, status)
 
@@ -190,18 +199,24 @@ class AdmissionControl:
     def _wrap_server_stream_handler(
         self, handler: Callable[[Any, Context], Any], access: MethodAccess, admit: AdmissionCheck
     ) -> Callable[..., Any]:
+        # Such a stream may last for hours. A change is never evicted, because its error says that nothing was applied.
+        is_evictable = access.is_public or not access.is_mutating
+
         async def handle_server_stream(_: object, context: Context) -> None:
-            responses = None
+            responses = slot = None
             try:
-                request = await self._admit_and_read_request(context, access, admit)
+                slot = await self._admit_call(context, access, self.calls)
+                request = await self._read_request(context, access, admit, slot)
                 limit = get_max_response_bytes(request)
-                with access.track_stream(context):
+                with access.track_stream(context), EvictableBlock(slot) if is_evictable else nullcontext():
                     responses = handler(request, context)
                     del request
                     await _send_responses(context, responses, limit)
                 return
             except QuiesceError as error:
                 status = to_grpc_status(error)
+            finally:
+                _release_if_stranger(slot)
             del responses
             await abort_call(context, status)
 
@@ -210,76 +225,82 @@ class AdmissionControl:
     def _wrap_client_stream_handler(
         self, handler: Callable[[Any, Context], Any], access: MethodAccess
     ) -> Callable[..., Any]:
-        """Limit the calls that stream requests, because each of them may have a message in flight for any time."""
+        """These calls have a small pool of their own, because each may have a message in flight for any time."""
 
         async def handle_client_stream(requests: Any, context: Context) -> Any:
-            scope = asyncio.timeout(None)
             try:
-                async with scope:
-                    self.streams.add_call(scope, context.peer())
-                    await access.authorize_call(context)
-                    with access.track_stream(context):
-                        response = handler(requests, context)
-                        if inspect.isasyncgen(response):
-                            return await _send_responses(context, response, RESPONSE_BYTES)
-                        return await response
-            except TimeoutError:
-                if not scope.expired():
-                    raise
-                status = to_grpc_status(self._make_overload_error(len(self.open_calls)))
+                slot = await self._admit_call(context, access, self._pools.request_streams)
+                with slot, access.track_stream(context), EvictableBlock(slot):
+                    response = handler(requests, context)
+                    if inspect.isasyncgen(response):
+                        return await _send_responses(context, response, RESPONSE_BYTES)
+                    return await response
             except QuiesceError as error:
                 status = to_grpc_status(error)
-            finally:
-                self.streams.pop(scope, None)
             return await abort_call(context, status)
 
         return handle_client_stream
 
-    async def _admit_and_read_request(self, context: Context, access: MethodAccess, admit: AdmissionCheck) -> Any:
-        """Return the request of a call as soon as there is a free place for it.
+    async def _admit_call(self, context: Context, access: MethodAccess, pool: Pool) -> Slot:
+        """Find the principal of a call, and return its slot. The slot is released when the call has ended.
 
         Raises:
-            QuiesceError: there is no free place, or the call is not admitted. The request was not read.
+            NotAuthenticated, NotAllowed: the caller may not call the method.
+            QuiesceError: the principal has used up its share.
+        """
+        if access.is_public:
+            principal = Principal.from_address(get_peer_host(context))
+        else:
+            caller = await access.authorize_call(context, self._limit_token_check)
+            principal = SOLE_USER if caller is None else caller.principal
+        PRINCIPAL.set(principal)
+        slot = pool.acquire(principal, connection=context.peer())
+        context.add_done_callback(cast("Any", slot.release))
+        return slot
+
+    @contextmanager
+    def _limit_token_check(self, context: Context) -> Iterator[None]:
+        """Count a call as that of a stranger while the cluster is asked about its token."""
+        stranger = Principal.from_address(get_peer_host(context))
+        with self._pools.token_checks.acquire(stranger, connection=context.peer()) as slot, EvictableBlock(slot):
+            yield
+
+    async def _read_request(self, context: Context, access: MethodAccess, admit: AdmissionCheck, slot: Slot) -> Any:
+        """Return the request of an admitted call. Until it has arrived, the call can be evicted.
+
+        Raises:
+            QuiesceError: the principal has used up its share, or `admit` refuses the call.
             NotAllowed: the caller may call the method, but not with this request.
             InvalidRequest: the call has no request.
         """
-        if len(self.open_calls) >= self._max_calls:
-            raise self._make_overload_error(len(self.open_calls))
-        await access.authorize_call(context)
         if admit is not None:
             admit(context)
-        connection, slots = context.peer(), self.receive_slots
-        try:
-            async with asyncio.timeout(None) as scope:
-                self.unread_calls.add_call(scope, connection)
-                try:
-                    if not slots.try_acquire(scope, connection):
-                        await slots.wait_for_slot(scope, connection)
-                    request = await context.read()
-                finally:
-                    slots.release_slot(scope)
-                    self.unread_calls.pop(scope, None)
-        except TimeoutError:
-            raise self._make_overload_error(len(self.open_calls)) from None
-        self.open_calls.add(context)
-        context.add_done_callback(cast("Any", self.open_calls.discard))
-        if request is grpc.aio.EOF:
+        with EvictableBlock(slot) as call:
+            message = await self._pools.reader.read_request(context, call)
+        if message is grpc.aio.EOF:
             # If the request was too large, gRPC has already reported that.
             raise InvalidRequest(detail="the call has no request message")
+        request, size_bytes = message
         access.authorize_request(request, context)
+        if not is_client_request(request):
+            IS_CLIENT_CALL.set(False)
+            if slot.principal == SOLE_USER:
+                # Also without certificates, an application that leaks views must not stop the coordinator.
+                PRINCIPAL.set(OWN_WORK)
+        _hold_message(self._pools.request_bytes, context, size_bytes)
         return request
 
-    def _try_reserve_response_bytes(self, context: Context, size_bytes: int) -> bool:
-        """Return whether a large answer may be sent, and count it until it is sent."""
-        if self.unsent_response_bytes and self.unsent_response_bytes + size_bytes > IN_FLIGHT_RESPONSES_BYTES:
-            return False
-        self.unsent_response_bytes += size_bytes
 
-        def release_response_bytes(_: Context) -> None:
-            self.unsent_response_bytes -= size_bytes
+def _hold_message(pool: Pool, context: Context, size_bytes: int) -> None:
+    """Count the memory of a large message until its call has ended. Raises the error of the pool."""
+    if size_bytes > _SMALL_MESSAGE_BYTES:
+        context.add_done_callback(cast("Any", pool.acquire(PRINCIPAL.get(), size_bytes).release))
 
-        context.add_done_callback(cast("Any", release_response_bytes))
-        return True
+
+def _release_if_stranger(slot: Slot | None) -> None:
+    """Do not wait until a stranger has read its small answer: it could refuse to, and keep the slot for ever."""
+    if slot is not None and slot.principal.caller_class == CallerClass.STRANGER:
+        slot.release()
 
 
 async def _send_responses(context: Context, responses: Any, max_bytes: int) -> None:
@@ -350,8 +371,8 @@ def paginate(request: PagedRequest, items: Iterable[Item], get_name: Callable[[I
 class _LimitedHandlers(grpc.GenericRpcHandler):
     """Puts the handlers of a service behind an intake."""
 
-    def __init__(self, admission_control: AdmissionControl, handlers: grpc.GenericRpcHandler) -> None:
-        self._admission_control = admission_control
+    def __init__(self, intake: Intake, handlers: grpc.GenericRpcHandler) -> None:
+        self._intake = intake
         self._handlers = handlers
         self._cache: dict[str, Any] = {}
 
@@ -363,175 +384,10 @@ class _LimitedHandlers(grpc.GenericRpcHandler):
             if handler is None:
                 # Do not cache this, because callers can invent any number of names.
                 return None
-            limited_handler = self._admission_control.wrap_with_limits(method, handler)
+            limited_handler = self._intake.wrap_with_limits(method, handler)
             if len(self._cache) < _HANDLER_CACHE_SIZE:
                 self._cache[method] = limited_handler
         return limited_handler
-
-
-class CallLimit(dict[asyncio.Timeout, str]):
-    """A limited number of calls: the connection of each, by the timeout that can end the call."""
-
-    def __init__(self, maximum: int) -> None:
-        super().__init__()
-        self._maximum = maximum
-
-    def add_call(self, scope: asyncio.Timeout, connection: str) -> None:
-        """Count a new call. Above the limit, the newest call of the connection with the most calls ends."""
-        self[scope] = connection
-        if len(self) > self._maximum:
-            calls_by_connection = Counter(self.values())
-            evicted = max(reversed(self), key=lambda call_scope: calls_by_connection[self[call_scope]])
-            del self[evicted]
-            if not evicted.expired():
-                evicted.reschedule(asyncio.get_running_loop().time())
-
-
-class _SlotPool:
-    """A number of places, and the calls that wait for one, by connection."""
-
-    def __init__(self, slot_count: int) -> None:
-        self.free_slots = slot_count
-        self.waiting: dict[str, deque[asyncio.Future[_SlotPool]]] = {}
-
-
-class _ReceiveSlot(NamedTuple):
-    connection: str
-    pool: _SlotPool
-    acquired_s: float
-
-
-class ReceiveSlots:
-    """The places in which requests are read. A waiting call takes no more memory than its HTTP/2 window.
-
-    A late request leaves its place. For some time its connection is doubtful. Doubtful connections have separate
-    places, so that they do not delay the others.
-    """
-
-    def __init__(self) -> None:
-        self.late = CallLimit(LATE_REQUESTS)
-        self._normal_pool, self._slow_pool = _SlotPool(RECEIVE_SLOTS), _SlotPool(RECEIVE_SLOTS_SUSPECT)
-        self._slow_until: dict[str, float] = {}
-        self.in_use: dict[asyncio.Timeout, _ReceiveSlot] = {}
-        # The number of places that each connection has taken.
-        self._slots_by_connection: dict[str, int] = {}
-        # One timer finds the late ones among all requests. It runs while requests are being read.
-        self._timer: asyncio.TimerHandle | None = None
-
-    def try_acquire(self, scope: asyncio.Timeout, connection: str) -> bool:
-        """Take a place for a call, if one is free."""
-        pool = self._select_pool(connection) if self._slow_until else self._normal_pool
-        if (
-            not pool.free_slots
-            or connection in pool.waiting
-            or self._slots_by_connection.get(connection, 0) >= RECEIVE_SLOTS_PER_CONNECTION
-        ):
-            return False
-        self._reserve_slot(pool, connection)
-        self._start_slot_timer(scope, connection, pool)
-        return True
-
-    async def wait_for_slot(self, scope: asyncio.Timeout, connection: str) -> None:
-        """Wait for a place. Connections take turns.
-
-        Raises:
-            TimeoutError: no place became free in time.
-        """
-        waiter: asyncio.Future[_SlotPool] = asyncio.get_running_loop().create_future()
-        self._select_pool(connection).waiting.setdefault(connection, deque()).append(waiter)
-        try:
-            async with asyncio.timeout(SLOT_TIMEOUT_S):
-                pool = await waiter
-        except BaseException:
-            if waiter.done() and not waiter.cancelled():
-                self._return_slot_to_pool(waiter.result(), connection)
-            else:
-                self._remove_waiter(waiter, connection)
-            raise
-        self._start_slot_timer(scope, connection, pool)
-
-    def release_slot(self, scope: asyncio.Timeout) -> None:
-        """Free the place of a call, if it has one."""
-        if (slot := self.in_use.pop(scope, None)) is not None:
-            self._return_slot_to_pool(slot.pool, slot.connection)
-        elif self.late:
-            self.late.pop(scope, None)
-
-    def _select_pool(self, connection: str) -> _SlotPool:
-        is_slow = self._slow_until.get(connection, 0.0) > asyncio.get_running_loop().time()
-        return self._slow_pool if is_slow else self._normal_pool
-
-    def _reserve_slot(self, pool: _SlotPool, connection: str) -> None:
-        pool.free_slots -= 1
-        self._slots_by_connection[connection] = self._slots_by_connection.get(connection, 0) + 1
-
-    def _start_slot_timer(self, scope: asyncio.Timeout, connection: str, pool: _SlotPool) -> None:
-        loop = asyncio.get_running_loop()
-        self.in_use[scope] = _ReceiveSlot(connection, pool, loop.time())
-        if self._timer is None:
-            self._timer = loop.call_later(LATE_AFTER_S, self._detect_late_requests)
-
-    def _return_slot_to_pool(self, pool: _SlotPool, connection: str) -> None:
-        pool.free_slots += 1
-        self._slots_by_connection[connection] -= 1
-        if not self._slots_by_connection[connection]:
-            del self._slots_by_connection[connection]
-        if self._normal_pool.waiting or self._slow_pool.waiting:
-            self._grant_slots_to_waiters(self._normal_pool)
-            self._grant_slots_to_waiters(self._slow_pool)
-
-    def _grant_slots_to_waiters(self, pool: _SlotPool) -> None:
-        """Give the free places of a lane to waiting calls."""
-        while pool.free_slots:
-            eligible = (
-                peer for peer in pool.waiting if self._slots_by_connection.get(peer, 0) < RECEIVE_SLOTS_PER_CONNECTION
-            )
-            if (connection := next(eligible, None)) is None:
-                return
-            waiters = pool.waiting.pop(connection)
-            waiter = waiters.popleft()
-            if waiters:
-                # Now it is the turn of the other connections.
-                pool.waiting[connection] = waiters
-            if not waiter.done():
-                self._reserve_slot(pool, connection)
-                waiter.set_result(pool)
-
-    def _remove_waiter(self, waiter: asyncio.Future[_SlotPool], connection: str) -> None:
-        """Remove a call that has stopped waiting."""
-        for pool in (self._normal_pool, self._slow_pool):
-            waiters = pool.waiting.get(connection, deque())
-            with suppress(ValueError):
-                waiters.remove(waiter)
-                if not waiters:
-                    del pool.waiting[connection]
-
-    # --- late requests
-
-    def _detect_late_requests(self) -> None:
-        """Find the requests that take long, and look again when the next one would."""
-        loop = asyncio.get_running_loop()
-        now, self._timer = loop.time(), None
-        if overdue := [scope for scope, slot in self.in_use.items() if slot.acquired_s + LATE_AFTER_S <= now]:
-            # If the loop was busy all the time, they may have arrived. Their readers must get the chance to run first.
-            self._timer = loop.call_later(LATE_AFTER_S / 10, self._demote_late_requests, overdue)
-        elif self.in_use:
-            oldest_s = min(slot.acquired_s for slot in self.in_use.values())
-            self._timer = loop.call_later(oldest_s + LATE_AFTER_S - now, self._detect_late_requests)
-
-    def _demote_late_requests(self, scopes: list[asyncio.Timeout]) -> None:
-        """Take away the places of late requests, and doubt their connections. If too many are late, some are ended."""
-        now = asyncio.get_running_loop().time()
-        self._slow_until = {connection: until for connection, until in self._slow_until.items() if until > now}
-        for scope in scopes:
-            if (slot := self.in_use.pop(scope, None)) is not None:
-                self._slow_until[slot.connection] = now + SLOW_PENALTY_S
-                if waiters := self._normal_pool.waiting.pop(slot.connection, None):
-                    self._slow_pool.waiting.setdefault(slot.connection, deque()).extend(waiters)
-                scope.reschedule(now + RECEIVE_TIMEOUT_S)
-                self.late.add_call(scope, slot.connection)
-                self._return_slot_to_pool(slot.pool, slot.connection)
-        self._detect_late_requests()
 
 
 def make_bounded_parser(method: str, parse: Callable[[bytes], Any] | None) -> Callable[[bytes], Any]:
@@ -550,6 +406,9 @@ def make_bounded_parser(method: str, parse: Callable[[bytes], Any] | None) -> Ca
     def parse_within_limits(data: bytes) -> Any:
         if len(data) > limit:
             raise RequestTooLarge(method=method, limit=limit, unit="bytes")
+        # gRPC would unpack it before any check: a few kilobytes can become MESSAGE_BYTES. See SERVER_OPTIONS.
+        if data.startswith(_COMPRESSED_PREFIXES):
+            raise InvalidRequest(detail=f"the request to {method} is compressed. Turn off compression in the client")
         try:
             # An element takes at least one byte, so shorter requests need not be counted.
             if len(data) > REQUEST_ELEMENTS and shape is not None and shape.exceeds(data, REQUEST_ELEMENTS):

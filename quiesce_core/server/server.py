@@ -15,12 +15,13 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 from grpc_reflection.v1alpha._async import ReflectionServicer
 
 from quiesce.addresses import split_address
-from quiesce.errors import AddressInUse, ServerOverloaded
+from quiesce.errors import AddressInUse
 from quiesce.limits import CONNECTIONS, OPEN_CALLS, RESERVED_FILES, SERVER_OPTIONS
 from quiesce_core.server import tls
 from quiesce_core.server.access import Authorizer
-from quiesce_core.server.admission import AdmissionControl
+from quiesce_core.server.admission import Intake, ServerPools
 from quiesce_core.server.measurements import RequestCounts
+from quiesce_core.server.shares import AdmissionController, Pool
 
 
 def open_listening_socket(address: str) -> socket.socket:
@@ -52,13 +53,11 @@ def check_address_free(address: str) -> None:
     open_listening_socket(address).close()
 
 
-_RETRY_MS = 100
-
-
 class RpcServer:
     """A gRPC server that reports its health by service name.
 
-    Add services to `grpc`, which limits their calls, or to a separate `create_admission_control`.
+    Add services to `grpc`, which admits their calls, or to a separate `create_intake`. Services create their own
+    pools with `admission`.
 
     Args:
         address: `host:port` to listen on. Port 0 selects a free port.
@@ -78,22 +77,16 @@ class RpcServer:
         self._server = grpc.aio.server(options=[*SERVER_OPTIONS, connections])
         self.authorizer = make_authorizer()
         self.requests = RequestCounts()
-        self.grpc = self.create_separate_intake(OPEN_CALLS)
+        self.admission = AdmissionController(address)
+        self.pools = ServerPools(self.admission)
+        self.grpc = self.create_intake(self.admission.create_pool("calls", OPEN_CALLS)).as_server
         self._port: int | None = None
         self._reauthorize_task: asyncio.Task[None] | None = None
         self._health = HealthServicer()
 
-    def create_admission_control(self, **options: Any) -> AdmissionControl:
-        """Return an intake with separate limits. The options are those of `AdmissionControl`."""
-        return AdmissionControl(self._server, authorizer=self.authorizer, requests=self.requests, **options)
-
-    def create_separate_intake(self, max_calls: int) -> grpc.aio.Server:
-        """Return a server for services whose open calls and unsent answers are limited apart from all others."""
-        return self.create_admission_control(max_calls=max_calls, refusal=self._build_overload_error).as_server
-
-    def _build_overload_error(self, open_calls: int) -> ServerOverloaded:
-        detail = f"{open_calls} calls are open, and some of them wait for their requests to arrive"
-        return ServerOverloaded(address=self.address, detail=detail, retry_ms=_RETRY_MS)
+    def create_intake(self, calls: Pool, **options: Any) -> Intake:
+        """Return an intake for services with their own pool of calls. The options are those of `Intake`."""
+        return Intake(self._server, self.pools, calls, authorizer=self.authorizer, requests=self.requests, **options)
 
     async def set_serving(self, service: str, serving: bool) -> None:
         """Set the health status of `service`. The name "" stands for the whole process."""

@@ -17,8 +17,9 @@ import ipaddress
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from contextvars import ContextVar
 from enum import IntEnum
-from typing import NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self, TypeVar
 
 from quiesce.errors import QuiesceError, ServerOverloaded
 
@@ -65,20 +66,26 @@ class Principal(NamedTuple):
 
 # All callers of a server without certificates.
 SOLE_USER = Principal(CallerClass.USER, "anonymous")
+# The work that a daemon does for no caller.
+OWN_WORK = Principal(CallerClass.DAEMON, "self")
+# The principal of the current call. Tasks that the call starts inherit it.
+PRINCIPAL: ContextVar[Principal] = ContextVar("principal", default=OWN_WORK)
 
 
 class Slot:
-    """A part of a pool. As a context manager, it is released at the end of the block.
+    """A part of a pool. A new one is empty. As a context manager, it is released at the end of the block.
 
     Attributes:
         evict: ends the work of the slot at once, after the pool has released it. None: the slot cannot be evicted.
             The holder may change this at any time.
     """
 
-    __slots__ = ("_pool", "amount", "connection", "evict", "principal")
+    __slots__ = ("amount", "connection", "evict", "pool", "principal")
 
-    def __init__(self, pool: Pool, principal: Principal, connection: str, evict: Callable[[], object] | None) -> None:
-        self._pool = pool
+    def __init__(
+        self, pool: Pool, principal: Principal, connection: str = "", evict: Callable[[], object] | None = None
+    ) -> None:
+        self.pool = pool
         self.principal = principal
         self.connection = connection
         self.evict = evict
@@ -88,17 +95,17 @@ class Slot:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._pool.set_amount(self, 0)
+        self.pool.set_amount(self, 0)
 
     def release(self, _ended: object = None) -> None:
         """Return the slot to its pool. A second call does nothing. It can be the callback of a future or a call."""
-        self._pool.set_amount(self, 0)
+        self.pool.set_amount(self, 0)
 
     def resize(self, amount: int) -> None:
         """Hold `amount` from now on. If that exceeds the share, raise the error of the pool and change nothing."""
-        if amount > self.amount and not self._pool.has_share(self.principal, amount - self.amount):
-            raise self._pool.refuse(self.principal)
-        self._pool.set_amount(self, amount)
+        if amount > self.amount and not self.pool.has_share(self.principal, amount - self.amount):
+            raise self.pool.refuse(self.principal)
+        self.pool.set_amount(self, amount)
 
     async def run_in_thread(self, work: Callable[[], Result]) -> Result:
         """Return the result of `work`. Release the slot when the thread ends, even if the caller is cancelled."""
@@ -106,6 +113,36 @@ class Slot:
         future = asyncio.get_running_loop().run_in_executor(None, work)
         future.add_done_callback(self.release)
         return await asyncio.shield(future)
+
+
+class EvictableBlock:
+    """Context manager for work of the current task that may end at any `await`, with an error.
+
+    While the block runs, its slot can be evicted. The block does not release the slot.
+    """
+
+    __slots__ = ("_error", "_task", "slot")
+
+    def __init__(self, slot: Slot) -> None:
+        self.slot = slot
+        self._error: QuiesceError | None = None
+        self._task: asyncio.Task[Any] | None = None
+
+    def __enter__(self) -> Self:
+        self._task, self.slot.evict = asyncio.current_task(), self.interrupt
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        task, self._task, self.slot.evict = self._task, None, None
+        # If the task was also cancelled for another reason, that cancellation continues.
+        if self._error is not None and task and not task.uncancel() and error_type is asyncio.CancelledError:
+            raise self._error from None
+
+    def interrupt(self, error: QuiesceError | None = None) -> None:
+        """End the block with an error, by default that of the pool. Call this from another task, or from a timer."""
+        if self._task is not None and self._error is None:
+            self._error = error or self.slot.pool.build_error(self.slot.principal)
+            self._task.cancel()
 
 
 class _Waiter(NamedTuple):
@@ -190,7 +227,7 @@ class Pool:
         """
         if (slot := self.try_acquire(principal, amount)) is not None:
             return slot
-        waiter = _Waiter(Slot(self, principal, "", None), amount, asyncio.get_running_loop().create_future())
+        waiter = _Waiter(Slot(self, principal), amount, asyncio.get_running_loop().create_future())
         self._waiters.setdefault(principal, deque()).append(waiter)
         try:
             await asyncio.wait([waiter.granted], timeout=timeout_s)
@@ -308,7 +345,7 @@ class AdmissionController:
 
     def __init__(self, address: str) -> None:
         self._address = address
-        self._pools: dict[str, Pool] = {}
+        self._pools: list[Pool] = []
 
     def create_pool(
         self,
@@ -317,12 +354,13 @@ class AdmissionController:
         build_error: Callable[[Pool, str], QuiesceError] | None = None,
         stranger_share: float = _STRANGER_SHARE,
     ) -> Pool:
-        """Return a new pool. It replaces an earlier one of this name. By default it refuses with ServerOverloaded."""
-        pool = self._pools[name] = Pool(name, capacity, build_error or self._build_overload_error, stranger_share)
+        """Return a new pool. By default it refuses with ServerOverloaded. Metrics add up the pools of one name."""
+        pool = Pool(name, capacity, build_error or self._build_overload_error, stranger_share)
+        self._pools.append(pool)
         return pool
 
     def __iter__(self) -> Iterator[Pool]:
-        return iter(self._pools.values())
+        return iter(self._pools)
 
     def _build_overload_error(self, _pool: Pool, detail: str) -> QuiesceError:
         return ServerOverloaded(address=self._address, detail=detail, retry_ms=_RETRY_MS)

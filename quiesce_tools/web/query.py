@@ -15,7 +15,6 @@ from quiesce.errors import (
     FailedAfterChange,
     MaxResponseBytesExceeded,
     NotAuthenticated,
-    ServerOverloaded,
     wrap_errors_after_change,
 )
 from quiesce.limits import HTTP_CONNECTIONS, HTTP_STATEMENT_S, HTTP_STATEMENTS
@@ -172,13 +171,8 @@ def create_query_server(
     credentials = None if certificate is None else grpc.ssl_server_credentials([certificate])
     # The nodes check the token, because every call of this process presents it.
     server = RpcServer(address, credentials=lambda: credentials, make_authorizer=lambda: None)
-
-    def build_overload_error(calls: int) -> ServerOverloaded:
-        return ServerOverloaded(address=address, detail=f"{calls} calls are open", retry_ms=1_000)
-
-    query_pb2_grpc.add_QueryServicer_to_server(
-        service, server.create_admission_control(max_calls=HTTP_CONNECTIONS, refusal=build_overload_error).as_server
-    )
+    intake = server.create_intake(server.admission.create_pool("query_calls", HTTP_CONNECTIONS))
+    query_pb2_grpc.add_QueryServicer_to_server(service, intake.as_server)
     return server
 
 

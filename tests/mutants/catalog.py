@@ -471,12 +471,52 @@ self._applier.install_checkpoint(directory, lambda: self._post(finish_installati
     ),
     Mutant(
         "strangers-push-out-nodes",
-        breaks="silent connections to the internal port close those of the other nodes",
-        kill="pytest tests/unit/nodes/raft/test_transport.py -k idle_connections_are",
+        breaks="silent connections to the internal port take the share of the other nodes",
+        kill="pytest tests/unit/nodes/raft/test_transport.py -k before_their_handshake",
         where="nodes.raft.transport:PeerServer._handle_connection",
-        changes={
-            "min(self._calls, key=lambda call_task: self._calls[call_task].last_frame_at)": "next(iter(self._calls))"
-        },
+        changes={"CallerClass.DAEMON": "CallerClass.STRANGER"},
+    ),
+    Mutant(
+        "one-user-takes-a-whole-pool",
+        breaks="fair shares: an application that leaks views stops the queries of all others",
+        kill="pytest tests/unit/quiesce_core/server/test_shares.py -k lone_user",
+        where="quiesce_core.server.shares:Pool.has_share",
+        changes={"_HELD_PER_FREE * (free - amount)": "1_000 * (free - amount + 1) and amount <= free"},
+    ),
+    Mutant(
+        "daemons-have-no-reserve",
+        breaks="fair shares: many users stop the backups",
+        kill="pytest tests/unit/quiesce_core/server/test_shares.py -k reserve",
+        where="quiesce_core.server.shares:Pool.has_share",
+        changes={"caller_class < CallerClass.DAEMON": "False"},
+    ),
+    Mutant(
+        "strangers-count-as-users",
+        breaks="fair shares: health watches without a token use up the calls of users",
+        kill="pytest tests/unit/quiesce_core/server/test_fairness.py -k every_method",
+        where="quiesce_core.server.admission:Intake._admit_call",
+        changes={"Principal.from_address(get_peer_host(context))": "SOLE_USER"},
+    ),
+    Mutant(
+        "cancelled-log-in-frees-its-slot",
+        breaks="a stranger who cancels log-ins makes the leader compute any number of hashes",
+        kill="pytest tests/unit/nodes/service/test_users.py -k cancelled_log_in",
+        where="quiesce_core.server.shares:Slot.run_in_thread",
+        changes={"asyncio.shield(future)": "future"},
+    ),
+    Mutant(
+        "views-are-never-evicted",
+        breaks="fair shares: a few users that leak views leave none for the others",
+        kill="pytest tests/unit/nodes/service/test_service.py -k leaked_views",
+        where="nodes.service.requests:ReadCall.__aenter__",
+        changes={"self.cancel": "None"},
+    ),
+    Mutant(
+        "compressed-request-is-parsed",
+        breaks="a guard takes packed bytes for a request",
+        kill="pytest tests/unit/quiesce_core/server/test_admission.py -k compressed",
+        where="quiesce_core.server.admission:make_bounded_parser",
+        changes={"data.startswith(_COMPRESSED_PREFIXES)": "False"},
     ),
     Mutant(
         "vote-without-a-store",

@@ -19,13 +19,14 @@ from tests.scenarios.raw import collected, leader_of, raw_nodes, read_to_end, re
 
 SERVING = node_pb2.SERVING_STATE_SERVING
 STALE = record_pb2.READ_CONSISTENCY_STALE
+# What one caller gets of three.
 SCANS = 2
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     # The unread scans must outlast the 2 s for which a further scan waits for a slot.
-    options = {**STABLE_LEADER, "max-scans": str(SCANS), "scan-stall": "8s"}
+    options = {**STABLE_LEADER, "max-scans": str(SCANS + 1), "scan-stall": "8s"}
     cluster = Cluster(tmp_path_factory.mktemp("limits"), node_options=options)
     try:
         yield cluster

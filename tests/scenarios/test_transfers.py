@@ -34,7 +34,7 @@ LIMIT = 40 << 20
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("cluster")
-    options = {"transfer-directory": str(directory / "transfers"), "transfer-limit": str(LIMIT), "transfers": "2"}
+    options = {"transfer-directory": str(directory / "transfers"), "transfer-limit": str(LIMIT), "transfers": "3"}
     with Cluster(directory, node_options=STABLE_LEADER, coordinator_options=options) as running:
         yield running
 
@@ -166,6 +166,8 @@ def test_truncated_upload(cluster: Cluster, tmp_path: Path) -> None:
 
 
 def test_concurrent_transfers_are_limited(cluster: Cluster) -> None:
+    """One caller gets two of the three."""
+
     async def three() -> None:
         async with AsyncTransfers(cluster.coordinator_address) as transfers:
             streams = [transfers.import_file(WORLD, f"many{number}") for number in range(3)]

@@ -9,8 +9,7 @@ from quiesce import limits
 
 
 def test_request_memory_is_sum_of_other_limits() -> None:
-    # A node reads requests of clients and those to its other services apart.
-    places = 2 * (limits.RECEIVE_SLOTS + limits.RECEIVE_SLOTS_SUSPECT + limits.LATE_REQUESTS) + limits.REQUEST_STREAMS
+    places = limits.RECEIVE_SLOTS + limits.RECEIVE_SLOTS_SUSPECT + limits.LATE_REQUESTS + limits.REQUEST_STREAMS
     assert places * limits.MESSAGE_BYTES <= limits.REQUESTS_MEMORY
 
 

@@ -415,10 +415,10 @@ async def test_a_draft_of_another_epoch_is_not_published(tmp_path: Path) -> None
 
 
 async def test_hanging_repositories_do_not_take_all_threads() -> None:
-    threads, hang = BackgroundThreads(limit=2), asyncio.Event()
+    threads, hang = BackgroundThreads(limit=3), asyncio.Event()
     release = threading.Event()
     waiting = [asyncio.create_task(threads.run("r", release.wait)) for _ in range(2)]
-    await until(lambda: threads._running_count == 2)
+    await until(lambda: threads.slots.used == 2)
     with pytest.raises(errors.RepositoryBusy, match="2 earlier calls"):
         await threads.run("r", hang.is_set)
     release.set()
@@ -435,8 +435,8 @@ async def test_slow_calls_of_clients_do_not_stop_a_backup(tmp_path: Path, monkey
         return []
 
     monkeypatch.setattr("coordinator.repositories.access.summarise_all_snapshots", slow)
-    listing = [asyncio.create_task(snapshots.list_snapshots(repository)) for _ in range(MAX_THREADS)]
-    await until(lambda: snapshots._threads._threads[repository]._running_count == MAX_THREADS)
+    listing = [asyncio.create_task(snapshots.list_snapshots(repository)) for _ in range(MAX_THREADS * 7 // 8)]
+    await until(lambda: snapshots._threads._threads[repository].slots.used == MAX_THREADS * 7 // 8)
     try:
         with pytest.raises(errors.RepositoryBusy) as refused:
             await snapshots.list_snapshots(repository)

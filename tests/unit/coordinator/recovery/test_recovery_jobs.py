@@ -25,6 +25,7 @@ from quiesce.v1.node_pb2 import MemberList
 from quiesce.v1.recovery_pb2 import RecoverRequest, Recovery, RecoveryEvent
 from quiesce_core.recovery.hidden import format_hidden_name
 from quiesce_core.server.access import CALLER, Caller
+from quiesce_core.server.shares import AdmissionController
 from tests.unit.coordinator.fakes import FakeDocuments
 from tests.virtual_time import in_virtual_time
 from tests.waiting import until
@@ -44,7 +45,9 @@ class World(FakeDocuments):
     def __init__(self) -> None:
         super().__init__()
         self.admin = self
-        self.uploads = SnapshotUploads(Spool(Path("unused"), max_bytes=0, max_transfers=0))
+        self.uploads = SnapshotUploads(
+            Spool(Path("unused"), AdmissionController(""), "upload", max_bytes=0, max_transfers=0)
+        )
         self.attempts: list[tuple[Recovery, asyncio.Queue[Recovery | RecoveryEvent | None]]] = []
         self.tasks: list[asyncio.Task[Any]] = []
         self._ids = itertools.count(1)

@@ -100,7 +100,7 @@ async def test_hanging_repository_takes_only_its_own_threads(tmp_path: Path, mou
     calls = [
         asyncio.create_task(call(hanging))
         for call in (repositories.list_snapshots, repositories.check_writable)
-        for _ in range(MAX_THREADS)
+        for _ in range(MAX_THREADS * 7 // 8)
     ]
     await until(lambda: len(mount.waiting_calls) == len(calls))
     with pytest.raises(RepositoryBusy):

@@ -41,6 +41,7 @@ from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.server.server import RpcServer
+from quiesce_core.server.shares import AdmissionController
 from quiesce_core.snapshot import decode_manifest
 from tests.unit.coordinator.fakes import FakeDocuments
 from tests.unit.coordinator.repositories.test_stalls import HangingMount
@@ -97,7 +98,7 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
         locate=lambda name: resolve_repository(name, configured),
         fetch_members=fetch_members,
         statements=cast("Any", None),
-        address="here",
+        admission=AdmissionController("here"),
     )
     server = RpcServer("127.0.0.1:0", lambda: None, lambda: None)
     add_SnapshotRecordsServicer_to_server(service, server.grpc)
@@ -234,10 +235,12 @@ async def test_hanging_repository_keeps_its_slots_and_delays_no_other(
         with monkeypatch.context() as impatient:
             impatient.setattr(records, "SNAPSHOT_READ_S", 0)
             impatient.setattr(records, "_QUEUE_S", 0.01)
-            for _ in range(SNAPSHOT_READS):
+            # The rest is for other callers.
+            share = SNAPSHOT_READS - 1
+            for _ in range(share):
                 with pytest.raises(SnapshotReadTimeout):
                     await site.get("s1")
-            await until(lambda: len(mount.waiting_calls) == SNAPSHOT_READS)
+            await until(lambda: len(mount.waiting_calls) == share)
             with pytest.raises(ServerOverloaded):
                 await site.get("s1")
         assert (await site.get("s1", "other")).records

@@ -11,6 +11,7 @@ from quiesce.errors import DirectoryInUse, FileUnusable, InvalidRequest, Transfe
 from quiesce.v1.transfer_pb2 import ImportSettings
 from quiesce_core.orientdb import ImportOptions, OnError
 from quiesce_core.orientdb.options import list_declared_options
+from quiesce_core.server.shares import AdmissionController
 from quiesce_tools.cli.commands.import_ import import_options_from_message, import_options_to_message
 
 OTHERWISE = ImportOptions(
@@ -31,6 +32,8 @@ OTHERWISE = ImportOptions(
     discard_unfinished=True,
     time_zone="Europe/Rome",
 )
+
+ADMISSION = AdmissionController("here")
 
 
 @pytest.mark.parametrize("options", [ImportOptions(), OTHERWISE])
@@ -55,21 +58,22 @@ def test_a_coordinator_accepts_every_option_of_an_import() -> None:
 
 
 def test_the_bytes_of_all_transfers_are_bounded(tmp_path: Path) -> None:
-    spool = Spool(tmp_path / "spool", max_bytes=100, max_transfers=5)
+    spool = Spool(tmp_path / "spool", ADMISSION, "transfer", max_bytes=100, max_transfers=5)
     with spool.allocate_directory() as one, spool.allocate_directory() as other:
         one.reserve_bytes(60)
-        other.reserve_bytes(40)
+        # One caller gets seven eighths.
+        other.reserve_bytes(27)
         with pytest.raises(TransferRefused):
             other.reserve_bytes(1)
         one.reserve_up_to(50)
     with spool.allocate_directory() as one:
-        one.reserve_up_to(100)
+        one.reserve_up_to(87)
         with pytest.raises(TransferRefused):
-            one.reserve_up_to(101)
+            one.reserve_up_to(88)
 
 
 def test_transfer_directories_are_limited_and_removed(tmp_path: Path) -> None:
-    spool = Spool(tmp_path / "spool", max_bytes=100, max_transfers=1)
+    spool = Spool(tmp_path / "spool", ADMISSION, "transfer", max_bytes=100, max_transfers=1)
     with spool.allocate_directory() as place:
         (place.path / "file").write_bytes(b"x")
         with pytest.raises(TransferRefused), spool.allocate_directory():
@@ -83,15 +87,18 @@ def test_leftovers_are_removed_unless_spool_is_locked(tmp_path: Path) -> None:
     path = tmp_path / "spool"
     (path / "transfer-old").mkdir(parents=True)
     (path / "other").mkdir()
-    spool = Spool(path, max_bytes=100, max_transfers=1)
+    spool = Spool(path, ADMISSION, "transfer", max_bytes=100, max_transfers=1)
     with spool.allocate_directory() as place:
         assert sorted(one.name for one in path.iterdir()) == ["other", place.path.name, "transfers.lock"]
-        with pytest.raises(DirectoryInUse), Spool(path, max_bytes=100, max_transfers=1).allocate_directory():
+        with (
+            pytest.raises(DirectoryInUse),
+            Spool(path, ADMISSION, "transfer", max_bytes=100, max_transfers=1).allocate_directory(),
+        ):
             pass
 
 
 async def test_child_process_errors_keep_their_type(tmp_path: Path) -> None:
-    with Spool(tmp_path / "spool", max_bytes=100, max_transfers=1).allocate_directory() as place:
+    with Spool(tmp_path / "spool", ADMISSION, "transfer", max_bytes=100, max_transfers=1).allocate_directory() as place:
         work = TransferProcess(place, idle_s=60)
         with pytest.raises(InvalidRequest, match="no-such-option"):
             [line async for line in work.run(["import", "--no-such-option"], file_name="x")]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
@@ -30,6 +30,7 @@ from quiesce.errors import DeadlineExceeded, DiskFull, InvalidRequest, QuiesceEr
 from quiesce.v1.peer_pb2 import MeetRequest, MeetResponse, PeerHello, RaftBatch, StateChunk, StateInstalled
 from quiesce_core.server import certificates
 from quiesce_core.server.certificates import create_authority, issue_certificate
+from quiesce_core.server.shares import CallerClass
 from tests.unit.nodes.raft.cluster import free_address
 from tests.waiting import until
 
@@ -207,8 +208,9 @@ async def test_call_to_hanging_node_times_out(monkeypatch: pytest.MonkeyPatch) -
 async def test_connection_of_vanished_caller_times_out(server: PeerServer) -> None:
     # The kernel ends a connection if nothing confirms the signs of life that the server sends.
     _, writer = await connect(server)
+    writer.write(GREETING)
     await until(lambda: server._calls)
-    [call] = server._calls.values()
+    [call] = server._calls
     accepted = call._writer.get_extra_info("socket")
     assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == transport.PEER_SILENCE_S * 1000
     writer.close()
@@ -256,19 +258,39 @@ async def test_a_message_that_is_too_large_or_too_slow_ends_its_call(
     writer.close()
 
 
-async def test_idle_connections_are_evicted_for_new_ones(server: PeerServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transport, "PEER_CONNECTIONS", 5)
-    async with open_peer_call(2, server.address, PeerHello.METHOD_TRANSFER_STATE, CALLER) as call:
-        strangers = []
-        for _ in range(20):
-            strangers.append(await connect(server))
-            strangers[-1][1].write(MAGIC)
-            await call.send(StateChunk(data=b"x"), timeout_s=10)
-            # The server reads both before the next stranger comes.
-            await asyncio.sleep(0.01)
-        assert await send_bootstrap_request(server)
-        assert len(server._calls) <= 5
-        assert not call.ended.done()
+@pytest.mark.parametrize("new_loop", [uvloop.new_event_loop, asyncio.new_event_loop])
+def test_strangers_are_counted_before_their_handshake(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, new_loop: Callable[[], asyncio.AbstractEventLoop]
+) -> None:
+    create_authority(tmp_path)
+    issue_certificate(tmp_path, "any", tmp_path / "any", days=1)
+    monkeypatch.setenv("QUIESCE_CERTIFICATES", str(tmp_path / "any"))
+    monkeypatch.setattr(transport, "PEER_CONNECTIONS", 8)
+    # No connection ends because of its age.
+    monkeypatch.setattr(transport, "PEER_HELLO_S", 600)
+
+    async def answer(call: IncomingCall) -> MeetResponse:
+        await call.read_request(MeetRequest)
+        return MeetResponse()
+
+    async def attack() -> None:
+        server = PeerServer(2, to_internal_address(free_address(2)))
+        server.set_handlers({PeerHello.METHOD_MEET: answer})
+        await server.start()
+        async with open_peer_call(2, server.address, PeerHello.METHOD_MEET, CALLER) as earlier:
+            await until(lambda: server.connections.used_by_class[CallerClass.DAEMON])
+            strangers = [await connect(server) for _ in range(30)]
+            await until(lambda: sum(reader.at_eof() or bool(reader.exception()) for reader, _ in strangers) == 27)
+            await call_peer(2, server.address, PeerHello.METHOD_MEET, CALLER, MeetRequest(), MeetResponse, timeout_s=30)
+            await earlier.send(MeetRequest(), timeout_s=30)
+            await earlier.receive_response(MeetResponse, timeout_s=30)
+        await server.stop()
+        assert server.connections.used == 0
+        for _, writer in strangers:
+            writer.close()
+
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        runner.run(attack())
 
 
 def test_a_message_after_the_connection_was_closed_fails_with_a_typed_error() -> None:

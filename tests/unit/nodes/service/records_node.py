@@ -14,6 +14,7 @@ from nodes.store import StoreView
 from quiesce.v1 import record_pb2
 from quiesce.v1.record_pb2 import RecordId
 from quiesce_core.server.measurements import ClientLatencies
+from quiesce_core.server.shares import AdmissionController
 from tests.unit.nodes.state.entries import Replica
 
 IDS = [RecordId(cluster=6, position=position) for position in range(2)]
@@ -62,6 +63,7 @@ class FakeRecordsNode:
             gate=self.gate,
             has_leader=lambda: True,
             on_damage=lambda _: None,
+            admission=AdmissionController("a:2"),
             max_scans=1,
         )
         reads: Any = self

@@ -35,6 +35,7 @@ from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Authorizer, Caller
 from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import ClientLatencies
+from quiesce_core.server.shares import Pool
 from tests.unit.nodes.service.records_node import FakeCallContext, FakeRecordsNode
 from tests.unit.nodes.state.entries import (
     Replica,
@@ -89,8 +90,8 @@ class StubRecordsService(RecordsService):
     def find_schema(self, database: str) -> None:
         return None
 
-    def build_overloaded_error(self, waiting: int) -> Overloaded:
-        return Overloaded(node_id=1, waiting=waiting, retry_ms=100)
+    def create_pool(self, name: str, capacity: int) -> Pool:
+        return Pool(name, capacity, lambda _, detail: Overloaded(node_id=1, detail=detail, retry_ms=100))
 
     def combine(self, *parts: Part, limit: int = 0) -> AsyncIterator[CombineResponse]:
         context: Any = FakeCallContext()
@@ -152,7 +153,7 @@ async def test_the_number_of_parts_is_limited() -> None:
     for count in (0, BATCHED_REQUESTS + 1):
         with pytest.raises(InvalidRequest, match=f"{count} parts"):
             await anext(service.combine(*[GET] * count))
-    full = OPEN_BATCHED_REQUESTS // BATCHED_REQUESTS
+    full = OPEN_BATCHED_REQUESTS * 7 // 8 // BATCHED_REQUESTS
     calls = [
         asyncio.ensure_future(count_response_parts(service.combine(*[GET] * BATCHED_REQUESTS))) for _ in range(full)
     ]

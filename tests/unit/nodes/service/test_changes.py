@@ -31,6 +31,7 @@ from quiesce.v1 import database_pb2 as db
 from quiesce.v1.change_pb2 import WatchRequest
 from quiesce.v1.peer_pb2 import Command, DivergedNodes
 from quiesce_core.server.server import RpcServer
+from quiesce_core.server.shares import AdmissionController
 from tests.unit.nodes.service.records_node import FakeCallContext
 from tests.unit.nodes.state.changes import LIMIT_BYTES, LoggingReplica, set_change_log, trim
 from tests.unit.nodes.state.entries import (
@@ -68,6 +69,7 @@ class WatchedNode(node_pb2_grpc.NodeServicer):
             gate=self.gate,
             has_leader=lambda: True,
             on_damage=lambda _: None,
+            admission=AdmissionController("a:2"),
             max_scans=1,
         )
         stand_in: Any = self
@@ -78,10 +80,8 @@ class WatchedNode(node_pb2_grpc.NodeServicer):
         self.members = node_pb2.MemberList(cluster_id=CLUSTER_ID)
         self.server = RpcServer("127.0.0.1:0")
         packed = {f"/quiesce.v1.Changes/{method}" for method in ("Watch", "WatchAll")}
-        admission = self.server.create_admission_control(
-            max_calls=100, refusal=calls.build_overloaded_error, packed=packed
-        )
-        change_pb2_grpc.add_ChangesServicer_to_server(self.service, admission.as_server)
+        intake = self.server.create_intake(calls.create_pool("calls", 100), packed=packed)
+        change_pb2_grpc.add_ChangesServicer_to_server(self.service, intake.as_server)
         node_pb2_grpc.add_NodeServicer_to_server(self, self.server.grpc)
 
     async def ListMembers(self, _request: Any, _context: Any) -> node_pb2.MemberList:  # noqa: N802
@@ -275,9 +275,9 @@ async def test_wrong_watches_get_typed_errors(replica: LoggingReplica, client: A
 
 @pytest.mark.parametrize("cause", ["stopping", "diverged"])
 async def test_watches_are_limited_and_end_with_their_node(
-    replica: LoggingReplica, nodes: list[WatchedNode], monkeypatch: pytest.MonkeyPatch, cause: str
+    replica: LoggingReplica, nodes: list[WatchedNode], cause: str
 ) -> None:
-    monkeypatch.setattr(changes, "WATCHES", 1)
+    nodes[0].service._watches.capacity = 1
     service, request, calls = nodes[0].service, WatchRequest(database="people"), [FakeCallContext(), FakeCallContext()]
     watch = asyncio.create_task(service.Watch(request, calls[0]))
     await calls[0].answered.wait()

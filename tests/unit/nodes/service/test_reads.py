@@ -15,6 +15,7 @@ from quiesce.errors import AnswerTooLarge, DeadlineExceeded, MaxResponseBytesExc
 from quiesce.limits import LARGE_RESPONSES, MESSAGE_BYTES, READ_RESPONSE_BYTES, RESPONSE_BYTES
 from quiesce.v1.record_pb2 import GetRequest
 from quiesce_core.server.measurements import ClientLatencies
+from quiesce_core.server.shares import Pool
 
 MAIN = threading.get_ident()
 EVERYTHING = GetRequest(max_response_bytes=MESSAGE_BYTES)
@@ -28,8 +29,8 @@ class FakeView:
 
 
 class FakeClientCalls:
-    def build_overloaded_error(self, waiting: int) -> Overloaded:
-        return Overloaded(node_id=1, waiting=waiting, retry_ms=100)
+    def create_pool(self, name: str, capacity: int) -> Pool:
+        return Pool(name, capacity, lambda _, detail: Overloaded(node_id=1, detail=detail, retry_ms=100))
 
 
 class FakeContext:
@@ -118,7 +119,7 @@ async def test_read_cancelled_before_start_closes_its_view() -> None:
 
 async def test_concurrent_large_responses_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(records, "SLOT_TIMEOUT_S", 0.05)
-    contexts = [FakeContext() for _ in range(LARGE_RESPONSES + 1)]
+    contexts = [FakeContext() for _ in range(LARGE_RESPONSES)]
     with ThreadPoolExecutor(1) as threads:
         service = RecordsService(FakeClientCalls(), None, None, threads, ClientLatencies(), scan_stall_s=1.0)  # type: ignore[arg-type]
 

@@ -39,6 +39,7 @@ from quiesce.errors import (
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.v1 import access_pb2, access_pb2_grpc, database_pb2, node_pb2, node_pb2_grpc, record_pb2, record_pb2_grpc
 from quiesce_core.server.server import RpcServer
+from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, AdmissionController, CallerClass, Principal
 from tests.simulation.engine import SimulatedIterator, Table
 from tests.waiting import until
 
@@ -75,6 +76,7 @@ def make_calls(*, leader=True, caught_up=True, max_scans=1, on_damage=lambda _: 
         gate=gate,
         has_leader=lambda: leader,
         on_damage=on_damage,
+        admission=AdmissionController("a:2"),
         max_scans=max_scans,
     )
     return calls, gate
@@ -385,3 +387,28 @@ async def test_node_awaiting_restore(tmp_path):
         assert (reports[-1].done, reports[-1].pages_done, reports[-1].node_id) == (True, 3, 2)
         assert await asyncio.wait_for(service.restored, 1) == loaded[0]
     await server.stop(0)
+
+
+async def test_leaked_views_are_evicted_for_other_users():
+    calls, gate = make_calls(max_scans=16)
+
+    async def hold_view(principal):
+        PRINCIPAL.set(principal)
+        async with calls.admit_scan(FakeContext()):
+            await asyncio.Event().wait()
+
+    views = {}
+    for name in "abcd":
+        views[name] = [asyncio.create_task(hold_view(Principal(CallerClass.USER, name))) for _ in range(16)]
+        await asyncio.sleep(0)
+    daemon = asyncio.create_task(hold_view(OWN_WORK))
+    await until(lambda: len(calls.scans) == calls.views.used and calls.views.used_by_class[CallerClass.DAEMON])
+    await asyncio.sleep(0)
+    for tasks in views.values():
+        assert sum(not task.done() for task in tasks) in (3, 4)
+        assert all(isinstance(task.exception(), Overloaded) for task in tasks if task.done())
+    running = [daemon, *(task for tasks in views.values() for task in tasks)]
+    for task in running:
+        task.cancel()
+    await asyncio.wait(running)
+    assert (calls.views.used, gate.running_reads) == (0, 0)

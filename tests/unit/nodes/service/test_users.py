@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -27,6 +28,7 @@ from quiesce.errors import (
     UnknownUser,
     UserExists,
 )
+from quiesce.limits import LOG_INS
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.v1 import access_pb2
 from quiesce.v1.access_pb2 import (
@@ -59,8 +61,11 @@ from quiesce_core.server.access import (
     get_required_right,
     hash_token,
 )
+from quiesce_core.server.shares import AdmissionController, Principal
 from tests.sampling import examples
+from tests.unit.nodes.service.records_node import FakeCallContext
 from tests.unit.nodes.state.entries import Replica, command
+from tests.waiting import until
 
 
 def change(name: str, expected: int, *, delete: bool = False, locked: bool = False) -> Command:
@@ -95,6 +100,7 @@ class FakeLeader:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
+        self.admission = AdmissionController("")
 
     def check_cluster_id(self, _: object) -> None:
         pass
@@ -349,22 +355,28 @@ async def test_each_failure_after_the_first_ones_doubles_the_wait() -> None:
     await attempt(succeeds=True)
 
 
-async def test_concurrent_password_checks_are_limited() -> None:
-    limit, running, most, release = LogInLimiter(lambda: 0.0), 0, 0, asyncio.Event()
+async def test_cancelled_log_in_keeps_its_slot_until_its_hash_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    admission, hashed, finish = AdmissionController(""), list[str](), threading.Event()
+    hasher, context = users.PasswordHasher(admission), cast("Any", FakeCallContext())
+    monkeypatch.setattr(users, "_verify_password", lambda password, _: hashed.append(password) or finish.wait(60))  # type: ignore[func-returns-value]
 
-    async def attempt(number: int) -> None:
-        nonlocal running, most
-        async with limit.admit_attempt(f"user{number}", "flood" if number < 20 else "other"):
-            running += 1
-            most = max(most, running)
-            await release.wait()
-            running -= 1
+    async def log_in(address: str) -> asyncio.Task[bool]:
+        task = asyncio.create_task(hasher.verify(address, "", Principal.from_address(address), context))
+        await asyncio.sleep(0)
+        return task
 
-    attempts = [asyncio.create_task(attempt(number)) for number in range(30)]
-    await asyncio.sleep(0)
-    release.set()
-    results = await asyncio.gather(*attempts, return_exceptions=True)
-    assert most == users._MAX_CONCURRENT_LOG_INS
-    assert sum(isinstance(result, TooManyLogIns) for result in results) == 30 - users._MAX_WAITING_LOG_INS
-    # One address cannot keep the others out.
-    assert sum(result is None for result in results[20:]) == users._MAX_WAITING_LOG_INS - users._MAX_LOG_INS_PER_ADDRESS
+    try:
+        for _ in range(5):
+            (task := await log_in("flood")).cancel()
+            await asyncio.wait([task])
+        flood = [await log_in("flood") for _ in range(2 * LOG_INS)]
+        other = await log_in("other")
+        await until(lambda: "other" in hashed)
+        assert sorted(hashed) == ["flood", "other"]
+    finally:
+        finish.set()
+    assert await other
+    results = await asyncio.gather(*flood, return_exceptions=True)
+    assert 0 < results.count(True) < LOG_INS
+    assert all(result is True or isinstance(result, TooManyLogIns) for result in results)
+    await until(lambda: not any(pool.used for pool in admission))

@@ -248,7 +248,7 @@ class _Records(_Services, record_pb2_grpc.RecordsServicer):
     async def OpenView(self, request: record_pb2.OpenViewRequest, context: Any) -> AsyncIterator[Any]:  # noqa: N802
         await self._node.enter("OpenView", context)
         if self._node.views == self._node.max_views:
-            raise Overloaded(node_id=self._node.node_id, waiting=self._node.views, retry_ms=10)
+            raise Overloaded(node_id=self._node.node_id, detail="busy", retry_ms=10)
         classes = [database_pb2.ClassDefinition(name="P", cluster_ids=[9], default_cluster_id=9)]
         database = database_pb2.Database(name=request.database, id=self._node.cluster.schema.id, classes=classes)
         self._node.views += 1

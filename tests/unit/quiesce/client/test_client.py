@@ -143,7 +143,7 @@ async def test_call_fails_at_once_only_if_all_nodes_await_a_restore(
 
 
 async def test_overloaded_call_is_retried(cluster: FakeCluster, client: AsyncClient) -> None:
-    cluster.nodes[0].before["Write"] = [refuse(Overloaded(node_id=1, waiting=9, retry_ms=20)) for _ in range(3)]
+    cluster.nodes[0].before["Write"] = [refuse(Overloaded(node_id=1, detail="busy", retry_ms=20)) for _ in range(3)]
     await client.write("d", WRITE)
     assert calls(cluster, "Write") == [4, 0, 0]
 

@@ -287,7 +287,7 @@ async def measure_backoff(monkeypatch: pytest.MonkeyPatch, seed: int, *, timeout
 
     monkeypatch.setattr(asyncio, "sleep", sleep)
     these = RetryState("the test", Idempotency.IDEMPOTENT, time.monotonic(), timeout_s, 2.0, Random(seed))
-    record_failure(these, Overloaded(node_id=1, waiting=9, retry_ms=1000))
+    record_failure(these, Overloaded(node_id=1, detail="busy", retry_ms=1000))
     await these.back_off()
     [seconds] = slept
     return seconds

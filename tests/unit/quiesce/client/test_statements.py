@@ -52,7 +52,7 @@ async def test_query_raises_node_error_after_first_row(cluster: FakeCluster, cli
 
 async def test_overloaded_read_is_retried_in_same_view(cluster: FakeCluster, client: AsyncClient) -> None:
     for node in cluster.nodes:
-        node.before["Get"] = [refuse(Overloaded(node_id=1, waiting=1, retry_ms=1))]
+        node.before["Get"] = [refuse(Overloaded(node_id=1, detail="busy", retry_ms=1))]
     assert len([row async for row in client.query("d", "SELECT FROM #9:1")]) == 1
     assert sum(node.calls.count("OpenView") for node in cluster.nodes) == 1
 

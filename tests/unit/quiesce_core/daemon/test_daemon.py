@@ -118,7 +118,7 @@ async def test_each_scrape_collects_fresh_metrics_on_event_loop() -> None:
 
     with serve_metrics("127.0.0.1:0", collect, lambda: True) as port:
         for count in (1, 2):
-            assert await asyncio.to_thread(scrape, f"127.0.0.1:{port}") == {"asked": {"": count}}
+            assert (await asyncio.to_thread(scrape, f"127.0.0.1:{port}"))["asked"] == {"": count}
         with pytest.raises(AddressInUse), serve_metrics(f"127.0.0.1:{port}", collect, lambda: True):
             pass
     with serve_metrics("", collect, lambda: True) as port:
@@ -184,8 +184,20 @@ async def test_idle_connections_do_not_block_scrapes() -> None:
         return [build_unlabeled_gauge("one", "One.", 1)]
 
     with serve_metrics("127.0.0.1:0", collect, lambda: True) as port, contextlib.ExitStack() as idle:
-        connections = [idle.enter_context(socket.create_connection(("127.0.0.1", port))) for _ in range(100)]
-        assert await asyncio.to_thread(scrape, f"127.0.0.1:{port}") == {"one": {"": 1}}
+        connections = [idle.enter_context(socket.create_connection(("127.0.0.1", port))) for _ in range(120)]
+        for connection in connections:
+            # A request that has begun is no better.
+            with contextlib.suppress(OSError):
+                connection.sendall(b"GET /readyz HTTP/1.1\r\n")
+        shown = await asyncio.to_thread(scrape, f"127.0.0.1:{port}")
+        assert shown["one"] == {"": 1}
+        assert list(shown["admission_refused_total"].values()) == [121 - 98]
         # The oldest ones are closed, not only forgotten.
         connections[0].settimeout(5)
-        assert await asyncio.to_thread(connections[0].recv, 1) == b""
+        with contextlib.suppress(ConnectionResetError):
+            assert await asyncio.to_thread(connections[0].recv, 1) == b""
+
+
+def test_unreadable_memory_status_is_no_error(tmp_path: Path) -> None:
+    """If strangers take all file descriptors, this look must not end the node."""
+    assert read_resident_bytes(tmp_path) == 0

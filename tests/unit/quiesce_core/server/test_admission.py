@@ -28,11 +28,10 @@ from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.v1 import record_pb2, record_pb2_grpc
 from quiesce.v1.access_pb2 import ROLE_BACKUP, ROLE_READER, User
-from quiesce_core.server import access, admission
+from quiesce_core.server import access, admission, receiving
 from quiesce_core.server.access import Caller
 from quiesce_core.server.measurements import get_cancellation_code
 from quiesce_core.server.server import RpcServer
-from tests.virtual_time import in_virtual_time
 from tests.waiting import until
 
 MIB = 1 << 20
@@ -71,16 +70,16 @@ class Records(record_pb2_grpc.RecordsServicer):
 class ServerFixture:
     def __init__(
         self,
-        max_calls: int = 4,
+        max_calls: int = 8,
         admit: Mapping[str, Callable[[Any], None]] | None = None,
         latencies: Mapping[str, Any] | None = None,
         packed: Container[str] = (),
     ) -> None:
         self.records = Records()
         self.server = RpcServer("127.0.0.1:0")
-        self.intake = self.server.create_admission_control(
-            max_calls=max_calls, refusal=_refusal, admit=admit, latencies=latencies, packed=packed
-        )
+        calls = self.server.admission.create_pool("data_calls", max_calls, _refusal)
+        self.intake = self.server.create_intake(calls, admit=admit, latencies=latencies, packed=packed)
+        self.reader = self.server.pools.reader
         record_pb2_grpc.add_RecordsServicer_to_server(self.records, self.intake.as_server)
 
     async def __aenter__(self) -> "ServerFixture":
@@ -101,12 +100,11 @@ class ServerFixture:
 
     async def empty(self) -> None:
         """Wait until no call is open."""
-        await until(lambda: not self.intake.open_calls and not len(self.intake.unread_calls))
-        assert (len(self.intake.receive_slots.late), self.intake.unsent_response_bytes) == (0, 0)
+        await until(lambda: not any(pool.used for pool in self.server.admission))
 
 
-def _refusal(waiting: int) -> QuiesceError:
-    return Overloaded(node_id=1, waiting=waiting, retry_ms=100)
+def _refusal(_pool: object, detail: str) -> QuiesceError:
+    return Overloaded(node_id=1, detail=detail, retry_ms=100)
 
 
 async def refusal(call: Any) -> QuiesceError:
@@ -133,7 +131,7 @@ async def test_calls_within_limits_pass_unchanged() -> None:
 class CatchAllHandler(grpc.GenericRpcHandler):
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
         async def refuse(_request: Any, _context: Any) -> None:
-            raise Overloaded(node_id=1, waiting=1, retry_ms=100)
+            raise Overloaded(node_id=1, detail="busy", retry_ms=100)
 
         return grpc.unary_unary_rpc_method_handler(refuse)
 
@@ -180,7 +178,7 @@ async def test_serialized_response_is_sent_unchanged() -> None:
 
 
 async def test_call_above_limit_is_refused_unread_until_slot_is_free() -> None:
-    async with ServerFixture(max_calls=2) as served:
+    async with ServerFixture(max_calls=4) as served:
         served.records.hold.clear()
         waiting = [asyncio.ensure_future(served.stub.Get(get())) for _ in range(2)]
         await until(lambda: served.records.entered == 2)
@@ -217,57 +215,56 @@ async def test_cancelled_call_frees_its_slot() -> None:
 
 
 async def test_late_requests_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "LATE_AFTER_S", 0.05)
-    monkeypatch.setattr(admission, "LATE_REQUESTS", 2)
+    monkeypatch.setattr(receiving, "LATE_AFTER_S", 0.05)
+    monkeypatch.setattr(receiving, "LATE_REQUESTS", 4)
     async with ServerFixture(max_calls=10) as served:
         send: Any = served.channel.stream_unary("/quiesce.v1.Records/Get")
         # Calls whose request does not come.
         slow = [send() for _ in range(5)]
-        ended = [call for call in slow if isinstance(await _within(call, 2.0), Overloaded)]
+        ended = [call for call in slow if isinstance(await _within(call, 2.0), ServerOverloaded)]
         assert len(ended) == 3
         # Small ones pass by them.
         assert (await served.stub.Get(get())).index == 0
-        assert len(served.intake.receive_slots.late) == 2
+        assert served.reader.late.used == 2
         for call in slow:
             call.cancel()
         await served.empty()
 
 
 async def test_concurrent_reads_are_limited_by_receive_slots(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "RECEIVE_SLOTS", 2)
-    monkeypatch.setattr(admission, "LATE_AFTER_S", 2.0)
-    monkeypatch.setattr(admission, "LATE_REQUESTS", 0)
+    monkeypatch.setattr(receiving, "RECEIVE_SLOTS", 4)
+    monkeypatch.setattr(receiving, "LATE_AFTER_S", 2.0)
+    monkeypatch.setattr(receiving, "LATE_REQUESTS", 0)
     async with ServerFixture(max_calls=10) as served:
         send: Any = served.channel.stream_unary("/quiesce.v1.Records/Get")
         slow = [send() for _ in range(2)]
-        await until(lambda: len(served.intake.unread_calls) == 2)
+        await until(lambda: served.intake.calls.used == 2)
         small = asyncio.ensure_future(served.stub.Get(get(5)))
-        await until(lambda: len(served.intake.unread_calls) == 3)
+        await until(lambda: served.intake.calls.used == 3)
         await asyncio.sleep(0.05)
         assert not served.records.entered
         # The slow ones leave their places, and it has its turn.
         assert (await small).index == 5
-        assert [type(await refusal(call)) for call in slow] == [Overloaded] * 2
+        assert [type(await refusal(call)) for call in slow] == [ServerOverloaded] * 2
         await served.empty()
-        assert not served.intake.receive_slots.in_use
 
 
 async def test_missing_request_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "LATE_AFTER_S", 0.02)
-    monkeypatch.setattr(admission, "RECEIVE_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(receiving, "LATE_AFTER_S", 0.02)
+    monkeypatch.setattr(receiving, "RECEIVE_TIMEOUT_S", 0.1)
     async with ServerFixture() as served:
         send: Any = served.channel.stream_unary("/quiesce.v1.Records/Get")
-        assert isinstance(await refusal(send()), Overloaded)
+        assert isinstance(await refusal(send()), ServerOverloaded)
         await served.empty()
 
 
 async def test_stalled_connection_does_not_block_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "RECEIVE_SLOTS", 2)
-    monkeypatch.setattr(admission, "SLOT_TIMEOUT_S", 120)
+    monkeypatch.setattr(receiving, "RECEIVE_SLOTS", 4)
+    monkeypatch.setattr(receiving, "SLOT_TIMEOUT_S", 120)
     async with ServerFixture(max_calls=1_000) as served, open_channel(f"127.0.0.1:{served.port}") as other:
         send: Any = served.channel.stream_unary("/quiesce.v1.Records/Get")
         silent = [send() for _ in range(200)]
-        await until(lambda: len(served.intake.unread_calls) == 200)
+        await until(lambda: served.intake.calls.used + served.reader.late.refusals.total() >= 200)
         stub = record_pb2_grpc.RecordsStub(other)
         # The first waits until the silent connection is known; the time of 200 such requests would be 25 s.
         async with asyncio.timeout(10):
@@ -279,14 +276,14 @@ async def test_stalled_connection_does_not_block_others(monkeypatch: pytest.Monk
 
 
 async def test_many_stalled_connections_do_not_block_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "LATE_AFTER_S", 0.05)
+    monkeypatch.setattr(receiving, "LATE_AFTER_S", 0.05)
     async with ServerFixture(max_calls=100) as served, AsyncExitStack() as stack:
         silent = []
         for _ in range(20):
             channel = await stack.enter_async_context(open_channel(f"127.0.0.1:{served.port}"))
             send: Any = channel.stream_unary("/quiesce.v1.Records/Get")
             silent += [send() for _ in range(10)]
-        await until(lambda: len(served.intake.unread_calls) == 100)
+        await until(lambda: served.intake.calls.refusals)
         # More calls than the limit are open, and those of the connections with the most calls end.
         async with asyncio.timeout(5):
             assert (await served.stub.Get(get())).index == 0
@@ -295,39 +292,15 @@ async def test_many_stalled_connections_do_not_block_others(monkeypatch: pytest.
         await served.empty()
 
 
-@in_virtual_time
-async def test_the_connection_with_most_late_requests_loses_one() -> None:
-    ended: list[str] = []
-    shares = admission.CallLimit(3)
-
-    async def hold(connection: str) -> None:
-        scope = asyncio.timeout(None)
-        try:
-            async with scope:
-                shares.add_call(scope, connection)
-                await asyncio.Event().wait()
-        except TimeoutError:
-            ended.append(connection)
-
-    tasks = []
-    for connection in ("a", "b", "b", "c", "d"):
-        tasks.append(asyncio.create_task(hold(connection)))
-        await asyncio.sleep(0.01)
-    # With one each it is the newest that ends.
-    assert ended == ["b", "d"]
-    for task in tasks:
-        task.cancel()
-
-
 async def test_call_is_refused_after_slot_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "RECEIVE_SLOTS", 1)
-    monkeypatch.setattr(admission, "SLOT_TIMEOUT_S", 0.05)
-    monkeypatch.setattr(admission, "LATE_AFTER_S", 60)
+    monkeypatch.setattr(receiving, "RECEIVE_SLOTS", 1)
+    monkeypatch.setattr(receiving, "SLOT_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(receiving, "LATE_AFTER_S", 60)
     async with ServerFixture() as served:
         send: Any = served.channel.stream_unary("/quiesce.v1.Records/Get")
         silent = send()
-        await until(lambda: served.intake.receive_slots.in_use)
-        assert isinstance(await refusal(served.stub.Get(get())), Overloaded)
+        await until(lambda: served.reader.prompt.used)
+        assert isinstance(await refusal(served.stub.Get(get())), ServerOverloaded)
         silent.cancel()
         await served.empty()
 
@@ -343,6 +316,29 @@ async def test_a_request_is_measured_before_it_is_parsed() -> None:
         assert error.fields["unit"] == "characters in `database`"
         send: Any = served.channel.unary_unary("/quiesce.v1.Records/Get")
         assert isinstance(await refusal(send(b"\xff")), InvalidRequest)
+        await served.empty()
+
+
+@pytest.mark.parametrize("compression", [grpc.Compression.Gzip, grpc.Compression.Deflate])
+async def test_compressed_request_is_refused_before_it_is_unpacked(compression: grpc.Compression) -> None:
+    async with ServerFixture() as served:
+        # Unpacked, it would be refused for its size.
+        request = record_pb2.GetRequest(database="d" * 2 * REQUEST_BYTES)
+        error = await refusal(served.stub.Get(request, compression=compression))
+        assert isinstance(error, InvalidRequest)
+        assert "is compressed" in error.message()
+
+
+async def test_memory_of_open_requests_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admission, "OPEN_REQUESTS_BYTES", 200_000)
+    large = record_pb2.GetRequest(ids=[record_pb2.RecordId(position=1 << 62)] * 10_000)
+    async with ServerFixture() as served:
+        served.records.hold.clear()
+        first = asyncio.ensure_future(served.stub.Get(large))
+        await until(lambda: served.records.entered)
+        assert isinstance(await refusal(served.stub.Get(large, timeout=30)), ServerOverloaded)
+        served.records.hold.set()
+        await first
         await served.empty()
 
 
@@ -387,7 +383,7 @@ def test_the_largest_batches_pass() -> None:
 
 
 async def test_calls_that_stream_requests_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "REQUEST_STREAMS", 2)
+    monkeypatch.setattr(admission, "REQUEST_STREAMS", 4)
     async with ServerFixture() as served:
         begin: Any = served.channel.stream_stream("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo")
         streams = [begin() for _ in range(3)]
@@ -417,7 +413,7 @@ async def test_a_response_has_at_most_the_size_that_the_request_allows() -> None
 
 
 async def test_unsent_response_bytes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "IN_FLIGHT_RESPONSES_BYTES", 20 * MIB)
+    monkeypatch.setattr(admission, "IN_FLIGHT_RESPONSES_BYTES", 24 * MIB)
     async with ServerFixture(max_calls=100) as served, served.reluctant_channel() as channel:
         served.records.answer_bytes = 8 * MIB
         # Streams are read when one asks, so these answers stay with the server.
@@ -427,9 +423,9 @@ async def test_unsent_response_bytes_are_bounded(monkeypatch: pytest.MonkeyPatch
         waiting = []
         for ahead in range(2):
             waiting.append(stream(get()))
-            await until(lambda: served.intake.unsent_response_bytes > (8 * ahead + 7) * MIB)  # noqa: B023 - awaited here
+            await until(lambda: served.server.pools.response_bytes.used > (8 * ahead + 7) * MIB)  # noqa: B023 - awaited here
         for _ in range(4):
-            assert isinstance(await refusal(stream(get()).read()), Overloaded)
+            assert isinstance(await refusal(stream(get()).read()), ServerOverloaded)
         # Small answers pass, and the others leave when they are taken.
         served.records.answer_bytes = 10
         await served.stub.Get(get())
@@ -445,7 +441,7 @@ class RecordedLatencies(list[float]):
 
 async def test_latencies_exclude_refused_calls() -> None:
     waits = RecordedLatencies()
-    async with ServerFixture(max_calls=2, latencies={"/quiesce.v1.Records/Get": waits}) as served:
+    async with ServerFixture(max_calls=4, latencies={"/quiesce.v1.Records/Get": waits}) as served:
         await served.stub.Get(get())
         await served.stub.Scan(record_pb2.ScanRequest()).read()
         # A coordinator must not measure its own calls.

@@ -1,0 +1,190 @@
+"""Every method of the protocol is admitted by its caller's share, and no caller can take the share of another."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from typing import Any
+
+import grpc
+import grpc.aio
+import pytest
+from google.protobuf import descriptor_pool, message_factory
+
+from quiesce.errors import NotAuthenticated, ServerOverloaded
+from quiesce.rpc import from_rpc_error, open_channel
+from quiesce.rpc.credentials import AUTHORIZATION, BEARER
+from quiesce.v1.access_pb2 import RIGHT_PUBLIC, ROLE_ADMIN, ROLE_BACKUP, ROLE_DEVELOPER, User
+from quiesce.v1.record_pb2 import OpenViewRequest
+from quiesce_core.schema.system import SYSTEM
+from quiesce_core.server import admission, receiving, server
+from quiesce_core.server.access import ALL_RIGHTS, Authorizer, Caller, get_required_right
+from quiesce_core.server.server import RpcServer
+from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, SOLE_USER, CallerClass, Principal
+from scripts.generate_docs import list_methods
+from tests.waiting import until
+
+CHECK, WATCH = "/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"
+REFLECTION = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
+GET, OPEN_VIEW = "/quiesce.v1.Records/Get", "/quiesce.v1.Records/OpenView"
+CALLERS = {name: Caller.from_user(User(name=name, roles=[ROLE_DEVELOPER])) for name in ("ada", "bob")}
+CALLERS["daemon"] = Caller("daemon", ALL_RIGHTS)
+STRANGER = Principal.from_address("127.0.0.1")
+
+
+class EndlessServer(grpc.GenericRpcHandler):
+    """A real server whose handlers never end, and whose cluster never answers about an unknown token."""
+
+    def __init__(self, *, has_guard: bool = True) -> None:
+        guard = Authorizer(lambda: b"")
+        guard.find_cached_user, guard.authenticate_user = lambda token, _: CALLERS.get(token), self._ask_cluster
+        self.rpc = RpcServer("127.0.0.1:0", lambda: None, lambda: guard if has_guard else None)
+        self.rpc.grpc.add_generic_rpc_handlers([self])
+        self.pools = {pool.name: pool for pool in self.rpc.admission}
+        self.running: list[Principal] = []
+        self._channels = AsyncExitStack()
+
+    async def __aenter__(self) -> "EndlessServer":
+        self._address = f"127.0.0.1:{await self.rpc.start([])}"
+        self.channel = await self.connect()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._channels.aclose()
+        await until(lambda: not any(pool.used for pool in self.pools.values()))
+        await self.rpc.stop(0)
+
+    async def connect(self) -> grpc.aio.Channel:
+        return await self._channels.enter_async_context(open_channel(self._address))
+
+    def call(self, method: str, token: str = "", request: bytes = b"", channel: Any = None) -> Any:
+        metadata = ((AUTHORIZATION, BEARER + token),) if token else ()
+        return (channel or self.channel).unary_stream(method)(request, metadata=metadata, timeout=60)
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
+        if not handler_call_details.method.startswith("/quiesce."):
+            return None
+        method = descriptor_pool.Default().FindMethodByName(handler_call_details.method[1:].replace("/", "."))
+        shape = ("stream" if streams else "unary" for streams in (method.client_streaming, method.server_streaming))
+        create = getattr(grpc, f"{'_'.join(shape)}_rpc_method_handler")
+        return create(self._run, message_factory.GetMessageClass(method.input_type).FromString)
+
+    async def _run(self, *_: object) -> None:
+        self.running.append(PRINCIPAL.get())
+        await asyncio.Event().wait()
+
+    async def _ask_cluster(self, token: str, _confirmed: bool) -> Caller:
+        if token == "revoked":  # noqa: S105
+            raise NotAuthenticated(detail="the token is revoked")
+        await asyncio.Event().wait()
+        raise AssertionError
+
+
+@pytest.fixture
+async def endless(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[EndlessServer]:
+    monkeypatch.setattr(server, "OPEN_CALLS", 32)
+    monkeypatch.setattr(admission, "TOKEN_CHECKS", 8)
+    async with EndlessServer() as running:
+        yield running
+
+
+async def read_error(call: Any) -> Exception:
+    with pytest.raises(grpc.aio.AioRpcError) as failed:
+        await call.read()
+    return from_rpc_error(failed.value, addresses="a")
+
+
+async def test_every_method_needs_a_slot_of_its_caller(endless: EndlessServer) -> None:
+    """A new method is covered automatically. Its handler does not run, and the refusal names the principal."""
+    pools = endless.pools["calls"], endless.pools["request_streams"]
+    for pool in pools:
+        pool.capacity = 0
+    for method in (*list_methods(), CHECK, WATCH, REFLECTION):
+        assert isinstance(await read_error(endless.call(method, "daemon")), ServerOverloaded), method
+        principal = STRANGER if get_required_right(method) == RIGHT_PUBLIC else CALLERS["daemon"].principal
+        assert [refused for pool in pools for refused in pool.refusals] == [principal], method
+        for pool in pools:
+            pool.refusals.clear()
+    assert not endless.running
+
+
+def test_no_request_looks_compressed() -> None:
+    for name in list_methods():
+        method = descriptor_pool.Default().FindMethodByName(name[1:].replace("/", "."))
+        field = method.input_type.fields_by_number.get(15)
+        assert field is None or field.type in (field.TYPE_MESSAGE, field.TYPE_STRING, field.TYPE_BYTES), name
+
+
+@pytest.mark.parametrize(
+    ("user", "expected"),
+    [
+        (User(roles=[ROLE_DEVELOPER]), CallerClass.USER),
+        (User(roles=[ROLE_ADMIN], databases=["shop"]), CallerClass.USER),
+        (User(roles=[ROLE_ADMIN]), CallerClass.ADMINISTRATOR),
+        (User(roles=[ROLE_BACKUP]), CallerClass.ADMINISTRATOR),
+        (User(name="coordinator"), CallerClass.USER),
+    ],
+)
+def test_class_follows_from_the_rights(user: User, expected: CallerClass) -> None:
+    assert Caller.from_user(user).principal.caller_class == expected
+
+
+async def test_user_and_stranger_leave_room_for_all_others(endless: EndlessServer) -> None:
+    calls = endless.pools["calls"]
+    flood = [endless.call(WATCH) for _ in range(40)]
+    await until(lambda: calls.refusals[STRANGER] == 37)
+    flood += [endless.call(GET, "ada") for _ in range(40)]
+    await until(lambda: len(endless.running) + calls.refusals[CALLERS["ada"].principal] == 40)
+    assert len(endless.running) > calls.capacity // 2
+    flood += [endless.call(GET, name) for name in ("bob", "daemon")]
+    await until(lambda: {principal.name for principal in endless.running} == CALLERS.keys())
+    # Even from the address of the flood.
+    assert await endless.call(CHECK, channel=await endless.connect()).read()
+
+
+async def test_watch_of_a_load_balancer_outlasts_a_flood_on_another_connection(endless: EndlessServer) -> None:
+    watch = endless.call(WATCH, channel=await endless.connect())
+    await watch.read()
+    _flood = [endless.call(WATCH) for _ in range(20)]
+    await until(lambda: endless.pools["calls"].refusals[STRANGER] == 18)
+    await endless.rpc.set_serving("", False)
+    assert await watch.read()
+
+
+async def test_unknown_tokens_count_as_strangers(endless: EndlessServer) -> None:
+    checks = endless.pools["token_checks"]
+    _flood = [endless.call(GET, "made-up") for _ in range(20)]
+    await until(lambda: checks.refusals[STRANGER] == 14)
+    assert isinstance(await read_error(endless.call(GET, "revoked")), NotAuthenticated)
+    _known = endless.call(GET, "ada")
+    await until(lambda: endless.running)
+    assert (checks.refusals.total(), endless.pools["calls"].used) == (15, 1)
+
+
+async def test_missing_requests_of_one_user_do_not_delay_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    # They keep their slots during the whole test.
+    monkeypatch.setattr(receiving, "LATE_AFTER_S", 600)
+    async with EndlessServer() as endless:
+        silent = []
+        for _ in range(10):
+            begin: Any = (await endless.connect()).stream_unary
+            silent += [begin(GET)(metadata=((AUTHORIZATION, f"{BEARER}ada"),)) for _ in range(2)] + [begin(CHECK)()]
+        await until(lambda: endless.pools["calls"].used == len(silent))
+        _call = endless.call(GET, "bob")
+        await until(lambda: endless.running)
+        assert not endless.pools["receive_slots"].refusals
+
+
+async def test_request_of_a_stranger_has_a_short_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(receiving, "LATE_AFTER_S", 0.01)
+    monkeypatch.setattr(receiving, "STRANGER_REQUEST_S", 0.01)
+    monkeypatch.setattr(receiving, "RECEIVE_TIMEOUT_S", 600)
+    async with EndlessServer() as endless:
+        begin: Any = endless.channel.stream_stream(CHECK)
+        assert isinstance(await read_error(begin(timeout=30)), ServerOverloaded)
+
+
+async def test_without_certificates_only_the_coordinator_is_told_apart() -> None:
+    async with EndlessServer(has_guard=False) as endless:
+        requests = (OpenViewRequest(database=database).SerializeToString() for database in ("shop", SYSTEM))
+        _calls = [endless.call(OPEN_VIEW, request=request) for request in requests]
+        await until(lambda: set(endless.running) == {SOLE_USER, OWN_WORK})
