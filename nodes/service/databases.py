@@ -33,7 +33,7 @@ from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.server.admission import get_max_response_bytes, paginate
 from quiesce_core.server.calls import Context
-from quiesce_core.server.shares import SOLE_USER, Pool
+from quiesce_core.server.shares import PRINCIPAL
 
 # Pauses of `run_index_builds`: if there is nothing to build, and after an error, such as a full disk.
 _POLL_INTERVAL_S = 0.1
@@ -56,9 +56,7 @@ class DatabasesService(database_pb2_grpc.DatabasesServicer):
         self._calls = calls
         self._reads = reads
         self._proposals = proposals
-        self._pattern_checks = Pool(
-            "pattern_checks", _PATTERN_THREADS, lambda pool, _: calls.build_overloaded_error(pool.used)
-        )
+        self._pattern_checks = calls.create_pool("pattern_checks", _PATTERN_THREADS)
 
     async def Create(self, request: database_pb2.CreateDatabaseRequest, context: Context) -> database_pb2.Database:
         """Propose a new database."""
@@ -89,7 +87,7 @@ class DatabasesService(database_pb2_grpc.DatabasesServicer):
         if patterns := list_new_patterns(request.changes):
             self._proposals.check_accepts_writes()
             caller = CALLER.get()
-            slot = await self._pattern_checks.wait_and_acquire(caller.principal if caller else SOLE_USER, timeout_s)
+            slot = await self._pattern_checks.wait_and_acquire(PRINCIPAL.get(), timeout_s)
             await slot.run_in_thread(lambda: check_pattern_steps(request.database, patterns))
         level, frees_space = 0, False
         # This node may not know a new database yet. The state machine does.

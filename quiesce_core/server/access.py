@@ -17,7 +17,7 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, aclosing, contextmanager, nullcontext
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, cached_property
 from typing import Any, cast
 
 import structlog
@@ -140,7 +140,7 @@ _REAUTHORIZE_INTERVAL_S = 5.0
 AUDIT_EVENT = "audit"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Caller:
     """A user or a daemon, and what it may do. `databases` is empty for all databases."""
 
@@ -154,7 +154,7 @@ class Caller:
         rights = frozenset[Right.ValueType]().union(*(ROLE_RIGHTS.get(role, ()) for role in user.roles))
         return cls(user.name, rights | {RIGHT_CONNECT}, frozenset(user.databases))
 
-    @property
+    @cached_property
     def principal(self) -> Principal:
         """The owner of this caller's shares. Operators and the role `backup` count as administrators."""
         if RIGHT_COORDINATE in self.rights:
@@ -402,17 +402,13 @@ class MethodAccess:
         self._authorizer = authorizer
         self._method = method
         self._required_right = required_right or get_required_right(method)
+        self.is_public = self._required_right == RIGHT_PUBLIC
         self.needs_confirmed_token = self._required_right not in _REPAIR_RIGHTS and method not in _REPAIR_METHODS
 
     @property
     def exists(self) -> bool:
         """Whether the protocol has this method."""
         return self._required_right != RIGHT_UNSPECIFIED
-
-    @property
-    def is_public(self) -> bool:
-        """Whether this method needs no token."""
-        return self._required_right == RIGHT_PUBLIC
 
     @property
     def is_mutating(self) -> bool:
@@ -426,7 +422,7 @@ class MethodAccess:
             NotAuthenticated: there is no valid token.
             NotAllowed: the caller lacks the right.
         """
-        if self._authorizer is None or self._required_right == RIGHT_PUBLIC:
+        if self._authorizer is None or self.is_public:
             return None
         try:
             caller = await self._authorizer.authenticate_caller(context, limit, confirmed=self.needs_confirmed_token)

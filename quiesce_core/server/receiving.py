@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
-from weakref import WeakValueDictionary
 
 from quiesce.limits import (
     LATE_REQUESTS,
@@ -30,12 +29,19 @@ SLOT_TIMEOUT_S = 5.0
 SUSPECT_S = 5.0
 
 
+class _Turns(asyncio.Semaphore):
+    """Only a few calls of one connection compete for a slot. So the connections of a principal take turns."""
+
+    # The calls that have a turn, wait for one, or are late.
+    call_count = 0
+
+
 class _Reading:
     """A request that is being read. Until it is late, it also holds one of the turns of its connection."""
 
     __slots__ = ("call", "slot", "started_s", "timeout", "turns")
 
-    def __init__(self, call: EvictableBlock, slot: Slot, turns: asyncio.Semaphore, started_s: float) -> None:
+    def __init__(self, call: EvictableBlock, slot: Slot, turns: _Turns, started_s: float) -> None:
         self.call = call
         self.slot = slot
         self.turns = turns
@@ -56,8 +62,7 @@ class RequestReader:
         self.suspect = admission.create_pool("suspect_receive_slots", RECEIVE_SLOTS_SUSPECT)
         self.late = admission.create_pool("late_requests", LATE_REQUESTS)
         self._suspect_until: dict[str, float] = {}
-        # Only a few calls of each connection compete for a slot. So the connections of one principal take turns.
-        self._turns = WeakValueDictionary[str, asyncio.Semaphore]()
+        self._turns: dict[str, _Turns] = {}
         # The requests that are not late yet, the oldest first.
         self._readings: dict[_Reading, None] = {}
         # One timer finds the late ones among all requests. It runs while requests are being read.
@@ -69,11 +74,23 @@ class RequestReader:
         Raises:
             ServerOverloaded: no slot became free in time.
         """
-        loop, principal, connection = asyncio.get_running_loop(), call.slot.principal, call.slot.connection
-        if (turns := self._turns.get(connection)) is None:
-            turns = self._turns[connection] = asyncio.Semaphore(RECEIVE_SLOTS_PER_CONNECTION)
+        if (turns := self._turns.get(call.slot.connection)) is None:
+            turns = self._turns[call.slot.connection] = _Turns(RECEIVE_SLOTS_PER_CONNECTION)
+        turns.call_count += 1
+        reading = None
+        try:
+            reading = await self._begin_reading(call, turns)
+            return await context.read()
+        finally:
+            turns.call_count -= 1
+            if reading is not None:
+                self._release(reading)
+
+    async def _begin_reading(self, call: EvictableBlock, turns: _Turns) -> _Reading:
+        loop, principal = asyncio.get_running_loop(), call.slot.principal
         deadline_s = loop.time() + SLOT_TIMEOUT_S
-        if not turns.locked():
+        if turns.call_count <= RECEIVE_SLOTS_PER_CONNECTION:
+            # This does not wait, and a timeout is expensive.
             await turns.acquire()
         else:
             try:
@@ -81,21 +98,20 @@ class RequestReader:
                     await turns.acquire()
             except TimeoutError:
                 raise self.prompt.refuse(principal) from None
-        try:
+        now_s = loop.time()
+        pool = self.suspect if self._suspect_until.get(call.slot.connection, 0.0) > now_s else self.prompt
+        if (slot := pool.try_acquire(principal)) is None:
+            try:
+                slot = await pool.wait_and_acquire(principal, deadline_s - now_s)
+            except BaseException:
+                turns.release()
+                raise
             now_s = loop.time()
-            pool = self.suspect if self._suspect_until.get(connection, 0.0) > now_s else self.prompt
-            slot = await pool.wait_and_acquire(principal, deadline_s - now_s)
-        except BaseException:
-            turns.release()
-            raise
-        reading = _Reading(call, slot, turns, loop.time())
+        reading = _Reading(call, slot, turns, now_s)
         self._readings[reading] = None
         if self._timer is None:
             self._timer = loop.call_later(LATE_AFTER_S, self._detect_late_requests)
-        try:
-            return await context.read()
-        finally:
-            self._release(reading)
+        return reading
 
     def _release(self, reading: _Reading) -> None:
         reading.slot.release()
@@ -109,6 +125,7 @@ class RequestReader:
         """Find the requests that take long, and look again when the next one would."""
         loop = asyncio.get_running_loop()
         now_s, self._timer = loop.time(), None
+        self._turns = {connection: turns for connection, turns in self._turns.items() if turns.call_count}
         if overdue := [reading for reading in self._readings if reading.started_s + LATE_AFTER_S <= now_s]:
             # If the loop was busy all the time, they may have arrived. Their readers must get the chance to run first.
             self._timer = loop.call_later(LATE_AFTER_S / 10, self._demote_late_requests, overdue)

@@ -45,6 +45,10 @@ class CallerClass(IntEnum):
     DAEMON = 3
 
 
+# Access to the member of an enum is slow, and each call needs these several times.
+_STRANGER, _, _ADMINISTRATOR, _DAEMON = CallerClass
+
+
 class Principal(NamedTuple):
     """The owner of a share: a daemon, a user, or the address of a caller without a token."""
 
@@ -243,12 +247,12 @@ class Pool:
         """Return whether a principal may take `amount` more, without an eviction."""
         caller_class, used = principal.caller_class, self.used_by_class
         free = self.capacity - self.used
-        if caller_class < CallerClass.DAEMON:
-            free -= max(0, self._daemon_reserve - used[CallerClass.DAEMON])
-        if caller_class < CallerClass.ADMINISTRATOR:
-            free -= max(0, self._administrator_reserve - used[CallerClass.ADMINISTRATOR])
-        if caller_class == CallerClass.STRANGER:
-            free = min(free, self._stranger_limit - used[CallerClass.STRANGER])
+        if caller_class < _DAEMON and used[_DAEMON] < self._daemon_reserve:
+            free -= self._daemon_reserve - used[_DAEMON]
+        if caller_class < _ADMINISTRATOR and used[_ADMINISTRATOR] < self._administrator_reserve:
+            free -= self._administrator_reserve - used[_ADMINISTRATOR]
+        if caller_class == _STRANGER:
+            free = min(free, self._stranger_limit - used[_STRANGER])
         held = self._held.get(principal, 0) + amount
         # The last free slot is for a principal that has none.
         return held <= _HELD_PER_FREE * (free - amount) or held == 1 <= free

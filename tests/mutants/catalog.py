@@ -488,7 +488,7 @@ self._applier.install_checkpoint(directory, lambda: self._post(finish_installati
         breaks="fair shares: many users stop the backups",
         kill="pytest tests/unit/quiesce_core/server/test_shares.py -k reserve",
         where="quiesce_core.server.shares:Pool.has_share",
-        changes={"caller_class < CallerClass.DAEMON": "False"},
+        changes={"caller_class < _DAEMON": "False"},
     ),
     Mutant(
         "strangers-count-as-users",

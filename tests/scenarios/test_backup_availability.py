@@ -18,6 +18,7 @@ import urllib.request
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from http.client import HTTPResponse
 from typing import Any
 
@@ -25,6 +26,7 @@ import grpc
 import pytest
 
 from quiesce import RID, Client
+from quiesce.addresses import split_address
 from quiesce.client import calls
 from quiesce.client.statements import ClientDatabase
 from quiesce.errors import LeaseInUse, OutOfService
@@ -269,6 +271,25 @@ def test_haproxy_keeps_old_connections_and_sends_new_ones_elsewhere(cluster: Clu
             for request in [read_on_new_connections, *requests.values()] * 3:
                 request()
             assert haproxy.servers()[node]["stot"] == connections
+
+
+@pytest.mark.long
+def test_haproxy_limits_the_connections_of_one_address(cluster: Cluster, haproxy: HAProxy) -> None:
+    def count_connections() -> int:
+        return sum(int(row["stot"]) for row in haproxy.servers().values())
+
+    haproxy.wait_until_up(set(cluster.members))
+    before = count_connections()
+    with contextlib.ExitStack() as stack:
+        connect = partial(socket.create_connection, split_address(haproxy.address), 30, ("127.0.0.9", 0))
+        for _ in range(200):
+            stack.enter_context(connect())
+        until(lambda: count_connections() == before + 200, 30, "the nodes have the stranger's connections")
+        for _ in range(50):
+            with contextlib.suppress(ConnectionError), connect() as refused:
+                assert refused.recv(1) == b""
+        assert count_connections() == before + 200
+        plain_reads(stack, haproxy.address, {})()
 
 
 def count_client_calls(cluster: Cluster, node: int) -> float:
