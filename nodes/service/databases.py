@@ -86,7 +86,6 @@ class DatabasesService(database_pb2_grpc.DatabasesServicer):
         timeout_s = self._calls.admit_change(context, request)
         if patterns := list_new_patterns(request.changes):
             self._proposals.check_accepts_writes()
-            caller = CALLER.get()
             slot = await self._pattern_checks.wait_and_acquire(PRINCIPAL.get(), timeout_s)
             await slot.run_in_thread(lambda: check_pattern_steps(request.database, patterns))
         level, frees_space = 0, False
