@@ -753,7 +753,7 @@ self._working.sessions._sessions = sessions._sessions
         "tokens-are-trusted-for-ever",
         breaks="P14: a node that is cut off accepts a revoked token",
         kill="pytest tests/unit/nodes/service/test_users.py -k cut_off",
-        where="nodes.service.requests:UserTokens.authenticate",
+        where="nodes.service.requests:UserTokens.find_cached_caller",
         changes={"time.monotonic() - self._confirmed_at_s > TOKEN_TRUST_S": "False"},
     ),
     Mutant(

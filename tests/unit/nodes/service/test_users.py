@@ -212,6 +212,7 @@ class AccountsInMemory(FakeLeader):
     def __init__(self, *initial_users: User) -> None:
         self.accounts = {user.name: Account(user=user) for user in initial_users}
         self.store = SimpleNamespace(state=self)
+        self.admission = AdmissionController("")
 
     async def propose(self, *, change_account: ChangeAccount, timeout_s: float) -> None:
         name = change_account.account.user.name
@@ -259,10 +260,10 @@ def test_limited_administrator_reaches_nothing_beyond_its_own_permissions(
                 for name in ("limited", "other", "new"):
                     await try_method(method, name)
 
-    async def hash_quickly(password: str, *_: object) -> str:
+    async def hash_quickly(_hasher: object, password: str, *_: object) -> str:
         return password
 
-    with mock.patch.object(users, "_validate_and_hash_password", hash_quickly):
+    with mock.patch.object(users.PasswordHasher, "validate_and_hash", hash_quickly):
         asyncio.run(try_all())
 
 

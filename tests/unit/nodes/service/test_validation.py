@@ -25,6 +25,7 @@ from quiesce.v1.record_pb2 import Operation, WriteRequest
 from quiesce_core.schema.changes import build_new_database, change_schema
 from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.server.measurements import ClientLatencies
+from quiesce_core.server.shares import AdmissionController
 from tests.unit.nodes.state.entries import alter, body, create, create_in, delete, fill, new_class, new_index, update
 
 BLOB = record_pb2.RECORD_KIND_BLOB
@@ -219,6 +220,7 @@ class FakeLeader:
         self._schema = schema
         self._records = records
         self.proposed: dict[str, Any] = {}
+        self.create_pool = AdmissionController("").create_pool
 
     def admit_change(self, *_: object) -> float:
         return 1.0
