@@ -30,7 +30,7 @@ from quiesce.errors import (
 )
 from quiesce.limits import LOG_INS
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
-from quiesce.v1 import access_pb2
+from quiesce.v1 import access_pb2, change_pb2, snapshot_pb2  # noqa: F401 - they define the rights of their methods
 from quiesce.v1.access_pb2 import (
     RIGHT_PUBLIC,
     ROLE_ADMIN,
@@ -300,7 +300,7 @@ async def test_node_that_is_cut_off_stops_trusting_its_tokens(monkeypatch: pytes
     now_s += 1
     for method in ("Records/Scan", "Records/Get", "Records/OpenView", "Records/Combine", "Changes/Watch", "Users/List"):
         assert not await is_admitted(method)
-    for method in ("Node/GetStatus", "Node/ReleaseSpace", "Conditions/GetHealth", "Snapshots/Restore"):
+    for method in ("Node/GetStatus", "Node/ReleaseSpace", "Backups/List", "Snapshots/Restore"):
         assert await is_admitted(method)
     has_majority = True
     assert await is_admitted("Records/Scan")
