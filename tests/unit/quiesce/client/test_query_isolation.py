@@ -83,9 +83,8 @@ async def client(tmp_path: Path) -> AsyncIterator[AsyncClient]:
     cluster.nodes.append(node)
     server = RpcServer("127.0.0.1:0")
     with ThreadPoolExecutor(4) as threads:
-        services = server.create_admission_control(
-            max_calls=100, refusal=RuntimeError, packed={"/quiesce.v1.Records/Scan"}
-        ).as_server
+        calls = server.admission.create_pool("data_calls", 100)
+        services = server.create_intake(calls, packed={"/quiesce.v1.Records/Scan"}).as_server
         record_pb2_grpc.add_RecordsServicer_to_server(BetweenReads(Bank(Replica(tmp_path), threads)), services)
         node_pb2_grpc.add_NodeServicer_to_server(NodeService(node), server.grpc)
         node.address = f"127.0.0.1:{await server.start([])}"

@@ -16,6 +16,7 @@ from quiesce.limits import PATTERN_STEPS
 from quiesce.v1 import database_pb2 as db
 from quiesce_core.orientdb import ImportOptions, import_database
 from quiesce_core.schema.patterns import build_pattern, check_pattern_steps, compile_pattern, list_new_patterns
+from quiesce_core.server.shares import AdmissionController
 from tests.unit.nodes.state.entries import Replica, alter, command, create, new_class, new_database
 from tests.unit.nodes.state.entries import write as written
 from tests.unit.quiesce_core.orientdb.export_builder import CLUSTERS, INDEXES, SCHEMA, build_record_json, write_export
@@ -185,7 +186,7 @@ def test_patterns_of_a_database_share_the_limit_from_level_3_on(tmp_path: Path) 
 
 
 async def test_costly_patterns_do_not_reach_the_log() -> None:
-    node = mock.Mock(**{"admit_change.return_value": 10.0})
+    node = mock.Mock(create_pool=AdmissionController("").create_pool, **{"admit_change.return_value": 10.0})
     request = db.AlterSchemaRequest(database="d", changes=[declare(ABOVE_THE_LIMIT)])
     with pytest.raises(InvalidSchemaChange, match="steps to compile"):
         await DatabasesService(node, node, node).AlterSchema(request, node)
