@@ -81,11 +81,15 @@ SEEDS ?= 200
 simulate: $(BUILT) ## Run SEEDS fresh seeds (200) of whole clusters under simulated faults; a failing one says how to see it again
 	@$(BIN)/python -m tests.simulation --seeds $(SEEDS)
 
+.PHONY: costs
+costs: $(BUILT) ## Search for the requests whose apply takes the most processor time; MINUTES=10, SEED=7
+	@$(BIN)/python -m tests.costs --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+
 .PHONY: mutants
 mutants: tools ## Plant each deliberate bug of tests/mutants in a copy of the code; the tests must see it. SAMPLE=8, MUTANTS="part of a name"
 	@$(BIN)/python -m tests.mutants $(if $(SAMPLE),--sample $(SAMPLE)) $(MUTANTS)
 
-# How long the nemesis is at it, at least.
+# How long the nemesis and the search for costs run, at least.
 MINUTES ?= 2
 .PHONY: nemesis
 nemesis: tools ## Kill, stop, partition and slow down five nodes, and judge what clients saw; MINUTES=30, SEED=7, RECOVERY_POINTS=0

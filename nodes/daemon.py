@@ -288,7 +288,10 @@ class RunningNode:
             max_scans=config.max_scans,
         )
         clock = LogClock(self._consensus.get_quorum_time_ms, time.monotonic)
-        proposals = self._proposals = Proposer(self._consensus, clock, lambda: self._state.level)
+        proposals = self._proposals = Proposer(
+            self._consensus, clock, lambda: self._state.level, self._state.stopwatch.seconds
+        )
+        proposals.compute_work_limit = self._state.compute_work_limit
         worker_rate = WorkerRateControl(self._get_cluster_lease_id)
         self._snapshots = SnapshotRunner(
             node_id=identity.node_id,
@@ -451,7 +454,11 @@ class RunningNode:
 
     def collect_metrics(self) -> list[Metric]:
         """Return the metrics of the node and of its requests."""
-        return [*build_node_metrics(self._node_service.get_status()), *build_request_metrics(self._server.requests)]
+        return [
+            *build_node_metrics(self._node_service.get_status()),
+            *build_request_metrics(self._server.requests),
+            *self._proposals.pacer.build_metrics(),
+        ]
 
     def list_pools(self) -> list[Pool]:
         """Return the pools of both ports."""

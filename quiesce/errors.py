@@ -263,6 +263,12 @@ class Overloaded(
     """Node {node_id} is overloaded: {detail}. Try again after {retry_ms} ms."""
 
 
+class UserThrottled(Overloaded):
+    """Your earlier writes and schema changes have used up your share of the cluster's time. Try again after {retry_ms}
+    ms, and send fewer at once.
+    """
+
+
 class NoLeader(NotApplied, status=Status.UNAVAILABLE, scope=Scope.CLUSTER, retryable=True):
     """The cluster has no leader. Check that a majority of its nodes is running and that these nodes can reach each
     other.
@@ -489,7 +495,7 @@ class RecordTooLarge(NotApplied, status=Status.INVALID_ARGUMENT, exit_code=ExitC
 
 
 class BatchTooLarge(NotApplied, status=Status.INVALID_ARGUMENT, exit_code=ExitCode.LIMIT):
-    """The batch has {size} {unit}, and the limit is {limit} {unit}. Split the batch."""
+    """The batch has {size} {unit}, and the limit is {limit} {unit}. Split the batch or the transaction."""
 
 
 class InvalidDocument(NotApplied, status=Status.INVALID_ARGUMENT):

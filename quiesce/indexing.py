@@ -129,10 +129,7 @@ def build_index_entries(
             if value is None and index.skips_null[0]:
                 return []
             return [index.prefix + encode_single(value) + suffix]
-        columns = []
-        for i, name in enumerate(names):
-            column = _extract_key_values(values[index_by_name[name]], index.by[i])
-            columns.append([item for item in column if item is not None] if index.skips_null[i] else column)
+        columns = list_key_columns(index, values, index_by_name)
         keys = dict.fromkeys(
             _limit_total_bytes(encode_key(index.fields, values) for values in _combine_columns(columns))
         )
@@ -428,31 +425,19 @@ MAX_ENTRIES = 100_000
 MAX_ENTRIES_BYTES = 16 << 20
 
 
-def estimate_index_entries(
+def list_key_columns(
     index: IndexPlan, values: tuple[Any, ...], index_by_name: Mapping[str, int]
-) -> tuple[int, int]:
-    """Return the number of keys that `build_index_entries` makes, and their least size in bytes. It makes no key.
+) -> list[Sequence[Any]]:
+    """Return the values of each field of an index. A record has a key for each combination of them.
 
-    Items that a list repeats count each time. The result is (0, 0) if `build_index_entries` refuses the record at once.
+    Raises:
+        InvalidKeyValue: a field that is indexed by item is no list or map.
     """
-    try:
-        columns = [
-            _extract_key_values(values[index_by_name[name]], mode)
-            for name, mode in zip(index.names, index.by, strict=True)
-        ]
-    except InvalidKeyValue:
-        return 0, 0
-    columns = [
-        [item for item in column if item is not None] if skips_null else column
-        for column, skips_null in zip(columns, index.skips_null, strict=True)
-    ]
-    count = math.prod(map(len, columns))
-    if not 0 < count <= MAX_ENTRIES:
-        return 0, 0
-    text_bytes = sum(
-        count // len(column) * sum(len(item) for item in column if type(item) is str) for column in columns
-    )
-    return count, count * (len(index.prefix) + len(columns)) + min(text_bytes, MAX_ENTRIES_BYTES)
+    columns = []
+    for i, name in enumerate(index.names):
+        column = _extract_key_values(values[index_by_name[name]], index.by[i])
+        columns.append([item for item in column if item is not None] if index.skips_null[i] else column)
+    return columns
 
 
 def _combine_columns(columns: list[Sequence[Any]]) -> Iterator[tuple[Any, ...]]:

@@ -13,6 +13,18 @@ RECORD_BYTES = 8 * MEBIBYTE
 # All bodies of one batch together.
 BATCH_BYTES = 16 * MEBIBYTE
 BATCH_OPERATIONS = 10_000
+# The budget of a write with several operations, in units of work. The next two limit the index keys of one record,
+# which is all that a single operation must obey. Its old keys may need more than new ones, because indexes can be
+# added. All three are rules of the replicated state: a change needs a new level.
+WRITE_WORK = 900_000_000
+RECORD_KEYS_WORK = 1_000_000_000
+STORED_KEYS_WORK = 10_000_000_000
+# The work of one user's writes that may be in the log, ahead of the leader's apply.
+UNAPPLIED_WORK = 1_500_000_000
+# Seconds for which the leader delays a proposal of a user who keeps the apply busy.
+APPLY_DELAY_S = 5
+# A node is not ready if it has committed entries, and has applied none for this many seconds.
+APPLY_STALL_S = 10
 # The bytes of a file that a client may send before the coordinator confirms them.
 WINDOW_BYTES = 4 * MEBIBYTE
 # One gRPC message: a full batch with its overhead.

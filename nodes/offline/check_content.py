@@ -107,8 +107,8 @@ class ContentCheck:
             meta.counters[keys.parse_counters_key(key)] = next_position, count
         elif kind == keys.CHECKSUM_PREFIX:
             meta.checksums[keys.parse_counters_key(key)] = value
-        elif kind == keys.HIGHEST_VERSION_PREFIX:
-            keys.unpack_value(keys.VERSION_VALUE, value)
+        elif kind == keys.HIGHEST_VERSION_PREFIX or key.startswith(keys.WORK_PREFIX):
+            keys.unpack_value(keys.VERSION_VALUE if kind == keys.HIGHEST_VERSION_PREFIX else keys.WORK_VALUE, value)
         elif kind == keys.ALLOCATION_PREFIX:
             (database,) = keys.DATABASE.unpack(key[1:])
             cluster, index = keys.unpack_value(keys.ALLOCATION_VALUE, value)

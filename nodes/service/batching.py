@@ -118,7 +118,7 @@ class BatchExecutor:
         record_count = 0
         for part_index, part in enumerate(parts):
             match part.WhichOneof("request"):
-                case "write" if self._is_small_write(part.write):
+                case "write" if _is_small_write(part.write):
                     writes[part_index] = part.write
                 case "get" if (
                     _reads_current_state(part.get) and record_count + len(part.get.ids) <= _MAX_BATCHED_RECORDS
@@ -133,14 +133,6 @@ class BatchExecutor:
             yield self._execute_group("write", writes, self._execute_writes, limit_bytes, context)
         if gets:
             yield self._execute_group("get", gets, self._execute_gets, limit_bytes, context)
-
-    def _is_small_write(self, request: WriteRequest) -> bool:
-        """Return whether a write can share a log entry. Others may need a thread to check them, or another right."""
-        return (
-            request.ByteSize() <= _SMALL_WRITE_BYTES
-            and not has_put(request)
-            and self._writes.find_schema_for_key_check(request) is None
-        )
 
     async def _execute_group(
         self,
@@ -253,6 +245,11 @@ class BatchExecutor:
         if response_part.ByteSize() > limit_bytes + _PART_BYTES:
             raise MaxResponseBytesExceeded(limit=limit_bytes)
         response.parts.append(response_part)
+
+
+def _is_small_write(request: WriteRequest) -> bool:
+    """Return whether a write can share a log entry. One that puts records back needs another right."""
+    return request.ByteSize() <= _SMALL_WRITE_BYTES and not has_put(request)
 
 
 def _reads_current_state(request: GetRequest) -> bool:

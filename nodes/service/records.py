@@ -79,7 +79,7 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
         self._scan_stall_s = scan_stall_s
         self._views = OpenViews(calls, reads, stall_s=scan_stall_s)
         self._large_slots = calls.create_pool("large_responses", LARGE_RESPONSES)
-        self.writes = WriteHandler(calls, reads, proposals, threads, authorizer)
+        self.writes = WriteHandler(calls, reads, proposals, authorizer)
         self._batch_executor = BatchExecutor(
             calls, reads, proposals, latencies, writes=self.writes, get=self.Get, lookup=self.Lookup
         )

@@ -20,7 +20,7 @@ import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
-from types import TracebackType
+from types import MappingProxyType, TracebackType
 from typing import Any
 from urllib.parse import unquote
 
@@ -28,8 +28,9 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
-from nodes.levels import CHANGE_LOG_LEVEL, set_and_check_level
+from nodes.levels import BUDGET_LEVEL, CHANGE_LOG_LEVEL, set_and_check_level
 from nodes.raft import Consensus
+from nodes.service.pacing import ProposalPacer
 from nodes.service.serving import GateState, ServingGate
 from nodes.state import ReplicatedState
 from nodes.state.commands import encode_rejecting_unknown_fields
@@ -83,6 +84,10 @@ _TOKEN_CONFIRM_INTERVAL_S = 2.0
 # dropping a database frees space.
 _SPACE_CONSUMING_COMMANDS = frozenset(
     {"create_database", "alter_schema", "build_index", "publish_database", "set_key_owners"}
+)
+# The commands of users that can keep the apply busy, besides writes. All others control the cluster, and never wait.
+_PACED_COMMANDS = frozenset(
+    {"create_database", "alter_schema", "drop_database", "publish_database", "set_key_owners", "publish_recovered"}
 )
 # What a backup needs. These commands may use the reserve.
 _BACKUP_COMMANDS = frozenset({"open_session", "drain", "checkpoint"})
@@ -459,13 +464,27 @@ class LogClock:
 
 
 class Proposer:
-    """Proposes commands with the time of the log clock.
+    """Proposes commands with the time of the log clock. Writes and changes of databases wait for their user's turn.
 
-    The daemon sets `admit_command` to the method of `FreeSpaceMonitor`.
+    The daemon sets `admit_command` to the method of `FreeSpaceMonitor`, and `compute_work_limit` to that of the state.
+
+    Args:
+        consensus: the log.
+        clock: the log clock.
+        level: returns the level of the cluster.
+        apply_seconds: the time that the apply has needed for each user so far.
     """
 
-    def __init__(self, consensus: Consensus, clock: LogClock, level: Callable[[], ClusterLevel]) -> None:
+    def __init__(
+        self,
+        consensus: Consensus,
+        clock: LogClock,
+        level: Callable[[], ClusterLevel],
+        apply_seconds: Mapping[str, float] = MappingProxyType({}),
+    ) -> None:
         self.admit_command: Callable[[int, bool], AbstractContextManager[None]] = lambda _, __: nullcontext()
+        self.compute_work_limit: Callable[[str], int] = lambda _: 0
+        self.pacer = ProposalPacer(apply_seconds)
         self._consensus = consensus
         self._clock = clock
         self._level = level
@@ -511,28 +530,48 @@ class Proposer:
         """
         proposed = self._build_command(**command)
         self.check_level(proposed)
-        is_essential = frees_space or not _BACKUP_COMMANDS.isdisjoint(command)
-        may_use_reserve = is_essential or SYSTEM in (
-            proposed.create_database.name,
-            proposed.alter_schema.database,
-        )
+        is_for_system = SYSTEM in (proposed.create_database.name, proposed.alter_schema.database)
+        may_use_reserve = frees_space or is_for_system or not _BACKUP_COMMANDS.isdisjoint(command)
         needs_space = (
             may_use_reserve or not _SPACE_CONSUMING_COMMANDS.isdisjoint(command) or proposed.set_change_log.enabled
         )
-        with self.admit_command(proposed.ByteSize(), may_use_reserve) if needs_space else nullcontext():
-            return raise_on_failure(await self._consensus.propose(proposed, timeout_s=timeout_s))
+        size = proposed.ByteSize()
+
+        async def propose_now(remaining_s: float) -> peer_pb2.Outcome:
+            proposed.time_ms = self._clock.now_ms()
+            with self.admit_command(size, may_use_reserve) if needs_space else nullcontext():
+                return await self._consensus.propose(proposed, timeout_s=remaining_s)
+
+        if is_for_system or _PACED_COMMANDS.isdisjoint(command):
+            return raise_on_failure(await propose_now(timeout_s))
+        alone = proposed.HasField("alter_schema")
+        return raise_on_failure(
+            await self.pacer.propose(proposed.user, propose_now, size=size, timeout_s=timeout_s, alone=alone)
+        )
 
     async def propose_writes(
         self, writes: Sequence[bytes], *, timeout_s: float, may_use_reserve: bool = False
     ) -> Sequence[peer_pb2.Outcome]:
         """Propose independent writes, given as encoded WriteRequests. Return the outcome of each.
 
+        `may_use_reserve`: the cluster itself needs them. So a full disk accepts them, and they never wait for a turn.
+
         Raises:
             NotLeader, NoLeader, Overloaded, DiskFull: nothing was proposed.
             DeadlineExceeded, OutcomeUnknown: the writes may take effect.
         """
-        with self.admit_command(sum(map(len, writes)), may_use_reserve):
-            return await self._consensus.propose_writes(writes, self._build_command(), timeout_s=timeout_s)
+        header, size = self._build_command(), sum(map(len, writes))
+
+        async def propose_now(remaining_s: float) -> Sequence[peer_pb2.Outcome]:
+            header.time_ms = self._clock.now_ms()
+            if not may_use_reserve and self.has_level(BUDGET_LEVEL):
+                header.work_limit = self.compute_work_limit(header.user)
+            with self.admit_command(size, may_use_reserve):
+                return await self._consensus.propose_writes(writes, header, timeout_s=remaining_s)
+
+        if may_use_reserve:
+            return await propose_now(timeout_s)
+        return await self.pacer.propose(header.user, propose_now, size=size, timeout_s=timeout_s, alone=False)
 
     def _build_command(self, **fields: Any) -> peer_pb2.Command:
         """Return a command with the time, and with what the change log needs: the user, and the calendar time."""

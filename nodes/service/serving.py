@@ -27,6 +27,7 @@ from quiesce.errors import (
     UnknownNode,
     build_lease_in_use_error,
 )
+from quiesce.limits import APPLY_STALL_S
 from quiesce.v1 import node_pb2
 
 _HISTORY_LENGTH = 64
@@ -253,6 +254,23 @@ class ServingGate:
     def _enter_state(self, state: GateState, reason: str) -> None:
         self.state, self.reason = state, reason
         self.history.append(GateTransition(state, self._clock_ms(), reason))
+
+
+class ApplyStallDetector:
+    """Notices that the apply makes no progress, although there are committed entries."""
+
+    def __init__(self) -> None:
+        # The applied index at which entries were waiting, and since when. None: nothing waited at the last look.
+        self._waiting: tuple[int, float] | None = None
+
+    def is_stalled(self, *, applied_index: int, commit_index: int, now_s: float) -> bool:
+        """Take a look, and return whether entries have waited at the same index for APPLY_STALL_S."""
+        if applied_index >= commit_index:
+            self._waiting = None
+            return False
+        if self._waiting is None or self._waiting[0] != applied_index:
+            self._waiting = applied_index, now_s
+        return now_s - self._waiting[1] >= APPLY_STALL_S
 
 
 # A shorter lease could end during an election, before its owner knows of it.

@@ -1,7 +1,7 @@
 """Follows the lease that may drain this node, and carries out what the serving gate decides.
 
 It also advances log time while a lease exists, and keeps leadership away from a drained node. A node that has
-diverged is drained without a lease.
+diverged is drained without a lease. A node whose apply is stalled serves nothing until it has caught up.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import structlog
 from nodes.raft import Consensus
 from nodes.service.requests import LogClock, Proposer
 from nodes.service.serving import (
+    ApplyStallDetector,
     CaughtUp,
     FellBehind,
     LeaseEnded,
@@ -30,6 +31,7 @@ from nodes.state import ReplicatedState
 from nodes.state.divergence import list_diverged_members
 from nodes.state.leases import LeaseId, get_drained_node_id
 from quiesce.errors import QuiesceError
+from quiesce.limits import APPLY_STALL_S
 from quiesce.v1 import node_pb2, peer_pb2
 from quiesce_core.base.failpoints import hit_failpoint
 
@@ -87,6 +89,7 @@ class ServingControl:
         self._catch_up_task: asyncio.Task[None] | None = None
         self._epoch: int | None = None
         self._avoids_leadership = False
+        self._stall_detector = ApplyStallDetector()
 
     async def run(self) -> None:
         """Follow the lease, advance log time and hand over leadership when necessary.
@@ -207,6 +210,7 @@ class ServingControl:
         notified_lease = self.own_lease
         while True:
             self.refresh_lease()
+            self._suspend_if_stalled()
             self._step_gate(ServingTick())
             if self._gate.is_open is not reported_serving:
                 reported_serving = self._gate.is_open
@@ -220,6 +224,14 @@ class ServingControl:
             except TimeoutError:
                 continue
             self._wake.clear()
+
+    def _suspend_if_stalled(self) -> None:
+        status, now_s = self._consensus.get_status(), asyncio.get_running_loop().time()
+        applied_index, commit_index = status.applied_index, status.commit_index
+        if self._stall_detector.is_stalled(applied_index=applied_index, commit_index=commit_index, now_s=now_s):
+            self.suspend_until_caught_up(
+                f"it has applied nothing after log index {applied_index} for {APPLY_STALL_S} s"
+            )
 
     def refresh_lease(self) -> None:
         """Read the lease from the applied state."""

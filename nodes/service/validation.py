@@ -1,57 +1,42 @@
 """Checks requests before they are processed. The limits are in quiesce/limits.py and docs/limits.md.
 
-A few kilobytes may change a million index keys: records times indexes times items of a list. Once such a write is in
-the log, every node has to work through it, and again after a restart. So it is refused before. The state machine still
-has the last word, because the schema may change in between, and because only it knows the old keys of a record.
+These checks need no state. The work that depends on the schema or on stored records has a budget, which the state
+machine enforces: quiesce_core/schema/write_budget.py.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
-from msgspec import UNSET
 
 from nodes.state.commands import encode_rejecting_unknown_fields
 from nodes.store import StoreView
 from quiesce.errors import (
     BatchTooLarge,
-    InvalidDocument,
     InvalidRequest,
     RecordTooLarge,
-    UnknownClass,
-    UnknownRecordCluster,
 )
-from quiesce.indexing import MAX_ENTRIES, MAX_ENTRIES_BYTES, IndexPlan, estimate_index_entries
 from quiesce.limits import (
     BATCH_BYTES,
     BATCH_OPERATIONS,
     GET_IDS,
     INDEX_BUILD_BATCH_RECORDS,
     RECORD_BYTES,
-    count_operations,
 )
 from quiesce.records.temporary_ids import is_valid_temporary_id
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.unicode import to_lower_case
 from quiesce.v1 import database_pb2, record_pb2
-from quiesce.v1.record_pb2 import Operation, RecordKind, WriteRequest
 from quiesce_core._native import created_sizes
-from quiesce_core.schema.database_schema import KEY_OVERHEAD_BYTES, MAX_INDEX_KEY_BYTES, ClassPlan, DatabaseSchema
+from quiesce_core.schema.database_schema import DatabaseSchema
 
 _KINDS = (record_pb2.RECORD_KIND_DOCUMENT, record_pb2.RECORD_KIND_BLOB)
 # The preserved sections that an export interprets. It copies the others.
 _SECTION_TYPES = {"schema": dict[str, msgspec.Raw], "indexes": dict[str, msgspec.Raw], "flatRecords": list[str]}
 _INDEXED_BY = frozenset(database_pb2.IndexField.By.values())
-_DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
-# Stands for a stored record. A record without fields has the fewest keys.
-_EMPTY_DOCUMENT = b"{}"
-# The shortest key: its prefix and one value.
-_MIN_KEY_BYTES = KEY_OVERHEAD_BYTES + 9
-# Most keys are shorter.
-_TYPICAL_KEY_BYTES = KEY_OVERHEAD_BYTES + 36
 
 
 def validate_database_name(name: str) -> None:
@@ -268,129 +253,3 @@ def validate_rid(location: str, cluster: int, position: int) -> None:
         raise InvalidRequest(detail=f"{location}: record cluster {cluster} is above {MAX_CLUSTER_ID}")
     if position > MAX_POSITION:
         raise InvalidRequest(detail=f"{location}: position {position} is above {MAX_POSITION}")
-
-
-class _IndexKeyEstimator:
-    """The indexes of a class. Equal ones are counted, so that each record is looked at only once for all of them."""
-
-    def __init__(self, plan: ClassPlan) -> None:
-        self.plan = plan
-        # The number of indexes with exactly one key for each record.
-        self.single_key_count = 0
-        # The number of indexes with one key if certain fields are not null, by the places of these fields.
-        self.sparse_counts: Counter[frozenset[int]] = Counter()
-        # Indexes with a key for each item of a list or map.
-        self.list_indexes: dict[object, tuple[IndexPlan, int]] = {}
-        for index in plan.indexes:
-            if index.list_fields:
-                signature = index.names, index.by, index.skips_null
-                self.list_indexes[signature] = index, self.list_indexes.get(signature, (index, 0))[1] + 1
-            elif any(index.skips_null):
-                skipping = zip(index.names, index.skips_null, strict=True)
-                self.sparse_counts[frozenset(plan.field_positions[name] for name, skips in skipping if skips)] += 1
-            else:
-                self.single_key_count += 1
-
-    def estimate_max_key_bytes(self, body: bytes) -> int:
-        """Return a size that the keys of a document usually do not exceed. The document is not decoded."""
-        size = (self.single_key_count + self.sparse_counts.total()) * _TYPICAL_KEY_BYTES
-        if self.list_indexes:
-            # A list of n items has n - 1 commas.
-            items = body.count(b",") + 1
-            for index, index_count in self.list_indexes.values():
-                count = min(items**index.list_fields, MAX_ENTRIES)
-                repeated = min(count * len(body), MAX_ENTRIES_BYTES) if len(index.names) > 1 else 0
-                size += index_count * (count * _TYPICAL_KEY_BYTES + repeated)
-        return size
-
-    def estimate_min_key_bytes(self, body: bytes) -> int:
-        """Return a size that the keys of a document have at least. Items that a list repeats count each time."""
-        size = self.single_key_count * _MIN_KEY_BYTES
-        if self.plan.read_fields is None or not (self.sparse_counts or self.list_indexes):
-            return size
-        try:
-            _, values = self.plan.read_fields(body)
-        except InvalidDocument:
-            # The state machine refuses it with a better message.
-            return 0
-        null_positions = {position for position, value in enumerate(values) if value is None or value is UNSET}
-        size += _MIN_KEY_BYTES * sum(
-            index_count for positions, index_count in self.sparse_counts.items() if null_positions.isdisjoint(positions)
-        )
-        for index, index_count in self.list_indexes.values():
-            count, length = estimate_index_entries(index, values, self.plan.field_positions)
-            size += index_count * (count * KEY_OVERHEAD_BYTES + length)
-        return size
-
-
-def may_exceed_index_key_limit(schema: DatabaseSchema, request: WriteRequest) -> bool:
-    """Return whether `check_index_key_bytes` is needed. This test looks at the size of the request only."""
-    # An update changes the old keys and the new ones. An item of a list takes at least two bytes.
-    maximum = 2 * count_operations(request.operations)
-    if schema.max_multivalue_fields:
-        maximum = max(maximum, request.ByteSize() // 2) ** schema.max_multivalue_fields
-    return len(schema.indexes) * _TYPICAL_KEY_BYTES * maximum > MAX_INDEX_KEY_BYTES
-
-
-def check_index_key_bytes(schema: DatabaseSchema, request: WriteRequest) -> None:
-    """Check the size of the index keys that a write changes. This may decode all documents, so use a thread.
-
-    Raises:
-        BatchTooLarge: the records together have too many keys.
-        InvalidDocument: a single record has too many.
-    """
-    if (
-        sum(
-            indexes.estimate_max_key_bytes(body)
-            for indexes, bodies in _iter_indexed_documents(schema, request)
-            for body in bodies
-        )
-        <= MAX_INDEX_KEY_BYTES
-    ):
-        return
-    total = 0
-    for indexes, bodies in _iter_indexed_documents(schema, request):
-        for body in bodies:
-            size = indexes.estimate_min_key_bytes(body)
-            if size > MAX_INDEX_KEY_BYTES:
-                detail = f"its index keys have {size} bytes together; the limit is {MAX_INDEX_KEY_BYTES}"
-                raise InvalidDocument(where=f"a record in class `{indexes.plan.name}`", detail=detail)
-            total += size
-            if total > MAX_INDEX_KEY_BYTES:
-                raise BatchTooLarge(size=total, unit="bytes of index keys", limit=MAX_INDEX_KEY_BYTES)
-
-
-def _iter_indexed_documents(
-    schema: DatabaseSchema, request: WriteRequest
-) -> Iterator[tuple[_IndexKeyEstimator, Sequence[bytes]]]:
-    """Yield the documents of each operation, with the indexes of their class."""
-    estimators: dict[str, _IndexKeyEstimator] = {}
-    for operation in request.operations:
-        try:
-            plan, bodies = _get_changed_documents(schema, operation)
-        except (UnknownClass, UnknownRecordCluster):
-            # The state machine refuses the write, or knows the class by then.
-            continue
-        if plan is not None and plan.indexes:
-            if plan.name not in estimators:
-                estimators[plan.name] = _IndexKeyEstimator(plan)
-            yield estimators[plan.name], bodies
-
-
-def _get_changed_documents(schema: DatabaseSchema, operation: Operation) -> tuple[ClassPlan | None, Sequence[bytes]]:
-    match operation.WhichOneof("operation"):
-        case "create" if operation.create.kind == _DOCUMENT:
-            create = operation.create
-            by_class = create.WhichOneof("place") == "class_name"
-            plan = schema.get_class_plan(create.class_name) if by_class else schema.get_cluster_plan(create.cluster)
-            return plan, (create.body,)
-        case "update":
-            return schema.get_cluster_plan(operation.update.cluster), (operation.update.body, _EMPTY_DOCUMENT)
-        case "put":
-            old_bodies = (_EMPTY_DOCUMENT,) if operation.put.expected_version else ()
-            return schema.get_cluster_plan(operation.put.cluster), (operation.put.body, *old_bodies)
-        case "delete":
-            return schema.get_cluster_plan(operation.delete.cluster), (_EMPTY_DOCUMENT,)
-        case "fill" if operation.fill.kind == _DOCUMENT:
-            return schema.get_cluster_plan(operation.fill.cluster), operation.fill.bodies
-    return None, ()

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
-from concurrent.futures import Executor
 from functools import partial
 
 from nodes.levels import CHANGE_LOG_LEVEL, DATABASE_ID_LEVEL, PUT_LEVEL, TEMPORARY_IDS_LEVEL
 from nodes.service.requests import ClientCalls, Proposer, ViewProvider, get_remaining_timeout_s, raise_on_failure
-from nodes.service.validation import check_index_key_bytes, may_exceed_index_key_limit, validate_and_encode_write
+from nodes.service.validation import validate_and_encode_write
 from nodes.state.writes import check_database_id
 from quiesce.v1.access_pb2 import RIGHT_RESTORE
 from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.record_pb2 import Operation, Put, WriteRequest, WriteResponse
-from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import Authorizer, MethodAccess
 from quiesce_core.server.calls import Context
@@ -40,17 +37,11 @@ class WriteHandler:
     """The checks that every write must pass before it gets into the log."""
 
     def __init__(
-        self,
-        calls: ClientCalls,
-        reads: ViewProvider,
-        proposals: Proposer,
-        threads: Executor,
-        authorizer: Authorizer | None = None,
+        self, calls: ClientCalls, reads: ViewProvider, proposals: Proposer, authorizer: Authorizer | None = None
     ) -> None:
         self._calls = calls
         self._reads = reads
         self._proposals = proposals
-        self._threads = threads
         self._put_access = MethodAccess(authorizer, "/quiesce.v1.Records/Put", RIGHT_RESTORE)
 
     def admit_call(self, context: Context) -> None:
@@ -63,7 +54,7 @@ class WriteHandler:
         self._proposals.check_accepts_writes()
 
     def validate_and_encode(self, request: WriteRequest) -> bytes:
-        """Check the session and the operations of a write, but not its index keys. Return its bytes for the log."""
+        """Check the session and the operations of a write. Return its bytes for the log."""
         self._reads.check_session_owner(request)
         if request.database_id and not self._proposals.has_level(DATABASE_ID_LEVEL):
             # An older member would stop at the unknown field. So the leader checks it in place of the state machine.
@@ -77,12 +68,6 @@ class WriteHandler:
         if b":-" in encoded and any(operation.create.temporary_id for operation in request.operations):
             self._proposals.check_level(Command(level=TEMPORARY_IDS_LEVEL))
         return encoded
-
-    def find_schema_for_key_check(self, request: WriteRequest) -> DatabaseSchema | None:
-        """Return the schema if the index keys of a write may exceed their limit. Such a write needs `execute`."""
-        schema = self._reads.find_schema(request.database)
-        needs_check = schema is not None and schema.message.indexes and may_exceed_index_key_limit(schema, request)
-        return schema if needs_check else None
 
     async def execute(self, request: WriteRequest, context: Context) -> WriteResponse:
         """Check one write of an admitted call, propose it, and return its result.
@@ -101,11 +86,7 @@ class WriteHandler:
         return response
 
     async def _propose_write(self, encoded: bytes, request: WriteRequest, context: Context) -> WriteResponse:
-        timeout_s = get_remaining_timeout_s(context)
-        if (schema := self.find_schema_for_key_check(request)) is not None:
-            # This may decode all documents.
-            await asyncio.wrap_future(self._threads.submit(check_index_key_bytes, schema, request))
         (outcome,) = await self._proposals.propose_writes(
-            [encoded], may_use_reserve=may_use_reserve(request), timeout_s=timeout_s
+            [encoded], may_use_reserve=may_use_reserve(request), timeout_s=get_remaining_timeout_s(context)
         )
         return raise_on_failure(outcome).write

@@ -45,6 +45,7 @@ from quiesce.v1.peer_pb2 import (
     Membership,
     Outcome,
 )
+from quiesce_core.schema.write_budget import WriteBudget
 
 _MAX_LOG_TIME_MS = (1 << 63) - 1
 # Longer fields of an error are cut: requests may contain names of any length, and sessions store the outcomes.
@@ -166,11 +167,16 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
         earlier_outcome = working.sessions.find_earlier_outcome(request)
         if earlier_outcome is not None:
             return earlier_outcome
-    encoded, outcome = encode_canonical(request), Outcome()
+    # The session does not keep this refusal, so the client can send the same write again.
+    working.user_work.check_limit(command)
+    encoded, outcome, level = encode_canonical(request), Outcome(), working.state.level.level
+    budget = WriteBudget(enforced=level >= levels.BUDGET_LEVEL)
     try:
-        schema, level = working.get_schema(request.database), working.state.level.level
+        schema = working.get_schema(request.database)
         write_set = WriteSet(working.pending, working.state.checksummed_from)
-        apply_write_request(write_set, schema, request, encoded, position.index, outcome.write, level=level)
+        apply_write_request(
+            write_set, schema, request, encoded, position.index, outcome.write, level=level, budget=budget
+        )
         if working.state.change_log is not None:
             change_log.record_write(working, command, position.to_change_position(), schema, write_set)
         write_set.commit()
@@ -181,6 +187,7 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
     except _DETERMINISTIC_EXCEPTIONS as error:
         # The draft is discarded, so nothing has changed.
         outcome = to_failure_outcome(_log_unexpected_fault(position, error))
+    working.user_work.add_work(command, budget.spent)
     if request.session_id:
         working.sessions.store_outcome(request, encoded, outcome, working.state.log_time_ms)
     return outcome
@@ -259,6 +266,7 @@ def _change_account(working: WorkingState, request: ChangeAccount, log_index: in
         raise InvalidRequest(detail=f"the cluster has {USERS} users already. Delete some that are not needed")
     if request.delete:
         working.set_account(name, None)
+        working.user_work.remove_user(name)
         return
     account = Account()
     account.CopyFrom(request.account)

@@ -6,7 +6,7 @@ once. `commands.py` does both.
 
 from __future__ import annotations
 
-from nodes.levels import PATTERN_STEPS_LEVEL
+from nodes.levels import BUDGET_LEVEL, PATTERN_STEPS_LEVEL
 from nodes.state.used_ids import remember_used_ids
 from nodes.state.working import WorkingState
 from nodes.store import index_entries, keys
@@ -19,7 +19,7 @@ from quiesce.errors import (
     DefinitionTooLarge,
 )
 from quiesce.indexing import plan_index
-from quiesce.limits import DATABASES, DEFINITIONS_BYTES
+from quiesce.limits import DATABASES, DEFINITIONS_BYTES, MEBIBYTE
 from quiesce.v1.database_pb2 import (
     AlterSchemaRequest,
     CreateDatabaseRequest,
@@ -39,6 +39,9 @@ from quiesce_core.schema.changes import (
 )
 from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.schema.patterns import check_pattern_steps, list_class_patterns, list_new_patterns
+
+# The records and keys of the new indexes that one command fills at once. It is a rule of level 3.
+_MAX_FILL_BYTES = 4 * MEBIBYTE
 
 
 def create_database(working: WorkingState, request: CreateDatabaseRequest, log_index: int) -> Database:
@@ -131,7 +134,7 @@ def alter_schema(working: WorkingState, request: AlterSchemaRequest, log_index: 
     old_schema = working.get_schema(request.database)
     next_cluster, next_index = working.get_next_ids(old_schema.id)
     result = change_schema(old_schema.message, request.changes, next_cluster=next_cluster, next_index=next_index)
-    if in_steps:
+    if in_steps or _has_costly_fill(working, old_schema, request, result):
         for definition in result.message.indexes:
             if definition.id in result.created_indexes and definition.maintained:
                 definition.maintained = False
@@ -144,6 +147,26 @@ def alter_schema(working: WorkingState, request: AlterSchemaRequest, log_index: 
         _migrate_data_to_schema(working, old_schema, result)
     _reserve_positions(working, result)
     return working.get_definition_with_counters(_store_definition(working, result, log_index))
+
+
+def _has_costly_fill(
+    working: WorkingState, old_schema: DatabaseSchema, request: AlterSchemaRequest, result: SchemaResult
+) -> bool:
+    """Return whether new indexes must be built in steps after all. The leader has only counted their records."""
+    is_merge = any(change.HasField("publish_cluster") for change in request.changes)
+    if not result.created_indexes or is_merge or working.state.level.level < BUDGET_LEVEL:
+        return False
+    new_schema, created_indexes = DatabaseSchema(result.message), set(result.created_indexes)
+    filled_clusters = [
+        cluster
+        for cluster in old_schema.clusters.keys() & new_schema.clusters.keys() - set(result.created_clusters)
+        if working.pending.get_counter(old_schema.id, cluster)[1]
+    ]
+    if not filled_clusters:
+        return False
+    additions, _ = index_entries.plan_index_changes(old_schema, new_schema, filled_clusters)
+    fills = [(index, clusters) for index, clusters in additions if index.id in created_indexes]
+    return index_entries.is_fill_larger(working.store.engine, old_schema.id, fills, _MAX_FILL_BYTES)
 
 
 def build_index_step(working: WorkingState, request: BuildIndex, log_index: int) -> None:

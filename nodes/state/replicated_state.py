@@ -7,6 +7,7 @@ taken.
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -50,6 +51,7 @@ class ReplicatedState:
         self.node_id = node_id
         self.on_lease_changed: Callable[[ReplicaLease | None], None] = lambda _: None
         self.on_checkpoint: Callable[[int, CheckpointPosition], None] = lambda _, __: None
+        self.stopwatch = UserStopwatch()
         # Whether there is enough free space for a checkpoint that verifies another node's snapshot. A checkpoint for
         # the node's own lease is always taken.
         self.may_verify: Callable[[], bool] = lambda: True
@@ -87,6 +89,10 @@ class ReplicatedState:
         """Return the user that has opened a session; empty if this is not known."""
         return self._working.sessions.get_owner(session_id)
 
+    def compute_work_limit(self, user: str) -> int:
+        """Return the `work_limit` for a write of a user that is proposed now."""
+        return self._working.user_work.compute_limit(user)
+
     def apply(self, entries: Sequence[CommittedEntry]) -> list[tuple[int, Outcome]]:
         """Apply entries in order. Return (proposal_id, outcome) of each command.
 
@@ -115,6 +121,7 @@ class ReplicatedState:
                     unflushed_bytes = 0
             if self._working.state is not self.store.state:
                 self._working.flush()
+            self.stopwatch.switch_user(None)
         if self._unsynced_entries >= SYNC_ENTRIES or self._unsynced_bytes >= SYNC_BYTES:
             self.sync_applied_entries()
         self._notify_lease_change()
@@ -197,6 +204,8 @@ class ReplicatedState:
             # If a crash interrupted the entry, the store has the effects of its first commands already.
             if number < commands_done:
                 continue
+            if command.user != self.stopwatch.user:
+                self.stopwatch.switch_user(command.user)
             outcome = apply_command(working, command, position)
             outcomes.append((command.proposal_id, outcome))
             if outcome.HasField("log_position") and (
@@ -241,6 +250,26 @@ class ReplicatedState:
         self._notified_lease = lease
         self.checkpoints.remove_all_except(self._get_lease_epoch())
         self.on_lease_changed(lease)
+
+
+class UserStopwatch:
+    """Adds up the time of the apply for each user. No replicated state depends on it.
+
+    A write to the store counts for the user of the last command. Any thread may read `seconds`.
+    """
+
+    def __init__(self) -> None:
+        self.seconds: dict[str, float] = {}
+        # None: the stopwatch stands still.
+        self.user: str | None = None
+        self._switched_at_s = 0.0
+
+    def switch_user(self, user: str | None) -> None:
+        """Count the time from now on for another user."""
+        now_s = time.monotonic()
+        if self.user is not None:
+            self.seconds[self.user] = self.seconds.get(self.user, 0.0) + now_s - self._switched_at_s
+        self.user, self._switched_at_s = user, now_s
 
 
 class Checkpoints:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from nodes.state.pending import UNCHANGED, Changes, PendingChanges
 from nodes.state.sessions import Sessions
+from nodes.state.user_work import UserWork
 from nodes.store import keys
 from nodes.store.change_log import ChangeLogState
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA
@@ -36,6 +37,7 @@ class WorkingState:
         # An empty store gets it with its first changes.
         self.pending.families[META][keys.FORMAT] = get_store_format(self.state)
         self.sessions = Sessions(self.pending)
+        self.user_work = UserWork(self.pending)
         # False during a store write: a failure at that point cannot be rolled back.
         self.can_roll_back = True
         self._rollback_state = self.state

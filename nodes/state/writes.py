@@ -8,20 +8,19 @@ from __future__ import annotations
 
 import operator
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from nodes.levels import PUT_LEVEL
-from nodes.state.pending import Changes
+from nodes.levels import BUDGET_LEVEL, PUT_LEVEL
+from nodes.state.index_changes import IndexChanges
 from nodes.state.rebuilds import compute_entry_corrections
 from nodes.state.working import WriteSet
 from nodes.store import keys
 from nodes.store.case_folding_repair import has_unicode_16_letters
 from nodes.store.engine import INDEXES
-from nodes.store.index_entries import build_duplicate_key_error, parse_lookup_key
+from nodes.store.index_entries import parse_lookup_key
 from nodes.store.keys import ENTRY_RID, PAGE_SHIFT, RECORD, RECORD_HEADER, format_rid, split_record
 from quiesce.errors import (
-    BatchTooLarge,
     DatabaseImporting,
     DatabaseNotImporting,
     DatabaseReplaced,
@@ -35,7 +34,7 @@ from quiesce.errors import (
     UnknownRecord,
     UnknownRecordCluster,
 )
-from quiesce.indexing import IndexPlan, build_index_entries, plan_index
+from quiesce.indexing import build_index_entries, plan_index
 from quiesce.limits import RECORD_BYTES
 from quiesce.records.temporary_ids import replace_temporary_ids
 from quiesce.records.types import MAX_CHOSEN_POSITION, MAX_POSITION, RID
@@ -53,12 +52,11 @@ from quiesce.v1.record_pb2 import (
     WriteResponse,
 )
 from quiesce_core._native import created_records, doubtful_bodies, stored_records
-from quiesce_core.schema.bodies import validate_and_read_class, validate_strictly_and_read_class
+from quiesce_core.schema.bodies import FieldReader, validate_and_read_class, validate_strictly_and_read_class
 from quiesce_core.schema.constraints import check_constraints, check_read_only_unchanged
-from quiesce_core.schema.database_schema import KEY_OVERHEAD_BYTES, MAX_INDEX_KEY_BYTES, ClassPlan, DatabaseSchema
+from quiesce_core.schema.database_schema import ClassPlan, DatabaseSchema
+from quiesce_core.schema.write_budget import WriteBudget
 
-# An index, its new keys, and the record id of each key.
-_AddedKeys = tuple[IndexPlan, list[bytes], list[bytes]]
 # From this level on, a document with an invalid reserved key is refused: see docs/decisions/0094.
 RESERVED_KEYS_LEVEL = 3
 _DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
@@ -74,10 +72,11 @@ def apply_write_request(
     response: WriteResponse,
     *,
     level: int,
+    budget: WriteBudget,
 ) -> None:
     """Apply a request to a draft, and fill the response. Then commit the draft. After an error, discard both.
 
-    `encoded` has the operations of the request. `level` is the level of the cluster.
+    `encoded` has the operations of the request. `level` is the level of the cluster. All work is paid from `budget`.
 
     Raises:
         QuiesceError: one of UnknownClass, UnknownRecordCluster, UnknownRecord, UnknownIndex, IndexNotMaintained,
@@ -85,7 +84,8 @@ def apply_write_request(
             DatabaseImporting, DatabaseNotImporting, DatabaseReplaced, BatchTooLarge, RecordTooLarge, EngineCluster.
     """
     check_database_id(request, schema)
-    writer = _WriteApplier(write_set, schema, log_index, response, level)
+    budget.pay_for_request(len(request.operations), len(encoded))
+    writer = _WriteApplier(write_set, schema, log_index, response, level, budget)
     if not writer.try_native_creates(request, encoded):
         writer.assign_final_ids(request)
         for operation in request.operations:
@@ -110,14 +110,21 @@ def check_database_id(request: WriteRequest, schema: DatabaseSchema) -> None:
 
 class _WriteApplier:
     def __init__(
-        self, write_set: WriteSet, schema: DatabaseSchema, log_index: int, response: WriteResponse, level: int
+        self,
+        write_set: WriteSet,
+        schema: DatabaseSchema,
+        log_index: int,
+        response: WriteResponse,
+        level: int,
+        budget: WriteBudget,
     ) -> None:
         self.write_set = write_set
         self.schema = schema
         self.stamp = keys.STAMP.pack(log_index)
         self.response = response
         self.response.index = log_index
-        self.indexes = IndexChanges()
+        self.indexes = IndexChanges(limits_key_bytes=level < BUDGET_LEVEL)
+        self.budget = budget
         self.level = level
         # The ids of the new records by their temporary ids.
         self.final_ids: dict[str, RID] = {}
@@ -143,6 +150,7 @@ class _WriteApplier:
         created = created_records(encoded, class_name, keys.CLUSTER.pack(schema.id, cluster), position)
         if created is None:
             return False
+        self.budget.pay_for_class(plan.prices)
         write_set.records, encoded_response = created
         self.response.MergeFromString(encoded_response)
         next_position = position + len(write_set.records)
@@ -158,7 +166,7 @@ class _WriteApplier:
         created_counts: Counter[int] = Counter()
         for create in (operation.create for operation in request.operations if operation.HasField("create")):
             by_class = create.WhichOneof("place") == "class_name"
-            cluster = self.schema.get_class_plan(create.class_name).default_cluster if by_class else create.cluster
+            cluster = self._get_class_plan(create.class_name).default_cluster if by_class else create.cluster
             if cluster is None:
                 raise InvalidRequest(detail=f"class `{create.class_name}` is abstract and holds no records")
             if create.temporary_id in self.final_ids:
@@ -172,6 +180,7 @@ class _WriteApplier:
         """Return the body of a document with final ids in place of temporary ones. A blob stays as it is."""
         if not self.final_ids or kind != _DOCUMENT:
             return body
+        self.budget.pay_for_temporary_links(body)
         body = replace_temporary_ids(body, self.final_ids)
         if len(body) > RECORD_BYTES:
             raise RecordTooLarge(size=len(body), limit=RECORD_BYTES)
@@ -235,8 +244,8 @@ class _WriteApplier:
         self.response.written.add(cluster=cluster, position=position, version=version, kind=kind)
         if plan is not None and plan.read_fields is not None and kind == _DOCUMENT:
             location = f"a new record in class `{plan.name}`"
-            _, values = plan.read_fields(body)
-            check_constraints(plan.constraints, values, plan.field_positions)
+            values = self._read_values(plan.read_fields, body)
+            self._check_constraints(plan, values)
             if plan.indexes:
                 self._update_index_entries(plan, cluster, position, None, values, location)
         key = RECORD.pack(self.schema.id, cluster, position)
@@ -246,7 +255,8 @@ class _WriteApplier:
     def bulk_load_records(self, bulk_load: Fill) -> None:
         """Store records of an import with their positions and versions. Some of them may be in the store already."""
         schema, write_set, cluster = self.schema, self.write_set, bulk_load.cluster
-        plan = schema.get_cluster_plan(cluster)
+        self.budget.pay_for_fill(len(bulk_load.bodies))
+        plan = self._get_cluster_plan(cluster)
         if not schema.is_cluster_importing(cluster):
             raise DatabaseNotImporting(database=schema.name)
         schema.check_cluster_exportable(cluster)
@@ -271,7 +281,9 @@ class _WriteApplier:
         read, location = plan.read_fields, f"a new record in class `{plan.name}`"
         if read is None:
             return
-        rows = [(ENTRY_RID.pack(cluster, position), read(body)[1]) for position, body in records]
+        rows = [(ENTRY_RID.pack(cluster, position), self._read_values(read, body)) for position, body in records]
+        for _, values in rows:
+            self.budget.pay_for_keys(plan.prices, values, location, stored=False)
         for index in plan.indexes:
             self.indexes.add_entries(
                 index,
@@ -292,6 +304,7 @@ class _WriteApplier:
             stored_value = self.write_set.get_record(key)
             if stored_value is None:
                 continue
+            self.budget.pay_for_stored_record(len(stored_value))
             if stored_value != value:
                 _, cluster, position = RECORD.unpack(key)
                 raise InvalidRequest(detail=f"record {format_rid(cluster, position)} already exists")
@@ -306,13 +319,15 @@ class _WriteApplier:
         if kind == _DOCUMENT:
             location = format_rid(cluster, position)
             class_name = self.check_body(body, location)
-            plan = self.schema.get_cluster_plan(cluster)
-            if not _is_same_class(class_name, plan) and class_name != validate_and_read_class(old_body, location):
-                raise self._build_class_mismatch_error(class_name, plan, cluster, location)
+            plan = self._get_cluster_plan(cluster)
+            if not _is_same_class(class_name, plan):
+                self.budget.pay_for_document(old_body)
+                if class_name != validate_and_read_class(old_body, location):
+                    raise self._build_class_mismatch_error(class_name, plan, cluster, location)
             if plan is not None and plan.read_fields is not None:
-                _, values = plan.read_fields(body)
-                _, old_values = plan.read_fields(old_body)
-                check_constraints(plan.constraints, values, plan.field_positions)
+                values = self._read_values(plan.read_fields, body)
+                old_values = self._read_values(plan.read_fields, old_body)
+                self._check_constraints(plan, values)
                 check_read_only_unchanged(plan.constraints, old_values, values, plan.field_positions)
                 if plan.indexes:
                     self._update_index_entries(plan, cluster, position, old_values, values, location)
@@ -329,9 +344,9 @@ class _WriteApplier:
         cluster, position = delete.cluster, delete.position
         expected_version = delete.expected_version if delete.HasField("expected_version") else None
         key, version, kind, old_body = self._read_existing_record(cluster, position, expected_version)
-        plan = self.schema.get_cluster_plan(cluster)
+        plan = self._get_cluster_plan(cluster)
         if kind == _DOCUMENT and plan is not None and plan.indexes and plan.read_fields is not None:
-            _, values = plan.read_fields(old_body)
+            values = self._read_values(plan.read_fields, old_body)
             self._update_index_entries(plan, cluster, position, values, None, format_rid(cluster, position))
         self.write_set.records[key] = None
         next_position, count = self.write_set.get_counter(self.schema.id, cluster)
@@ -375,6 +390,7 @@ class _WriteApplier:
         plan = plan_index(self.schema.id, self.schema.get_queryable_index(expect.free_key.index_name))
         if not plan.unique:
             raise InvalidRequest(detail=f"index `{plan.name}` is not unique, so a request cannot expect a free key")
+        self.budget.pay_for_free_key(plan, expect.free_key.key)
         key = parse_lookup_key(plan, expect.free_key.key)
         holder = pending.get(INDEXES, key)
         if has_unicode_16_letters(plan, key):
@@ -397,12 +413,11 @@ class _WriteApplier:
         return cluster, plan
 
     def _find_record_cluster(self, create: Create) -> tuple[int, ClassPlan | None]:
-        schema = self.schema
         by_class = create.WhichOneof("place") == "class_name"
         if create.kind == _BLOB:
             if by_class:
                 raise InvalidRequest(detail="a blob has no class; select a record cluster for it")
-            plan = schema.get_cluster_plan(create.cluster)
+            plan = self._get_cluster_plan(create.cluster)
             if plan is not None:
                 raise InvalidRequest(detail=f"record cluster {create.cluster} is for documents of class `{plan.name}`")
             return create.cluster, plan
@@ -411,7 +426,7 @@ class _WriteApplier:
         if by_class:
             requested_class = create.class_name
             class_name = self.check_body(create.body, f"a new record in class `{requested_class}`")
-            plan = schema.plans.get(requested_class) or schema.get_class_plan(requested_class)
+            plan = self._get_class_plan(requested_class)
             if class_name != plan.name and not _is_same_class(class_name, plan):
                 raise InvalidDocument(
                     where=f"a new record in class `{requested_class}`", detail=f"its @class is {class_name or 'absent'}"
@@ -422,10 +437,30 @@ class _WriteApplier:
         cluster = create.cluster
         location = f"a new record in cluster {cluster}"
         class_name = self.check_body(create.body, location)
-        plan = schema.get_cluster_plan(cluster)
+        plan = self._get_cluster_plan(cluster)
         if not _is_same_class(class_name, plan):
             raise self._build_class_mismatch_error(class_name, plan, cluster, location)
         return cluster, plan
+
+    def _get_class_plan(self, class_name: str) -> ClassPlan:
+        plan = self.schema.get_class_plan(class_name)
+        self.budget.pay_for_class(plan.prices)
+        return plan
+
+    def _get_cluster_plan(self, cluster: int) -> ClassPlan | None:
+        plan = self.schema.get_cluster_plan(cluster)
+        if plan is not None:
+            self.budget.pay_for_class(plan.prices)
+        return plan
+
+    def _read_values(self, read_fields: FieldReader, body: bytes) -> tuple[Any, ...]:
+        self.budget.pay_for_document(body)
+        return read_fields(body)[1]
+
+    def _check_constraints(self, plan: ClassPlan, values: tuple[Any, ...]) -> None:
+        if plan.constraints:
+            self.budget.pay_for_constraints(plan.prices, values)
+            check_constraints(plan.constraints, values, plan.field_positions)
 
     def _build_class_mismatch_error(
         self, class_name: str | None, plan: ClassPlan | None, cluster: int, location: str
@@ -453,6 +488,7 @@ class _WriteApplier:
         if value is None:
             raise UnknownRecord(rid=format_rid(cluster, position), database=self.schema.name)
         version, kind, body = split_record(value)
+        self.budget.pay_for_stored_record(len(value))
         if expected_version is not None and expected_version != version:
             raise StaleVersion(rid=format_rid(cluster, position), actual=version, expected=expected_version)
         return key, version, kind, body
@@ -469,6 +505,10 @@ class _WriteApplier:
         """Compute the index entries of a record from its values before and after. None: the record does not exist."""
         rid = ENTRY_RID.pack(cluster, position)
         field_positions = plan.field_positions
+        if old_values is not None:
+            self.budget.pay_for_keys(plan.prices, old_values, location, stored=True)
+        if new_values is not None:
+            self.budget.pay_for_keys(plan.prices, new_values, location, stored=False)
         key_lists: list[list[bytes]] = []
         for index in plan.indexes:
             old_keys = (
@@ -522,105 +562,3 @@ def parse_bulk_load(
             check_body(bodies[body_index], keys.format_rid(bulk_load.cluster, positions[body_index]))
     cluster = keys.CLUSTER.pack(database_id, bulk_load.cluster)
     return positions, bodies, stored_records(cluster, bulk_load.kind, positions, versions, bodies)
-
-
-class IndexChanges:
-    """Index entries that a request removes and adds, by index and record."""
-
-    __slots__ = ("_added", "_bytes", "_touched")
-
-    def __init__(self) -> None:
-        self._bytes = 0
-        # (index, record id) → (plan, entries before the request, entries now).
-        self._touched: dict[tuple[int, bytes], tuple[IndexPlan, list[bytes], list[bytes]]] = {}
-        self._added: list[_AddedKeys] = []
-
-    def count_key_bytes(self, *key_lists: list[bytes]) -> None:
-        """Add up the size of the keys that the operations remove and add.
-
-        Raises:
-            BatchTooLarge: the operations together exceed the limit. A single operation may exceed it.
-        """
-        size = sum(sum(map(len, key_list)) + KEY_OVERHEAD_BYTES * len(key_list) for key_list in key_lists)
-        previous_bytes, self._bytes = self._bytes, self._bytes + size
-        if previous_bytes and self._bytes > MAX_INDEX_KEY_BYTES:
-            raise BatchTooLarge(size=self._bytes, unit="bytes of index keys", limit=MAX_INDEX_KEY_BYTES)
-
-    def replace_entries(self, index: IndexPlan, rid: bytes, old_keys: list[bytes], new_keys: list[bytes]) -> None:
-        """Record that the entries of a record in an index change from `old_keys` to `new_keys`."""
-        # Move the record to the end: in a DICTIONARY index, the last writer gets the key.
-        earlier = self._touched.pop((index.id, rid), None)
-        self._touched[index.id, rid] = (index, old_keys if earlier is None else earlier[1], new_keys)
-
-    def add_entries(self, index: IndexPlan, entries: Iterable[tuple[bytes, list[bytes]]]) -> None:
-        """Record the entries of many records that had none in an index. Each item has the record id and its keys.
-
-        Raises:
-            BatchTooLarge: as `count_key_bytes`.
-        """
-        keys: list[bytes] = []
-        rids: list[bytes] = []
-        for rid, new_keys in entries:
-            self.count_key_bytes(new_keys)
-            keys += new_keys
-            rids += [rid] * len(new_keys)
-        self._added.append((index, keys, rids))
-
-    def find_keys_needing_correction(self) -> Iterable[tuple[IndexPlan, list[bytes]]]:
-        """Return the old and new keys whose entries may need a correction first, by index."""
-        changed = [(index, old + new) for index, old, new in self._touched.values()]
-        changed += [(index, new) for index, new, _ in self._added]
-        suspect_keys: dict[int, tuple[IndexPlan, list[bytes]]] = {}
-        for index, index_keys in changed:
-            for key in index_keys:
-                if has_unicode_16_letters(index, key):
-                    suspect_keys.setdefault(index.id, (index, []))[1].append(key)
-        return suspect_keys.values()
-
-    def apply_to(self, write_set: WriteSet) -> None:
-        """Write the changes to the draft.
-
-        Raises:
-            DuplicateKey: a unique key belongs to another record.
-        """
-        indexes = write_set.indexes
-        added = list(self._added)
-        for (_, rid), (index, old, new) in self._touched.items():
-            for key in _subtract_keys(old, new):
-                if not index.unique or write_set.get_index_entry(key) == rid:
-                    indexes[key] = None
-            new_keys = _subtract_keys(new, old)
-            added.append((index, new_keys, [rid] * len(new_keys)))
-        for index, new_keys, rids in _group_by_index(added):
-            if index.unique:
-                indexes.update(_claim_unique_keys(write_set, index, new_keys, rids))
-            else:
-                indexes.update(dict.fromkeys(new_keys, b""))
-
-
-def _group_by_index(added: list[_AddedKeys]) -> list[_AddedKeys]:
-    """Merge the changes of each index, so that the store is read only once per index."""
-    groups: dict[int, _AddedKeys] = {}
-    for index, new_keys, rids in added:
-        _, all_keys, all_rids = groups.setdefault(index.id, (index, [], []))
-        all_keys += new_keys
-        all_rids += rids
-    return list(groups.values())
-
-
-def _claim_unique_keys(write_set: WriteSet, index: IndexPlan, keys: list[bytes], rids: list[bytes]) -> Changes:
-    """Return the unique keys with the records that get them. Raises DuplicateKey."""
-    holders = write_set.get_index_entries(keys)
-    for key, rid in zip(keys, rids, strict=True):
-        holder = holders[key]
-        if holder is not None and holder != rid and not index.replaces_duplicates:
-            raise build_duplicate_key_error(index, key, holder, rid)
-        holders[key] = rid
-    return holders
-
-
-def _subtract_keys(entries: list[bytes], excluded_keys: list[bytes]) -> list[bytes]:
-    if not excluded_keys:
-        return entries
-    excluded = set(excluded_keys)
-    return [entry for entry in entries if entry not in excluded]

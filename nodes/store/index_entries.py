@@ -11,6 +11,7 @@ DICTIONARY index: if another record had already taken over a key, the first reco
 from __future__ import annotations
 
 import contextlib
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from decimal import Decimal, InvalidOperation
@@ -104,6 +105,24 @@ def fill_new_index(
             engine.add_changes(batch, {INDEXES: entries})
             engine.write(batch, wal=wal)
             on_written(len(entries))
+
+
+def is_fill_larger(engine: Engine, database: int, indexes: IndexClusters, max_bytes: int) -> bool:
+    """Return whether the records and keys for some indexes have more than `max_bytes` bytes. Nothing is written."""
+
+    def count_bytes(size: int) -> None:
+        nonlocal max_bytes
+        max_bytes -= size
+        if max_bytes < 0:
+            raise OverflowError
+
+    try:
+        for index, clusters in indexes:
+            deque(_compute_entries(engine, database, index, clusters, count_bytes), maxlen=0)
+    except (OverflowError, InvalidDocument):
+        # After an invalid record, the fill stops as well, and names it.
+        return max_bytes < 0
+    return False
 
 
 def add_clusters_to_index(engine: Engine, batch: Batch, database: int, index: IndexPlan, clusters: list[int]) -> None:

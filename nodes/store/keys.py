@@ -47,6 +47,7 @@ COUNTERS_VALUE = struct.Struct(">QQ")
 VERSION_VALUE = struct.Struct(">I")
 ALLOCATION_VALUE = struct.Struct(">II")
 SESSION_VALUE = struct.Struct(">QQ")
+WORK_VALUE = struct.Struct(">Q")
 # The place of an unfinished build, under the prefix of the index: record cluster and position of the last record that
 # was added, and the number of records so far.
 BUILD_VALUE = struct.Struct(">HQQ")
@@ -66,6 +67,7 @@ SESSION_PREFIX = b"s"
 OUTCOME_PREFIX = b"o"
 # The name of a user follows.
 ACCOUNT_PREFIX = b"u/"
+WORK_PREFIX = b"w/"
 AUDIT_PREFIX = b"a/"
 # The prefix of an index follows.
 REBUILD_PREFIX = b"i/"

@@ -141,6 +141,10 @@ class _BatchedStatement:
     def changes_neighbors(self) -> bool:
         return isinstance(self.statement, Delete) and self.statement.kind != ""
 
+    @property
+    def deletes_vertices(self) -> bool:
+        return isinstance(self.statement, Delete) and self.statement.kind == "VERTEX"
+
 
 def _split_into_batches(
     records: Iterable[RecordRow], count_writes: Callable[[RecordRow], int]
@@ -171,6 +175,8 @@ class WriteExecutor:
         self._progress = progress
         # The versions that this statement has added to vertices, by deleting their edges.
         self._own_versions: Counter[RID] = Counter()
+        # Only the cluster knows the work of a write, so these shrink after it has refused one.
+        self._max_records, self._max_edges = BATCH_RECORDS, MAX_DETACHED_EDGES
 
     # --- new records
 
@@ -266,7 +272,10 @@ class WriteExecutor:
                 _check_no_vertices_or_edges(records, reader.view.catalog)
             return _BatchPlan(list(map(RecordWrite.delete, records)))
 
-        graph_planners = {"VERTEX": _plan_vertex_deletion, "EDGE": _plan_edge_deletion}
+        def plan_vertex_batch(records: list[RecordRow], reader: _StatementReader) -> _BatchPlan:
+            return _plan_vertex_deletion(records, reader, self._max_edges)
+
+        graph_planners = {"VERTEX": plan_vertex_batch, "EDGE": _plan_edge_deletion}
         return self._write_in_batches(_BatchedStatement(statement, graph_planners.get(statement.kind, plan_batch)))
 
     def truncate(self, statement: Truncate) -> int:
@@ -302,13 +311,13 @@ class WriteExecutor:
     def _write_in_batches(self, batched: _BatchedStatement) -> int:
         """Change the records that match, batch by batch, and return their number."""
         statement = batched.statement
-        deletes_vertices = isinstance(statement, Delete) and statement.kind == "VERTEX"
         count = 0
         with self._database.open_view() as view:
             reader = _StatementReader(view, statement)
 
             def count_writes(record: RecordRow) -> int:
-                return 1 + (2 * len(list_edge_links(record.document, view.catalog)) if deletes_vertices else 0)
+                links = list_edge_links(record.document, view.catalog) if batched.deletes_vertices else ()
+                return 1 + 2 * len(links)
 
             records = islice(filter(batched.is_selected, reader.find_matching_records()), statement.limit)
             for batch in _split_into_batches(records, count_writes):
@@ -318,39 +327,53 @@ class WriteExecutor:
     def _write_batch(self, batched: _BatchedStatement, batch: list[RecordRow], reader: _StatementReader) -> int:
         """Change the records of a batch that still match, and return their number."""
         count, retry, is_vertex_detached = 0, 0, False
-        while True:
+        while step := batch[: self._max_records]:
             # Earlier writes of the statement may have changed the vertices of this batch.
             if retry or (batched.changes_neighbors and self._progress.batches):
                 with self._database.open_view() as current_view:
                     current_reader = _StatementReader(current_view, batched.statement)
-                    records = self._recheck_batch(batched, batch, current_reader, must_match=is_vertex_detached)
+                    records = self._recheck_batch(batched, step, current_reader, must_match=is_vertex_detached)
                     plan = batched.plan_batch(records, current_reader)
             else:
-                records, plan = batch, batched.plan_batch(batch, reader)
-            if not plan.writes:
-                return count
+                records, plan = step, batched.plan_batch(step, reader)
             try:
-                written = self._database.write_records(plan.writes, self._progress.statement_id)
+                count += self._write_plan(batched, plan, len(records))
             except CONFLICTS:
                 if retry == MAX_CONFLICT_RETRIES:
                     raise
                 back_off_after_conflict(retry)
                 retry += 1
                 continue
-            changed_count = len(records) - len(plan.deferred_rids)
-            self._progress.applied += plan.detached_edges or changed_count
-            self._progress.batches += 1
-            if batched.changes_neighbors:
-                for write, (rid, version) in zip(plan.writes, written, strict=True):
-                    if write.body is not None:
-                        self._own_versions[rid] += version - write.version
-            if plan.detached_edges:
-                is_vertex_detached = True
+            except BatchTooLarge:
+                if not self._try_shrink_writes(batched, plan, len(step)):
+                    raise
                 continue
-            count += changed_count
-            batch, retry = [record for record in batch if record.rid in plan.deferred_rids], 0
-            if not batch:
-                return count
+            is_vertex_detached = bool(plan.detached_edges)
+            if not is_vertex_detached:
+                batch, retry = [record for record in step if record.rid in plan.deferred_rids] + batch[len(step) :], 0
+        return count
+
+    def _write_plan(self, batched: _BatchedStatement, plan: _BatchPlan, record_count: int) -> int:
+        """Send the writes for some records, and return how many of these records are done."""
+        if not plan.writes:
+            return 0
+        written = self._database.write_records(plan.writes, self._progress.statement_id)
+        done_count = 0 if plan.detached_edges else record_count - len(plan.deferred_rids)
+        self._progress.applied += plan.detached_edges or done_count
+        self._progress.batches += 1
+        if batched.changes_neighbors:
+            for write, (rid, version) in zip(plan.writes, written, strict=True):
+                if write.body is not None:
+                    self._own_versions[rid] += version - write.version
+        return done_count
+
+    def _try_shrink_writes(self, batched: _BatchedStatement, refused: _BatchPlan, record_count: int) -> bool:
+        """Halve the next writes of the statement, because one was too large. Return False if that is not possible."""
+        if record_count > 1:
+            self._max_records = record_count // 2
+            return True
+        self._max_edges = min(self._max_edges, len(refused.writes)) // 2
+        return batched.deletes_vertices and self._max_edges > 0
 
     def _recheck_batch(
         self, batched: _BatchedStatement, batch: list[RecordRow], reader: _StatementReader, *, must_match: bool
@@ -414,14 +437,14 @@ def _plan_edge_deletion(edges: list[RecordRow], reader: _StatementReader) -> _Ba
     return _BatchPlan(change.build_writes())
 
 
-def _plan_vertex_deletion(vertices: list[RecordRow], reader: _StatementReader) -> _BatchPlan:
+def _plan_vertex_deletion(vertices: list[RecordRow], reader: _StatementReader, max_edges: int) -> _BatchPlan:
     catalog = reader.view.catalog
     for vertex in vertices:
         _check_record_class(vertex, "V", "vertex", catalog)
     change = GraphChange(reader.view.get, catalog)
-    if len(vertices) == 1 and len(links := list_edge_links(vertices[0].document, catalog)) > MAX_DETACHED_EDGES:
-        change.detach_vertex(vertices[0], links[:MAX_DETACHED_EDGES])
-        return _BatchPlan(change.build_writes(), detached_edges=MAX_DETACHED_EDGES)
+    if len(vertices) == 1 and len(links := list_edge_links(vertices[0].document, catalog)) > max_edges:
+        change.detach_vertex(vertices[0], links[:max_edges])
+        return _BatchPlan(change.build_writes(), detached_edges=max_edges)
     change.delete_vertices(vertices)
     return _BatchPlan(change.build_writes())
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from quiesce.errors import (
+    BatchTooLarge,
     DatabaseExists,
     DatabaseImporting,
     DatabaseNotEmpty,
@@ -451,9 +452,8 @@ class RecordWriter:
 
     async def _submit_batch(self, batch: list[ExportedRecord], rids: Sequence[tuple[int, int]]) -> None:
         """Start to write a batch as soon as fewer than `limit` others are being written."""
-        operations = build_bulk_load_operations(batch, rids)
         await self._wait_for_writes(self._max_in_flight - 1)
-        self._writes.add(asyncio.create_task(self._write_batch(operations, len(batch))))
+        self._writes.add(asyncio.create_task(self._write_batch(batch, rids)))
 
     async def _wait_for_writes(self, max_in_flight: int) -> None:
         """Wait until at most `most` batches are being written. Raises the error of a failed one."""
@@ -470,9 +470,9 @@ class RecordWriter:
                 yield from records
                 self._track_cluster_progress(records)
 
-    async def _write_batch(self, operations: list[Operation], record_count: int) -> None:
-        await self._client.write(self._database, operations, timeout_s=WRITE_TIMEOUT_S)
-        self._written_count += record_count
+    async def _write_batch(self, batch: list[ExportedRecord], rids: Sequence[tuple[int, int]]) -> None:
+        await load_records(self._client, self._database, batch, rids)
+        self._written_count += len(batch)
         self._progress.on_records_written(self._written_count, self._plan.survey.records)
 
     def _track_cluster_progress(self, records: list[ExportedRecord]) -> None:
@@ -484,6 +484,24 @@ class RecordWriter:
                     )
                 self._current_cluster, self._cluster_record_count = record.cluster, 0
             self._cluster_record_count += 1
+
+
+async def load_records(
+    client: ImportClient, database: str, records: Sequence[ExportedRecord], rids: Sequence[tuple[int, int]]
+) -> None:
+    """Write records at the given ids, in their order. If they are above the budget of one write, use several."""
+    done, count = 0, len(records)
+    while done < len(records):
+        part = records[done : done + count]
+        try:
+            operations = build_bulk_load_operations(part, rids[done : done + count])
+            await client.write(database, operations, timeout_s=WRITE_TIMEOUT_S)
+        except BatchTooLarge:
+            if len(part) == 1:
+                raise
+            count = len(part) // 2
+        else:
+            done += len(part)
 
 
 def build_bulk_load_operations(records: Sequence[ExportedRecord], rids: Sequence[tuple[int, int]]) -> list[Operation]:

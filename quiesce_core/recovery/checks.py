@@ -22,7 +22,7 @@ from quiesce_core.recovery.worksheet import Worksheet
 from quiesce_core.recovery.writer import LiveDatabase
 from quiesce_core.schema.bodies import validate_and_read_class, validate_strictly_and_read_class
 from quiesce_core.schema.constraints import check_constraints, check_read_only_unchanged
-from quiesce_core.schema.database_schema import KEY_OVERHEAD_BYTES, ClassPlan, DatabaseSchema
+from quiesce_core.schema.database_schema import ClassPlan, DatabaseSchema
 
 # Stands for the record id at the end of a key in an index that is not unique. Only its length matters here.
 _RID_BYTES = bytes(10)
@@ -36,8 +36,6 @@ class DraftChecker:
         self._sheet = sheet
         self._schema = schema
         self._attempt = attempt
-        # The size of the index keys that all changes remove and add, as the nodes count it.
-        self.key_bytes = 0
 
     async def check_changes(self) -> None:
         """Check all changes.
@@ -146,7 +144,6 @@ class DraftChecker:
                 )
             except InvalidDocument:
                 return f"it does not fit the keys of index `{index.name}`"
-            self.key_bytes += sum(len(key) + KEY_OVERHEAD_BYTES for key in (*old_keys, *new_keys))
             if index.unique and not index.replaces_duplicates and old_keys != new_keys:
                 self._sheet.add_unique_keys(rid, index.name, new_keys - old_keys, claimed=True)
                 self._sheet.add_unique_keys(rid, index.name, old_keys - new_keys, claimed=False)

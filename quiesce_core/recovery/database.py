@@ -14,7 +14,6 @@ from collections.abc import Iterator
 
 from quiesce.client import AsyncClient
 from quiesce.errors import (
-    BatchTooLarge,
     DatabaseExists,
     DatabaseImporting,
     DatabaseIncomplete,
@@ -41,7 +40,7 @@ from quiesce_core.orientdb.importer import (
     BATCH_RECORDS,
     BATCHES_IN_FLIGHT,
     WRITE_TIMEOUT_S,
-    build_bulk_load_operations,
+    load_records,
     split_into_batches,
 )
 from quiesce_core.orientdb.record_text import ExportedRecord
@@ -212,16 +211,7 @@ class _DatabaseCopy:
                 yield ExportedRecord(cluster, int.from_bytes(key), self._new_version or version, kind, body, 0)
 
     async def _write_batch(self, batch: list[ExportedRecord]) -> None:
-        operations = build_bulk_load_operations(batch, [record[:2] for record in batch])
-        try:
-            await self._client.write(self._hidden_name, operations, timeout_s=WRITE_TIMEOUT_S)
-        except BatchTooLarge:
-            # Small records may have very many index keys.
-            if len(batch) == 1:
-                raise
-            await self._write_batch(batch[: len(batch) // 2])
-            await self._write_batch(batch[len(batch) // 2 :])
-            return
+        await load_records(self._client, self._hidden_name, batch, [record[:2] for record in batch])
         self._written_count += len(batch)
         self._attempt.report_progress("load", self._written_count, self.record_count)
         hit_failpoint("recovery.loading")

@@ -61,7 +61,7 @@ from quiesce_core.recovery.vertices import GraphSchema, list_link_targets
 from quiesce_core.recovery.worksheet import Worksheet, batch_items, open_worksheet
 from quiesce_core.recovery.writer import LiveDatabase, PartWriter
 from quiesce_core.repository.recovery_point import RecoveryPoint
-from quiesce_core.schema.database_schema import MAX_INDEX_KEY_BYTES, DatabaseSchema
+from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.snapshot.history import Lineage
 from quiesce_core.snapshot.pages import FULL_STATE_LEVEL
 
@@ -181,8 +181,7 @@ class PartRecovery:
         await checker.check_changes()
         # One large write never succeeds while clients change its records. So an undo is as atomic as its statement.
         statement = self._request.undo.found
-        may_be_atomic = statement.first == statement.last and checker.key_bytes <= MAX_INDEX_KEY_BYTES
-        self._is_atomic = may_be_atomic and await self._writer.fits_one_write()
+        self._is_atomic = statement.first == statement.last and await self._writer.fits_one_write(schema)
         if not self._is_atomic:
             checker.check_vertices_without_edges(self.graph)
             checker.order_key_handovers()

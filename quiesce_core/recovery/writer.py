@@ -19,12 +19,13 @@ from quiesce.errors import (
     BatchTooLarge,
     ConstraintViolated,
     DuplicateKey,
+    InvalidDocument,
     RecoveryContended,
     StaleVersion,
     UnknownRecord,
 )
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, RECOVERY_STEP_RECORDS, RECOVERY_WRITE_ATTEMPTS
-from quiesce.records import RID, Record, delete, expect
+from quiesce.records import RID, Record, RecordKind, delete, expect
 from quiesce.v1 import record_pb2
 from quiesce.v1.recovery_pb2 import RECORD_ACTION_CONFLICT
 from quiesce_core.base.failpoints import hit_failpoint
@@ -32,6 +33,7 @@ from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.planning import PartTask, PlanRules, WritePlan, list_ids_to_read, plan_write
 from quiesce_core.recovery.worksheet import Worksheet, batch_items, measure_task_bytes
 from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.write_budget import WriteBudget
 
 # The tasks of one group share a write.
 TaskGroups = Sequence[Sequence[PartTask]]
@@ -40,6 +42,8 @@ _MAX_READ_BYTES = 2 * BATCH_BYTES
 # Many links of bags may change few records. This limits their memory.
 _MAX_ATOMIC_TASKS = 10 * BATCH_OPERATIONS
 _MAX_PAUSE_S = 0.2
+# More than an operation has in a request besides its body, and a record in the store.
+_OVERHEAD_BYTES = 128
 
 
 class LiveDatabase:
@@ -104,8 +108,8 @@ class PartWriter:
             await _run_in_parts(draft_write, [[task] for task in tasks])
             done += len(tasks)
 
-    async def fits_one_write(self) -> bool:
-        """Return whether one write can hold all changes of the draft."""
+    async def fits_one_write(self, schema: DatabaseSchema) -> bool:
+        """Return whether one write can hold all changes of the draft. `schema` has the classes that they need."""
         if self._sheet.count_needed() > _MAX_ATOMIC_TASKS:
             return False
         tasks: list[PartTask] = []
@@ -116,8 +120,8 @@ class PartWriter:
             if size_bytes > _MAX_READ_BYTES:
                 return False
         try:
-            await self._plan_write(tasks, on_draft=False)
-        except BatchTooLarge:
+            _check_budget(await self._plan_write(tasks, on_draft=False), schema)
+        except (BatchTooLarge, InvalidDocument):
             return False
         return True
 
@@ -226,6 +230,32 @@ class PartWriter:
             async for records in answers:
                 for record in records.values():
                     yield record
+
+
+def _check_budget(plan: WritePlan, schema: DatabaseSchema) -> None:
+    """Pay for a write as the nodes do, or a little more.
+
+    Raises:
+        BatchTooLarge: it is above the budget of one write.
+        InvalidDocument: one of its records has too many index keys.
+    """
+    budget = WriteBudget(enforced=True)
+    operations = len(plan.changes) + len(plan.expected)
+    body_bytes = sum(len(change.after.body) for change in plan.changes if change.after is not None)
+    budget.pay_for_request(operations, body_bytes + operations * _OVERHEAD_BYTES)
+    for record in (*plan.expected, *filter(None, (change.before for change in plan.changes))):
+        budget.pay_for_stored_record(len(record.body) + _OVERHEAD_BYTES)
+    for rid, _, before, after in plan.changes:
+        if (class_plan := schema.get_cluster_plan(rid.cluster)) is None:
+            continue
+        budget.pay_for_class(class_plan.prices)
+        for record in filter(None, (before, after)):
+            if record.kind is RecordKind.DOCUMENT and class_plan.read_fields is not None:
+                budget.pay_for_document(record.body)
+                values = class_plan.read_fields(record.body)[1]
+                if record is after:
+                    budget.pay_for_constraints(class_plan.prices, values)
+                budget.pay_for_keys(class_plan.prices, values, str(rid), stored=record is before)
 
 
 async def _run_in_parts(run: Callable[[list[PartTask]], Awaitable[None]], groups: TaskGroups) -> None:

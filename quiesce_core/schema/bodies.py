@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from decimal import Decimal, InvalidOperation
+from itertools import accumulate
 from typing import Any
 
 import msgspec
@@ -20,6 +21,9 @@ MAX_NESTING = 200
 
 # Possessive quantifiers: without them, the matcher keeps a backtracking state for each character of a long string.
 _STRINGS = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"', re.DOTALL)
+# Each bracket becomes the signed byte 1 or -1. A loop in Python would take seconds for a large body.
+_BRACKET_STEPS = bytes.maketrans(b"{[}]", b"\x01\x01\xff\xff")
+_OTHER_BYTES = bytes(byte for byte in range(256) if byte not in b"{[}]")
 # Characters that JSON allows in a field name, but msgspec does not.
 _NEEDS_ESCAPE = re.compile(r'["\\\x00-\x1f]')
 
@@ -124,11 +128,5 @@ def _describe_decode_error(error: Exception) -> str:
 
 
 def _measure_nesting_depth(body: bytes) -> int:
-    max_depth = depth = 0
-    for byte in _STRINGS.sub(b"", body):
-        if byte in b"{[":
-            depth += 1
-            max_depth = max(max_depth, depth)
-        elif byte in b"}]":
-            depth -= 1
-    return max_depth
+    steps = _STRINGS.sub(b"", body).translate(_BRACKET_STEPS, _OTHER_BYTES)
+    return max(accumulate(memoryview(steps).cast("b"), initial=0))

@@ -58,6 +58,11 @@ class Constraint:
     max: Decimal | None
     pattern: Pattern | None
 
+    @property
+    def has_date_bounds(self) -> bool:
+        """Whether a check may have to parse a date."""
+        return self.type in _DATES and (self.min is not None or self.max is not None)
+
     def build_violation_error(self, detail: str) -> ConstraintViolated:
         """Return the error for a violation."""
         return ConstraintViolated(property=self.name, class_name=self.class_name, detail=detail)

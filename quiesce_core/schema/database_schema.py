@@ -13,17 +13,13 @@ from quiesce.errors import EngineCluster, UnknownClass, UnknownIndex, UnknownRec
 from quiesce.indexing import IndexPlan, check_usable, is_updated_by_writes, plan_index
 from quiesce.records.types import ENGINE_CLUSTERS
 from quiesce.unicode import to_lower_case
-from quiesce.v1.database_pb2 import ClassDefinition, Database, DatabaseState, IndexDefinition, IndexField, RecordCluster
+from quiesce.v1.database_pb2 import ClassDefinition, Database, DatabaseState, IndexDefinition, RecordCluster
 from quiesce_core.schema.bodies import FieldReader, make_field_reader
 from quiesce_core.schema.changes import measure_definition_bytes
 from quiesce_core.schema.constraints import Constraint, compile_constraints
+from quiesce_core.schema.write_budget import ClassPrices
 
 IMPORTING = DatabaseState.DATABASE_STATE_IMPORTING
-# Maximum size of the index keys that one request removes and adds. A small body may have many keys in a composite
-# index, or in many indexes.
-MAX_INDEX_KEY_BYTES = 64 << 20
-# Added to the length of each key, because even a short key takes about 10 µs.
-KEY_OVERHEAD_BYTES = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +34,7 @@ class ClassPlan:
     constraints: tuple[Constraint, ...]
     # Reads the fields that indexes and constraints need. None: they need no fields.
     read_fields: FieldReader | None
+    prices: ClassPrices
     # The place of each field in the result of `read_fields`.
     field_positions: dict[str, int] = field(default_factory=dict)
 
@@ -100,15 +97,12 @@ class DatabaseSchema:
         return tuple(plan.prefix for plan in plans if plan.replaces_duplicates)
 
     @cached_property
-    def max_multivalue_fields(self) -> int:
-        """The most fields of one index that have a key for each item of a list or map."""
-        return max(
-            (
-                sum(index_field.by > IndexField.BY_VALUE for index_field in index.fields)
-                for index in self.message.indexes
-            ),
-            default=0,
-        )
+    def _updated_indexes(self) -> dict[str, list[IndexDefinition]]:
+        """The indexes that writes update, by the lower-case name of their class."""
+        indexes: dict[str, list[IndexDefinition]] = {}
+        for index in filter(is_updated_by_writes, self.message.indexes):
+            indexes.setdefault(to_lower_case(index.class_name), []).append(index)
+        return indexes
 
     @cached_property
     def subclasses(self) -> dict[str, list[str]]:
@@ -253,11 +247,9 @@ class DatabaseSchema:
     def _build_class_plan(self, lineage: list[ClassDefinition]) -> ClassPlan:
         definition = lineage[0]
         names = {to_lower_case(ancestor.name) for ancestor in lineage}
-        indexes = tuple(
-            plan_index(self.id, index)
-            for index in sorted(self.message.indexes, key=lambda index: index.id)
-            if is_updated_by_writes(index) and to_lower_case(index.class_name) in names
-        )
+        index_definitions = [index for name in names for index in self._updated_indexes.get(name, ())]
+        indexes = tuple(plan_index(self.id, index) for index in sorted(index_definitions, key=lambda index: index.id))
+        definition_bytes = sum(part.ByteSize() for part in (*lineage, *index_definitions))
         constraints = () if self.importing else compile_constraints(lineage)
         field_names = [name for index in indexes for name in index.names] + [
             constraint.name for constraint in constraints
@@ -271,5 +263,6 @@ class DatabaseSchema:
             indexes=indexes,
             constraints=constraints,
             read_fields=make_field_reader(list(field_positions)) if field_positions else None,
+            prices=ClassPrices(definition_bytes, indexes, constraints, field_positions),
             field_positions=field_positions,
         )

@@ -827,6 +827,66 @@ self._working.sessions._sessions = sessions._sessions
         changes={"check_database_id(request, schema)": "None"},
     ),
     Mutant(
+        "stored-bytes-are-free",
+        breaks="P13: expectations on a large record stop all nodes",
+        kill="pytest tests/unit/nodes/state/test_write_budget.py -k counts",
+        where="nodes.state.writes:_WriteApplier._read_existing_record",
+        changes={"self.budget.pay_for_stored_record(len(value))": "pass"},
+    ),
+    Mutant(
+        "old-keys-are-free",
+        breaks="P13: deletes of records with many keys stop all nodes",
+        kill="pytest tests/unit/nodes/state/test_write_budget.py -k counts",
+        where="nodes.state.writes:_WriteApplier._update_index_entries",
+        changes={"self.budget.pay_for_keys(plan.prices, old_values, location, stored=True)": "pass"},
+    ),
+    Mutant(
+        "one-operation-has-a-budget",
+        breaks="a large record can never be deleted",
+        kill="pytest tests/unit/nodes/state/test_write_budget.py -k counts",
+        where="quiesce_core.schema.write_budget:WriteBudget._pay",
+        changes={"self._operations > 1": "True"},
+    ),
+    Mutant(
+        "budget-below-its-level",
+        breaks="upgrades: a new node refuses a write that an older node applies",
+        kill="pytest tests/unit/nodes/state/test_write_budget.py -k lower_levels",
+        where="nodes.state.commands:_apply_write_command",
+        changes={"level >= levels.BUDGET_LEVEL": "True"},
+    ),
+    Mutant(
+        "cached-class-is-free",
+        breaks="P5: a replica that has restarted refuses other writes",
+        kill="pytest tests/unit/test_simulation.py -k coverage",
+        where="nodes.state.writes:_WriteApplier._get_cluster_plan",
+        changes={
+            "plan = self.schema.get_cluster_plan(cluster)": "if cluster in self.schema._cluster_plans:\n"
+            "    return self.schema._cluster_plans[cluster]\n"
+            "plan = self.schema.get_cluster_plan(cluster)"
+        },
+    ),
+    Mutant(
+        "burst-in-the-log-is-applied",
+        breaks="P13: one user puts hours of work into the log",
+        kill="pytest tests/unit/nodes/state/test_write_budget.py -k burst",
+        where="nodes.state.commands:_apply_write_command",
+        changes={"working.user_work.check_limit(command)": "pass"},
+    ),
+    Mutant(
+        "lone-user-is-delayed",
+        breaks="an import gets half of its rate on an idle cluster",
+        kill="pytest tests/unit/nodes/service/test_pacing.py",
+        where="nodes.service.pacing:ProposalPacer._charge",
+        changes={"now_s - max(other_at_s, account.behind_at_s) > _CONTENTION_S": "False"},
+    ),
+    Mutant(
+        "apply-time-is-free",
+        breaks="P13: one user keeps the apply busy all the time",
+        kill="pytest tests/unit/nodes/service/test_pacing.py",
+        where="nodes.service.pacing:ProposalPacer._compute_delay_s",
+        changes={"account.paid_at_s - _BURST_S - now_s": "0.0"},
+    ),
+    Mutant(
         "changed-record-is-not-matched-again",
         breaks="P18: DELETE VERTEX deletes a vertex that no longer matches",
         kill="pytest tests/unit/quiesce/sql/test_changes.py",
@@ -1197,7 +1257,7 @@ self._working.sessions._sessions = sessions._sessions
         "combined-put-needs-no-right",
         breaks="a writer puts records back without the right to recover, in a combined call",
         kill="pytest tests/unit/nodes/service/test_batching.py",
-        where="nodes.service.batching:BatchExecutor._is_small_write",
+        where="nodes.service.batching:_is_small_write",
         changes={"has_put(request)": "False"},
     ),
     Mutant(

@@ -139,7 +139,11 @@ class SimulatedClient:
     def _answered(self, request: Request, attempt: int, answer: Outcome | QuiesceError) -> None:
         if request.done:
             return
-        if isinstance(answer, Outcome):
+        if isinstance(answer, Outcome) and answer.failure.reason == "USER_THROTTLED":
+            self.world.counts["throttled"] += 1
+            if attempt == request.attempt:
+                self._try(request)
+        elif isinstance(answer, Outcome):
             expired = answer.HasField("failure") and answer.failure.reason in ("SESSION_EXPIRED", "OUTCOME_FORGOTTEN")
             if expired and request.session is not None:
                 self._expired(request)

@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
+from nodes.levels import BUDGET_LEVEL
 from nodes.raft.applier import Outcomes
 from nodes.raft.membership import parse_membership_change
 from nodes.raft.node import PeerMessages, Proposal, WaitingReader
@@ -207,6 +208,8 @@ class NodeEffects:
             return None
         node.log_clock.observe(node.state.store.state.log_time_ms)
         command.time_ms = node.log_clock.now_ms()
+        if command.HasField("write") and node.state.level.level >= BUDGET_LEVEL:
+            command.work_limit = node.state.compute_work_limit(command.user)
         command.proposal_id = next(self._ids)
         self._waiting[command.proposal_id] = answer
         return LogEntry(commands=[command]).SerializeToString()

@@ -8,7 +8,8 @@ from contextlib import contextmanager
 from types import ModuleType
 
 from nodes.raft import applier
-from nodes.state import replicated_state, sessions
+from nodes.state import replicated_state, sessions, user_work
+from quiesce_core.schema import write_budget
 
 _SMALL_LIMITS: list[tuple[ModuleType, str, tuple[int, ...]]] = [
     # A run can have several small limits. The cluster still makes progress with each of these values.
@@ -20,6 +21,9 @@ _SMALL_LIMITS: list[tuple[ModuleType, str, tuple[int, ...]]] = [
     (replicated_state, "FLUSH_INDEX_BYTES", (1, 60)),
     (replicated_state, "SYNC_ENTRIES", (1, 20)),
     (applier, "_MERGED_BYTES", (0, 300)),
+    # Some writes of two records are above these budgets, depending on the stored records and the indexes.
+    (write_budget, "WRITE_WORK", (186_000, 262_000)),
+    (user_work, "UNAPPLIED_WORK", (1, 500_000)),
 ]
 _DEFAULT_LIMITS = {(module, name): getattr(module, name) for module, name, _ in _SMALL_LIMITS}
 
@@ -32,7 +36,8 @@ def override_limits(seed: int) -> Iterator[dict[str, int]]:
     changed = {}
     for module, name, values in _SMALL_LIMITS:
         value = rng.choice(values)
-        if few and rng.random() < 0.4:
+        # Few writes have two operations, so more runs need a small budget.
+        if (few and rng.random() < 0.4) or (module is write_budget and seed % 3 == 0):
             setattr(module, name, value)
             changed[name] = value
     try:

@@ -1,4 +1,7 @@
-"""The reference state: a replica without faults that applies each entry when the first node applies it."""
+"""The reference state: a replica without faults that applies each entry when the first node applies it.
+
+Its caches are always warm, and those of a node are cold after each start. Their outcomes must be the same.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +28,9 @@ from tests.unit.nodes.state.changes import ChangeReplay, read_changes
 _EXPECTED_FAILURES = frozenset((
     "STALE_VERSION", "DUPLICATE_KEY", "UNKNOWN_RECORD", "SESSION_EXPIRED", "OUTCOME_FORGOTTEN", "DATABASE_EXISTS",
     "INVALID_SCHEMA_CHANGE", "LEASE_IN_USE", "LEASE_LOST", "UNKNOWN_DATABASE", "NODE_ID_TAKEN", "UNKNOWN_NODE",
-    "MEMBERSHIP_CHANGE_REFUSED",
+    "MEMBERSHIP_CHANGE_REFUSED", "BATCH_TOO_LARGE", "USER_THROTTLED",
 ))  # fmt: skip
-_NO_OUTCOME = frozenset(("SESSION_EXPIRED", "OUTCOME_FORGOTTEN"))
+_NO_OUTCOME = frozenset(("SESSION_EXPIRED", "OUTCOME_FORGOTTEN", "USER_THROTTLED"))
 # The whole content is checked after this many entries.
 _FULL_CHECK = 25
 

@@ -8,6 +8,7 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from nodes.levels import LEVEL
 from nodes.store import StoreView
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import database_pb2 as db
@@ -113,6 +114,10 @@ class Workload:
         states = ((rid, self._world.applied.truth.at(rid, _EVER)) for rid in self.registers)
         self._world.judge.found({rid: state for rid, state in states if state is not None})
         self._world.ready()
+        if self._plan.seed % 4:
+            # Only now, because the first write may be above a small budget.
+            raise_level = Command(raise_level=node_pb2.ClusterLevel(level=LEVEL), level=LEVEL)
+            self.clients[0].request(raise_level, lambda _: None, again=True)
         for client in self.clients:
             for _ in range(self._plan.pipeline):
                 self._next(client)
@@ -168,6 +173,7 @@ class Workload:
         elif outcome.HasField("failure"):
             history.refusals += 1
             failure = outcome.failure
+            self._world.counts["above the budget"] += failure.reason == "BATCH_TOO_LARGE"
             if failure.reason == "STALE_VERSION":
                 cluster, position = failure.fields["rid"][1:].split(":")
                 rid = int(cluster), int(position)

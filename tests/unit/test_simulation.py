@@ -42,6 +42,8 @@ def test_runs_reach_every_coverage_target(counts):
         "checkpoints",
         "installs",
         "trims",
+        "above the budget",
+        "throttled",
         "indexes built",
         "indexes not built",
     ):

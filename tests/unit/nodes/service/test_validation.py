@@ -1,15 +1,12 @@
 """The checks of a request before it is executed."""
 
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
 from nodes.service.databases import DatabasesService
-from nodes.service.records import RecordsService, validate_scan_request
+from nodes.service.records import validate_scan_request
 from nodes.service.validation import (
-    check_index_key_bytes,
-    may_exceed_index_key_limit,
     needs_stepwise_index_build,
     only_frees_space,
     validate_alter_request,
@@ -17,16 +14,14 @@ from nodes.service.validation import (
     validate_get_request,
     validate_lookup_request,
 )
-from quiesce.errors import BatchTooLarge, InvalidDocument, InvalidRequest, RecordTooLarge
+from quiesce.errors import BatchTooLarge, InvalidRequest, RecordTooLarge
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, INDEX_BUILD_BATCH_RECORDS, RECORD_BYTES
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import peer_pb2, record_pb2
-from quiesce.v1.record_pb2 import Operation, WriteRequest
 from quiesce_core.schema.changes import build_new_database, change_schema
 from quiesce_core.schema.database_schema import DatabaseSchema
-from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.server.shares import AdmissionController
-from tests.unit.nodes.state.entries import alter, body, create, create_in, delete, fill, new_class, new_index, update
+from tests.unit.nodes.state.entries import alter, create, new_class, new_index
 
 BLOB = record_pb2.RECORD_KIND_BLOB
 
@@ -117,60 +112,6 @@ def make_schema(count: int, **field: Any) -> DatabaseSchema:
     return DatabaseSchema(change_schema(empty, changes, next_cluster=6, next_index=1).message)
 
 
-def check(schema: DatabaseSchema, *operations: Operation) -> None:
-    request = WriteRequest(database="people", operations=operations)
-    if may_exceed_index_key_limit(schema, request):
-        check_index_key_bytes(schema, request)
-
-
-A = b'{"@class":"A"}'
-
-
-@pytest.mark.parametrize(
-    "operations",
-    [
-        [create("A", k=n) for n in range(1_000)],
-        [create_in(6, A) for _ in range(1_000)],
-        [update(6, n, A) for n in range(500)],
-        [delete(6, n) for n in range(1_000)],
-        [fill(6, *[(n, 1, A) for n in range(1_000)])],
-    ],
-    ids=["creates", "creates in a cluster", "updates", "deletes", "a fill"],
-)
-def test_a_thousand_records_with_a_thousand_indexes_are_too_many(operations: list[Operation]) -> None:
-    schema = make_schema(1_000)
-    with pytest.raises(BatchTooLarge, match="index keys"):
-        check(schema, *operations)
-    check(schema, *operations[:0], *[create("A", k=n) for n in range(500)])
-
-
-def test_a_full_batch_fits_into_a_class_with_tens_of_indexes() -> None:
-    check(make_schema(50), *[create("A", k=n) for n in range(BATCH_OPERATIONS)])
-    check(make_schema(30), *[update(6, n, A) for n in range(BATCH_OPERATIONS)])
-
-
-def test_list_items_count_toward_index_key_limit() -> None:
-    schema, items = make_schema(20, by=ITEMS), list(range(60_000))
-    with pytest.raises(InvalidDocument, match="index keys"):
-        check(schema, create("A", k=items))
-    with pytest.raises(BatchTooLarge):
-        check(schema, *[create("A", k=items[:10_000])] * 10)
-    # Commas in other fields are no items.
-    check(schema, *[create("A", k=[1], others=items)] * 20)
-
-
-def test_records_without_a_key_do_not_count() -> None:
-    schema = make_schema(1_000, nulls_ignored=True)
-    check(schema, *[create("A") for _ in range(1_000)])
-    with pytest.raises(BatchTooLarge):
-        check(schema, *[create("A", k=n) for n in range(1_000)])
-
-
-def test_invalid_documents_are_left_to_state_machine() -> None:
-    check(make_schema(1_000), *[create("B") for _ in range(1_000)], *[create_in(99, A) for _ in range(1_000)])
-    check(make_schema(1_000, by=ITEMS), *[create_in(6, body("A", k="no list")) for _ in range(1_000)])
-
-
 class FakeView:
     """A view of a store in which class A has many records."""
 
@@ -225,35 +166,12 @@ class FakeLeader:
     def admit_change(self, *_: object) -> float:
         return 1.0
 
-    def find_schema(self, _: str) -> DatabaseSchema:
-        return self._schema
-
-    def check_session_owner(self, _: object) -> None:
-        pass
-
     async def open_view(self, *_: object) -> FakeView:
         return FakeView(self._records)
-
-    async def propose_writes(self, writes: list[bytes], **_: object) -> list[peer_pb2.Outcome]:
-        self.proposed["write"] = writes
-        return [peer_pb2.Outcome()] * len(writes)
 
     async def propose(self, *, timeout_s: float, **command: Any) -> peer_pb2.Outcome:
         self.proposed |= command
         return peer_pb2.Outcome()
-
-
-async def test_write_with_too_many_index_keys_is_not_proposed() -> None:
-    leader: Any = FakeLeader(make_schema(1_000))
-    with ThreadPoolExecutor(1) as threads:
-        service = RecordsService(leader, leader, leader, threads, ClientLatencies(), scan_stall_s=1.0)
-        request = WriteRequest(database="people", operations=[create("A", k=n) for n in range(1_000)])
-        with pytest.raises(BatchTooLarge):
-            await service.Write(request, FakeContext())
-        assert not leader.proposed
-        del request.operations[100:]
-        await service.Write(request, FakeContext())
-        assert list(leader.proposed) == ["write"]
 
 
 @pytest.mark.parametrize(("records", "level"), [(INDEX_BUILD_BATCH_RECORDS, 0), (INDEX_BUILD_BATCH_RECORDS + 1, 1)])

@@ -298,7 +298,7 @@ def test_fault_in_writing_to_the_store_ends_the_process(replica: Replica, monkey
 def test_node_local_error_stops_the_node(
     replica: Replica, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
 ) -> None:
-    def write_or_die(*_: Any, level: int) -> None:
+    def write_or_die(*_: Any, **__: Any) -> None:
         raise error
 
     monkeypatch.setattr(commands, "apply_write_request", write_or_die)

@@ -288,6 +288,29 @@ def test_a_vertex_with_too_many_edges_for_one_write_is_deleted(
     assert [record["in_Knows"] for record in memory.records.values()] == [[]] * 4
 
 
+def test_statements_halve_writes_that_the_cluster_refuses(
+    memory: MemoryDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hub = create_person(memory, "Hub")
+    memory.run(f"insert into Person (age) values {', '.join(['(1)'] * 11)}")
+    memory.run(f"create edge Knows from {hub} to (select from Person where age = 1)")
+    write, limit = memory.write, 3
+
+    def write_within_budget(operations: list[Any]) -> Any:
+        if len(operations) > limit:
+            raise BatchTooLarge(size=len(operations), unit="units of work", limit=limit)
+        return write(operations)
+
+    monkeypatch.setattr(memory, "write", write_within_budget)
+    assert memory.run("update Person set age = age + 1 where age > 0") == 11
+    assert memory.run(f"delete vertex {hub}") == 1
+    assert [(record["age"], record["in_Knows"]) for record in memory.records.values()] == [(2, [])] * 11
+    limit = 0
+    for statement in ("update Person set age = 3", "delete vertex Person"):
+        with pytest.raises(BatchTooLarge):
+            memory.run(statement)
+
+
 def test_delete_vertex_is_linear_in_its_edges(memory: MemoryDatabase) -> None:
     def count_calls(edges: int) -> int:
         hub = create_person(memory, "Hub")

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from hypothesis import settings
 
-from nodes.state import used_ids, writes
+from nodes.state import used_ids
 from nodes.store import keys
 from nodes.store.engine import INDEXES, META, RECORDS
 from quiesce.errors import (
@@ -31,6 +31,7 @@ from quiesce.v1.recovery_pb2 import RecoverRequest, RecoveryReport
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.hidden import settle_attempts
 from quiesce_core.repository import open_repository
+from quiesce_core.schema import write_budget
 from quiesce_core.snapshot import Manifest
 from tests.sampling import EXHAUSTIVE
 from tests.unit.nodes.offline import test_restored_behaviour as histories
@@ -269,8 +270,8 @@ def test_unfinished_import_in_a_snapshot_is_refused(site: Site) -> None:
         site.recover(site.repository, back_up(site.replica, site.repository, "s2"), database="half", target="new")
 
 
-def test_batch_with_too_many_index_keys_is_split(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(writes, "MAX_INDEX_KEY_BYTES", 100)
+def test_batch_above_the_budget_is_split(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(write_budget, "WRITE_WORK", 0)
     site.run(target="copy")
     assert describe_database(site.replica, "copy") == describe_database(site.replica, "people")
 

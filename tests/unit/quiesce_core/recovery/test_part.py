@@ -31,6 +31,7 @@ from quiesce.v1.history_pb2 import FieldChange
 from quiesce.v1.recovery_pb2 import RECORD_ACTION_OMIT, RECORD_ACTION_OVERWRITE, PartReport
 from quiesce_core.recovery import checks, worksheet, writer
 from quiesce_core.recovery.checks import find_strong_components
+from quiesce_core.schema import write_budget
 from quiesce_core.snapshot.pages import DATABASE_PAGE, PAGE_POSITIONS, SegmentRow
 from tests.unit.nodes.offline.restored import restore_replica
 from tests.unit.nodes.state import entries
@@ -181,6 +182,16 @@ def test_a_class_that_was_created_again_keeps_its_new_records(site: Site) -> Non
     site.recover(point, "Person")
     assert [record.rid for batch in site.scan(class_name="Person") for record in batch] == [ADA, BOB, CY, dan]
     assert (site.read(BOB)["out_Knows"], site.find_problems()) == ([newer_edge], set())
+
+
+def test_a_part_above_the_budget_comes_back_in_steps(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    site.write([create({"name": f"n{number}", "text": "x" * 20_000}, class_name="Person") for number in range(20)])
+    point, old = site.back_up(), read_documents(site)
+    site.sql("UPDATE Person SET age = 1")
+    monkeypatch.setattr(write_budget, "WRITE_WORK", 6_000_000)
+    assert not site.recover(point, "Person", on_conflict="overwrite").atomic
+    assert site.write_count > 1
+    assert read_documents(site) == old
 
 
 def test_a_dropped_vertex_class_gets_both_ends_of_its_edges_in_steps(

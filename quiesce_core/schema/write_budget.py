@@ -1,0 +1,212 @@
+"""The budget of work for one write, and the prices of what a write does. See docs/decisions/0127.
+
+A price follows from the request, the schema and the stored records alone. It never depends on a cache, a code path or a
+clock, so all replicas refuse the same writes. The prices are rules of cluster level 3: a change needs a new level.
+
+A unit takes one or two nanoseconds of processor time at most. `make costs` looks for work whose price is too low.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from decimal import Decimal
+from typing import Any
+
+from quiesce.errors import BatchTooLarge, InvalidDocument
+from quiesce.indexing import MAX_ENTRIES, IndexPlan, InvalidKeyValue, KeyField, list_key_columns
+from quiesce.limits import RECORD_KEYS_WORK, STORED_KEYS_WORK, WRITE_WORK
+from quiesce_core.schema.constraints import Constraint
+
+_OPERATION = 15_000
+_REQUEST_BYTE = 10
+_STORED_BYTE = 8
+_TEMPORARY_LINK = 800
+# A class is prepared once for each version of the schema. Each write pays, because a replica may have restarted.
+_CLASS = 150_000
+_DEFINITION_BYTE = 400
+_CONSTRAINT = 500
+_DATE_BOUNDS = 6_000
+_MATCHED_CHARACTER = 20
+# The values of a document that is decoded. Smaller documents are covered by the price of their operation.
+_SMALL_DOCUMENT_BYTES = 1_024
+_VALUE = 40
+_CONTAINER = 200
+_FRACTION = 300
+_LONG_NUMBER, _LONG_NUMBER_PART = b"0" * 64, 4_000
+_KEY = 3_500
+_KEY_FIELD = 1_000
+_KEY_CHARACTER = 8
+_FOLDED_CHARACTER = 100
+_KEY_DIGIT = 200
+# These key types are encoded digit by digit.
+_DECIMAL_KEY_FIELD, _DECIMAL_KEY_TYPES = 3_000, ("DECIMAL", "ANY")
+_LIST_ITEM = 300
+_EXPECTED_KEY_FIELD = 15_000
+# After this translation, `0.` begins a fraction or an exponent, and `[` begins a list or a map.
+_VALUE_MARKS = bytes.maketrans(b"123456789eE{", b"000000000..[")
+
+
+class WriteBudget:
+    """Adds up the work of one write. The caller pays before it does the work, except for the read of a record.
+
+    If it is not `enforced`, it only counts.
+
+    Raises:
+        BatchTooLarge: from each method, as soon as a write with several operations has passed the budget.
+    """
+
+    __slots__ = ("_enforced", "_operations", "_paid_classes", "spent")
+
+    def __init__(self, *, enforced: bool) -> None:
+        self._enforced = enforced
+        self._operations = 0
+        self._paid_classes: set[ClassPrices] = set()
+        self.spent = 0
+
+    def pay_for_request(self, operations: int, request_bytes: int) -> None:
+        """Pay for the operations and the bytes of a request. The limits of a request keep this below the budget."""
+        self._operations += operations
+        self.spent += operations * _OPERATION + request_bytes * _REQUEST_BYTE
+
+    def pay_for_fill(self, records: int) -> None:
+        """Pay for a fill, in which each record counts as an operation."""
+        self.pay_for_request(max(records - 1, 0), 0)
+
+    def pay_for_class(self, prices: ClassPrices) -> None:
+        """Pay for the preparation of a class, once in each write."""
+        if prices not in self._paid_classes:
+            self._paid_classes.add(prices)
+            self._pay(prices.preparation)
+
+    def pay_for_stored_record(self, body_bytes: int) -> None:
+        """Pay for a record that was read, also if an earlier operation has written it."""
+        self._pay(body_bytes * _STORED_BYTE)
+
+    def pay_for_temporary_links(self, body: bytes) -> None:
+        """Pay for the replacement of temporary ids in a document."""
+        self._pay(body.count(b":-") * _TEMPORARY_LINK)
+
+    def pay_for_document(self, body: bytes) -> None:
+        """Pay for the decoding of a document. Characters in strings count as well, because that is much faster."""
+        if len(body) > _SMALL_DOCUMENT_BYTES:
+            count = body.translate(_VALUE_MARKS).count
+            self._pay(
+                count(b",") * _VALUE
+                + count(b"[") * _CONTAINER
+                + count(b"0.") * _FRACTION
+                + count(_LONG_NUMBER) * _LONG_NUMBER_PART
+            )
+
+    def pay_for_constraints(self, prices: ClassPrices, values: tuple[Any, ...]) -> None:
+        """Pay for the check of a document's values."""
+        self._pay(prices.price_constraints(values))
+
+    def pay_for_keys(self, prices: ClassPrices, values: tuple[Any, ...], location: str, *, stored: bool) -> None:
+        """Pay for the keys of a record in all indexes of its class. `stored`: they are its old keys.
+
+        Raises:
+            InvalidDocument: the record alone has too many keys. The error names it with the text `location`.
+        """
+        limit = STORED_KEYS_WORK if stored else RECORD_KEYS_WORK
+        price = prices.price_keys(values, limit)
+        if price > limit and self._enforced:
+            remedy = "Drop some indexes of its class" if stored else "Index fewer items, or use fewer indexes"
+            raise InvalidDocument(
+                where=location, detail=f"its index keys need more than {limit} units of work. {remedy}"
+            )
+        self._pay(price)
+
+    def pay_for_free_key(self, index: IndexPlan, key_json: bytes) -> None:
+        """Pay for the expectation that a key is free."""
+        self._pay(len(index.fields) * _EXPECTED_KEY_FIELD + len(key_json) * _KEY_DIGIT)
+
+    def _pay(self, price: int) -> None:
+        self.spent += price
+        if self.spent > WRITE_WORK and self._operations > 1 and self._enforced:
+            raise BatchTooLarge(size=self.spent, unit="units of work", limit=WRITE_WORK)
+
+
+class ClassPrices:
+    """The prices of a class. `definition_bytes` is the size of its definition, with its super-classes and indexes."""
+
+    def __init__(
+        self,
+        definition_bytes: int,
+        indexes: Sequence[IndexPlan],
+        constraints: Sequence[Constraint],
+        field_positions: Mapping[str, int],
+    ) -> None:
+        self.preparation = _CLASS + definition_bytes * _DEFINITION_BYTE
+        self._field_positions = field_positions
+        self._constraints_price = sum(
+            _DATE_BOUNDS if constraint.has_date_bounds else _CONSTRAINT for constraint in constraints
+        )
+        self._matched_positions = [
+            field_positions[constraint.name] for constraint in constraints if constraint.pattern is not None
+        ]
+        self._list_indexes = [index for index in indexes if index.list_fields]
+        # The other indexes have at most one key for each record, so only the length of their values is unknown.
+        single_indexes = [index for index in indexes if not index.list_fields]
+        self._single_keys_price = sum(map(_price_key, single_indexes))
+        self._single_fields = Counter(
+            (field_positions[name], field.case_insensitive)
+            for index in single_indexes
+            for name, field in zip(index.names, index.fields, strict=True)
+        ).items()
+
+    def price_constraints(self, values: tuple[Any, ...]) -> int:
+        """Return the price of the check of a document's values."""
+        price = self._constraints_price
+        for position in self._matched_positions:
+            if type(value := values[position]) is str:
+                price += len(value) * _MATCHED_CHARACTER
+        return price
+
+    def price_keys(self, values: tuple[Any, ...], limit: int) -> int:
+        """Return the price of a record's keys in all indexes. Stop as soon as it is above `limit`."""
+        price = self._single_keys_price
+        for (position, ignores_case), count in self._single_fields:
+            price += count * _price_key_value(values[position], ignores_case)
+        for index in self._list_indexes:
+            if price > limit:
+                break
+            price += self._price_list_keys(index, values)
+        return price
+
+    def _price_list_keys(self, index: IndexPlan, values: tuple[Any, ...]) -> int:
+        """Return the price of a record's keys in an index by item. Items that a list repeats count each time."""
+        price = _price_key(index)
+        for name in index.names:
+            if isinstance(value := values[self._field_positions[name]], list | dict):
+                price += len(value) * _LIST_ITEM
+        try:
+            columns = list_key_columns(index, values, self._field_positions)
+        except InvalidKeyValue:
+            return price
+        key_count = math.prod(map(len, columns))
+        if not 0 < key_count <= MAX_ENTRIES:
+            # No key is made.
+            return price
+        for column, field in zip(columns, index.fields, strict=True):
+            price += key_count // len(column) * sum(_price_key_value(item, field.case_insensitive) for item in column)
+        return price + key_count * _price_key(index)
+
+
+def _price_key(index: IndexPlan) -> int:
+    return _KEY + sum(map(_price_key_field, index.fields))
+
+
+def _price_key_field(field: KeyField) -> int:
+    return _DECIMAL_KEY_FIELD if field.key_type in _DECIMAL_KEY_TYPES else _KEY_FIELD
+
+
+def _price_key_value(value: Any, ignores_case: bool) -> int:
+    """Return the price of a value's length. The key does not show it: a long number may have a short key."""
+    kind = type(value)
+    if kind is str:
+        return len(value) * (_FOLDED_CHARACTER if ignores_case and not value.isascii() else _KEY_CHARACTER)
+    if kind is int:
+        return 0 if (bits := value.bit_length()) <= 64 else bits // 3 * _KEY_DIGIT
+    return len(str(value)) * _KEY_DIGIT if kind is Decimal else 0

@@ -1,0 +1,1 @@
+"""The search for costly requests: `make costs`. See docs/contributing.md."""

@@ -1,0 +1,126 @@
+"""No writer can stop the cluster with the work of its writes, and a node whose apply stands still is not ready."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import urllib.error
+import urllib.request
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+
+from quiesce import Client, create, update
+from quiesce.errors import BatchTooLarge, QuiesceError
+from quiesce.limits import BATCH_OPERATIONS
+from quiesce.records import expect
+from quiesce.v1.access_pb2 import ROLE_WRITER
+from quiesce.v1.record_pb2 import Operation
+from quiesce_core.base.failpoints import ENVIRONMENT
+from tests.scenarios.bystanders import Bystanders
+from tests.scenarios.cluster import STABLE_LEADER, Cluster, open_blocking_channel
+from tests.scenarios.daemon import until
+from tests.scenarios.metrics import value
+
+pytestmark = [pytest.mark.scenario, pytest.mark.long, pytest.mark.timeout(600)]
+
+
+@contextlib.contextmanager
+def flood(client: Client, operations: Sequence[Operation], callers: int) -> Iterator[Counter[str]]:
+    """Send a write from many threads during the block. Yield the numbers of the results."""
+    results, stop = Counter[str](), threading.Event()
+
+    def write_until_stopped() -> None:
+        while not stop.is_set():
+            try:
+                client.write("mine", operations, timeout_s=15)
+                results["ok"] += 1
+            except QuiesceError as error:
+                results[type(error).__name__] += 1
+
+    with ThreadPoolExecutor(callers) as threads:
+        writers = [threads.submit(write_until_stopped) for _ in range(callers)]
+        try:
+            yield results
+        finally:
+            stop.set()
+        for writer in writers:
+            writer.result()
+
+
+def test_flood_of_costly_writes_harms_no_other_user(tmp_path: Path) -> None:
+    with Cluster(tmp_path, metrics=True, node_options=STABLE_LEADER) as cluster:
+        bystanders = Bystanders(cluster)
+        token = bystanders.create_user("flooder", [ROLE_WRITER], database="mine")
+        with cluster.client() as owner:
+            owner.create_class("mine", "Large")
+            for statement in (
+                "CREATE CLASS Tagged",
+                "CREATE PROPERTY Tagged.tags EMBEDDEDLIST STRING",
+                "CREATE INDEX Tagged.tags NOTUNIQUE",
+            ):
+                owner.command("mine", statement)
+        with bystanders.connect(token) as flooder:
+            [(large, _)] = flooder.write("mine", [create({"text": "x" * 8_000_000}, class_name="Large")])
+            # These are small enough to share a call, and a log entry.
+            with bystanders.unharmed(), flood(flooder, [expect(large)] * 100, callers=64) as results:
+                with (
+                    pytest.raises(BatchTooLarge, match="units of work"),
+                    bystanders.connect(token, timeout_s=120) as other,
+                ):
+                    other.write("mine", [expect(large)] * BATCH_OPERATIONS)
+                bystanders.check()
+            assert results["BatchTooLarge"]
+
+            # The costliest allowed write: one operation with the most keys.
+            document = {"@class": "Tagged", "tags": [str(number) for number in range(100_000)]}
+            [(tagged, _)] = flooder.write("mine", [create(document)], timeout_s=120)
+            with bystanders.unharmed(), flood(flooder, [update(tagged, document)], callers=16) as results:
+                until(lambda: results["ok"] >= 3, 120, "the flood has begun")
+                bystanders.check()
+
+        def sum_metric(name: str, user: str) -> float:
+            samples = (value(cluster.metrics[address], name, user) for address in cluster.members.values())
+            return sum(sample for sample in samples if sample > 0)
+
+        for name in ("apply_seconds_total", "apply_delay_seconds_total"):
+            assert sum_metric(name, "flooder") > sum_metric(name, "bystander")
+
+
+def probe(address: str, path: str) -> int:
+    try:
+        with urllib.request.urlopen(f"http://{address}{path}", timeout=30) as response:
+            return int(response.status)
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.code
+
+
+def test_node_with_a_stalled_apply_is_alive_but_not_ready(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    held = tmp_path / "held"
+    monkeypatch.setenv(ENVIRONMENT, f"node.checkpoint.applied@{held}")
+    with (
+        Cluster(tmp_path, size=1, metrics=True) as cluster,
+        cluster.backups(timeout_s=120) as backups,
+        open_blocking_channel(cluster.members[1]) as channel,
+        ThreadPoolExecutor(1) as threads,
+    ):
+        metrics = cluster.metrics[cluster.members[1]]
+
+        def is_healthy() -> bool:
+            request = health_pb2.HealthCheckRequest(service="quiesce.v1.Records")
+            status = health_pb2_grpc.HealthStub(channel).Check(request, timeout=30).status
+            return bool(status == health_pb2.HealthCheckResponse.SERVING)
+
+        # The only node keeps serving during its backup.
+        threads.submit(lambda: list(backups.create()))
+        until(held.exists, 60, "the apply stands still")
+        until(lambda: probe(metrics, "/readyz") == 503 and not is_healthy(), 50, "the node is not ready")
+        assert probe(metrics, "/livez") == 200
+        assert "it has applied nothing" in cluster.nodes[1].tail(200)
+        held.unlink()
+        until(lambda: probe(metrics, "/readyz") == 200 and is_healthy(), 60, "the node is ready again")

@@ -1,0 +1,190 @@
+"""The budget of work for a write, and the limit for the work of a user that is in the log."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from nodes.state import commands, databases, user_work, writes
+from nodes.state.pending import PendingChanges
+from quiesce.limits import RECORD_BYTES, WRITE_WORK
+from quiesce.v1.peer_pb2 import Command, Outcome
+from quiesce.v1.record_pb2 import Expect, Operation
+from quiesce_core.schema import write_budget
+from quiesce_core.schema.write_budget import WriteBudget
+from tests.costs.cases import Case
+from tests.unit.nodes.offline.restored import new_replica
+from tests.unit.nodes.state import entries
+from tests.unit.nodes.state.entries import Replica, alter, command, create, new_class, new_database, new_index, write
+
+EXPECT = Operation(expect=Expect(record={"cluster": 6, "position": 0}))
+
+
+@pytest.fixture
+def replica(tmp_path: Path) -> Iterator[Replica]:
+    replica = new_replica(tmp_path)
+    yield replica
+    replica.state.close()
+
+
+def store_record(replica: Replica, size: int) -> None:
+    replica.apply_ok(new_database(), alter(new_class("A")), write(create("A", text="x" * size)))
+
+
+def measure_work(replica: Replica, measured: Command) -> int:
+    budget = WriteBudget(enforced=True)
+    with mock.patch.object(commands, "WriteBudget", return_value=budget):
+        replica.apply_ok(measured)
+    return budget.spent
+
+
+def test_expectations_on_a_large_record_stop_at_the_budget(replica: Replica) -> None:
+    store_record(replica, RECORD_BYTES - 100)
+    with mock.patch.object(PendingChanges, "get_record", autospec=True, side_effect=PendingChanges.get_record) as read:
+        failure = replica.write(*[EXPECT] * 10_000).failure
+    assert (failure.reason, failure.fields["unit"]) == ("BATCH_TOO_LARGE", "units of work")
+    assert read.call_count < 20
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        Case("expect", "text", 100_000),
+        Case("update", "text", 100_000, constraint="read only"),
+        Case("delete", "fractions", 10_000, "other", indexes=1),
+        Case("delete", "texts", 1_000, indexes=1, by_item=True),
+        Case("put", indexes=100),
+        Case("fill", indexes=100),
+        Case("fill", "lists", 10_000, "other", indexes=1),
+        Case("create", "text", 50_000, constraint="pattern"),
+        Case("create", "temporary links", 10_000),
+        Case("create", "long number", 4_000, indexes=1, key_type="DECIMAL"),
+        Case("create", "padding", 10_000, indexes=10, key_type="BINARY"),
+        Case("create", "nulls", 1_000, indexes=10, by_item=True, ignores_nulls=True),
+        Case("create", classes=8, properties=100),
+        Case("free key", "text", 4_000, indexes=1, index_type="UNIQUE"),
+    ],
+    ids=str,
+)
+def test_each_kind_of_work_counts_and_one_operation_passes(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch, case: Case
+) -> None:
+    case = replace(case, operations=8, records=8).fit()
+    replica.apply_ok(*case.prepare())
+    costly = case.build_command()
+    # Enough for the request itself and for one small class.
+    free_work = WriteBudget(enforced=False)
+    free_work.pay_for_request(8, costly.ByteSize())
+    monkeypatch.setattr(write_budget, "WRITE_WORK", free_work.spent + 2_000_000)
+    assert replica.apply_refused(costly)[0] == "BATCH_TOO_LARGE"
+    monkeypatch.setattr(write_budget, "WRITE_WORK", 0)
+    replica.apply_ok(replace(case, operations=1).build_command())
+
+
+def test_each_record_of_a_fill_is_an_operation(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+    replica.apply_ok(*Case("fill", records=0).prepare())
+    monkeypatch.setattr(write_budget, "WRITE_WORK", 0)
+    records = [(position, 1, entries.body("C0")) for position in range(2)]
+    assert replica.apply_refused(write(entries.fill(6, *records)))[0] == "BATCH_TOO_LARGE"
+
+
+@pytest.mark.parametrize("operations", [100, pytest.param(10_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("kind", ["create", "update", "delete"])
+def test_ten_thousand_records_of_1_kib_with_three_indexes_pass(replica: Replica, kind: str, operations: int) -> None:
+    case = Case(kind, "fractions", 980, "other", operations, operations, indexes=3, properties=20).fit()
+    replica.apply_ok(*case.prepare())
+    assert measure_work(replica, case.build_command()) * 10_000 // operations <= WRITE_WORK
+
+
+def test_work_does_not_depend_on_caches_or_native_code(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+    replica.apply_ok(new_database(), alter(new_class("A")))
+    creates = [create("A", number=number) for number in range(5)]
+    cold, warm = (measure_work(replica, write(*creates)) for _ in range(2))
+    monkeypatch.setattr(writes, "created_records", lambda *_: None)
+    assert cold == warm == measure_work(replica, write(*creates))
+    # The record is among the pending changes, and then in the store.
+    monkeypatch.setattr(write_budget, "WRITE_WORK", 0)
+    *_, pending = replica(write(entries.update(6, 0, entries.body("A", number=1))), write(EXPECT, EXPECT))
+    replica.reopen()
+    assert replica.write(EXPECT, EXPECT) == pending
+
+
+def test_one_record_has_a_limit_for_its_keys_but_can_be_deleted(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    case = Case("update", "integers", 1_000, operations=1, indexes=2, by_item=True, late_indexes=True).fit()
+    replica.apply_ok(*case.prepare())
+    monkeypatch.setattr(write_budget, "RECORD_KEYS_WORK", 1_000_000)
+    assert "Index fewer items" in replica.apply_refused(case.build_command())[1]["detail"]
+    with monkeypatch.context() as patch:
+        patch.setattr(write_budget, "STORED_KEYS_WORK", 1_000_000)
+        assert "Drop some indexes" in replica.apply_refused(write(entries.delete(6, 0)))[1]["detail"]
+    replica.apply_ok(write(entries.delete(6, 0)))
+
+
+def test_lower_levels_have_no_budget(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(write_budget, "WRITE_WORK", 0)
+    monkeypatch.setattr(write_budget, "RECORD_KEYS_WORK", 0)
+    replica = new_replica(tmp_path, 2)
+    replica.apply_ok(new_database(), alter(new_class("A"), new_index("A", "k")))
+    replica.apply_ok(write(create("A", k="a"), create("A", k="b")))
+    replica.state.close()
+
+
+def test_indexes_over_few_but_costly_records_are_built_in_steps(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(databases, "_MAX_FILL_BYTES", 50_000)
+    case = Case("add indexes", "integers", 2_000, records=1, indexes=1, by_item=True)
+    replica.apply_ok(*case.prepare())
+    [index] = replica.apply_ok(case.build_command())[0].database.indexes
+    assert index.maintained
+    many = replace(case, indexes=10).build_command()
+    del many.alter_schema.changes[0]
+    assert [index.HasField("build") for index in replica.apply_ok(many)[0].database.indexes] == [False] + [True] * 9
+
+
+# --- the work of a user
+
+
+def propose_as(replica: Replica, user: str, *operations: Operation, **session: Any) -> Command:
+    proposed: Command = write(*operations, **session)
+    proposed.user, proposed.work_limit = user, replica.state.compute_work_limit(user)
+    return proposed
+
+
+def list_reasons(outcomes: list[Outcome]) -> list[str]:
+    return [outcome.failure.reason for outcome in outcomes]
+
+
+def test_burst_of_one_user_is_cut_off_in_the_log(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(write_budget, "WRITE_WORK", 1_000_000)
+    monkeypatch.setattr(user_work, "UNAPPLIED_WORK", 3_000_000)
+    store_record(replica, 100_000)
+    burst = [propose_as(replica, "flooder", EXPECT, EXPECT)] * 4
+    # Failed writes count, too.
+    assert list_reasons(replica(*burst, propose_as(replica, "other", EXPECT))) == [
+        *["BATCH_TOO_LARGE"] * 2,
+        *["USER_THROTTLED"] * 2,
+        "",
+    ]
+    replica.reopen()
+    assert list_reasons(replica(burst[0], propose_as(replica, "flooder", EXPECT))) == ["USER_THROTTLED", ""]
+
+
+def test_throttled_write_can_be_sent_again_and_is_applied_once(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(user_work, "UNAPPLIED_WORK", 1)
+    store_record(replica, 100_000)
+    session_id = replica.apply_ok(command(open_session={}))[0].open_session.session_id
+    late = propose_as(replica, "user", create("A"), session_id=session_id, sequence=1)
+    assert list_reasons(replica(propose_as(replica, "user", EXPECT), late)) == ["", "USER_THROTTLED"]
+    first, copy = replica.apply_ok(propose_as(replica, "user", create("A"), session_id=session_id, sequence=1), late)
+    assert first == copy
+    assert len(replica.read_bodies(6)) == 2
