@@ -20,7 +20,7 @@ WRITE_WORK = 900_000_000
 RECORD_KEYS_WORK = 1_000_000_000
 STORED_KEYS_WORK = 10_000_000_000
 # The work of one user's writes that may be in the log, ahead of the leader's apply.
-UNAPPLIED_WORK = 1_500_000_000
+UNAPPLIED_WORK = WRITE_WORK
 # Seconds for which the leader delays a proposal of a user who keeps the apply busy.
 APPLY_DELAY_S = 5
 # A node is not ready if it has committed entries, and has applied none for this many seconds.

@@ -187,7 +187,7 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
     except _DETERMINISTIC_EXCEPTIONS as error:
         # The draft is discarded, so nothing has changed.
         outcome = to_failure_outcome(_log_unexpected_fault(position, error))
-    working.user_work.add_work(command, budget.spent)
+    working.user_work.add_work(command, budget.recurring_work)
     if request.session_id:
         working.sessions.store_outcome(request, encoded, outcome, working.state.log_time_ms)
     return outcome

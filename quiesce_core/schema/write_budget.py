@@ -26,6 +26,7 @@ _TEMPORARY_LINK = 800
 # A class is prepared once for each version of the schema. Each write pays, because a replica may have restarted.
 _CLASS = 150_000
 _DEFINITION_BYTE = 400
+_ORDINARY_PREPARATION = 10_000_000
 _CONSTRAINT = 500
 _DATE_BOUNDS = 6_000
 _MATCHED_CHARACTER = 20
@@ -57,13 +58,18 @@ class WriteBudget:
         BatchTooLarge: from each method, as soon as a write with several operations has passed the budget.
     """
 
-    __slots__ = ("_enforced", "_operations", "_paid_classes", "spent")
+    __slots__ = ("_enforced", "_operations", "_paid_classes", "_preparation", "spent")
 
     def __init__(self, *, enforced: bool) -> None:
         self._enforced = enforced
         self._operations = 0
         self._paid_classes: set[ClassPrices] = set()
-        self.spent = 0
+        self._preparation = self.spent = 0
+
+    @property
+    def recurring_work(self) -> int:
+        """The work so far, without the preparation of ordinary classes. Thousands of small writes share that."""
+        return self.spent - min(self._preparation, _ORDINARY_PREPARATION)
 
     def pay_for_request(self, operations: int, request_bytes: int) -> None:
         """Pay for the operations and the bytes of a request. The limits of a request keep this below the budget."""
@@ -78,6 +84,7 @@ class WriteBudget:
         """Pay for the preparation of a class, once in each write."""
         if prices not in self._paid_classes:
             self._paid_classes.add(prices)
+            self._preparation += prices.preparation
             self._pay(prices.preparation)
 
     def pay_for_stored_record(self, body_bytes: int) -> None:

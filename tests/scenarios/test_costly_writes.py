@@ -52,8 +52,10 @@ def flood(client: Client, operations: Sequence[Operation], callers: int) -> Iter
             writer.result()
 
 
-def test_flood_of_costly_writes_harms_no_other_user(tmp_path: Path) -> None:
-    with Cluster(tmp_path, metrics=True, node_options=STABLE_LEADER) as cluster:
+@pytest.mark.parametrize("size", [1, 3])
+def test_flood_of_costly_writes_harms_no_other_user(tmp_path: Path, size: int) -> None:
+    """Each node needs about a third of a processor. With less, a single allowed write outlasts the timeouts."""
+    with Cluster(tmp_path, size=size, metrics=True, node_options=STABLE_LEADER) as cluster:
         bystanders = Bystanders(cluster)
         token = bystanders.create_user("flooder", [ROLE_WRITER], database="mine")
         with cluster.client() as owner:

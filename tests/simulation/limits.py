@@ -23,7 +23,8 @@ _SMALL_LIMITS: list[tuple[ModuleType, str, tuple[int, ...]]] = [
     (applier, "_MERGED_BYTES", (0, 300)),
     # Some writes of two records are above these budgets, depending on the stored records and the indexes.
     (write_budget, "WRITE_WORK", (186_000, 262_000)),
-    (user_work, "UNAPPLIED_WORK", (1, 500_000)),
+    (user_work, "UNAPPLIED_WORK", (1, 50_000)),
+    (user_work, "_MIN_COUNTED_WORK", (0, 20_000)),
 ]
 _DEFAULT_LIMITS = {(module, name): getattr(module, name) for module, name, _ in _SMALL_LIMITS}
 
@@ -37,7 +38,7 @@ def override_limits(seed: int) -> Iterator[dict[str, int]]:
     for module, name, values in _SMALL_LIMITS:
         value = rng.choice(values)
         # Few writes have two operations, so more runs need a small budget.
-        if (few and rng.random() < 0.4) or (module is write_budget and seed % 3 == 0):
+        if (few and rng.random() < 0.4) or (module in (write_budget, user_work) and seed % 3 == 0):
             setattr(module, name, value)
             changed[name] = value
     try:

@@ -177,6 +177,13 @@ def test_burst_of_one_user_is_cut_off_in_the_log(replica: Replica, monkeypatch: 
     assert list_reasons(replica(burst[0], propose_as(replica, "flooder", EXPECT))) == ["USER_THROTTLED", ""]
 
 
+def test_small_writes_are_not_counted(replica: Replica) -> None:
+    replica.apply_ok(new_database(), alter(new_class("A"), new_index("A", "k")))
+    limit = replica.state.compute_work_limit("user")
+    replica.apply_ok(propose_as(replica, "user", create("A", k="a")))
+    assert replica.state.compute_work_limit("user") == limit
+
+
 def test_throttled_write_can_be_sent_again_and_is_applied_once(
     replica: Replica, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,0 +1,80 @@
+"""A whole node in this process, with a real client: costly writes, and an apply that stands still."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+
+import pytest
+
+from nodes import daemon
+from nodes.config import parse_node_config
+from nodes.levels import BUDGET_LEVEL
+from nodes.service import serving
+from nodes.state import user_work
+from quiesce import AsyncClient, create
+from quiesce.errors import BatchTooLarge
+from quiesce.records import expect
+from quiesce_core.schema import write_budget
+from tests.scenarios.cluster import free_ports
+
+
+async def wait_for(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(60):
+        while not condition():  # noqa: ASYNC110  other threads change it
+            await asyncio.sleep(0.02)
+
+
+@contextlib.asynccontextmanager
+async def run_node(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[tuple[daemon.RunningNode, AsyncClient]]:
+    monitor, address = daemon.NodeMonitor(), f"127.0.0.1:{free_ports(1)[0]}"
+    monkeypatch.setattr(daemon, "NodeMonitor", lambda: monitor)
+    monkeypatch.setattr(daemon, "schedule_forced_exit", lambda: None)
+    settings = {"node_id": 1, "data": directory, "listen": address, "members": f"1={address}", "disk_ballast": 0}
+    running = asyncio.create_task(
+        daemon.run_daemon(parse_node_config(settings | {"cluster_id": "c1", "insecure": True}))
+    )
+    try:
+        await wait_for(lambda: running.done() or monitor.is_ready())
+        node = monitor.node
+        assert node is not None
+        await wait_for(lambda: node._state.level.level >= BUDGET_LEVEL)
+        async with AsyncClient(address, insecure=True, timeout_s=60) as client:
+            yield node, client
+    finally:
+        running.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await running
+
+
+async def test_burst_is_throttled_and_stalled_node_is_not_ready(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(write_budget, "WRITE_WORK", 1_000_000)
+    monkeypatch.setattr(user_work, "UNAPPLIED_WORK", 5_000_000)
+    monkeypatch.setattr(serving, "APPLY_STALL_S", 0.3)
+    async with run_node(tmp_path / "node", monkeypatch) as (node, client):
+        await client.create_database("people")
+        await client.create_class("people", "A")
+        [(rid, _)] = await client.write("people", [create({"text": "x" * 100_000}, class_name="A")])
+
+        # The library repeats the writes that the log has cut off. Each is applied once.
+        small = [create({"text": "x" * 7_000}, class_name="A")]
+        burst = [client.write("people", operations) for operations in [[expect(rid)] * 2, small] * 10]
+        results = await asyncio.gather(*burst, return_exceptions=True)
+        assert all(isinstance(result, BatchTooLarge) for result in results[::2])
+        assert sorted(result[0].rid.position for result in results[1::2]) == list(range(1, 11))  # type: ignore[index]
+        samples = [sample for metric in node.collect_metrics() for sample in metric.samples]
+        assert any(sample.labels.get("code") == "RESOURCE_EXHAUSTED" for sample in samples)
+        assert any(sample.name == "quiesce_apply_seconds_total" and sample.value for sample in samples)
+
+        await wait_for(node.is_ready)
+        with node._state._lock:
+            waiting = asyncio.ensure_future(client.write("people", small))
+            await wait_for(lambda: not node.is_ready())
+        await waiting
+        await wait_for(node.is_ready)
