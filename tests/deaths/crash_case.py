@@ -14,7 +14,7 @@ from quiesce.v1 import backup_pb2
 from quiesce.v1.recovery_pb2 import RecoveryState
 from tests.deaths.archive_crashes import VICTIMS as ARCHIVE_VICTIMS
 from tests.deaths.archive_crashes import ArchiveCrashes
-from tests.deaths.crash_points import BEFORE_CHOICE_POINTS
+from tests.deaths.crash_points import ARCHIVE_DRILL_POINTS, BEFORE_CHOICE_POINTS
 from tests.deaths.harness import (
     JOB_ENDS_S,
     LEASE_S,
@@ -107,7 +107,9 @@ class CrashInjector:
         if case.victim in ARCHIVE_VICTIMS:
             self._archive.deal(case.point, case.victim)
             return CrashResult(case, "archived", 1, 0.0)
-        if not case.point.startswith(UNDO):
+        if case.point in ARCHIVE_DRILL_POINTS:
+            self._archive.turn_on()
+        elif not case.point.startswith(UNDO):
             self._archive.turn_off()
         if case.victim in RECOVERY_VICTIMS:
             recovery = self._recoveries.deal(case.point, case.victim)

@@ -54,8 +54,10 @@ RETENTION_POINTS = (
     "repository.garbage.named",
 )
 # While a snapshot is restored into a temporary node and checked.
-_DRILL_STEPS = [step.value for step in DrillStep if step not in (*ARCHIVE_STEPS, DrillStep.DONE)]
-DRILL_POINTS = tuple(f"drill.{step}.{side}" for step in _DRILL_STEPS for side in ("before", "after"))
+_DRILL_STEPS = [step for step in DrillStep if step != DrillStep.DONE]
+DRILL_POINTS = tuple(f"drill.{step.value}.{side}" for step in _DRILL_STEPS for side in ("before", "after"))
+# A drill reaches these only with continuous backup.
+ARCHIVE_DRILL_POINTS = tuple(f"drill.{step.value}.{side}" for step in ARCHIVE_STEPS for side in ("before", "after"))
 NODE_POINTS = (
     "node.lease.taken",
     "node.serving.drained",

@@ -121,6 +121,7 @@ def test_backup_ends_after_replica_is_killed_permanently(cluster: Cluster, empty
     assert again.state == backup_pb2.JOB_STATE_SUCCEEDED, again.error_message
 
 
+@pytest.mark.long
 def test_backup_ends_after_leader_is_killed(cluster: Cluster, empty: str) -> None:
     # The lease is longer than an election, so the backup continues under the new leader.
     backup = Backup(cluster, repository=empty, rate_limit=SLOW * 3, lease_ms=60_000)

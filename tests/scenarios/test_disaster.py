@@ -72,6 +72,7 @@ def people_of(client: Client) -> set[int]:
 
 
 @pytest.mark.timeout(240)
+@pytest.mark.long
 def test_salvage_recovers_from_loss_of_majority_under_load(tmp_path: Path, daemons: list[Daemon]) -> None:
     new, cluster = tmp_path / "new", Cluster(tmp_path)
     with cluster, cluster.client(timeout_s=10) as client:

@@ -205,6 +205,7 @@ def test_policy_reports_verification_age_and_raises_alarm(cluster: Cluster) -> N
         policies(cluster, "delete", "nightly", "--yes")
 
 
+@pytest.mark.long
 def test_coordinator_killed_during_drill_leaves_no_files(cluster: Cluster, tmp_path: Path) -> None:
     snapshot_id = backup(cluster)
     held = tmp_path / "held"

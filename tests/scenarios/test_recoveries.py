@@ -6,6 +6,8 @@ import json
 import os
 import re
 import shlex
+import time
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +30,7 @@ from quiesce.errors import (
 from quiesce.v1.database_pb2 import PublishRecoveredRequest
 from quiesce.v1.recovery_pb2 import RECOVERY_STATE_SUCCEEDED
 from tests.paths import ROOT
+from tests.scenarios.archiving import turn_on_in_production
 from tests.scenarios.cli import quiesce, refused
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import until
@@ -119,23 +122,29 @@ def check_rights(site: Production, client: Client, foreign_job_id: str) -> None:
     until(lambda: list_audited_results() >= expected, 30, "the audit log has the calls")
 
 
-def read_table_commands() -> dict[str, list[str]]:
-    """Return the arguments of each command in the first table of the guide, by the first cell of its row."""
-    first_table = (ROOT / "docs" / "guide" / "disaster.md").read_text().partition("|\n\n")[0] + "|"
-    rows = re.findall(r"^\| (.+) \| `quiesce (.+)` \|$", first_table, re.MULTILINE)
+def read_table_commands(table_index: int) -> dict[str, list[str]]:
+    """Return the arguments of each command in a table of the guide, by the first cell of its row."""
+    table = (ROOT / "docs" / "guide" / "disaster.md").read_text().split("|\n\n")[table_index] + "|"
+    rows = re.findall(r"^\| (.+) \| `quiesce (.+)` \|$", table, re.MULTILINE)
     return {mistake: shlex.split(command) for mistake, command in rows}
+
+
+def create_hub(client: Client) -> RID:
+    """Create a vertex with 1,000 edges, and return its id."""
+    client.create_class("orders", "Customer", extends="V")
+    hub, *others = (rid for rid, _ in client.write("orders", [create({}, class_name="Customer")] * 1_001))
+    # One statement creates 500 edges at most.
+    for half in (others[:500], others[500:]):
+        client.command("orders", f"CREATE EDGE E FROM {hub} TO [{', '.join(map(str, half))}]")
+    return hub
 
 
 @pytest.mark.guide
 @pytest.mark.timeout(1_800)
 def test_each_disaster_in_the_guide_takes_one_command(production: Production) -> None:
-    site, commands = production, read_table_commands()
+    site, commands = production, read_table_commands(0)
     with site.connect_application() as client:
-        client.create_class("orders", "Customer", extends="V")
-        hub, *others = (rid for rid, _ in client.write("orders", [create({}, class_name="Customer")] * 1_001))
-        # One statement creates 500 edges at most.
-        for half in (others[:500], others[500:]):
-            client.command("orders", f"CREATE EDGE E FROM {hub} TO [{', '.join(map(str, half))}]")
+        hub = create_hub(client)
         site.run("backup")
         original, writers = read_documents(client), hammer(client, 2)
 
@@ -168,6 +177,36 @@ def test_each_disaster_in_the_guide_takes_one_command(production: Production) ->
             writer.end()
             assert not writer.failures
         check_all(writers, contents(client))
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1_800)
+def test_each_disaster_in_the_guide_loses_no_write_with_continuous_backup(production: Production) -> None:
+    site, commands = production, read_table_commands(1)
+    turn_on_in_production(site)
+    with site.connect_application() as client:
+        # No snapshot has these records.
+        hub = create_hub(client)
+        for mistake, statement in (
+            ("an UPDATE, DELETE, INSERT or transaction was wrong", "UPDATE Person SET name = 'wrong'"),
+            ("a vertex was deleted, with its 1,000 edges", f"DELETE VERTEX {hub}"),
+            ("a class was dropped", "DROP CLASS Person"),
+            ("a program has written nonsense since ten o'clock", "UPDATE Customer SET name = 'nonsense'"),
+            ("a database was dropped", "DROP DATABASE"),
+        ):
+            client.write("orders", [create({"name": mistake}, class_name="Customer")])
+            expected = read_documents(client)
+            # The clocks of the nodes are this clock, but log time has a resolution of its own.
+            time.sleep(1)
+            values = {"10:00": datetime.now(UTC).isoformat(timespec="milliseconds")}
+            time.sleep(1)
+            site.run("console", "--database", "orders", "--yes", "-c", statement)
+            values["STATEMENT"] = site.run_json("history", "--database", "orders")["statements"][-1]["id"]
+            site.run(*(values.get(argument, argument) for argument in commands.pop(mistake)), "--yes")
+            assert read_documents(client) == expected, mistake
+            if statement.startswith("DELETE VERTEX"):
+                assert "deleted" in site.run(*commands.pop("you do not know who changed a record"))
+    assert not commands, "each row of the table needs a case"
 
 
 def read_documents(client: Client) -> dict[RID, Any]:

@@ -102,6 +102,7 @@ def touch(cluster: Cluster, rid: RID, seen: int) -> None:
         client.write(DATABASE, [update(rid, {"@class": "Person", **person(rid.position, seen=seen)})])
 
 
+@pytest.mark.long
 def test_every_voter_keeps_its_checkpoint_as_long_as_the_lease(cluster: Cluster, people: Client) -> None:
     write_people(people, 200)
     open_repository(str(cluster.repository), create=True)
