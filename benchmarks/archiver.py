@@ -97,9 +97,10 @@ def run(directory: Path) -> None:
         turn_on(site.cluster)
         lags_s = measure_lags(site)
         peak_bytes = read_peak_bytes(find_archiver(site.cluster.coordinator) or 0)
-        requests = count_idle_requests(site)
         rate = catch_up(site)
         peak_bytes = max(peak_bytes, read_peak_bytes(find_archiver(site.cluster.coordinator) or 0))
+        click.echo(f"  archiver: idle for {IDLE_S:g} s. Other work on this machine no longer matters.", err=True)
+        requests = count_idle_requests(site)
     results = (
         (f"p99 of the lag in s, at {len(lags_s) / LOAD_S:,.0f} writes/s", lags_s[int(0.99 * len(lags_s))], LAG_GOAL_S),
         ("requests of an idle hour", requests.total() * 3600 / IDLE_S, IDLE_REQUESTS_GOAL),

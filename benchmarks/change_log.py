@@ -18,21 +18,25 @@ from benchmarks.measure import Run, closed_loop, cpu_seconds
 from benchmarks.records import DATABASE
 from benchmarks.report import rows_table, spread_text, write_json
 from benchmarks.systems import BATCH, BATCHES_IN_FLIGHT, QuiesceSystem
+from quiesce.records.changes import ChangePosition
+from quiesce.v1.change_pb2 import ChangeLogStatus
 from tests.scenarios.archiving import find_archiver, turn_on
 
 SCALE = float(os.environ.get("SCALE", "1"))
-ROUNDS = 3
-EDGES = 2_000
+ROUNDS = 5
+# The first two loads last for several change files.
+SINGLES, BATCHES, EDGES = 30_000, 3_000, 500
+_ARCHIVE_TIMEOUT_S = 120.0
 
 
 async def _write_singles(system: QuiesceSystem) -> Run:
-    return await closed_loop(system.write, count=int(load_cases.SINGLES * SCALE), in_flight=load_cases.IN_FLIGHT)
+    return await closed_loop(system.write, count=int(SINGLES * SCALE), in_flight=load_cases.IN_FLIGHT)
 
 
 async def _write_batches(system: QuiesceSystem) -> Run:
     return await closed_loop(
         lambda number: system.write_batch(range(number * BATCH, (number + 1) * BATCH)),
-        count=int(load_cases.BATCHES * SCALE),
+        count=int(BATCHES * SCALE),
         in_flight=BATCHES_IN_FLIGHT,
         amount_each=BATCH,
     )
@@ -55,6 +59,10 @@ _LOADS: dict[str, tuple[Callable[[QuiesceSystem], Awaitable[Run]], float | None]
 }
 
 
+def _is_archived(change_log: ChangeLogStatus) -> bool:
+    return ChangePosition.from_message(change_log.archived) >= ChangePosition.from_message(change_log.last)
+
+
 async def _measure_load(system: QuiesceSystem, load: Callable[[QuiesceSystem], Awaitable[Run]]) -> dict[str, float]:
     """Return the rate, and for each unit the processor time of all processes and the bytes in the change log."""
     archiver = find_archiver(system.cluster.coordinator)
@@ -62,7 +70,11 @@ async def _measure_load(system: QuiesceSystem, load: Callable[[QuiesceSystem], A
     leader = system.cluster.leader()
     before_s, before_bytes = cpu_seconds(pids), (await system.client.admin.status(leader)).change_log.bytes
     result = await load(system)
-    used_s, after_bytes = cpu_seconds(pids) - before_s, (await system.client.admin.status(leader)).change_log.bytes
+    # Otherwise the rest of the archiver's work would slow down the other cluster.
+    async with asyncio.timeout(_ARCHIVE_TIMEOUT_S):
+        while not _is_archived(change_log := (await system.client.admin.status(leader)).change_log):  # noqa: ASYNC110
+            await asyncio.sleep(0.2)
+    used_s, after_bytes = cpu_seconds(pids) - before_s, change_log.bytes
     return {
         "rate": result.rate,
         "cpu_us": used_s * 1e6 / result.amount,

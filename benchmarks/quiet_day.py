@@ -9,16 +9,18 @@ from __future__ import annotations
 import os
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import cast
 
 from benchmarks.graph_export import VERTICES
 from benchmarks.recovery import DATABASE, DELAY_S, Results, Site, open_site
 from quiesce.records import create
 from quiesce.records.changes import format_statement_id
-from quiesce_core.repository import open_repository
+from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive import Archive, list_archived_clusters
+from quiesce_core.repository.archive_format import ChangeFile, ChangeFileHeader, Header
 from quiesce_core.repository.archive_history import StatementFilter, list_statements
 from quiesce_core.repository.archive_outline import summarize_full_groups
-from tests.archives import write_archive
+from tests.archives import get_position
 from tests.scenarios.archiving import turn_on, wait_until_restorable
 
 FILES = int(os.environ.get("FILES", "43200"))
@@ -37,13 +39,15 @@ def run(directory: Path) -> None:
         [statement] = list_statements(archive, StatementFilter(min_records=_UPDATED_RECORDS), 1)
         site.proxy.delay_s = DELAY_S
         options = ("--repository", site.repository, "--data", str(site.directory / "restored"), "--nodes", "1")
+        statement_id = format_statement_id(statement.statement_id)
+        # Each command with a part of its output. A search that takes too long would end without the statement.
         commands = {
-            "restore": ("restore", "--at", "end", *options),
-            "history": ("history", "--database", DATABASE, "--min-records", str(_UPDATED_RECORDS)),
-            "undo": ("undo", format_statement_id(statement.statement_id), "--yes"),
+            "restore": (("restore", "--at", "end", *options), f"{_RECORDS + FILES:,}"),
+            "history": (("history", "--database", DATABASE, "--min-records", str(_UPDATED_RECORDS)), statement_id),
+            "undo": (("undo", statement_id, "--yes"), f"{_UPDATED_RECORDS:,} reverted"),
         }
-        for name, arguments in commands.items():
-            results.add(name, site.run(*arguments))
+        for name, (arguments, expected) in commands.items():
+            results.add(name, site.run(*arguments, expected=expected))
             results.compare(f"{name}, in seconds", results.compute_median(name), GOAL_S)
             if not site.cluster.coordinator.running:
                 site.cluster.coordinator.start()
@@ -61,24 +65,48 @@ def _write_day(site: Site) -> None:
     wait_until_restorable(site.cluster)
 
 
+class _RewrittenArchive(Archive):
+    """Keeps its files in memory until `upload`. A real archiver has a day to write them one by one."""
+
+    def __init__(self, repository: Repository, cluster_id: str) -> None:
+        super().__init__(repository, cluster_id)
+        self.files: dict[int, ChangeFile] = {}
+
+    def prepare_keys(self) -> None:
+        """The keys do not change."""
+
+    def put_file(self, file: ChangeFile) -> bool:
+        self.files[file.header.number] = file
+        return True
+
+    def read_file(self, number: int) -> ChangeFile:
+        return self.files[number]
+
+    def read_header(self, name: str, number: int, header_type: type[Header], size: int | None = None) -> Header:
+        if header_type is ChangeFileHeader:
+            return cast("Header", self.files[number].header)
+        return super().read_header(name, number, header_type, size)
+
+    def upload(self) -> None:
+        put = self.repository.objects.put_if_absent
+        with ThreadPoolExecutor(16) as pool:
+            assert all(pool.map(put, map(self.format_name, self.files), (file.data for file in self.files.values())))
+
+
 def _split_archive(site: Site) -> Archive:
     """Write the archive again with one change in each file, and with the summaries that an archiver would write."""
-    repository = open_repository(site.repository)
+    repository = open_repository(site.repository.replace(site.proxy.endpoint, f"http://{site.proxy.upstream}"))
     [cluster_id] = list_archived_clusters(repository)
-    archive = Archive(repository, cluster_id)
-    first, end = archive.read_file(0).header.span, archive.read_end()
-    assert end is not None
+    archive, rewritten = Archive(repository, cluster_id), _RewrittenArchive(repository, cluster_id)
+    first, old_end = archive.read_file(0).header.span, archive.read_end()
+    assert old_end is not None
     changes = list(archive.read_changes(first.after))
-    for number in range(end.number + 1):
+    for number in range(old_end.number + 1):
         repository.objects.delete(archive.format_name(number))
-    archive = write_archive(
-        repository,
-        cluster_id,
-        changes,
-        after=first.after,
-        after_ms=first.after_ms,
-        until=end.position,
-        commands_per_file=1,
-    )
-    summarize_full_groups(archive)
+    end = rewritten.start(first.after, first.after_ms)
+    for change in changes:
+        end = rewritten.append(end, [change], get_position(change), change.time_ms)
+    rewritten.append(end, [], old_end.position, old_end.time_ms)
+    rewritten.upload()
+    summarize_full_groups(rewritten)
     return archive

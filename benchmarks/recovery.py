@@ -73,8 +73,8 @@ class Site:
     repository: str
     random: Random
 
-    def run(self, *arguments: str, python_options: Sequence[str] = ()) -> Cost:
-        """Run `quiesce`, and return its cost."""
+    def run(self, *arguments: str, python_options: Sequence[str] = (), expected: str = "") -> Cost:
+        """Run `quiesce`, and return its cost. Its output must contain `expected`."""
         variables = {"QUIESCE_CLUSTER": self.cluster.addresses, "QUIESCE_COORDINATOR": self.cluster.coordinator_address}
         requests, sent_bytes, began = len(self.proxy.requests), sum(self.proxy.answer_bytes), time.perf_counter()
         node_pids = [node.pid for node in self.cluster.nodes.values() if node.running]
@@ -86,9 +86,10 @@ class Site:
             with _watch_memory(process.pid, self.cluster.coordinator.pid) as peak_bytes:
                 _, status, usage = os.wait4(process.pid, 0)
             seconds = time.perf_counter() - began
-            if status:
-                log.seek(0)
-                raise RuntimeError(f"quiesce {arguments[0]} failed:\n{log.read().decode()[-2000:]}")
+            log.seek(0)
+            output = log.read().decode()
+        if status or expected not in output:
+            raise RuntimeError(f"quiesce {arguments[0]} failed:\n{output[-2000:]}")
         return Cost(
             seconds,
             usage.ru_utime + usage.ru_stime,

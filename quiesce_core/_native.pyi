@@ -1,5 +1,5 @@
 from array import array
-from collections.abc import Callable, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from typing import Any, final
 
 # Roles are the numbers of quiesce.v1.NodeRole: 1 follower, 2 candidate, 3 leader.
@@ -145,6 +145,20 @@ def index_keys(
 ) -> tuple[int, int, bytes | None]: ...
 def pack_records(rows: object, end: bytes, most: int, enough: int) -> tuple[bytes, int, bool]: ...
 def next_segment(rows: object, end: bytes, most: int) -> tuple[bytes, int] | None: ...
+def merge_segments(
+    page: int,
+    segments: Iterable[bytes],
+    changes: dict[int, Any],
+    load_value: Callable[[Any], bytes],
+    most: int,
+    store_segment: Callable[[bytes], None],
+) -> None: ...
+def encode_change(
+    header: tuple[int, int, int, int, str, str, int],
+    records: dict[bytes, bytes | None],
+    previous: dict[bytes, bytes | None],
+    describe_cluster: Callable[[int], tuple[str, int, int, bytes, bool]],
+) -> bytes: ...
 def segment_checksum(page: int, segment: bytes) -> bytes: ...
 def record_hash(position: int, value: bytes) -> int: ...
 def checksum_changes(

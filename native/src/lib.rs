@@ -5,9 +5,10 @@
 //! * Loops over many records: `export` reads and writes OrientDB exports, `index_keys` computes the
 //!   keys of indexes, `record` prepares records for the store, `scan` packs records of the store into
 //!   the answers of a scan, and `segment` converts them to and from the format of snapshots.
-//!   `checksum` hashes them.
+//!   `checksum` hashes them, and `change` encodes them for the change log.
 
 mod admission;
+mod change;
 mod checksum;
 mod configuration;
 mod convert;
@@ -44,6 +45,8 @@ mod _native {
     use super::*;
 
     #[pymodule_export]
+    use super::change::encode_change;
+    #[pymodule_export]
     use super::checksum::{checksum_changes, record_hash};
     #[pymodule_export]
     use super::convert::{describe_snapshot, snapshot_members};
@@ -68,7 +71,7 @@ mod _native {
     #[pymodule_export]
     use super::scan::pack_records;
     #[pymodule_export]
-    use super::segment::{next_segment, segment_checksum, segment_rows};
+    use super::segment::{merge_segments, next_segment, segment_checksum, segment_rows};
     #[pymodule_export]
     use super::status::Status;
 

@@ -5,7 +5,7 @@ use std::io::Write;
 
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
-use pyo3::types::PyBytes;
+use pyo3::types::{PyBytes, PyDict};
 
 use crate::checksum::RecordHasher;
 use crate::record::HEADER_BYTES;
@@ -40,7 +40,7 @@ pub fn next_segment<'py>(
     while let Some(row) = rows.current(end)? {
         let record = row.record();
         check_kind(record.kind)?;
-        if columns.record_count() > 0 && columns.size() + RECORD_BYTES + record.body.len() > most {
+        if !columns.has_space(&record, most) {
             break;
         }
         columns.push(&record);
@@ -49,8 +49,102 @@ pub fn next_segment<'py>(
     if columns.record_count() == 0 {
         return Ok(None);
     }
-    let segment = PyBytes::new_with(py, columns.size(), |out| Ok(columns.write(out)?))?;
-    Ok(Some((segment, columns.record_count())))
+    Ok(Some((columns.encode(py)?, columns.record_count())))
+}
+
+/// Lays changed records over a page. The result is what `next_segment` would read from a store.
+///
+/// Args:
+/// * `segments`: an iterable with the segments of the page before the changes.
+/// * `changes`: the stored values by position. Empty bytes: the record is deleted.
+/// * `load_value`: returns the bytes for any other object in `changes`.
+/// * `most`: as in `next_segment`.
+/// * `store_segment`: is called with each new segment, because a page can have gigabytes.
+///
+/// Raises ValueError: a segment or a value is malformed. Raises the errors of the callbacks, too.
+#[pyfunction]
+pub fn merge_segments<'py>(
+    page: u64,
+    segments: &Bound<'py, PyAny>,
+    changes: &Bound<'py, PyDict>,
+    load_value: &Bound<'py, PyAny>,
+    most: usize,
+    store_segment: &Bound<'py, PyAny>,
+) -> PyResult<()> {
+    let mut sorted = Vec::with_capacity(changes.len());
+    for (position, value) in changes.iter() {
+        sorted.push((position.extract::<u64>()?, value));
+    }
+    sorted.sort_unstable_by_key(|(position, _)| *position);
+    let mut changes = sorted.into_iter().peekable();
+    let mut writer = PageWriter {
+        columns: Columns::default(),
+        most,
+        load_value,
+        store_segment,
+    };
+    for segment in segments.try_iter()? {
+        let segment = segment?.cast_into::<PyBytes>()?;
+        visit_records(page, segment.as_bytes(), |position, parts| {
+            while let Some((changed, value)) = changes.next_if(|change| change.0 <= position) {
+                writer.push_change(changed, value)?;
+                if changed == position {
+                    return Ok(());
+                }
+            }
+            writer.push(position, parts)
+        })?;
+    }
+    changes.try_for_each(|(position, value)| writer.push_change(position, value))?;
+    writer.finish_segment()
+}
+
+/// Cuts the records of a page into segments. The fields are arguments of `merge_segments`.
+struct PageWriter<'call, 'py> {
+    columns: Columns,
+    most: usize,
+    load_value: &'call Bound<'py, PyAny>,
+    store_segment: &'call Bound<'py, PyAny>,
+}
+
+impl<'py> PageWriter<'_, 'py> {
+    fn push_change(&mut self, position: u64, value: Bound<'py, PyAny>) -> PyResult<()> {
+        let value = match value.cast_into::<PyBytes>() {
+            Ok(value) => value,
+            Err(error) => self.load_value.call1((error.into_inner(),))?.cast_into()?,
+        };
+        match value.as_bytes() {
+            [] => Ok(()),
+            value if value.len() < HEADER_BYTES => Err(malformed("a changed record is too short")),
+            value => self.push(
+                position,
+                [&value[..4], &value[4..HEADER_BYTES], &value[HEADER_BYTES..]],
+            ),
+        }
+    }
+
+    fn push(&mut self, position: u64, [version, kind, body]: [&[u8]; 3]) -> PyResult<()> {
+        let record = Record {
+            cluster: 0,
+            position,
+            version: decode_big_endian(version),
+            kind: decode_big_endian(kind),
+            body,
+        };
+        if !self.columns.has_space(&record, self.most) {
+            self.finish_segment()?;
+        }
+        self.columns.push(&record);
+        Ok(())
+    }
+
+    fn finish_segment(&mut self) -> PyResult<()> {
+        if self.columns.record_count() > 0 {
+            let segment = std::mem::take(&mut self.columns).encode(self.store_segment.py())?;
+            self.store_segment.call1((segment,))?;
+        }
+        Ok(())
+    }
 }
 
 #[derive(Default)]
@@ -70,6 +164,15 @@ impl Columns {
     /// The length of the segment in bytes.
     fn size(&self) -> usize {
         START_BYTES + self.record_count() * RECORD_BYTES + self.bodies.len()
+    }
+
+    /// Whether the record belongs to this segment, which may have `most` bytes. The first one does.
+    fn has_space(&self, record: &Record, most: usize) -> bool {
+        self.record_count() == 0 || self.size() + RECORD_BYTES + record.body.len() <= most
+    }
+
+    fn encode<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyBytes>> {
+        PyBytes::new_with(py, self.size(), |out| Ok(self.write(out)?))
     }
 
     fn push(&mut self, record: &Record) {

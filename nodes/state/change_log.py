@@ -7,9 +7,7 @@ request. So a new kind of operation or command is recorded without new code here
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from itertools import groupby
-from operator import itemgetter
+from collections.abc import Mapping
 
 from msgspec.structs import replace
 
@@ -20,15 +18,14 @@ from nodes.store.change_log import CHANGE_KEY, KEYS_END, ChangeKey, ChangeLogSta
 from nodes.store.engine import CHANGES, META, RECORDS
 from quiesce.errors import ChangeLogOff, InvalidRequest
 from quiesce.records.changes import ChangePosition, derive_statement_id
-from quiesce.v1.change_pb2 import Change, ClusterChange
+from quiesce.v1.change_pb2 import Change
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.peer_pb2 import Command, TrimChanges
+from quiesce_core._native import encode_change
 from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.schema.system import SYSTEM
-from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM
 
 _MAX_TIME_MS = (1 << 63) - 1
-_get_cluster_prefix = itemgetter(slice(keys.CLUSTER.size))
 
 
 # --- the commands of the change log
@@ -104,51 +101,26 @@ def record_write(
     """Add the change of a write. The change log must be on, and the write set must be committed next."""
     if not write_set.records or schema.name == SYSTEM:
         return
-    change = Change(database_id=schema.id, database=schema.name)
-    is_hidden = True
-    for prefix, record_keys in groupby(sorted(write_set.records), _get_cluster_prefix):
-        cluster = keys.CLUSTER.unpack(prefix)[1]
+    state = working.state.change_log
+    if state is None:
+        raise AssertionError
+
+    def describe_cluster(cluster: int) -> tuple[str, int, int, bytes, bool]:
         owner = schema.owners.get(cluster)
         next_position, record_count = write_set.get_counter(schema.id, cluster)
-        columns = change.clusters.add(
-            cluster=cluster,
-            class_name=None if owner is None else owner.name,
-            next_position=next_position,
-            records=record_count,
-            hidden=schema.is_cluster_importing(cluster),
-        )
-        if working.state.has_checksums:
-            checksum_key = keys.CHECKSUM_PREFIX + prefix
-            checksum = write_set.meta.get(checksum_key) or working.pending.get(META, checksum_key)
-            columns.checksum = checksum or EMPTY_CHECKSUM
-        _fill_columns(columns, record_keys, write_set)
-        is_hidden = is_hidden and columns.hidden
-    change.hidden = is_hidden
+        # `WriteSet.finish` has updated the checksum of each record cluster that the write touches.
+        checksum = write_set.meta[keys.checksum_key(schema.id, cluster)] if working.state.has_checksums else None
+        class_name = "" if owner is None else owner.name
+        return class_name, next_position, record_count, checksum or b"", schema.is_cluster_importing(cluster)
+
+    statement_id = command.write.statement_id or derive_statement_id(*position)
+    header = (*position, state.time_ms, schema.id, schema.name, command.user, statement_id)
+    value = encode_change(header, write_set.records, write_set.previous, describe_cluster)
     if schema.dictionary_prefixes:
-        _add_key_owners(change, schema, write_set.indexes)
-    _append_change(working, command, position, change)
-
-
-def _fill_columns(columns: ClusterChange, record_keys: Iterable[bytes], write_set: WriteSet) -> None:
-    """Add the records that differ from their state before the write."""
-    records, get_previous = write_set.records, write_set.previous.get
-    unpack_key, unpack_header, header_size = keys.RECORD.unpack, keys.RECORD_HEADER.unpack_from, keys.RECORD_HEADER.size
-    positions, versions, kinds, created, bodies = [], [], [], [], []
-    for key in record_keys:
-        value, previous = records[key], get_previous(key)
-        if value == previous:
-            continue
-        version, kind = unpack_header(value or previous or b"")
-        positions.append(unpack_key(key)[2])
-        versions.append(version)
-        kinds.append(kind if value else 0)
-        created.append(previous is None)
-        bodies.append(value[header_size:] if value else b"")
-    columns.positions.extend(positions)
-    columns.versions.extend(versions)
-    columns.kinds.extend(kinds)
-    columns.created.extend(created)
-    columns.bodies.extend(bodies)
+        # Joined messages are one message.
+        _add_key_owners(owners := Change(), schema, write_set.indexes)
+        value += owners.SerializeToString(deterministic=True)
+    _append_change(working, state, position, value)
 
 
 def _add_key_owners(change: Change, schema: DatabaseSchema, entries: Changes) -> None:
@@ -161,15 +133,8 @@ def _add_key_owners(change: Change, schema: DatabaseSchema, entries: Changes) ->
             owner.cluster, owner.position = keys.ENTRY_RID.unpack(rid)
 
 
-def _append_change(working: WorkingState, command: Command, position: ChangePosition, change: Change) -> None:
-    state = working.state.change_log
-    if state is None:
-        raise AssertionError
-    change.position.index, change.position.number = position
-    change.time_ms, change.user = state.time_ms, command.user
-    change.statement_id = command.write.statement_id or derive_statement_id(*position)
+def _append_change(working: WorkingState, state: ChangeLogState, position: ChangePosition, value: bytes) -> None:
     key = CHANGE_KEY.pack(*position, state.end_offset, state.time_ms)
-    value = change.SerializeToString(deterministic=True)
     working.pending.put(CHANGES, key, value)
     working.set_change_log(replace(state, last=position, end_offset=state.end_offset + len(key) + len(value)))
 
@@ -208,7 +173,12 @@ def record_command(
             changes.append(change)
     # A database loses a name before another one gets it.
     for change in sorted(changes, key=lambda change: change.schema.published):
-        _append_change(working, command, position, change)
+        state = working.state.change_log
+        if state is None:
+            raise AssertionError
+        change.position.index, change.position.number = position
+        change.time_ms, change.user, change.statement_id = state.time_ms, command.user, derive_statement_id(*position)
+        _append_change(working, state, position, change.SerializeToString(deterministic=True))
 
 
 def _describe_definition_change(

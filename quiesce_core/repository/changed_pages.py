@@ -11,16 +11,15 @@ import tempfile
 import threading
 import weakref
 from collections import Counter
-from collections.abc import Iterable, Iterator
-from itertools import chain
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
 from quiesce.errors import build_disk_error
 from quiesce.v1.change_pb2 import ClusterChange
-from quiesce_core.snapshot.pages import PAGE_POSITIONS, STORED_HEADER, encode_segments
+from quiesce_core._native import merge_segments
+from quiesce_core.snapshot.pages import PAGE_POSITIONS, SEGMENT_BYTES, STORED_HEADER
 
 # The memory for changed records, and what one record needs besides its body.
 BUFFER_BYTES = 64 << 20
@@ -127,29 +126,10 @@ class ChangedPages:
         """Return the bytes of a value of `read_page`."""
         return value if isinstance(value, bytes) else self._file.read(value)
 
-    def merge_page(self, page: int, segments: Iterable[list[tuple[bytes, bytes]]]) -> Iterator[bytes]:
-        """Yield the segments of a page after its changes, given the stored records of each segment before them."""
-        return encode_segments(chain.from_iterable(self._merge_records(self.read_page(page), segments)))
+    def merge_page(self, page: int, segments: Iterable[bytes], store_segment: Callable[[bytes], None]) -> None:
+        """Pass on the segments of a page after its changes, given those before them.
 
-    def _merge_records(
-        self, changes: PageChanges, segments: Iterable[list[tuple[bytes, bytes]]]
-    ) -> Iterator[Iterator[tuple[int, bytes]]]:
-        """Yield the records of a page in order. A page can have gigabytes, so it takes one segment at a time."""
-        records: PageChanges = {}
-        for stored in segments:
-            if records:
-                # The segment before this one gets the changes up to here.
-                first = int.from_bytes(stored[0][0])
-                records.update({position: changes.pop(position) for position in list(changes) if position < first})
-                yield self._load_in_order(records)
-            keys, values = zip(*stored, strict=True)
-            records = dict(zip(map(int.from_bytes, keys), values, strict=True))
-        yield self._load_in_order(records | changes)
-
-    def _load_in_order(self, records: PageChanges) -> Iterator[tuple[int, bytes]]:
-        positions = sorted(filter(records.get, records))
-        values: Iterable[Any] = map(records.get, positions)
-        # This runs for each record, so it avoids calls of Python functions.
-        if tuple in set(map(type, records.values())):
-            values = map(self.load_value, values)
-        return zip(positions, values, strict=True)
+        Raises:
+            ValueError: a segment is malformed.
+        """
+        merge_segments(page, segments, self.read_page(page), self._file.read, SEGMENT_BYTES, store_segment)

@@ -38,6 +38,7 @@ from quiesce.v1.record_pb2 import Record
 from quiesce_core._native import segment_checksum, segment_rows
 from quiesce_core.repository import storage
 from quiesce_core.repository.archive import Archive
+from quiesce_core.repository.changed_pages import ChangedPages
 from quiesce_core.repository.pack_reads import PackFetcher
 from quiesce_core.repository.removal import has_snapshot
 from quiesce_core.repository.replay import ChangeReplay, ReplayedDatabase
@@ -287,11 +288,11 @@ class RecoveryPoint:
         replaced_rows = {page: _select_page(old_rows, page) for page in pages}
         rows = [row for row in old_rows if _get_page(row) not in replaced_rows]
         definition_page = encode_database_segments(self.open_database(changed.name).definition)
-        rows += self._store_page(_DEFINITION, (raw for raw, _ in definition_page))
+        rows += (self._store_segment(_DEFINITION, number, raw) for number, (raw, _) in enumerate(definition_page))
         segments = self.read_segments(row for page_rows in replaced_rows.values() for row in page_rows)
         for (cluster, page), page_rows in replaced_rows.items():
-            old_records = map(self.decode_records, islice(segments, len(page_rows)))
-            rows += self._store_page((cluster, page), changed.pages[cluster].merge_page(page, old_records))
+            old_segments = (segment.raw for segment in islice(segments, len(page_rows)))
+            rows += self._merge_page(changed.pages[cluster], (cluster, page), old_segments)
             self._on_progress()
         rows = sorted((replace(row, database=0) for row in rows), key=attrgetter("sort_key"))
         computed = tally_table(PageTable([TableDatabase(changed.name, changed.id)], [], rows))
@@ -301,17 +302,22 @@ class RecoveryPoint:
             raise ChangesDoNotFit(snapshot_id=self.snapshot.snapshot_id, detail=detail)
         return rows
 
-    def _store_page(self, page: tuple[int, int], segments: Iterable[bytes]) -> Iterator[SegmentRow]:
-        """Write the segments of a page to the temporary file, and yield their rows."""
-        for number, raw in enumerate(segments):
-            records, checksum = 0, b""
-            if page != _DEFINITION:
-                try:
-                    records, checksum = parse_record_count(raw), segment_checksum(page[1], raw)
-                except ValueError as error:
-                    raise ChangesDoNotFit(snapshot_id=self.snapshot.snapshot_id, detail=error) from error
-            extent = self._replay.file.append(compress(raw))
-            yield SegmentRow(0, *page, number, compute_digest(raw), records, len(raw), _MERGED, *extent, 0, checksum)
+    def _merge_page(self, changes: ChangedPages, page: tuple[int, int], segments: Iterable[bytes]) -> list[SegmentRow]:
+        """Return the rows of a page after its changes, given its segments before them."""
+        rows: list[SegmentRow] = []
+        try:
+            changes.merge_page(page[1], segments, lambda raw: rows.append(self._store_segment(page, len(rows), raw)))
+        except ValueError as error:
+            raise ChangesDoNotFit(snapshot_id=self.snapshot.snapshot_id, detail=error) from error
+        return rows
+
+    def _store_segment(self, page: tuple[int, int], number: int, raw: bytes) -> SegmentRow:
+        """Write a segment to the temporary file, and return its row. Raises ValueError if it is malformed."""
+        records, checksum = 0, b""
+        if page != _DEFINITION:
+            records, checksum = parse_record_count(raw), segment_checksum(page[1], raw)
+        extent = self._replay.file.append(compress(raw))
+        return SegmentRow(0, *page, number, compute_digest(raw), records, len(raw), _MERGED, *extent, 0, checksum)
 
     def read_segments(self, rows: Iterable[SegmentRow]) -> Iterator[Segment]:
         """Yield the segments of rows of the page table, in the given order. It reads ahead, in bounded memory.

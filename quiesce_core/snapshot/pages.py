@@ -33,8 +33,6 @@ _MAGIC = b"QSG\x01"
 _HEADER = struct.Struct(">4sI")
 # A node stores a record as this header, with version and kind, and the body: docs/formats/node-directory.md.
 STORED_HEADER = struct.Struct(">IB")
-# A segment also has the position in the page, and the length of the body.
-_COLUMN_BYTES = 2 + 4
 
 
 def parse_record_count(raw: bytes) -> int:
@@ -49,32 +47,6 @@ def parse_record_count(raw: bytes) -> int:
     if magic != _MAGIC:
         raise MalformedObject(f"a segment begins with {magic.hex()}, not {_MAGIC.hex()}")
     return int(count)
-
-
-def encode_segments(records: Iterable[tuple[int, bytes]]) -> Iterator[bytes]:
-    """Yield the segments of a page, given the position and the stored value of each record, in order.
-
-    The bytes are those of `next_segment` in native code, which reads only from a store.
-    """
-    slots: list[int] = []
-    values: list[bytes] = []
-    size_bytes = _HEADER.size
-    for position, value in records:
-        size_bytes += _COLUMN_BYTES + len(value)
-        if size_bytes > SEGMENT_BYTES and values:
-            yield _join_columns(slots, values)
-            slots, values, size_bytes = [], [], _HEADER.size + _COLUMN_BYTES + len(value)
-        slots.append(position % PAGE_POSITIONS)
-        values.append(value)
-    if values:
-        yield _join_columns(slots, values)
-
-
-def _join_columns(slots: list[int], values: list[bytes]) -> bytes:
-    count, bodies = len(values), [value[STORED_HEADER.size :] for value in values]
-    start = _HEADER.pack(_MAGIC, count) + struct.pack(f">{count}H", *slots)
-    versions, kinds = [value[:4] for value in values], bytes([value[4] for value in values])
-    return b"".join([start, *versions, kinds, struct.pack(f">{count}I", *map(len, bodies)), *bodies])
 
 
 def replace_versions(raw: bytes, version: int) -> bytes:

@@ -134,7 +134,7 @@ def test_each_position_has_the_state_of_the_store(
     random = Random(seed)
     monkeypatch.setattr(changed_pages, "BUFFER_BYTES", random.choice((1, 2000)))
     monkeypatch.setattr(changed_pages, "_MAX_INLINE_BYTES", 100)
-    for module in ("quiesce_core.snapshot.pages", "nodes.store.checkpoint_reader"):
+    for module in (changed_pages.__name__, "quiesce_core.snapshot.pages", "nodes.store.checkpoint_reader"):
         monkeypatch.setattr(f"{module}.SEGMENT_BYTES", 400)
     twin = Replica(tmp_path / "twin")
     list(twin.state.apply(source.replica.log))
