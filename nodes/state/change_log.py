@@ -88,7 +88,8 @@ def _get_calendar_ms(command: Command) -> int:
 def advance_time(working: WorkingState, command: Command) -> None:
     """Advance the time of the change log to that of a command."""
     state = working.state.change_log
-    if state is not None and (time_ms := _get_calendar_ms(command)) > state.time_ms:
+    # Most commands have the time of the one before, and the first comparison is cheaper.
+    if state is not None and command.time_ms > state.time_ms and (time_ms := _get_calendar_ms(command)) > state.time_ms:
         working.set_change_log(replace(state, time_ms=time_ms))
 
 

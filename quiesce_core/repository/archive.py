@@ -14,6 +14,7 @@ import functools
 from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
+from operator import attrgetter
 from typing import NamedTuple, TypeVar
 
 from quiesce.errors import ArchiveAdvanced, ArchiveGap, ChangesNotArchived, DamagedObject
@@ -35,6 +36,7 @@ _MAX_WRITER_PAUSE_MS = 600_000
 _MAX_CACHED_HEADERS = 5_000
 # The repositories whose keys this process has locked, each with its own slot at that time.
 _LOCKED_KEY_SLOTS: set[tuple[str, str]] = set()
+_get_position, _get_index_and_number = attrgetter("position"), attrgetter("index", "number")
 
 
 class ArchiveEnd(NamedTuple):
@@ -90,7 +92,7 @@ class Archive:
         if self.read_end() is not None:
             raise ArchiveAdvanced(repository=self.repository.location, number=0)
         number = archive_format.list_group_numbers(self.read_first_group()).start
-        return self._write_file(ArchiveEnd(number - 1, position, time_ms, 0, ""), [], position, time_ms)
+        return self._write_file(ArchiveEnd(number - 1, position, time_ms, 0, ""), position, time_ms)
 
     def append(self, end: ArchiveEnd, changes: Sequence[Change], until: ChangePosition, time_ms: int) -> ArchiveEnd:
         """Write all changes after `end`, up to `until`, and return the new end. They are then durable and locked.
@@ -101,20 +103,21 @@ class Archive:
         Raises:
             ArchiveAdvanced: another writer was first. Continue after `read_end`.
         """
-        positions = [ChangePosition.from_message(change.position) for change in changes]
+        # Plain tuples, because the archiver shares its processors with the writes that it archives.
+        positions = list(map(_get_index_and_number, map(_get_position, changes)))
         if positions != sorted(positions) or (positions and not end.position < positions[0] <= positions[-1] <= until):
             raise ValueError(f"the changes are not in order after {end.position}, up to {until}")
         self._prepare_append(end)
         if changes:
             self.prepare_keys()
-        first = size = 0
-        for index, change in enumerate(changes):
-            change_bytes = change.ByteSize()
+        messages, first, size = list(map(Change.SerializeToString, changes)), 0, 0
+        for index, change_bytes in enumerate(map(len, messages)):
             if size and size + change_bytes > archive_format.FILE_BYTES and positions[index - 1] < positions[index]:
-                end = self._write_file(end, changes[first:index], positions[index - 1], changes[index - 1].time_ms)
+                last, last_ms = ChangePosition(*positions[index - 1]), changes[index - 1].time_ms
+                end = self._write_file(end, last, last_ms, changes[first:index], messages[first:index])
                 first, size = index, 0
             size += change_bytes
-        return self._write_file(end, changes[first:], until, time_ms)
+        return self._write_file(end, until, time_ms, changes[first:], messages[first:])
 
     def append_gap(self, end: ArchiveEnd, until: ChangePosition, time_ms: int, reason: str) -> ArchiveEnd:
         """Record that the changes after `end`, up to `until`, are lost. `time_ms` is the time of `until`, or later.
@@ -123,7 +126,7 @@ class Archive:
             ArchiveAdvanced: another writer was first. Continue after `read_end`.
         """
         self._prepare_append(end)
-        return self._write_file(end, [], until, time_ms, reason or "the reason is unknown")
+        return self._write_file(end, until, time_ms, gap=reason or "the reason is unknown")
 
     def prepare_keys(self) -> None:
         """Call this before changes are written. After a rotation, the old master key may be known to others."""
@@ -145,14 +148,21 @@ class Archive:
             self.lock_file(end.number)
 
     def _write_file(
-        self, end: ArchiveEnd, changes: Sequence[Change], until: ChangePosition, time_ms: int, gap: str = ""
+        self,
+        end: ArchiveEnd,
+        until: ChangePosition,
+        time_ms: int,
+        changes: Sequence[Change] = (),
+        messages: Sequence[bytes] = (),
+        gap: str = "",
     ) -> ArchiveEnd:
+        """Write the next file. `messages` are the encoded `changes`."""
         if until < end.position:
             raise ValueError(f"the archive cannot go back from {end.position} to {until}")
         until_ms = max(end.time_ms, time_ms, changes[-1].time_ms if changes else 0)
         header, data = archive_format.encode_object(
             ChangeFileHeader,
-            [change.SerializeToString() for change in changes],
+            messages,
             cluster_id=self.cluster_id,
             number=end.number + 1,
             previous=end.digest,
