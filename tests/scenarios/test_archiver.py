@@ -158,7 +158,10 @@ def test_salvaged_cluster_begins_an_archive_of_its_own(archived: Cluster) -> Non
     assert answer.code == 0, answer.error
     del node.arguments[(first := node.arguments.index("--cluster-id")) : first + 4]
     node.start()
-    wait_for_report(cluster, lambda report: report.cluster_id != old_id and report.archive.periods, "a new window")
+    # Until the coordinator has changed to the new cluster, its report has no cluster id, and the old window.
+    wait_for_report(
+        cluster, lambda report: report.cluster_id not in ("", old_id) and report.archive.periods, "a window"
+    )
     with cluster.client() as client:
         write_person(client)
     assert len(wait_until_restorable(cluster).periods) == 1

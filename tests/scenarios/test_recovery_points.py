@@ -104,7 +104,7 @@ def test_loss_of_all_machines_under_load_costs_only_seconds(site: Production) ->
             threading.Thread(target=write_pairs, args=(client, first, confirmed, lost), daemon=True).start()
         until(lambda: confirmed and time.monotonic() - confirmed[0].confirmed_s > 2 * MAX_LOSS_S, 120, "clients write")
         reported = ChangePosition.parse(
-            until(lambda: site.read_status()["archive"], 120, "the status is known")["position"]
+            until(lambda: site.read_status()["archive"], 120, "the status is known")["archived"]
         )
         lost_s = time.monotonic()
         site.lose_site()

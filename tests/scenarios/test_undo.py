@@ -73,7 +73,8 @@ def check_wrong_update(site: Production, client: Client) -> None:
     # The archive cannot have all of these writes yet.
     wrong = find_last_statement(site, "--min-records", "1000", "--since", "10 minutes ago")
     assert (wrong["user"], wrong["updated"], wrong["classes"]) == ("application", PEOPLE, ["Person"])
-    assert find_last_statement(site, "--min-records", "1000", "--repository", site.repository) == wrong
+    direct = ("--min-records", "1000", "--repository", site.repository, "--output", "json")
+    assert json.loads(site.run(*HISTORY, *direct, QUIESCE_KEY_FILE=str(site.kit)))["statements"][-1] == wrong
     assert '"secret" -> "corrected"' in site.run(*HISTORY, "--record", str(second))
     for token in (operator, stranger):
         refused(site.try_run(*HISTORY, **token), NotAllowed, "read")
