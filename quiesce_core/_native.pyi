@@ -157,7 +157,9 @@ def encode_change(
     header: tuple[int, int, int, int, str, str, int],
     records: dict[bytes, bytes | None],
     previous: dict[bytes, bytes | None],
-    describe_cluster: Callable[[int], tuple[str, int, int, bytes, bool]],
+    labels: Mapping[int, tuple[str, bool]],
+    get_counter: Callable[[int, int], tuple[int, int]],
+    checksums: Mapping[bytes, bytes | None] | None,
 ) -> bytes: ...
 def segment_checksum(page: int, segment: bytes) -> bytes: ...
 def record_hash(position: int, value: bytes) -> int: ...

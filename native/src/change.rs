@@ -6,7 +6,7 @@
 use prost::encoding::{encode_key, encode_varint, encoded_len_varint, WireType};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
-use pyo3::pybacked::{PyBackedBytes, PyBackedStr};
+use pyo3::pybacked::PyBackedStr;
 use pyo3::types::{PyBytes, PyDict};
 
 use crate::record::HEADER_BYTES;
@@ -39,8 +39,17 @@ const CLUSTER_HIDDEN: u32 = 11;
 
 /// Log index, number in the entry, time, database id, database, user and statement id.
 type Header = (u64, u64, u64, u64, PyBackedStr, PyBackedStr, u64);
-/// Class name, next position, number of records, checksum, and whether it is hidden.
-type ClusterState = (PyBackedStr, u64, u64, PyBackedBytes, bool);
+/// The meta key of a rolling checksum is this byte and the start of the keys of its records.
+const CHECKSUM_PREFIX: u8 = b'x';
+
+/// A record cluster after a write.
+struct ClusterState<'py> {
+    class_name: PyBackedStr,
+    is_hidden: bool,
+    next_position: u64,
+    record_count: u64,
+    checksum: Option<Bound<'py, PyBytes>>,
+}
 
 /// A record that a write has touched, with its stored values. None: it does not exist.
 struct TouchedRecord<'py> {
@@ -83,16 +92,22 @@ impl TouchedRecord<'_> {
 /// * `header`: the fields that do not follow from the records.
 /// * `records`: the new values by key. None: the record is deleted.
 /// * `previous`: the values that they replace. None or missing: the record is new.
-/// * `describe_cluster`: returns the state of a record cluster after the write, given its id.
+/// * `labels`: the class name of each record cluster, and whether it is hidden, by id.
+/// * `get_counter`: returns the next position and the number of records, given the ids of the
+///   database and of a record cluster.
+/// * `checksums`: has the new rolling checksums under their meta keys. None: they are not complete.
 ///
-/// Raises ValueError: a key or a value is not that of a record.
+/// Raises ValueError: a key or a value is not that of a record. Raises KeyError: a record cluster
+/// lacks its label or its checksum.
 #[pyfunction]
 pub fn encode_change<'py>(
     py: Python<'py>,
     header: Header,
     records: &Bound<'py, PyDict>,
     previous: &Bound<'py, PyDict>,
-    describe_cluster: &Bound<'py, PyAny>,
+    labels: &Bound<'py, PyAny>,
+    get_counter: &Bound<'py, PyAny>,
+    checksums: Option<&Bound<'py, PyAny>>,
 ) -> PyResult<Bound<'py, PyBytes>> {
     let touched = sort_records(records, previous)?;
     let values = touched.iter().filter_map(|record| record.value.as_ref());
@@ -111,8 +126,27 @@ pub fn encode_change<'py>(
     out.extend(statement_id.to_le_bytes());
     let mut is_hidden = true;
     for records in touched.chunk_by(|first, second| first.cluster == second.cluster) {
-        let state: ClusterState = describe_cluster.call1((records[0].cluster,))?.extract()?;
-        is_hidden &= state.4;
+        let cluster = records[0].cluster;
+        let (class_name, is_cluster_hidden) = labels.get_item(cluster)?.extract()?;
+        let (next_position, record_count) = get_counter.call1((database_id, cluster))?.extract()?;
+        let mut key = (database_id << 16 | cluster).to_be_bytes();
+        key[1] = CHECKSUM_PREFIX;
+        let checksum = match checksums {
+            Some(checksums) => Some(
+                checksums
+                    .get_item(PyBytes::new(py, &key[1..]))?
+                    .cast_into()?,
+            ),
+            None => None,
+        };
+        let state = ClusterState {
+            class_name,
+            is_hidden: is_cluster_hidden,
+            next_position,
+            record_count,
+            checksum,
+        };
+        is_hidden &= state.is_hidden;
         part.clear();
         write_cluster_change(records, state, &mut part);
         write_item(CLUSTERS, &part, &mut out);
@@ -154,13 +188,12 @@ fn check_value(value: Bound<'_, PyAny>) -> PyResult<Option<Bound<'_, PyBytes>>> 
 }
 
 fn write_cluster_change(records: &[TouchedRecord], state: ClusterState, out: &mut Vec<u8>) {
-    let (class_name, next_position, record_count, checksum, is_hidden) = state;
     let changed: Vec<_> = records
         .iter()
         .filter_map(TouchedRecord::describe_change)
         .collect();
     write_number(CLUSTER, records[0].cluster, out);
-    write_bytes(CLASS_NAME, class_name.as_bytes(), out);
+    write_bytes(CLASS_NAME, state.class_name.as_bytes(), out);
     write_column(POSITIONS, &changed, |record| record.position, out);
     write_column(VERSIONS, &changed, |record| record.version, out);
     write_column(KINDS, &changed, |record| record.kind, out);
@@ -168,10 +201,12 @@ fn write_cluster_change(records: &[TouchedRecord], state: ClusterState, out: &mu
     for record in &changed {
         write_item(BODIES, record.body, out);
     }
-    write_number(NEXT_POSITION, next_position, out);
-    write_number(RECORDS, record_count, out);
-    write_bytes(CHECKSUM, &checksum, out);
-    write_number(CLUSTER_HIDDEN, is_hidden.into(), out);
+    write_number(NEXT_POSITION, state.next_position, out);
+    write_number(RECORDS, state.record_count, out);
+    if let Some(checksum) = state.checksum {
+        write_bytes(CHECKSUM, checksum.as_bytes(), out);
+    }
+    write_number(CLUSTER_HIDDEN, state.is_hidden.into(), out);
 }
 
 /// Appends a packed field, unless it is empty.

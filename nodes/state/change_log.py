@@ -105,18 +105,17 @@ def record_write(
     state = working.state.change_log
     if state is None:
         raise AssertionError
-
-    def describe_cluster(cluster: int) -> tuple[str, int, int, bytes, bool]:
-        owner = schema.owners.get(cluster)
-        next_position, record_count = write_set.get_counter(schema.id, cluster)
+    log_index, number = position
+    statement_id = command.write.statement_id or derive_statement_id(log_index, number)
+    value = encode_change(
+        (log_index, number, state.time_ms, schema.id, schema.name, command.user, statement_id),
+        write_set.records,
+        write_set.previous,
+        schema.cluster_labels,
+        write_set.get_counter,
         # `WriteSet.finish` has updated the checksum of each record cluster that the write touches.
-        checksum = write_set.meta[keys.checksum_key(schema.id, cluster)] if working.state.has_checksums else None
-        class_name = "" if owner is None else owner.name
-        return class_name, next_position, record_count, checksum or b"", schema.is_cluster_importing(cluster)
-
-    statement_id = command.write.statement_id or derive_statement_id(*position)
-    header = (*position, state.time_ms, schema.id, schema.name, command.user, statement_id)
-    value = encode_change(header, write_set.records, write_set.previous, describe_cluster)
+        write_set.meta if working.state.has_checksums else None,
+    )
     if schema.dictionary_prefixes:
         # Joined messages are one message.
         _add_key_owners(owners := Change(), schema, write_set.indexes)

@@ -71,6 +71,12 @@ class DatabaseSchema:
         return {cluster: definition for definition in self.message.classes for cluster in definition.cluster_ids}
 
     @cached_property
+    def cluster_labels(self) -> dict[int, tuple[str, bool]]:
+        """The class name of each record cluster (empty: none), and whether an import fills it, by cluster id."""
+        names = {cluster: definition.name for cluster, definition in self.owners.items()}
+        return {cluster: (names.get(cluster, ""), self.is_cluster_importing(cluster)) for cluster in self.clusters}
+
+    @cached_property
     def engine_clusters(self) -> frozenset[int]:
         """The record clusters that OrientDB's engine uses. No export or import includes their records."""
         return frozenset(

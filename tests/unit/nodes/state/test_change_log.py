@@ -62,8 +62,11 @@ def replica(tmp_path: Path) -> Iterator[LoggingReplica]:
 
 def check_replay(replica: LoggingReplica) -> None:
     """Check that all changes give the records, the checksums and the definitions of a snapshot."""
-    replay = ChangeReplay()
-    replay.apply(replica.read_changes())
+    replay, changes = ChangeReplay(), replica.read_changes()
+    # Native code must write the bytes that the library would.
+    stored = [value for _, value in dump_store(replica.state.store)["changes"]]
+    assert stored == [change.SerializeToString(deterministic=True) for change in changes]
+    replay.apply(changes)
     assert replay.records == dict(dump_store(replica.state.store)["records"])
     definitions = SnapshotReader(replica.state.store.engine).list_databases()
     assert replay.definitions == {definition.id: definition for definition in definitions}
