@@ -33,7 +33,7 @@ x-node-environment: &node-environment
   # The name of the cluster. Used only while the data directory is empty. It must be the same on every node.
   QUIESCE_NODE_CLUSTER_ID: ${QUIESCE_CLUSTER_ID:-quiesce-compose}
   QUIESCE_NODE_MEMBERS: 1=node-1:7101,2=node-2:7101,3=node-3:7101
-  # If the volumes of the nodes are lost, they wait for `quiesce restore latest`, and start no empty cluster.
+  # If the volumes of the nodes are lost, they wait for `quiesce restore --at end`, and start no empty cluster.
   QUIESCE_NODE_REPOSITORY: /var/lib/quiesce-repository
   QUIESCE_NODE_LOG_FORMAT: json
   QUIESCE_NODE_CERTIFICATES: &certificates /var/lib/quiesce-certs/daemon

@@ -67,7 +67,7 @@ async def needs_restore(config: NodeConfig) -> bool:
         if not await asyncio.to_thread(_has_cluster_snapshots, config.repository, config.cluster_name):
             return False
         _log.warning(
-            "the repository has snapshots of this cluster, so no empty cluster starts. Run `quiesce restore latest`. "
+            "the repository has snapshots of this cluster, so no empty cluster starts. Run `quiesce restore --at end`. "
             "For an empty cluster, choose another cluster_id or repository",
             cluster_name=config.cluster_name,
             repository=config.repository,

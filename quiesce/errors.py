@@ -454,6 +454,12 @@ class SchemaChangeNotUndone(NotApplied, status=Status.FAILED_PRECONDITION):
     """
 
 
+class StatementRunning(NotApplied, status=Status.FAILED_PRECONDITION):
+    """Statement {statement} still writes, so an undo would revert only a part of it. Nothing was changed. Stop its
+    client, or wait for its end. Then repeat the undo.
+    """
+
+
 class DatabaseReplacedSince(NotApplied, status=Status.FAILED_PRECONDITION):
     """Database `{database}` was dropped or replaced after statement {statement}. Nothing was changed. To get it as it
     was before the statement: `quiesce recover --before {statement} --database {database} --as recovered`.
@@ -644,8 +650,8 @@ class ArchiveAdvanced(QuiesceError, status=Status.ABORTED):
 
 class ArchiveDiverged(QuiesceError, status=Status.FAILED_PRECONDITION):
     """The archive in repository {repository} has other changes than the cluster after position {position}: the cluster
-    was set back to an earlier state. To get those changes back, restore with `--at end`. To continue with the present
-    data, give the policy another repository.
+    was set back to an earlier state. To get those changes back, restore with `--at end` before the next backup. To
+    continue with the present data, give the policy another repository.
     """
 
 
@@ -799,7 +805,7 @@ class AwaitingRestore(NotApplied, status=Status.UNAVAILABLE, retryable=True):
 
 
 class ClusterAwaitsRestore(NotApplied, status=Status.FAILED_PRECONDITION):
-    """The nodes have no data, and wait for a restore. Run `quiesce restore latest`, or wait until the restore has
+    """The nodes have no data, and wait for a restore. Run `quiesce restore --at end`, or wait until the restore has
     ended: docs/guide/disaster.md.
     """
 

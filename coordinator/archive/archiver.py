@@ -155,6 +155,9 @@ class Archiver:
         is_trimmed = complete_after > self._enabled_at
         start = await self._fetch_log_end() if is_trimmed else self._enabled_at
         start_ms = await self._fetch_time_after(start)
+        if end is None and is_trimmed and (since_ms := self._task.archived_since_ms):
+            # All files are lost. Without a gap, the window would shrink to nothing, and raise no alarm.
+            end = await self._call_repository(lambda: archive.start(self._enabled_at, since_ms))
         if end is None:
             end = await self._call_repository(lambda: archive.start(start, start_ms))
         else:
@@ -170,7 +173,7 @@ class Archiver:
         if end < self._enabled_at:
             return "continuous backup was off"
         if end < ChangePosition.from_message(self._change_log.archived):
-            return "the repository has lost its last change files, or the policy used another repository"
+            return "the repository has lost change files, or the policy used another repository"
         return "the change log reached its limit before its changes were archived"
 
     async def _fetch_log_end(self) -> ChangePosition:
@@ -242,8 +245,8 @@ class Archiver:
     async def _wait_until_due(self, end: ArchiveEnd, last_file_s: float, idle_pause_s: float) -> None:
         while (batch := self._batch).size_bytes < FILE_BYTES:
             self._may_be_due.clear()
-            is_wanted = batch.changes or (self._window and self._window.has_snapshot_after_end(batch.until))
-            wait_s = last_file_s + (FLUSH_INTERVAL_S if is_wanted else idle_pause_s) - time.monotonic()
+            is_urgent = batch.changes or (self._window and self._window.has_snapshot_after_end(batch.until))
+            wait_s = last_file_s + (FLUSH_INTERVAL_S if is_urgent else idle_pause_s) - time.monotonic()
             has_advanced = batch.until > end.position
             if has_advanced and wait_s <= 0:
                 return

@@ -29,6 +29,7 @@ class ArchiverTask(msgspec.Struct, frozen=True):
         protection: what the cluster remembers about the repository.
         change_log: an encoded `ChangeLogStatus`.
         stall_s: the maximum time for a small request to the repository.
+        archived_since_ms: since when this repository gets the changes. 0: no archiver has reported a file in it.
     """
 
     cluster: list[str]
@@ -37,6 +38,7 @@ class ArchiverTask(msgspec.Struct, frozen=True):
     protection: Protection
     change_log: bytes
     stall_s: float
+    archived_since_ms: int
 
 
 class Period(msgspec.Struct, frozen=True):
@@ -105,7 +107,7 @@ class ArchiveState(msgspec.Struct, frozen=True):
     Args:
         cluster_id: a salvage keeps the document, but begins another archive.
         location: the address of the repository.
-        since_ms: since when this archive is wanted.
+        since_ms: since when a policy asks for this archive.
         progress: None until the first file is written.
         error: why the archiver fails.
     """

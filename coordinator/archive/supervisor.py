@@ -307,6 +307,7 @@ class _ArchiverRunner:
             protection=known_repositories.get_expected_protection(location),
             change_log=change_log.SerializeToString(),
             stall_s=self._settings.stall_s,
+            archived_since_ms=self.state.since_ms if self.state.progress else 0,
         )
         try:
             return await ChildCommand.start(

@@ -28,7 +28,7 @@ class WindowTracker:
     Args:
         outline: what the archive covers. It has at least one file.
         bases: the snapshots to which its changes can be applied.
-        enabled_at: where the change log was turned on. An operator wanted the gaps up to there.
+        enabled_at: where the change log was turned on. The gaps up to there are intended.
     """
 
     def __init__(self, outline: ArchiveOutline, bases: Sequence[Manifest], enabled_at: ChangePosition) -> None:

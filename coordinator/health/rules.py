@@ -70,7 +70,7 @@ def _check_cluster(state: HealthState) -> Iterator[Condition]:
         observer = f"coordinator {state.observer}" if state.observer else "this machine"
         if state.awaits_restore:
             summary = "The nodes have no data, and wait for a restore."
-            remedy = "Restore a snapshot with `quiesce restore latest`: docs/guide/disaster.md"
+            remedy = "Restore the newest state with `quiesce restore --at end`: docs/guide/disaster.md"
         elif not isinstance(error, NotAuthenticated):
             summary = f"No node answers {observer}."
             remedy = "Start the nodes. If they run, check their addresses, their ports and the certificates."

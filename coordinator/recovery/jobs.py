@@ -267,7 +267,7 @@ def _find_by_request_id(jobs: list[RecoveryJob], request: RecoverRequest, user: 
         earlier.snapshot_id = request.snapshot_id if request.snapshot_id in ("", LATEST) else earlier.snapshot_id
         earlier.ClearField("point")
         if earlier.HasField("undo"):
-            earlier.undo.ClearField("found")
+            earlier.undo.ClearField("statement")
             earlier.database = request.database and earlier.database
         if (earlier, job.message.user) != (request, user):
             raise RequestIdReused(request_id=request.request_id, job_id=job.id)

@@ -27,6 +27,7 @@ from quiesce.v1.recovery_pb2 import RECOVERY_STATE_UNSPECIFIED, RecoverRequest, 
 from quiesce_core.base.failpoints import get_failpoint_environment
 from quiesce_core.daemon.child_process import ChildCommand, describe_exit_code
 from quiesce_core.repository.protection import Protection
+from quiesce_core.server.daemon_certificate import ON_BEHALF_OF_VARIABLE
 from quiesce_core.snapshot.history import Lineage
 from quiesce_core.snapshot.manifest import LATEST, Manifest
 
@@ -147,7 +148,7 @@ class RecoveryProcesses:
         async with self._hold_source(recovery) as source:
             with self._spool.allocate_directory() as directory:
                 task = RecoveryTask(self._cluster, source, recovery.SerializeToString(), document)
-                child = await _start_child(task, directory.path)
+                child = await _start_child(task, directory.path, recovery.user)
                 stopper = asyncio.create_task(_kill_when_set(child, stop))
                 try:
                     async for event in self._read_events(child):
@@ -191,7 +192,7 @@ class RecoveryProcesses:
         raise RecoveryTooLarge(limit=format_duration(RECOVERY_S))
 
 
-async def _start_child(task: RecoveryTask, directory: Path) -> ChildCommand:
+async def _start_child(task: RecoveryTask, directory: Path, user: str) -> ChildCommand:
     try:
         return await ChildCommand.start(
             [],
@@ -201,7 +202,7 @@ async def _start_child(task: RecoveryTask, directory: Path) -> ChildCommand:
             capture_stdout=True,
             # Other users can read the arguments of a process, and the task may have a passphrase.
             stdin=msgspec.json.encode(task),
-            variables={"GRPC_ENABLE_FORK_SUPPORT": "0", **get_failpoint_environment()},
+            variables={"GRPC_ENABLE_FORK_SUPPORT": "0", ON_BEHALF_OF_VARIABLE: user, **get_failpoint_environment()},
         )
     except OSError as error:
         raise RecoveryInterrupted(detail=f"no process could be started: {error}") from error

@@ -190,7 +190,7 @@ def _validate_request(request: RecoverRequest) -> None:
 def _validate_undo(request: RecoverRequest) -> None:
     if not request.undo.statement_id:
         raise InvalidRequest(detail="the id of the statement is missing")
-    request.undo.ClearField("found")
+    request.undo.ClearField("statement")
     for field, _ in request.ListFields():
         if field.name in ("snapshot_id", "target", "replace", "selection", "cluster_id", "upload_id", "at"):
             raise InvalidRequest(detail=f"an undo takes no `{field.name}`")

@@ -35,6 +35,7 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, parse_repository_address, strip_profile
 from quiesce_core.repository import Repository, VerifyProgress, verify_snapshot
 from quiesce_core.repository.archive import list_archived_clusters
+from quiesce_core.repository.archive_outline import find_sole_base_end_ms
 from quiesce_core.repository.protection import (
     ANY_PROTECTION,
     Protection,
@@ -413,7 +414,7 @@ class Repositories:
         )
 
     async def get_snapshot_details(
-        self, location: str, snapshot_id: str, cluster_id: str = ""
+        self, location: str, snapshot_id: str, cluster_id: str = "", *, with_window: bool = False
     ) -> snapshot_pb2.SnapshotDetails:
         """Return a snapshot with its manifest; see `Repository.find_snapshot`."""
 
@@ -421,7 +422,8 @@ class Repositories:
             resolved_id = repository.find_snapshot(snapshot_id, cluster_id).snapshot_id
             manifest, data = repository.read_manifest_bytes(resolved_id)
             [summary] = summarise_snapshots(repository, [manifest])
-            return snapshot_pb2.SnapshotDetails(summary=summary, manifest=data)
+            end_ms = find_sole_base_end_ms(repository, manifest) if with_window else 0
+            return snapshot_pb2.SnapshotDetails(summary=summary, manifest=data, sole_base_end_ms=end_ms)
 
         return await self._threads.run_with_repository(location, read_details)
 

@@ -18,7 +18,6 @@ import structlog
 
 from coordinator.backup.lineage import HistoryDecisions
 from coordinator.repositories.access import RepositoryThreads
-from coordinator.retention.archives import delete_abandoned_archives, prune_before_window
 from coordinator.retention.planning import RetentionCandidate, SnapshotDecision, plan_retention
 from coordinator.schedule.policies import BackupPolicy, RetentionSettings, RunKind
 from coordinator.schedule.scheduler import PolicyStore, run_periodically
@@ -34,6 +33,7 @@ from quiesce.text import DAY_MS, format_amount
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive import Archive
+from quiesce_core.repository.archive_upkeep import delete_abandoned_archives, prune_before_window
 from quiesce_core.repository.garbage import CollectionResult, collect_garbage
 from quiesce_core.repository.removal import (
     RemovalContext,

@@ -113,7 +113,9 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         """Return one snapshot, or the one from which a target is restored."""
         location, snapshot_id = self._locate(request.repository), require_snapshot_id(request.snapshot_id)
         if not request.HasField("at"):
-            return await self._repositories.get_snapshot_details(location, snapshot_id, request.cluster_id)
+            return await self._repositories.get_snapshot_details(
+                location, snapshot_id, request.cluster_id, with_window=request.with_window
+            )
         point = await self._repositories.resolve_target(
             location, request.at, snapshot_id=snapshot_id, cluster_id=request.cluster_id
         )

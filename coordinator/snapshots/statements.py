@@ -14,18 +14,30 @@ from typing import TypeVar
 
 from coordinator.repositories.access import RepositoryThreads
 from quiesce.client import AsyncClient
-from quiesce.errors import ArchiveBehind, ChangeLogOff, HistoryTimeout, NoArchive, QuiesceError, RecoveryTooLarge
+from quiesce.errors import (
+    ArchiveBehind,
+    ChangeLogOff,
+    HistoryTimeout,
+    NoArchive,
+    QuiesceError,
+    RecoveryTooLarge,
+    StatementRunning,
+)
 from quiesce.limits import ARCHIVE_WAIT_S, RECOVERY_S, SNAPSHOT_READ_S
-from quiesce.records.changes import ChangePosition
+from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.text import format_duration, format_time
-from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
+from quiesce.v1.change_pb2 import ChangeLogStatus
+from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, StatementSummary
 from quiesce.v1.recovery_pb2 import RecoverRequest
+from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce_core.recovery.history import ObservedArchive, find_statement, read_history
 from quiesce_core.repository.archive import Archive
 from quiesce_core.server.access import CALLER
 
 Result = TypeVar("Result")
 _POLL_S = 0.25
+# Nothing marks the last write of a statement. One that has not written for this long counts as ended.
+_QUIET_S = 2.0
 # With the wait for the archive, this is below the time of a call. So the caller gets the error that helps.
 _HISTORY_S = SNAPSHOT_READ_S - ARCHIVE_WAIT_S - 5
 
@@ -56,25 +68,40 @@ class StatementSearch:
 
         Raises:
             ArchiveBehind: the archive may lack a part of the statement, or later writes.
+            StatementRunning: the statement still writes.
             QuiesceError: the errors of `find_statement`. Statements in databases of other users are unknown.
         """
-        await self._wait_for_archive(location, cluster_id)
+        now_ms = await self._wait_for_archive(location, cluster_id)
+        statement, point = await self._find_statement(location, cluster_id, request)
+        if now_ms - statement.last_ms < _QUIET_S * 1000:
+            await asyncio.sleep(_QUIET_S)
+            await self._wait_for_archive(location, cluster_id)
+            if (await self._find_statement(location, cluster_id, request))[0].last != statement.last:
+                raise StatementRunning(statement=format_statement_id(statement.id))
+        request.undo.statement.CopyFrom(statement)
+        request.point.CopyFrom(point)
+        request.database, request.snapshot_id = statement.database, point.snapshot_id
+
+    async def _find_statement(
+        self, location: str, cluster_id: str, request: RecoverRequest
+    ) -> tuple[StatementSummary, ResolvedTarget]:
         caller = CALLER.get()
 
         def is_allowed(database: str) -> bool:
             return caller is None or caller.can_use_database(database)
 
         timeout = RecoveryTooLarge(limit=format_duration(RECOVERY_S))
-        found, point = await self._search(
+        return await self._search(
             location, cluster_id, lambda archive: find_statement(archive, request, is_allowed), RECOVERY_S, timeout
         )
-        request.undo.found.CopyFrom(found)
-        request.point.CopyFrom(point)
-        request.database, request.snapshot_id = found.database, point.snapshot_id
 
-    async def _wait_for_archive(self, location: str, cluster_id: str, until_ms: int = 0) -> None:
-        """Return when the archive has the last change of the cluster, or is past `until_ms`."""
-        last, deadline_s = await self._fetch_last_position(), time.monotonic() + ARCHIVE_WAIT_S
+    async def _wait_for_archive(self, location: str, cluster_id: str, until_ms: int = 0) -> int:
+        """Wait until the archive has the cluster's last change, or is past `until_ms`. Return the time of the call.
+
+        Both times are those of the change log, in Unix milliseconds.
+        """
+        change_log, deadline_s = await self._fetch_change_log(), time.monotonic() + ARCHIVE_WAIT_S
+        last = ChangePosition.from_message(change_log.last)
         while True:
             end = await self._threads.run_with_repository(
                 location, lambda repository: Archive(repository, cluster_id).read_end()
@@ -82,12 +109,12 @@ class StatementSearch:
             if end is None:
                 raise NoArchive(repository=location)
             if end.position >= last or 0 < until_ms < end.time_ms:
-                return
+                return change_log.time_ms
             if time.monotonic() > deadline_s:
                 raise ArchiveBehind(repository=location, time=format_time(end.time_ms), seconds=ARCHIVE_WAIT_S)
             await asyncio.sleep(_POLL_S)
 
-    async def _fetch_last_position(self) -> ChangePosition:
+    async def _fetch_change_log(self) -> ChangeLogStatus:
         # This read is linearizable. After it, at least one node has applied all confirmed writes.
         await self._client.list_databases()
         answers = [answer for _, answer in await self._client.admin.statuses()]
@@ -97,7 +124,7 @@ class StatementSearch:
         change_log = max(statuses, key=lambda status: status.applied_index).change_log
         if not change_log.enabled:
             raise ChangeLogOff
-        return ChangePosition.from_message(change_log.last)
+        return change_log
 
     async def _search(
         self,

@@ -28,6 +28,8 @@ from quiesce.errors import (
 )
 from quiesce_core.base.file_locks import lock_private_directory
 from quiesce_core.daemon.child_process import ChildCommand
+from quiesce_core.server.access import CALLER
+from quiesce_core.server.daemon_certificate import ON_BEHALF_OF_VARIABLE
 
 _LOCK_FILE = "transfers.lock"
 _PREFIX = "transfer-"
@@ -145,10 +147,14 @@ class TransferProcess:
             QuiesceError: the error that the process reported, with `file_name` instead of the spooled file's name.
             TransferFailed: the process died, or could not be started.
         """
-        log_path = self._directory.path / "log"
+        log_path, caller = self._directory.path / "log", CALLER.get()
         try:
             self._child = await ChildCommand.start(
-                ["--output", "json", *arguments], directory=self._directory.path, log_path=log_path, capture_stdout=True
+                ["--output", "json", *arguments],
+                directory=self._directory.path,
+                log_path=log_path,
+                capture_stdout=True,
+                variables={ON_BEHALF_OF_VARIABLE: caller.name if caller else ""},
             )
         except OSError as error:
             raise TransferFailed(detail=f"no process could be started: {error}") from error

@@ -508,7 +508,7 @@ class Proposer:
         # Also while the change log is off: a command that is on its way may turn it on.
         if self.has_level(CHANGE_LOG_LEVEL):
             if (caller := CALLER.get()) is not None:
-                command.user = caller.name
+                command.user = caller.on_behalf_of or caller.name
             # Delayed messages make the other clocks look late. So this node's clock must agree that log time is ahead.
             if command.time_ms - clock_ms() > _MIN_CLOCK_LEAD_MS:
                 lead_ms = command.time_ms - self.calendar_ms()

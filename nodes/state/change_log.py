@@ -209,8 +209,9 @@ def _describe_definition_change(
     )
     described.published = old.importing and not new.importing
     described.former_name = "" if old.name == new.name else old.name
-    has_lost_records = any(cluster.id in dropped_clusters and not cluster.importing for cluster in old.message.clusters)
-    change.hidden = new.importing or not (has_lost_records or _get_visible_part(old) != _get_visible_part(new))
+    lost_ids = dropped_clusters & {cluster.id for cluster in old.message.clusters if not cluster.importing}
+    described.dropped_from_classes.extend(sorted({old.owners[lost].name for lost in lost_ids & old.owners.keys()}))
+    change.hidden = new.importing or not (lost_ids or _get_visible_part(old) != _get_visible_part(new))
 
 
 def _get_visible_part(schema: DatabaseSchema) -> Database:

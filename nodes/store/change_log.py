@@ -166,17 +166,17 @@ class ChangeLogView:
 
     def find_last_position(self, matches: Callable[[ChangeKey], bool]) -> ChangePosition:
         """Return the position of the last matching change, or `complete_after`. Matching changes must come first."""
-        found = self.state.complete_after
+        last_match = self.state.complete_after
         # A binary search over positions as numbers.
-        low, high = _to_number(found), _to_number(self.state.last)
+        low, high = _to_number(last_match), _to_number(self.state.last)
         while low < high:
             middle = (low + high) // 2
             key = self.find_key_after(ChangePosition(*divmod(middle, 1 << 32)))
             if key is not None and matches(key):
-                found, low = key.position, _to_number(key.position)
+                last_match, low = key.position, _to_number(key.position)
             else:
                 high = middle
-        return found
+        return last_match
 
 
 def _to_number(position: ChangePosition) -> int:

@@ -414,7 +414,13 @@ class AsyncSnapshots(AsyncCoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStu
         return [snapshot for page in pages for snapshot in page.snapshots]
 
     async def get(
-        self, snapshot_id: str, *, repository: str = "", cluster_id: str = "", at: RecoveryTarget | str | None = None
+        self,
+        snapshot_id: str,
+        *,
+        repository: str = "",
+        cluster_id: str = "",
+        at: RecoveryTarget | str | None = None,
+        with_window: bool = False,
     ) -> SnapshotDetails:
         """Return one snapshot with its manifest.
 
@@ -423,6 +429,7 @@ class AsyncSnapshots(AsyncCoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStu
             repository: the repository; empty: the coordinator's default.
             cluster_id: the name of the snapshot's cluster, its id, or the beginning of that id; empty: any cluster.
             at: return the snapshot from which this target is restored, with `point`. A text is as for `--at`.
+            with_window: also return `sole_base_end_ms`, which says what the recovery window loses with the snapshot.
 
         Raises:
             UnknownSnapshot, OutsideRecoveryWindow: there is no such snapshot, or no such target.
@@ -435,6 +442,7 @@ class AsyncSnapshots(AsyncCoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStu
             cluster_id=cluster_id,
             max_response_bytes=MESSAGE_BYTES,
             at=to_target(at),
+            with_window=with_window,
         )
         return await self._call_with_failover(lambda stub: stub.Get, request, "showing the snapshot")
 

@@ -257,17 +257,17 @@ class ServedDatabase:
 
     def get_records(self, ids: Iterable[tuple[int, int]]) -> list[record_pb2.Record]:
         """Return the records that exist, in the given order. `PointDatabase.get_records` has the details."""
-        wanted = [
+        valid_ids = [
             (cluster, position) for cluster, position in ids if 0 <= cluster < 1 << 32 and 0 <= position < 1 << 64
         ]
         # In this order, the ids of a page are in the same call.
-        distinct = sorted(set(wanted))
+        distinct = sorted(set(valid_ids))
         records = {
             (record.cluster, record.position): record
             for start in range(0, len(distinct), _IDS_PER_CALL)
             for record in self._fetch_records(distinct[start : start + _IDS_PER_CALL])
         }
-        return [records[rid] for rid in wanted if rid in records]
+        return [records[rid] for rid in valid_ids if rid in records]
 
     def _fetch_records(self, ids: Sequence[tuple[int, int]]) -> Sequence[record_pb2.Record]:
         record_ids = [record_pb2.RecordId(cluster=cluster, position=position) for cluster, position in ids]

@@ -225,6 +225,7 @@ class DefinitionChange(_message.Message):
     DROPPED_FIELD_NUMBER: _builtins.int
     PUBLISHED_FIELD_NUMBER: _builtins.int
     FORMER_NAME_FIELD_NUMBER: _builtins.int
+    DROPPED_FROM_CLASSES_FIELD_NUMBER: _builtins.int
     created: _builtins.bool
     """The database is new."""
     dropped: _builtins.bool
@@ -247,6 +248,10 @@ class DefinitionChange(_message.Message):
     def published_clusters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The record clusters that were hidden, and are in service now. Watch has not sent their records: scan them."""
 
+    @_builtins.property
+    def dropped_from_classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The classes to which `dropped_clusters` belonged, without those of hidden record clusters. Sorted."""
+
     def __init__(
         self,
         *,
@@ -257,10 +262,11 @@ class DefinitionChange(_message.Message):
         dropped: _builtins.bool = ...,
         published: _builtins.bool = ...,
         former_name: _builtins.str = ...,
+        dropped_from_classes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "definition", b"definition", "dropped", b"dropped", "dropped_clusters", b"dropped_clusters", "former_name", b"former_name", "published", b"published", "published_clusters", b"published_clusters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "definition", b"definition", "dropped", b"dropped", "dropped_clusters", b"dropped_clusters", "dropped_from_classes", b"dropped_from_classes", "former_name", b"former_name", "published", b"published", "published_clusters", b"published_clusters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

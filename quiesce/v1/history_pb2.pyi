@@ -40,6 +40,7 @@ class StatementSummary(_message.Message):
     CLASSES_FIELD_NUMBER: _builtins.int
     MORE_CLASSES_FIELD_NUMBER: _builtins.int
     CHANGES_SCHEMA_FIELD_NUMBER: _builtins.int
+    DROPS_RECORDS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     user: _builtins.str
     """Empty: the cluster has no users."""
@@ -54,6 +55,8 @@ class StatementSummary(_message.Message):
     more_classes: _builtins.int
     changes_schema: _builtins.bool
     """It has changed the definition, the name or the existence of the database."""
+    drops_records: _builtins.bool
+    """It has dropped the database, or record clusters. `classes` has their classes, but their records are not counted."""
     @_builtins.property
     def first(self) -> _change_pb2.ChangePosition:
         """Its first write and its last one. The times are Unix milliseconds."""
@@ -80,10 +83,11 @@ class StatementSummary(_message.Message):
         classes: _abc.Iterable[_builtins.str] | None = ...,
         more_classes: _builtins.int = ...,
         changes_schema: _builtins.bool = ...,
+        drops_records: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["first", b"first", "last", b"last"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes_schema", b"changes_schema", "classes", b"classes", "created", b"created", "database", b"database", "deleted", b"deleted", "first", b"first", "first_ms", b"first_ms", "id", b"id", "last", b"last", "last_ms", b"last_ms", "more_classes", b"more_classes", "updated", b"updated", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes_schema", b"changes_schema", "classes", b"classes", "created", b"created", "database", b"database", "deleted", b"deleted", "drops_records", b"drops_records", "first", b"first", "first_ms", b"first_ms", "id", b"id", "last", b"last", "last_ms", b"last_ms", "more_classes", b"more_classes", "updated", b"updated", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -398,12 +398,12 @@ class UndoSelection(_message.Message):
 
     STATEMENT_ID_FIELD_NUMBER: _builtins.int
     USER_FIELD_NUMBER: _builtins.int
-    FOUND_FIELD_NUMBER: _builtins.int
+    STATEMENT_FIELD_NUMBER: _builtins.int
     statement_id: _builtins.int
     user: _builtins.str
     """Only needed if several users have given this id to their statements."""
     @_builtins.property
-    def found(self) -> _history_pb2.StatementSummary:
+    def statement(self) -> _history_pb2.StatementSummary:
         """The coordinator sets it once for each job, and ignores it in a request."""
 
     def __init__(
@@ -411,11 +411,11 @@ class UndoSelection(_message.Message):
         *,
         statement_id: _builtins.int = ...,
         user: _builtins.str | None = ...,
-        found: _history_pb2.StatementSummary | None = ...,
+        statement: _history_pb2.StatementSummary | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_user", b"_user", "found", b"found", "user", b"user"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_user", b"_user", "statement", b"statement", "user", b"user"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_user", b"_user", "found", b"found", "statement_id", b"statement_id", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_user", b"_user", "statement", b"statement", "statement_id", b"statement_id", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__user: _TypeAlias = _typing.Literal["user"]  # noqa: Y015
     _WhichOneofArgType__user: _TypeAlias = _typing.Literal["_user", b"_user"]  # noqa: Y015

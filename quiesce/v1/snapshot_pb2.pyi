@@ -397,6 +397,7 @@ class GetSnapshotRequest(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     AT_FIELD_NUMBER: _builtins.int
+    WITH_WINDOW_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     snapshot_id: _builtins.str
     """`latest`: the newest snapshot that contains all databases of a cluster."""
@@ -406,6 +407,8 @@ class GetSnapshotRequest(_message.Message):
     """
     max_response_bytes: _builtins.int
     """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    with_window: _builtins.bool
+    """Also return `sole_base_end_ms`. This reads the recovery window, which may take seconds."""
     @_builtins.property
     def at(self) -> _recovery_target_pb2.RecoveryTarget:
         """Return the snapshot from which this target is restored. Version 0.2.0 ignores this: check `point` in the answer."""
@@ -418,10 +421,11 @@ class GetSnapshotRequest(_message.Message):
         cluster_id: _builtins.str = ...,
         max_response_bytes: _builtins.int = ...,
         at: _recovery_target_pb2.RecoveryTarget | None = ...,
+        with_window: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "cluster_id", b"cluster_id", "max_response_bytes", b"max_response_bytes", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "cluster_id", b"cluster_id", "max_response_bytes", b"max_response_bytes", "repository", b"repository", "snapshot_id", b"snapshot_id", "with_window", b"with_window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -434,8 +438,11 @@ class SnapshotDetails(_message.Message):
     SUMMARY_FIELD_NUMBER: _builtins.int
     MANIFEST_FIELD_NUMBER: _builtins.int
     POINT_FIELD_NUMBER: _builtins.int
+    SOLE_BASE_END_MS_FIELD_NUMBER: _builtins.int
     manifest: _builtins.bytes
     """The manifest, byte by byte as in the repository."""
+    sole_base_end_ms: _builtins.int
+    """Without this snapshot, the times from it up to these Unix milliseconds could not be restored. 0: there are none."""
     @_builtins.property
     def summary(self) -> Global___SnapshotSummary: ...
     @_builtins.property
@@ -448,10 +455,11 @@ class SnapshotDetails(_message.Message):
         summary: Global___SnapshotSummary | None = ...,
         manifest: _builtins.bytes = ...,
         point: _recovery_target_pb2.ResolvedTarget | None = ...,
+        sole_base_end_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["point", b"point", "summary", b"summary"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["manifest", b"manifest", "point", b"point", "summary", b"summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["manifest", b"manifest", "point", b"point", "sole_base_end_ms", b"sole_base_end_ms", "summary", b"summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

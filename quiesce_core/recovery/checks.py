@@ -94,7 +94,7 @@ class DraftChecker:
             return
         groups = list(find_strong_components(givers))
         for group in groups:
-            records = filter(None, map(self._sheet.find_wanted, group))
+            records = filter(None, map(self._sheet.find_old_record, group))
             if len(group) > BATCH_OPERATIONS or sum(len(record.body) for record in records) > BATCH_BYTES:
                 detail = f"it is one of {len(group):,} records that exchange unique keys, and do not fit into one write"
                 self._add_violation(min(group), detail)
@@ -170,8 +170,8 @@ def find_strong_components(successors: Mapping[RID, Sequence[RID]]) -> Iterator[
 
     Gabow, "Path-based depth-first search for strong and biconnected components", without recursion.
     """
-    # The place of each open node in `stack`. None: the node is in a finished component.
-    places: dict[RID, int | None] = {}
+    # The index of each open node in `stack`. None: the node is in a finished component.
+    indexes: dict[RID, int | None] = {}
     stack: list[RID] = []
     boundaries: list[int] = []
     path: list[tuple[RID | None, Iterator[RID]]] = [(None, iter(successors))]
@@ -180,16 +180,16 @@ def find_strong_components(successors: Mapping[RID, Sequence[RID]]) -> Iterator[
         successor = next(remaining, None)
         if successor is None:
             path.pop()
-            if node is not None and boundaries[-1] == places[node]:
+            if node is not None and boundaries[-1] == indexes[node]:
                 component = stack[boundaries.pop() :]
                 del stack[-len(component) :]
-                places.update(dict.fromkeys(component))
+                indexes.update(dict.fromkeys(component))
                 yield component
-        elif successor not in places:
-            places[successor] = len(stack)
+        elif successor not in indexes:
+            indexes[successor] = len(stack)
             boundaries.append(len(stack))
             stack.append(successor)
             path.append((successor, iter(successors.get(successor, ()))))
-        elif (place := places[successor]) is not None:
-            while boundaries[-1] > place:
+        elif (index := indexes[successor]) is not None:
+            while boundaries[-1] > index:
                 boundaries.pop()

@@ -23,7 +23,7 @@ from quiesce.errors import (
 )
 from quiesce.limits import HISTORY_ENTRIES
 from quiesce.records import RID, Record, RecordKind
-from quiesce.records.changes import ChangePosition, format_statement_id
+from quiesce.records.changes import format_statement_id
 from quiesce.text import format_time
 from quiesce.v1.change_pb2 import Change, ClusterChange
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, RecordVersion, StatementSummary
@@ -39,7 +39,12 @@ from quiesce_core.repository.archive_history import (
     list_statements,
     read_record_changes,
 )
-from quiesce_core.repository.archive_outline import ArchiveOutline, compute_window, get_snapshot_position
+from quiesce_core.repository.archive_outline import (
+    ArchiveOutline,
+    SnapshotPeriod,
+    compute_window,
+    get_snapshot_position,
+)
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.repository.repository import Repository
 from quiesce_core.snapshot.history import select_cluster_snapshots
@@ -116,23 +121,21 @@ def read_history(archive: Archive, request: GetHistoryRequest, search_s: float =
         request.until_ms or None,
         request.min_records,
     )
-    # Each snapshot, with the position up to which the changes follow it.
-    periods = [
-        period
-        for part in window.ranges
-        for period in zip(part.snapshots, [*map(get_snapshot_position, part.snapshots[1:]), part.end], strict=True)
-    ]
+    periods = window.list_periods()
+    snapshots = [period.snapshot for period in periods]
     if request.HasField("record"):
-        database_id = _find_database_id(archive, request, [snapshot for snapshot, _ in periods])
+        database_id = _find_database_id(archive, request, snapshots)
         versions = list(islice(_iterate_versions(archive, request, database_id, periods, limit + 1), limit + 1))
         response.versions.extend(versions[:limit])
         response.more = len(versions) > limit
+        if not window.ranges or window.ranges[-1].end < window.outline.ranges[-1].until:
+            response.warnings.append("The newest versions may be missing, because their snapshot is not finished.")
     elif statements := list_statements(archive, selection, limit + 1, is_time_over):
         response.statements.extend(map(summarize_statement, statements[:limit]))
         response.more = len(statements) > limit
     else:
         # A misspelt name must not look like a quiet database.
-        _find_database_id(archive, GetHistoryRequest(database=request.database), [snapshot for snapshot, _ in periods])
+        _find_database_id(archive, GetHistoryRequest(database=request.database), snapshots)
     return response
 
 
@@ -175,6 +178,7 @@ def summarize_statement(statement: ArchivedStatement) -> StatementSummary:
         classes=names[:_NAMED_CLASSES],
         more_classes=len(names[_NAMED_CLASSES:]),
         changes_schema=statement.changes_schema,
+        drops_records=statement.drops_records,
     )
 
 
@@ -235,7 +239,7 @@ def _iterate_versions(
     archive: Archive,
     request: GetHistoryRequest,
     database_id: int,
-    periods: list[tuple[Manifest, ChangePosition]],
+    periods: list[SnapshotPeriod],
     limit: int,
 ) -> Iterator[RecordVersion]:
     """Yield the selected versions of a record, the newest first. It reads only the periods that it needs."""
@@ -245,7 +249,7 @@ def _iterate_versions(
         return is_in_time and request.user in ("", version.user)
 
     rid = RID.from_proto(request.record)
-    for index, (snapshot, until) in reversed(list(enumerate(periods))):
+    for snapshot, until, _, is_first in reversed(periods):
         position = get_snapshot_position(snapshot)
         if 0 < request.until_ms < snapshot.log_position.time_ms:
             continue
@@ -254,10 +258,9 @@ def _iterate_versions(
         yield from reversed(deque(filter(is_selected, _follow_record(rid, record, changes)), maxlen=limit))
         if snapshot.log_position.time_ms < request.since_ms:
             return
-        is_after_gap = not index or periods[index - 1][1] != position
-        if record is not None and is_after_gap and not request.user:
-            found = RecordVersion(position=position.to_message(), time_ms=snapshot.log_position.time_ms)
-            yield _describe_version(found, RecordVersion.EVENT_FOUND, None, record)
+        if record is not None and is_first and not request.user:
+            message = RecordVersion(position=position.to_message(), time_ms=snapshot.log_position.time_ms)
+            yield _describe_version(message, RecordVersion.EVENT_FOUND, None, record)
 
 
 def _read_snapshot_record(repository: Repository, snapshot: Manifest, database_id: int, rid: RID) -> Record | None:

@@ -1,7 +1,7 @@
 """Recovers a part of a database into the running cluster, under the old record ids. It never deletes a record.
 
 1. `part_schema.py` proves that the snapshot is an earlier state of the live database.
-2. `selection.py` reads the wanted records into a worksheet.
+2. `selection.py` reads the old records into a worksheet.
 3. `writer.py` drafts the changes with the rules of `planning.py`, and `checks.py` checks them. A dry run ends here.
 4. Dropped classes are created. Then `writer.py` writes the changes, in one write if they fit.
 
@@ -55,7 +55,7 @@ from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.checks import DraftChecker
 from quiesce_core.recovery.fields import FieldDifference, add_field_changes, compare_fields
 from quiesce_core.recovery.hidden import get_target
-from quiesce_core.recovery.planning import PlannedChange, PlanRules, WantedRecord
+from quiesce_core.recovery.planning import PlannedChange, PlanRules, RecordTask
 from quiesce_core.recovery.selection import PartSelector, check_selection
 from quiesce_core.recovery.vertices import GraphSchema, list_link_targets
 from quiesce_core.recovery.worksheet import Worksheet, batch_items, open_worksheet
@@ -138,7 +138,7 @@ class PartRecovery:
         self._live = live
         self._sheet = sheet
         self.graph = GraphSchema(old, live.schema)
-        self._rules = PlanRules(self.graph, request.on_conflict, sheet.find_wanted)
+        self._rules = PlanRules(self.graph, request.on_conflict, sheet.find_old_record)
         self._writer = PartWriter(live, sheet, self._rules, attempt, version_jump=version_jump)
         self._schema_changes: list[SchemaChange] = []
         self._is_atomic = True
@@ -149,7 +149,7 @@ class PartRecovery:
         selector = PartSelector(source, self._live, self._sheet, self._rules, self._attempt)
         await selector.select_records(self._request.selection)
         await selector.add_related_records(self._request.selection.with_links)
-        problem = part_schema.find_owner_problem(self._old, self._live.schema, self._sheet.list_wanted_clusters())
+        problem = part_schema.find_owner_problem(self._old, self._live.schema, self._sheet.list_task_clusters())
         _refuse_other_database(self._request, problem)
 
     async def apply_tasks(self) -> RecoveryReport:
@@ -180,7 +180,7 @@ class PartRecovery:
         checker = DraftChecker(self._live, sheet, schema, self._attempt)
         await checker.check_changes()
         # One large write never succeeds while clients change its records. So an undo is as atomic as its statement.
-        statement = self._request.undo.found
+        statement = self._request.undo.statement
         may_be_atomic = statement.first == statement.last and checker.key_bytes <= MAX_INDEX_KEY_BYTES
         self._is_atomic = may_be_atomic and await self._writer.fits_one_write()
         if not self._is_atomic:
@@ -234,7 +234,7 @@ class PartRecovery:
                 if (task := self._sheet.find_task(rid)) is not None:
                     add_field_changes(messages[rid], self._list_differences(current, task))
 
-    def _list_differences(self, current: Record, task: WantedRecord) -> list[FieldDifference]:
+    def _list_differences(self, current: Record, task: RecordTask) -> list[FieldDifference]:
         if task.reversal is None:
             return self.graph.list_differences(current, task.record)
         return list(compare_fields(current, task.record, task.reversal.field_writers))
@@ -269,7 +269,7 @@ class PartRecovery:
         count = self._sheet.count_action
         class_names = [change.create_class.name for change in self._schema_changes if change.HasField("create_class")]
         return PartReport(
-            selected=self._sheet.count_wanted(only_selected=True),
+            selected=self._sheet.count_record_tasks(only_selected=True),
             put_back=count(RECORD_ACTION_PUT_BACK),
             overwritten=count(RECORD_ACTION_OVERWRITE),
             relinked=count(RECORD_ACTION_RELINK),

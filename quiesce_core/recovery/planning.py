@@ -1,4 +1,4 @@
-"""Decides what one write of a recovery changes. Pure: wanted and live records in, changes out.
+"""Decides what one write of a recovery changes. Pure: old and live records in, changes out.
 
 The rules:
 
@@ -63,7 +63,7 @@ class Reversal(NamedTuple):
     record_writer: int = 0
 
 
-class WantedRecord(NamedTuple):
+class RecordTask(NamedTuple):
     """A record as it was. If it is not `selected`, an edge or a link brings it, and only if it is missing.
 
     With a `reversal`, only some of its fields come back. Or it is deleted, and `record` is as the statement left it.
@@ -79,7 +79,7 @@ class WantedRecord(NamedTuple):
         return self.reversal is not None and self.reversal.after is None
 
 
-class WantedLink(NamedTuple):
+class LinkTask(NamedTuple):
     """A link that a bag had `times` times: to an edge that still exists, or to the other end of a lightweight edge.
 
     The bag gets the link at least so often. With `at_most`, it loses the further ones.
@@ -92,11 +92,11 @@ class WantedLink(NamedTuple):
     at_most: bool = False
 
 
-PartTask = WantedRecord | WantedLink
+PartTask = RecordTask | LinkTask
 
 
 class PlannedChange(NamedTuple):
-    """A record to write. `before` is None if it is missing. Then `after` has the version of the wanted record.
+    """A record to write. `before` is None if it is missing. Then `after` has the version of the old record.
 
     `after` is None if the record is deleted.
     """
@@ -134,11 +134,11 @@ class WritePlan:
 
 @dataclass(frozen=True, slots=True)
 class PlanRules:
-    """What all writes of a recovery have in common. `find_wanted` returns a wanted record by its id, or None."""
+    """What all writes of a recovery have in common. `find_old_record` returns the record of a task, or None."""
 
     graph: GraphSchema
     on_conflict: OnConflict.ValueType
-    find_wanted: Callable[[RID], Record | None]
+    find_old_record: Callable[[RID], Record | None]
 
 
 def list_ids_to_read(tasks: Iterable[PartTask], live: Mapping[RID, Record], rules: PlanRules) -> set[RID]:
@@ -146,7 +146,7 @@ def list_ids_to_read(tasks: Iterable[PartTask], live: Mapping[RID, Record], rule
     graph = rules.graph
 
     def iterate_ids(task: PartTask) -> Iterator[RID]:
-        if isinstance(task, WantedLink):
+        if isinstance(task, LinkTask):
             rid = task.target
             yield task.vertex
         else:
@@ -156,7 +156,7 @@ def list_ids_to_read(tasks: Iterable[PartTask], live: Mapping[RID, Record], rule
         # A task attaches an edge to both ends, so its effect must not depend on what other tasks read.
         if (current := live.get(rid)) is not None:
             yield from graph.find_ends(current).values()
-            if isinstance(task, WantedRecord) and task.deletes and rules.on_conflict == ON_CONFLICT_OVERWRITE:
+            if isinstance(task, RecordTask) and task.deletes and rules.on_conflict == ON_CONFLICT_OVERWRITE:
                 for bag in MutableVertex(current, graph).bags.values() if graph.is_vertex(current) else ():
                     yield from bag
                     yield from (end for link in bag if link in live for end in graph.find_ends(live[link]).values())
@@ -173,7 +173,7 @@ def plan_write(tasks: Sequence[PartTask], live: Mapping[RID, Record], rules: Pla
     return planner.finish()
 
 
-def _list_sides(link: WantedLink) -> list[tuple[RID, str, RID]]:
+def _list_sides(link: LinkTask) -> list[tuple[RID, str, RID]]:
     """Return the vertex, the bag and the listed record for both ends of a lightweight edge."""
     direction, _, label = link.bag.partition("_")
     return [link[:3], (link.target, f"{OPPOSITE_DIRECTIONS[direction]}_{label}", link.vertex)]
@@ -194,12 +194,12 @@ class _WritePlanner:
         # The state after the tasks so far. The bags of a vertex are in `_vertices`, after their first use.
         self._records = dict(live)
         self._vertices: dict[RID, MutableVertex | None] = {}
-        self._wanted_vertices: dict[RID, MutableVertex | None] = {}
+        self._old_vertices: dict[RID, MutableVertex | None] = {}
         self._actions: dict[RID, RecordAction.ValueType] = {}
         self._expected: set[RID] = set()
 
     def run_task(self, task: PartTask) -> bool:
-        if isinstance(task, WantedLink):
+        if isinstance(task, LinkTask):
             return self._remove_link(task) if task.at_most else self._recover_link(task)
         if task.reversal is None:
             return self._recover_record(task)
@@ -211,17 +211,15 @@ class _WritePlanner:
         after, writers = replace(task.record, body=task.reversal.after), task.reversal.field_writers
         return bool(writers) and self._revert_fields(current, task.record, after, writers)
 
-    def _recover_record(self, task: WantedRecord) -> bool:
-        wanted, graph = task.record, self._graph
-        current = self._records.get(wanted.rid)
-        if current is not None and not (task.selected and graph.list_differences(current, wanted)):
+    def _recover_record(self, task: RecordTask) -> bool:
+        old, graph = task.record, self._graph
+        current = self._records.get(old.rid)
+        if current is not None and not (task.selected and graph.list_differences(current, old)):
             return self._attach_edge(current)
         if current is not None and self._rules.on_conflict != ON_CONFLICT_OVERWRITE:
             is_skipped = self._rules.on_conflict == ON_CONFLICT_SKIP
-            return self._add_note(wanted.rid, RECORD_ACTION_SKIP if is_skipped else RECORD_ACTION_CONFLICT)
-        return self._store_record(
-            current, wanted, RECORD_ACTION_PUT_BACK if current is None else RECORD_ACTION_OVERWRITE
-        )
+            return self._add_note(old.rid, RECORD_ACTION_SKIP if is_skipped else RECORD_ACTION_CONFLICT)
+        return self._store_record(current, old, RECORD_ACTION_PUT_BACK if current is None else RECORD_ACTION_OVERWRITE)
 
     def _revert_fields(self, current: Record, before: Record, after: Record, writers: Mapping[str, int]) -> bool:
         # A field that holds edges now is never replaced. A field that has its old value needs nothing.
@@ -251,7 +249,7 @@ class _WritePlanner:
             if edge is not None and current.rid in self._graph.find_ends(edge).values():
                 self._delete_record(edge)
             else:
-                self._remove_link(WantedLink(current.rid, bag, target, 0))
+                self._remove_link(LinkTask(current.rid, bag, target, 0))
         self._delete_record(current)
         return True
 
@@ -267,23 +265,23 @@ class _WritePlanner:
         self._vertices.pop(record.rid, None)
         self._actions[record.rid] = RECORD_ACTION_DELETE
 
-    def _store_record(self, current: Record | None, wanted: Record, action: RecordAction.ValueType) -> bool:
+    def _store_record(self, current: Record | None, old: Record, action: RecordAction.ValueType) -> bool:
         graph = self._graph
-        if obstacle := self._find_obstacle(wanted):
-            return self._add_note(wanted.rid, RECORD_ACTION_OMIT, obstacle)
+        if obstacle := self._find_obstacle(old):
+            return self._add_note(old.rid, RECORD_ACTION_OMIT, obstacle)
         if current is not None:
-            self._detach_edge(current, graph.find_ends(wanted))
-        if graph.is_vertex(wanted):
-            vertex = MutableVertex(wanted, graph)
-            vertex.replace_bags(self._get_vertex(wanted.rid))
-            self._vertices[wanted.rid] = vertex
-        self._records[wanted.rid] = wanted
-        self._actions[wanted.rid] = action
-        self._attach_edge(wanted)
-        self._expected.update(graph.find_ends(wanted).values())
+            self._detach_edge(current, graph.find_ends(old))
+        if graph.is_vertex(old):
+            vertex = MutableVertex(old, graph)
+            vertex.replace_bags(self._get_vertex(old.rid))
+            self._vertices[old.rid] = vertex
+        self._records[old.rid] = old
+        self._actions[old.rid] = action
+        self._attach_edge(old)
+        self._expected.update(graph.find_ends(old).values())
         return True
 
-    def _recover_link(self, link: WantedLink) -> bool:
+    def _recover_link(self, link: LinkTask) -> bool:
         if link.vertex not in self._records:
             return False
         target = self._records.get(link.target)
@@ -305,7 +303,7 @@ class _WritePlanner:
             self._expected.update((link.vertex, link.target))
         return any(changes)
 
-    def _remove_link(self, link: WantedLink) -> bool:
+    def _remove_link(self, link: LinkTask) -> bool:
         target = self._records.get(link.target)
         # The end of an edge must list it.
         is_end = target is not None and self._graph.find_ends(target).get(link.bag.partition("_")[0]) == link.vertex
@@ -323,7 +321,7 @@ class _WritePlanner:
         for rid, action in self._actions.items():
             before, after = self._live.get(rid), self._records.get(rid)
             if after is not None and (vertex := self._vertices.get(rid)) is not None:
-                after = replace(after, body=vertex.encode(self._get_wanted_vertex(rid)))
+                after = replace(after, body=vertex.encode(self._get_old_vertex(rid)))
             if before is not None or after is not None:
                 self.plan.changes.append(PlannedChange(rid, action, before, after))
         self.plan.expected = [self._live[rid] for rid in sorted(self._expected - self._actions.keys())]
@@ -363,8 +361,8 @@ class _WritePlanner:
 
     def _choose_bag(self, edge: RID, direction: str, end: RID) -> str:
         """Return the bag that named an edge, if that is known. Otherwise return the one that CREATE EDGE uses."""
-        wanted_end = self._get_wanted_vertex(end)
-        bag = None if wanted_end is None else wanted_end.find_bag(direction, edge)
+        old_end = self._get_old_vertex(end)
+        bag = None if old_end is None else old_end.find_bag(direction, edge)
         return bag or f"{direction}_{self._graph.edge_labels[edge.cluster]}"
 
     def _add_links(self, rid: RID, bag: str, target: RID, times: int) -> bool:
@@ -381,10 +379,10 @@ class _WritePlanner:
             self._vertices[rid] = self._decode_vertex(self._records.get(rid))
         return self._vertices[rid]
 
-    def _get_wanted_vertex(self, rid: RID) -> MutableVertex | None:
-        if rid not in self._wanted_vertices:
-            self._wanted_vertices[rid] = self._decode_vertex(self._rules.find_wanted(rid))
-        return self._wanted_vertices[rid]
+    def _get_old_vertex(self, rid: RID) -> MutableVertex | None:
+        if rid not in self._old_vertices:
+            self._old_vertices[rid] = self._decode_vertex(self._rules.find_old_record(rid))
+        return self._old_vertices[rid]
 
     def _decode_vertex(self, record: Record | None) -> MutableVertex | None:
         return MutableVertex(record, self._graph) if record is not None and self._graph.is_vertex(record) else None

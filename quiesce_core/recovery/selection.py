@@ -21,7 +21,7 @@ from quiesce.v1 import record_pb2
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.recovery_pb2 import ON_CONFLICT_OVERWRITE, RecoverySelection
 from quiesce_core.recovery.attempt import RecoveryAttempt
-from quiesce_core.recovery.planning import PlanRules, Stage, WantedLink, WantedRecord
+from quiesce_core.recovery.planning import LinkTask, PlanRules, RecordTask, Stage
 from quiesce_core.recovery.vertices import MutableVertex, is_record_id, list_link_targets
 from quiesce_core.recovery.worksheet import Worksheet, batch_items
 from quiesce_core.recovery.writer import LiveDatabase
@@ -73,7 +73,7 @@ class ReportingDatabase:
 
 
 class PartSelector:
-    """Fills a worksheet with wanted records and links."""
+    """Fills a worksheet with the tasks for records and links."""
 
     def __init__(
         self, source: PointDatabase, live: LiveDatabase, sheet: Worksheet, rules: PlanRules, attempt: RecoveryAttempt
@@ -85,7 +85,7 @@ class PartSelector:
         self._rules = rules
         self._graph = rules.graph
         self._attempt = attempt
-        # The record clusters whose wanted vertices may have lost the links to their newer edges.
+        # The record clusters whose recovered vertices may have lost the links to their newer edges.
         self._unlinked_clusters: set[int] = set()
 
     async def select_records(self, selection: RecoverySelection) -> None:
@@ -105,26 +105,26 @@ class PartSelector:
                 await self._request_matches(name, selection.where)
         await self._load_requested_records()
         for rid in named_ids:
-            if self._sheet.find_wanted(rid) is None:
+            if self._sheet.find_old_record(rid) is None:
                 raise NotInSnapshot(database=self._schema.name, item=f"record {rid}")
         if not selection.where:
             clusters = {cluster for name in selection.classes for cluster in self._schema.list_class_clusters(name)}
             # An interrupted recovery may have put back the vertices of a class, but not yet their links.
             self._unlinked_clusters |= clusters & self._graph.vertex_clusters
             async for records in self._read_pages(lambda page: page.cluster in clusters):
-                self._sheet.add_wanted_records(
-                    (WantedRecord(record, selected=True), 0, self._choose_stage(record)) for record in records
+                self._sheet.add_record_tasks(
+                    (RecordTask(record, selected=True), 0, self._choose_stage(record)) for record in records
                 )
 
     async def add_related_records(self, link_depth: int) -> None:
-        """Add the edges of the wanted vertices, and missing records that are at most `link_depth` links away.
+        """Add the edges of the recovered vertices, and missing records that are at most `link_depth` links away.
 
         An edge does not count as a link. So depth 1 reaches the other end.
         """
         for depth in range(link_depth + 1):
             has_records = False
             for stage in (Stage.RECORDS, Stage.EDGES):
-                for batch in self._sheet.read_wanted_records(depth, stage):
+                for batch in self._sheet.read_record_tasks(depth, stage):
                     has_records = True
                     self._attempt.report_progress("select")
                     await self._request_related_records(batch, depth, follow_links=depth < link_depth)
@@ -144,14 +144,14 @@ class PartSelector:
             self._sheet.request_records(batch, 0, selected=True)
 
     async def _load_requested_records(self) -> None:
-        """Make wanted records of the requested ones that the snapshot has."""
+        """Make tasks of the requested records that the snapshot has."""
         pages = self._sheet.list_requested_pages()
         if not pages:
             return
         async for records in self._read_pages(lambda page: (page.cluster, page.page) in pages):
             requests = self._sheet.find_requests(records[0].rid, records[-1].rid)
-            self._sheet.add_wanted_records(
-                (WantedRecord(record, request[1]), request[0], self._choose_stage(record))
+            self._sheet.add_record_tasks(
+                (RecordTask(record, request[1]), request[0], self._choose_stage(record))
                 for record in records
                 if (request := requests.get(record.rid)) is not None
             )
@@ -164,7 +164,7 @@ class PartSelector:
         async for records in iterate_in_thread(self._source.read_pages(pages)):
             yield list(map(Record.from_proto, records))
 
-    async def _request_related_records(self, batch: list[WantedRecord], depth: int, *, follow_links: bool) -> None:
+    async def _request_related_records(self, batch: list[RecordTask], depth: int, *, follow_links: bool) -> None:
         records = {record.rid: record for record, _, _ in batch if follow_links or self._graph.is_vertex(record)}
         bags = {
             rid: MutableVertex(record, self._graph).bags
@@ -191,7 +191,7 @@ class PartSelector:
         missing_edges = await self._live.find_missing(link.target for link in links if self._graph.is_edge(link.target))
         self._sheet.request_records(missing_edges, depth)
         # A missing edge adds itself to the bags of its ends.
-        self._sheet.add_wanted_links(
+        self._sheet.add_link_tasks(
             link for link in links if link.target not in missing_edges and link[:3] not in present_links
         )
         if follow_links:
@@ -199,7 +199,7 @@ class PartSelector:
             self._sheet.request_records(await self._live.find_missing(targets), depth + 1)
 
     async def _add_newer_edges(self) -> None:
-        """Let wanted vertices name the edges that they got after the snapshot. DROP and TRUNCATE leave these edges."""
+        """Let recovered vertices name the edges that they got after the snapshot. DROP and TRUNCATE leave those."""
         live = self._live.schema
         clusters = self._unlinked_clusters
         for cluster in sorted(self._graph.edge_labels.keys() & live.clusters.keys()) if clusters else ():
@@ -209,15 +209,17 @@ class PartSelector:
             async with contextlib.aclosing(scan):
                 async for edge in scan:
                     self._attempt.report_progress("select")
-                    self._sheet.add_wanted_links(
-                        WantedLink(end, f"{direction}_{self._graph.edge_labels[cluster]}", edge.rid, 1)
+                    self._sheet.add_link_tasks(
+                        LinkTask(end, f"{direction}_{self._graph.edge_labels[cluster]}", edge.rid, 1)
                         for direction, end in self._graph.find_ends(edge).items()
-                        if end.cluster in clusters and is_record_id(end) and self._sheet.find_wanted(end) is not None
+                        if end.cluster in clusters
+                        and is_record_id(end)
+                        and self._sheet.find_old_record(end) is not None
                     )
 
 
-def _list_links(vertex: RID, bags: dict[str, Counter[RID]]) -> Iterator[WantedLink]:
-    return (WantedLink(vertex, name, target, times) for name, bag in bags.items() for target, times in bag.items())
+def _list_links(vertex: RID, bags: dict[str, Counter[RID]]) -> Iterator[LinkTask]:
+    return (LinkTask(vertex, name, target, times) for name, bag in bags.items() for target, times in bag.items())
 
 
 async def iterate_in_thread(items: Iterator[Item]) -> AsyncGenerator[Item]:

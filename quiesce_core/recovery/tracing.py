@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from quiesce.records import RID, Record
 from quiesce_core.recovery.fields import compare_fields, copy_fields
-from quiesce_core.recovery.planning import Reversal, WantedLink, WantedRecord
+from quiesce_core.recovery.planning import LinkTask, RecordTask, Reversal
 from quiesce_core.recovery.vertices import GraphSchema, MutableVertex
 
 # The id of an undo ends with so many bits that depend on the undone statement. The others depend on the job.
@@ -57,13 +57,15 @@ class RecordTrace:
     field_writers: dict[str, list[int]] = field(default_factory=dict)
     # The statements that have written the record since, in any field.
     record_writers: list[int] = field(default_factory=list)
+    # One of these has deleted the record, and the record is still missing.
+    is_deleted_since: bool = False
     # The links that the statement has added to bags (above 0) or removed, and how often each would be there without it.
     link_changes: dict[BagLink, int] = field(default_factory=dict)
     link_counts: dict[BagLink, int] = field(default_factory=dict)
 
     def add_own_version(self, version: Record | None, statement_id: int, graph: GraphSchema) -> None:
         """Add a version that the statement has written. None: it has deleted the record."""
-        previous, self.current = self.current, version
+        previous, self.current, self.is_deleted_since = self.current, version, False
         if is_first := not self.family:
             self.family, self.before, self.after = [statement_id], previous, version
         old_links, new_links = _count_links(previous, graph), _count_links(version, graph)
@@ -88,13 +90,14 @@ class RecordTrace:
 
     def add_other_version(self, version: Record | None, statement_id: int, graph: GraphSchema) -> None:
         """Add a version that another statement has written. None: it has deleted the record."""
-        previous, self.current = self.current, version
+        previous, self.current, self.is_deleted_since = self.current, version, False
         if not self.family or statement_id in self.family[1:]:
             return
         if any(is_undo_of(statement_id, member) for member in self.family):
             self.family.append(statement_id)
             return
         _note_writer(self.record_writers, statement_id)
+        self.is_deleted_since = version is None
         if self.field_writers:
             for difference in compare_fields(previous, version, self.field_writers):
                 _note_writer(self.field_writers[difference.name], statement_id)
@@ -103,20 +106,22 @@ class RecordTrace:
             for link, count in self.link_counts.items():
                 self.link_counts[link] = max(0, count + new_links[link] - old_links[link])
 
-    def build_record_task(self) -> WantedRecord | None:
+    def build_record_task(self) -> RecordTask | None:
         """Return the task that undoes the statement in this record, apart from its bags. None: there is none."""
         if self.after is None:
-            return None if self.before is None else WantedRecord(self.before, selected=True)
+            # The record has come back before, and was deleted again on purpose. That is later work.
+            stays_deleted = self.is_deleted_since and find_writer(self.record_writers)
+            return None if self.before is None or stays_deleted else RecordTask(self.before, selected=True)
         if self.before is None:
-            return WantedRecord(self.after, True, Reversal(None, {}, find_writer(self.record_writers)))
+            return RecordTask(self.after, True, Reversal(None, {}, find_writer(self.record_writers)))
         # Also without fields: the old bags of a vertex tell the names and the order for its edges.
         writers = {name: find_writer(writers) for name, writers in self.field_writers.items()}
-        return WantedRecord(self.before, True, Reversal(self.after.body if writers else b"", writers))
+        return RecordTask(self.before, True, Reversal(self.after.body if writers else b"", writers))
 
-    def build_link_tasks(self, rid: RID) -> list[WantedLink]:
+    def build_link_tasks(self, rid: RID) -> list[LinkTask]:
         """Return the tasks that undo the statement in the bags of this record."""
         return [
-            WantedLink(rid, *link, self.link_counts[link], at_most=change > 0)
+            LinkTask(rid, *link, self.link_counts[link], at_most=change > 0)
             for link, change in self.link_changes.items()
             if change > 0 or (change < 0 and self.link_counts[link])
         ]

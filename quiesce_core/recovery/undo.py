@@ -49,7 +49,7 @@ async def undo_statement(
         RecordsConflict, RecordsViolateSchema, RecoveryContended, FailedAfterChange: as in `recover_part`.
     """
     tracer = _StatementTracer(point, request, attempt)
-    if request.undo.found.changes_schema:
+    if request.undo.statement.changes_schema:
         raise await asyncio.to_thread(tracer.explain_schema_change)
     source = await asyncio.to_thread(point.open_database, request.database)
     old = DatabaseSchema(build_visible_definition(source))
@@ -78,7 +78,7 @@ class _StatementTracer:
     def __init__(self, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt) -> None:
         self._point = point
         self._attempt = attempt
-        self._statement = request.undo.found
+        self._statement = request.undo.statement
         self._before = ChangePosition.from_message(self._statement.first).previous()
         self._last = ChangePosition.from_message(self._statement.last)
         self._archive = ObservedArchive(
@@ -186,8 +186,8 @@ def _add_tasks(sheet: Worksheet, graph: GraphSchema, live: DatabaseSchema, attem
             sheet.add_notes([] if task.deletes else [PlanNote(rid, RECORD_ACTION_OMIT, "its class was dropped since")])
             continue
         stage = Stage.EDGES if graph.is_edge(rid) else Stage.RECORDS
-        sheet.add_wanted_records([(task, 0, Stage.VERTEX_DELETIONS if task.deletes and trace.link_changes else stage)])
-        sheet.add_wanted_links(trace.build_link_tasks(rid))
+        sheet.add_record_tasks([(task, 0, Stage.VERTEX_DELETIONS if task.deletes and trace.link_changes else stage)])
+        sheet.add_link_tasks(trace.build_link_tasks(rid))
     return written_since
 
 

@@ -21,7 +21,7 @@ from quiesce.limits import RECOVERY_STEP_BYTES, RECOVERY_STEP_RECORDS
 from quiesce.records import RID, Record, RecordKind
 from quiesce.text import format_size
 from quiesce.v1.recovery_pb2 import RecordAction
-from quiesce_core.recovery.planning import PartTask, PlannedChange, PlanNote, Stage, WantedLink, WantedRecord, WritePlan
+from quiesce_core.recovery.planning import LinkTask, PartTask, PlannedChange, PlanNote, RecordTask, Stage, WritePlan
 from quiesce_core.recovery.tracing import RecordTrace
 from quiesce_core.snapshot.pages import PAGE_POSITIONS
 
@@ -36,12 +36,12 @@ PRAGMA temp_store = FILE;
 PRAGMA cache_size = -32768;
 -- Records that must be read from the recovery point. `depth` counts the links from the selection to them.
 CREATE TABLE requested (id BLOB PRIMARY KEY, depth, selected) WITHOUT ROWID;
-CREATE TABLE wanted (id BLOB PRIMARY KEY, version, kind, body, selected, reversal, depth, stage);
-CREATE INDEX wanted_by_depth ON wanted (stage, depth, id);
+CREATE TABLE record_tasks (id BLOB PRIMARY KEY, version, kind, body, selected, reversal, depth, stage);
+CREATE INDEX record_tasks_by_depth ON record_tasks (stage, depth, id);
 CREATE TABLE links (vertex, bag, target, times, at_most, needed, PRIMARY KEY (vertex, bag, target)) WITHOUT ROWID;
 -- For an undo: the history of each record that the statement has written.
 CREATE TABLE traces (id BLOB PRIMARY KEY, trace);
--- The wanted records that need a write. Those with the same `turn` above 0 need the same write.
+-- The old records that need a write. Those with the same `turn` above 0 need the same write.
 CREATE TABLE needed (id BLOB PRIMARY KEY, stage, turn) WITHOUT ROWID;
 CREATE INDEX needed_in_order ON needed (stage, turn, id);
 -- A record that is deleted has no body.
@@ -83,9 +83,9 @@ class Worksheet:
     # --- the records to read
 
     def request_records(self, ids: Iterable[RID], depth: int, *, selected: bool = False) -> None:
-        """Note records to read from the recovery point, unless they are wanted already."""
+        """Note records to read from the recovery point, unless they have tasks already."""
         self._execute_many(
-            "INSERT INTO requested SELECT ?1, ?2, ?3 WHERE NOT EXISTS (SELECT 1 FROM wanted WHERE id = ?1)"
+            "INSERT INTO requested SELECT ?1, ?2, ?3 WHERE NOT EXISTS (SELECT 1 FROM record_tasks WHERE id = ?1)"
             " ON CONFLICT (id) DO UPDATE SET depth = min(depth, excluded.depth)",
             ((_ID.pack(*rid), depth, selected) for rid in ids),
         )
@@ -122,43 +122,47 @@ class Worksheet:
 
     # --- tasks
 
-    def add_wanted_records(self, records: Iterable[tuple[WantedRecord, int, Stage]]) -> None:
+    def add_record_tasks(self, records: Iterable[tuple[RecordTask, int, Stage]]) -> None:
         """Add records, each with its depth and its stage."""
         self._execute_many(
-            "INSERT OR IGNORE INTO wanted VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
+            "INSERT OR IGNORE INTO record_tasks VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
             (
                 (*_pack_record(record), selected, reversal and pickle.dumps(reversal), depth, int(stage))
                 for (record, selected, reversal), depth, stage in records
             ),
         )
 
-    def add_wanted_links(self, links: Iterable[WantedLink]) -> None:
+    def add_link_tasks(self, links: Iterable[LinkTask]) -> None:
         """Add links of bags."""
         rows = ((*_pack_link(link), link.times, link.at_most) for link in links)
         self._execute_many("INSERT OR IGNORE INTO links VALUES (?, ?, ?, ?, ?, 0)", rows)
 
-    def find_wanted(self, rid: RID) -> Record | None:
-        """Return a wanted record."""
-        row = self._execute("SELECT id, version, kind, body FROM wanted WHERE id = ?", (_ID.pack(*rid),)).fetchone()
+    def find_old_record(self, rid: RID) -> Record | None:
+        """Return the old state of a record."""
+        row = self._execute(
+            "SELECT id, version, kind, body FROM record_tasks WHERE id = ?", (_ID.pack(*rid),)
+        ).fetchone()
         return None if row is None else _unpack_record(*row)
 
-    def find_task(self, rid: RID) -> WantedRecord | None:
+    def find_task(self, rid: RID) -> RecordTask | None:
         """Return the task for a record."""
-        row = self._execute("SELECT * FROM wanted WHERE id = ?", (_ID.pack(*rid),)).fetchone()
-        return None if row is None else _unpack_wanted(row)
+        row = self._execute("SELECT * FROM record_tasks WHERE id = ?", (_ID.pack(*rid),)).fetchone()
+        return None if row is None else _unpack_record_task(row)
 
-    def count_wanted(self, *, only_selected: bool = False) -> int:
-        """Return the number of wanted records."""
-        return self._count("SELECT count(*) FROM wanted WHERE selected >= ?", only_selected)
+    def count_record_tasks(self, *, only_selected: bool = False) -> int:
+        """Return the number of record tasks."""
+        return self._count("SELECT count(*) FROM record_tasks WHERE selected >= ?", only_selected)
 
-    def list_wanted_clusters(self) -> set[int]:
-        """Return the record clusters with wanted records."""
-        return {int.from_bytes(key) for (key,) in self._execute("SELECT DISTINCT substr(id, 1, 2) FROM wanted")}
+    def list_task_clusters(self) -> set[int]:
+        """Return the record clusters with record tasks."""
+        return {int.from_bytes(key) for (key,) in self._execute("SELECT DISTINCT substr(id, 1, 2) FROM record_tasks")}
 
-    def read_wanted_records(self, depth: int, stage: Stage) -> Iterator[list[WantedRecord]]:
-        """Yield the wanted records of one depth and stage in batches."""
-        rows = self._execute("SELECT * FROM wanted WHERE stage = ? AND depth = ? ORDER BY id", (int(stage), depth))
-        return batch_items(map(_unpack_wanted, rows), measure_task_bytes)
+    def read_record_tasks(self, depth: int, stage: Stage) -> Iterator[list[RecordTask]]:
+        """Yield the record tasks of one depth and stage in batches."""
+        rows = self._execute(
+            "SELECT * FROM record_tasks WHERE stage = ? AND depth = ? ORDER BY id", (int(stage), depth)
+        )
+        return batch_items(map(_unpack_record_task, rows), measure_task_bytes)
 
     def read_tasks(self) -> Iterator[Sequence[PartTask]]:
         """Yield all tasks in batches, in the order that the planner needs."""
@@ -166,14 +170,14 @@ class Worksheet:
             if stage is Stage.LINKS:
                 yield from batch_items(map(_unpack_link, self._execute("SELECT * FROM links")))
             else:
-                rows = self._execute("SELECT * FROM wanted WHERE stage = ? ORDER BY depth, id", (int(stage),))
-                yield from batch_items(map(_unpack_wanted, rows), measure_task_bytes)
+                rows = self._execute("SELECT * FROM record_tasks WHERE stage = ? ORDER BY depth, id", (int(stage),))
+                yield from batch_items(map(_unpack_record_task, rows), measure_task_bytes)
 
     def mark_needed(self, tasks: Sequence[PartTask]) -> None:
         """Note that some tasks need a write. This is allowed during `read_tasks`."""
-        ids = ((_ID.pack(*task.record.rid),) for task in tasks if isinstance(task, WantedRecord))
-        self._execute_many("INSERT INTO needed SELECT id, stage, 0 FROM wanted WHERE id = ?", ids)
-        links = (_pack_link(task) for task in tasks if isinstance(task, WantedLink))
+        ids = ((_ID.pack(*task.record.rid),) for task in tasks if isinstance(task, RecordTask))
+        self._execute_many("INSERT INTO needed SELECT id, stage, 0 FROM record_tasks WHERE id = ?", ids)
+        links = (_pack_link(task) for task in tasks if isinstance(task, LinkTask))
         self._execute_many("UPDATE links SET needed = 1 WHERE (vertex, bag, target) = (?, ?, ?)", links)
 
     def count_needed(self) -> int:
@@ -197,12 +201,12 @@ class Worksheet:
     def _read_needed_records(self, first: Stage, last: Stage) -> Iterator[Sequence[Sequence[PartTask]]]:
         # CROSS JOIN makes SQLite follow the index, so that it sorts no bodies.
         rows = self._execute(
-            "SELECT wanted.*, turn FROM needed CROSS JOIN wanted USING (id) WHERE needed.stage BETWEEN ? AND ?"
-            " ORDER BY needed.stage, turn, needed.id",
+            "SELECT record_tasks.*, turn FROM needed CROSS JOIN record_tasks USING (id)"
+            " WHERE needed.stage BETWEEN ? AND ? ORDER BY needed.stage, turn, needed.id",
             (int(first), int(last)),
         )
         groups: Iterator[list[PartTask]] = (
-            list(map(_unpack_wanted, group)) for _, group in groupby(rows, key=lambda row: row[-1] or row[0])
+            list(map(_unpack_record_task, group)) for _, group in groupby(rows, key=lambda row: row[-1] or row[0])
         )
         return batch_items(groups, lambda group: sum(map(measure_task_bytes, group)))
 
@@ -333,7 +337,7 @@ def batch_items(
 
 def measure_task_bytes(task: PartTask) -> int:
     """Return the size of the bodies that a task holds."""
-    if isinstance(task, WantedLink):
+    if isinstance(task, LinkTask):
         return 0
     return len(task.record.body) + len((task.reversal and task.reversal.after) or b"")
 
@@ -363,13 +367,13 @@ def _unpickle(data: bytes) -> Any:
     return pickle.loads(data)  # noqa: S301
 
 
-def _unpack_wanted(row: tuple[Any, ...]) -> WantedRecord:
-    return WantedRecord(_unpack_record(*row[:4]), bool(row[4]), row[5] and _unpickle(row[5]))
+def _unpack_record_task(row: tuple[Any, ...]) -> RecordTask:
+    return RecordTask(_unpack_record(*row[:4]), bool(row[4]), row[5] and _unpickle(row[5]))
 
 
-def _pack_link(link: WantedLink) -> tuple[bytes, str, bytes]:
+def _pack_link(link: LinkTask) -> tuple[bytes, str, bytes]:
     return _ID.pack(*link.vertex), link.bag, _ID.pack(*link.target)
 
 
-def _unpack_link(row: tuple[Any, ...]) -> WantedLink:
-    return WantedLink(_unpack_id(row[0]), row[1], _unpack_id(row[2]), row[3], bool(row[4]))
+def _unpack_link(row: tuple[Any, ...]) -> LinkTask:
+    return LinkTask(_unpack_id(row[0]), row[1], _unpack_id(row[2]), row[3], bool(row[4]))

@@ -76,7 +76,7 @@ class LiveDatabase:
 class PartWriter:
     """Plans and applies the writes of a recovery.
 
-    A record that is put back gets a version that is at least `version_jump` above that of the wanted record.
+    A record that is put back gets a version that is at least `version_jump` above that of the old record.
     """
 
     def __init__(
@@ -98,7 +98,7 @@ class PartWriter:
             self._sheet.add_plan(plan)
             self._sheet.mark_needed(plan.effective_tasks)
 
-        done, total = 0, self._sheet.count_wanted()
+        done, total = 0, self._sheet.count_record_tasks()
         for tasks in self._sheet.read_tasks():
             self._attempt.report_progress("compare", min(done, total), total)
             await _run_in_parts(draft_write, [[task] for task in tasks])

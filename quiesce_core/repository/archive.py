@@ -92,6 +92,7 @@ class Archive:
         if self.read_end() is not None:
             raise ArchiveAdvanced(repository=self.repository.location, number=0)
         number = archive_format.list_group_numbers(self.read_first_group()).start
+        self._delete_summaries_from(number)
         return self._write_file(ArchiveEnd(number - 1, position, time_ms, 0, ""), position, time_ms)
 
     def append(self, end: ArchiveEnd, changes: Sequence[Change], until: ChangePosition, time_ms: int) -> ArchiveEnd:
@@ -146,6 +147,12 @@ class Archive:
         if self._locked_number != end.number:
             # The writer of that file may have died before it locked the file.
             self.lock_file(end.number)
+            self._delete_summaries_from(end.number + 1)
+
+    def _delete_summaries_from(self, number: int) -> None:
+        """If the last files were lost, new files get their numbers. The old summaries would hide the gap."""
+        for group in self.list_summarized_groups(archive_format.get_group(number)):
+            self.repository.objects.delete(archive_format.format_summary_name(self.cluster_id, group))
 
     def _write_file(
         self,
@@ -210,6 +217,12 @@ class Archive:
         groups = map(archive_format.parse_group_name, folders)
         return sorted(group for group in groups if group is not None and group >= first_group)
 
+    def list_summarized_groups(self, first_group: int) -> list[int]:
+        """Return the groups that have a summary, in order. If the last groups are lost, only this shows them."""
+        infos = self.repository.objects.list_objects(f"{storage.SUMMARIES}/{self.folder}")
+        groups = (archive_format.parse_summary_group(info.name) for info in infos)
+        return sorted(group for group in groups if group is not None and group >= first_group)
+
     def list_files(self, group: int) -> dict[int, int]:
         """Return the lengths in bytes of the files of a group, by ascending number."""
         infos = self.repository.objects.list_objects(archive_format.format_group_name(self.cluster_id, group))
@@ -217,7 +230,7 @@ class Archive:
         return dict(sorted((name[1], size) for name, size in parsed if name is not None))
 
     def _iter_numbers_backwards(self) -> Iterator[int]:
-        for group in reversed(self.list_groups()):
+        for group in reversed(self.list_groups(self.read_first_group())):
             yield from reversed(self.list_files(group))
 
     def find_last_number(self) -> int | None:

@@ -49,6 +49,8 @@ class ArchivedStatement:
     classes: Counter[str] = field(default_factory=Counter)
     # Whether it has changed the definition, the name or the existence of the database.
     changes_schema: bool = False
+    # Whether it has dropped the database, or record clusters. Their classes are in `classes`, with no records.
+    drops_records: bool = False
 
     @property
     def records(self) -> int:
@@ -67,7 +69,10 @@ class ArchivedStatement:
         """Count a change that is before all others."""
         self.first, self.first_ms = ChangePosition.from_message(change.position), change.time_ms
         self.writes += 1
-        self.changes_schema |= change.HasField("schema")
+        if change.HasField("schema"):
+            self.changes_schema = True
+            self.drops_records |= change.schema.dropped or bool(change.schema.dropped_clusters)
+            self.classes.update(dict.fromkeys(change.schema.dropped_from_classes, 0))
         for cluster in change.clusters:
             if not cluster.hidden:
                 count, created, deleted = len(cluster.positions), sum(cluster.created), list(cluster.kinds).count(0)
@@ -154,7 +159,7 @@ def list_statements(
     open_statements: OrderedDict[tuple[int, str, int], ArchivedStatement] = OrderedDict()
     newest: list[tuple[ChangePosition, int, ArchivedStatement]] = []
 
-    def is_wanted(last: ChangePosition, last_ms: int) -> bool:
+    def may_be_listed(last: ChangePosition, last_ms: int) -> bool:
         return last_ms >= selection.since_ms and (len(newest) < limit or (limit > 0 and last >= newest[0][0]))
 
     def close_statements(before_ms: float) -> None:
@@ -178,14 +183,14 @@ def list_statements(
                 key = change.statement_id, change.user, change.database_id
                 if key in open_statements:
                     open_statements.move_to_end(key)
-                elif is_wanted(ChangePosition.from_message(change.position), change.time_ms):
+                elif may_be_listed(ChangePosition.from_message(change.position), change.time_ms):
                     open_statements[key] = ArchivedStatement.from_last_change(change)
                 else:
                     continue
                 open_statements[key].add_earlier_change(change)
                 close_statements(change.time_ms)
             close_statements(file.span.after_ms)
-            is_complete = not open_statements and not is_wanted(file.span.after, file.span.after_ms)
+            is_complete = not open_statements and not may_be_listed(file.span.after, file.span.after_ms)
             if is_complete or should_stop(file.span.after_ms):
                 break
     close_statements(float("-inf"))

@@ -20,6 +20,7 @@ from quiesce.records.changes import ChangePosition
 from quiesce_core.repository import archive_format, markers, storage
 from quiesce_core.repository.archive import Archive
 from quiesce_core.repository.archive_format import ArchiveSpan, ChangeFileHeader, SummaryHeader
+from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.request_pool import run_ahead
 from quiesce_core.snapshot.manifest import Manifest
 
@@ -63,6 +64,16 @@ class RecoveryRange(NamedTuple):
     idle_until_ms: int = 0
 
 
+class SnapshotPeriod(NamedTuple):
+    """A snapshot, and the end of the recovery points that begin with it: the next snapshot, or the end of its range."""
+
+    snapshot: Manifest
+    end: ChangePosition
+    end_ms: int
+    # No earlier snapshot is in its range, so these points need this one.
+    is_first: bool
+
+
 @dataclass(frozen=True, slots=True)
 class RecoveryWindow:
     """The recovery points of a cluster in a repository: the ranges in order, and the outline with the named gaps."""
@@ -70,12 +81,29 @@ class RecoveryWindow:
     ranges: list[RecoveryRange]
     outline: ArchiveOutline
 
+    def list_periods(self) -> list[SnapshotPeriod]:
+        """Return the period of each snapshot in the ranges, in order."""
+        periods = []
+        for part in self.ranges:
+            ends = [(get_snapshot_position(later), later.log_position.time_ms) for later in part.snapshots[1:]]
+            for snapshot, end in zip(part.snapshots, [*ends, (part.end, part.end_ms)], strict=True):
+                periods.append(SnapshotPeriod(snapshot, *end, is_first=snapshot is part.snapshots[0]))
+        return periods
+
 
 def compute_window(archive: Archive, manifests: Sequence[Manifest] | None = None) -> RecoveryWindow:
     """Return the ranges that a complete snapshot and unbroken changes cover. `manifests`: all, if they are at hand."""
     if manifests is None:
         manifests = archive.repository.list_snapshots(lambda _: None)
     return build_window(describe_archive(archive), select_base_snapshots(manifests, archive.cluster_id))
+
+
+def find_sole_base_end_ms(repository: Repository, manifest: Manifest) -> int:
+    """Return up to which Unix milliseconds the times after a snapshot cannot be restored without it. 0: none."""
+    for period in compute_window(Archive(repository, manifest.cluster_id)).list_periods():
+        if period.is_first and period.snapshot.snapshot_id == manifest.snapshot_id:
+            return period.end_ms
+    return 0
 
 
 def select_base_snapshots(manifests: Sequence[Manifest], cluster_id: str) -> list[Manifest]:
@@ -121,7 +149,7 @@ def describe_archive(archive: Archive) -> ArchiveOutline:
     spans: list[ArchiveSpan] = []
     counts: Counter[int] = Counter()
     next_number, digest = archive_format.list_group_numbers(first_group).start, ""
-    for link in _read_links(archive, archive.list_groups(first_group)):
+    for link in _read_links(archive, first_group):
         if link.numbers.start != next_number or (spans and link.previous != digest):
             spans.append(_build_damage_gap(spans[-1] if spans else None, link, next_number))
         spans += link.spans
@@ -157,8 +185,10 @@ def join_spans(spans: Iterable[ArchiveSpan]) -> list[ArchiveSpan]:
     return joined
 
 
-def _read_links(archive: Archive, groups: Sequence[int]) -> Iterator[_Link]:
-    """Yield the undamaged parts of the chain. If the last files are damaged, an empty link after them ends it."""
+def _read_links(archive: Archive, first_group: int) -> Iterator[_Link]:
+    """Yield the undamaged parts of the chain. If the last files are damaged or lost, an empty link ends it."""
+    # In this order, a group that has just got its summary does not look lost.
+    summarized_groups, groups = archive.list_summarized_groups(first_group), archive.list_groups(first_group)
     damaged_names = map(archive_format.parse_change_file_name, markers.read_damaged_objects(archive.repository.objects))
     damaged = {name[1] for name in damaged_names if name is not None and name[0] == archive.cluster_id}
     damaged_groups = set(map(archive_format.get_group, damaged))
@@ -177,6 +207,8 @@ def _read_links(archive: Archive, groups: Sequence[int]) -> Iterator[_Link]:
                 readable_end = header.number + 1
                 numbers = range(header.number, readable_end)
                 yield _Link(numbers, header.previous, header.digest, [header.span], header.changes_by_minute)
+    if summarized_groups:
+        listed_end = max(listed_end, archive_format.list_group_numbers(summarized_groups[-1]).stop)
     if listed_end > readable_end:
         yield _Link(range(listed_end, listed_end), "", "", [], {})
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from itertools import takewhile
@@ -12,21 +12,28 @@ from typing import NamedTuple
 
 from quiesce.errors import DamagedObject, RepositoryUnusable
 from quiesce.records.changes import ChangePosition
-from quiesce.text import clock_ms
+from quiesce.text import DAY_MS, clock_ms
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.throttle import Throttle
-from quiesce_core.repository import archive_format, markers, storage
-from quiesce_core.repository.archive import Archive, ArchiveEnd
+from quiesce_core.repository import archive_format, markers
+from quiesce_core.repository.archive import Archive, ArchiveEnd, list_archived_clusters
 from quiesce_core.repository.archive_format import ChangeFile, ChangeFileHeader, SummaryHeader
 from quiesce_core.repository.archive_outline import (
     build_summary,
+    compute_window,
     get_snapshot_position,
     read_file_headers,
     read_summary_headers,
+    select_base_snapshots,
     summarize_full_groups,
 )
-from quiesce_core.repository.removal import has_snapshot, list_active_pins
+from quiesce_core.repository.removal import has_snapshot, list_active_pins, select_intact_snapshots
+from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.request_pool import run_ahead
+from quiesce_core.snapshot.manifest import Manifest
+
+# An archive without a new file for this long has no archiver that waits for its first snapshot.
+ABANDONED_ARCHIVE_MS = 7 * DAY_MS
 
 
 @dataclass(slots=True)
@@ -42,10 +49,8 @@ class ArchiveCheck:
 def check_archive(archive: Archive, known_damaged: Collection[str]) -> ArchiveCheck:
     """Check the header and the length of each file, and their chain. `known_damaged` objects are read completely."""
     check, first_group = ArchiveCheck(), archive.read_first_group()
-    summary_infos = archive.repository.objects.list_objects(f"{storage.SUMMARIES}/{archive.folder}")
-    summarized = {archive_format.parse_summary_group(info.name) for info in summary_infos}
-    # If the last groups are lost, only their summaries show that they have existed.
-    groups = sorted({*archive.list_groups(first_group), *(g for g in summarized if g is not None and g >= first_group)})
+    summarized = set(archive.list_summarized_groups(first_group))
+    groups = sorted(summarized.union(archive.list_groups(first_group)))
     next_number, previous = archive_format.list_group_numbers(first_group).start, None
 
     def report_missing(end: int) -> None:
@@ -186,9 +191,7 @@ def copy_archive(
     """
     first_group, end = source.read_first_group(), target.read_end()
     if end is None:
-        if (target_group := target.read_first_group()) < first_group:
-            _write_start(target, first_group, clock_ms())
-        first_group = max(first_group, target_group)
+        _begin_empty_archive(target, first_group)
     start = max(archive_format.list_group_numbers(first_group).start, end.number + 1 if end else 0)
     groups, copied, damage = source.list_groups(archive_format.get_group(start)), 0, None
     for file in _read_files_from(source, groups, start):
@@ -204,15 +207,32 @@ def copy_archive(
             target.lock_file(file.header.number)
         end, copied = ArchiveEnd.from_header(file.header), copied + 1
         progress(archive_format.get_group(end.number) - groups[0], groups[-1] - groups[0] + 1)
-    if (
-        copied
-        and end is not None
-        and archive_format.get_group(end.number) > archive_format.get_group(max(start - 1, 0))
-    ):
+    if copied and end and archive_format.get_group(end.number) > archive_format.get_group(max(start - 1, 0)):
         summarize_full_groups(target)
     if damage is not None:
         raise damage
+    # A source with fewer files and later changes has another chain. Otherwise each copy would succeed, and do nothing.
+    source_end = None if copied else source.read_end()
+    if end and source_end and source_end.number <= end.number and source_end.position > end.position:
+        raise _build_other_chain_error(source, target, source_end.number)
     return ArchiveCopy(copied, end.position if end else None)
+
+
+def _begin_empty_archive(archive: Archive, first_group: int) -> None:
+    """Let an archive without files begin with a group, even if retention has deleted its earlier files."""
+    if (old_group := archive.read_first_group()) == first_group:
+        return
+    prune_archive(archive, old_group, clock_ms())
+    starts = markers.open_archive_starts(archive.repository.objects, archive.folder)
+    old_names = [name for name, _ in starts.list_names()]
+    _write_start(archive, first_group, clock_ms())
+    for name in old_names:
+        starts.remove(name)
+
+
+def _build_other_chain_error(source: Archive, target: Archive, number: int) -> RepositoryUnusable:
+    detail = f"its change file {number} is not that of {source.repository.location}. Copy to another repository"
+    return RepositoryUnusable(repository=target.repository.location, detail=detail)
 
 
 def _read_files_from(archive: Archive, groups: list[int], next_number: int) -> Iterator[ChangeFile | DamagedObject]:
@@ -235,8 +255,7 @@ def _prepare_target(source: Archive, target: Archive, end: ArchiveEnd | None, he
     if end is None:
         return
     if header.number == end.number + 1 and end.digest and header.previous not in ("", end.digest):
-        detail = f"its change file {end.number} is not that of {source.repository.location}. Copy to another repository"
-        raise RepositoryUnusable(repository=target.repository.location, detail=detail)
+        raise _build_other_chain_error(source, target, end.number)
     # An earlier copy may have died before it locked its last file.
     target.lock_file(end.number)
 
@@ -299,3 +318,41 @@ def _find_first_pinned_group(archive: Archive, now_ms: int, default: int) -> int
             if manifest.cluster_id == archive.cluster_id:
                 positions.append(get_snapshot_position(manifest))
     return find_first_needed_group(archive, min(positions)) if positions else default
+
+
+def prune_before_window(archive: Archive, snapshots: Sequence[Manifest], window_start_ms: int, now_ms: int) -> int:
+    """Delete the groups that are older than the window, and than the snapshot from which its first time is restored.
+
+    `snapshots` are those of the policy. Return the number of deleted files. Without a usable snapshot, all files stay.
+    """
+    bases = select_intact_snapshots(archive.repository, select_base_snapshots(snapshots, archive.cluster_id))
+    if not bases:
+        return 0
+    base = next((base for base in reversed(bases) if base.log_position.time_ms <= window_start_ms), bases[0])
+    return prune_archive(
+        archive, find_first_needed_group(archive, get_snapshot_position(base), window_start_ms), now_ms
+    )
+
+
+def delete_abandoned_archives(repository: Repository, cluster_ids: Collection[str], now_ms: int) -> int:
+    """Delete those archives of these clusters that have ended, and with which no snapshot can be restored any more.
+
+    Return the number of deleted files.
+    """
+    deleted = 0
+    for cluster_id in set(cluster_ids).intersection(list_archived_clusters(repository)):
+        archive = Archive(repository, cluster_id)
+        try:
+            end = archive.read_end()
+            if end is None:
+                # An earlier deletion may have stopped after its announcement.
+                deleted += prune_archive(archive, archive.read_first_group(), now_ms)
+                continue
+            if now_ms - max(end.written_ms, end.time_ms) < ABANDONED_ARCHIVE_MS:
+                continue
+            if compute_window(archive, repository.list_snapshots()).ranges:
+                continue
+        except DamagedObject:
+            continue  # in doubt, the files stay
+        deleted += prune_archive(archive, archive_format.get_group(end.number) + 1, now_ms)
+    return deleted

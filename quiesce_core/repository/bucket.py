@@ -25,7 +25,13 @@ from obstore.store import S3Store
 from quiesce.errors import DamagedObject, ObjectArchived, RepositoryUnusable
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.paths import Bucket
-from quiesce_core.repository.s3_connection import API_THREADS, ARCHIVED_CODE, S3Connection, get_error_code
+from quiesce_core.repository.s3_connection import (
+    API_THREADS,
+    ARCHIVED_CODE,
+    S3Connection,
+    get_error_code,
+    is_cut_listing,
+)
 from quiesce_core.repository.storage import (
     CHANGES,
     DRILLS,
@@ -49,6 +55,7 @@ Result = TypeVar("Result")
 # The library does not repeat the creation of an object whose transfer was interrupted.
 _PUT_ATTEMPTS = 6
 _FIRST_PAUSE_S = 0.2
+_LIST_ATTEMPTS = 4
 # Holds the name of the writer of an object. After a lost answer, the writer recognises its own object by it.
 _WRITER_ATTRIBUTE = "writer"
 _PROBE_NAME = "probe"
@@ -176,11 +183,20 @@ class BucketStore:
                     break
             return infos
 
-        return self._read(prefix, read_listing)
+        return self._list(prefix, read_listing)
+
+    def _list(self, prefix: str, request: Callable[[S3Store], Result]) -> Result:
+        for _ in range(_LIST_ATTEMPTS - 1):
+            try:
+                return self._read(prefix, request)
+            except RepositoryUnusable as error:
+                if not is_cut_listing(error):
+                    raise
+        return self._read(prefix, request)
 
     def list_folders(self, prefix: str) -> list[str]:
         """Return the names of the folders directly below `prefix/`."""
-        listing = self._read(prefix, lambda store: obstore.list_with_delimiter(store, prefix))
+        listing = self._list(prefix, lambda store: obstore.list_with_delimiter(store, prefix))
         return [folder.rpartition("/")[2] for folder in listing["common_prefixes"]]
 
     def list_archived_objects(self, prefix: str) -> set[str]:

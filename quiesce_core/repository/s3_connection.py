@@ -40,6 +40,7 @@ _RETRY: RetryConfig = {"max_retries": _MAX_RETRIES, "retry_timeout": timedelta(s
 _PACK_RETRY: RetryConfig = {**_RETRY, "backoff": {"init_backoff": timedelta(seconds=1)}}
 # obstore has the details of a failure only in its text.
 _ERROR_CODE = re.compile(r"<Code>(\w+)</Code>")
+_CUT_LISTING = "ListResponseBody"
 _STATUS = re.compile(r"status code: (\d{3})")
 _CERTIFICATE_ERROR = re.compile(r"InvalidCertificate\(\s*(?:Other\(\s*OtherError\(\s*)?(\w+)|verify failed: ([^(]+)")
 # Why a request got no answer: `message: "Connection refused"`, `TunnelUnsuccessful`, `source: TimedOut`.
@@ -150,6 +151,11 @@ def get_error_code(error: BaseException | None) -> str:
         return str(error.response.get("Error", {}).get("Code", ""))
     match = _ERROR_CODE.search(str(error))
     return match[1] if match else ""
+
+
+def is_cut_listing(error: QuiesceError) -> bool:
+    """Return whether the connection broke inside the answer to a listing. obstore repeats all other reads itself."""
+    return _CUT_LISTING in str(error.__cause__)
 
 
 def _get_status(error: Exception) -> int:

@@ -140,6 +140,8 @@ class Caller:
     name: str
     rights: Rights
     databases: frozenset[str] = frozenset()
+    # The user whose recovery or import a daemon runs. It gives no rights. The change log has it in place of `name`.
+    on_behalf_of: str = ""
 
     @classmethod
     def from_user(cls, user: User) -> Caller:
@@ -308,14 +310,14 @@ class Authorizer:
         cached = self._token_cache.get(token)
         if cached is None or cached[1] < time.time():
             # Imported here, because it takes 100 ms, and a server without certificates does not need it.
-            from quiesce_core.server.signed_tokens import verify_token
+            from quiesce_core.server.signed_tokens import read_token_user, verify_token
 
             name, expires_s = verify_token(token, self._authorities())
             if len(self._token_cache) >= _TOKEN_CACHE_SIZE:
                 self._token_cache.clear()
             # The same certificate opens the internal port, through which everything can be changed.
             self._token_cache[token] = cached = (
-                Caller(name, ALL_RIGHTS),
+                Caller(name, ALL_RIGHTS, on_behalf_of=read_token_user(token)),
                 min(expires_s, time.time() + _TOKEN_CACHE_TTL_S),
             )
         return cached[0]

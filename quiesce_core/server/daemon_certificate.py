@@ -22,6 +22,8 @@ from quiesce.rpc.credentials import INSECURE_VARIABLE, Credentials, find_default
 # The files in the directory of a daemon, with the names that cert-manager for Kubernetes uses.
 AUTHORITY, CERTIFICATE, KEY = "ca.crt", "tls.crt", "tls.key"
 CERTIFICATES_VARIABLE = "QUIESCE_CERTIFICATES"
+# The user for whom a child process of a coordinator works.
+ON_BEHALF_OF_VARIABLE = "QUIESCE_ON_BEHALF_OF"
 _TOKEN_REFRESH_S = 300.0
 
 
@@ -60,7 +62,8 @@ class DaemonCertificate:
                 # Imported here, because it takes 100 ms, and most commands have no certificate.
                 from quiesce_core.server.signed_tokens import sign_token
 
-                token = sign_token(certificate, self.directory / KEY)
+                user = os.environ.get(ON_BEHALF_OF_VARIABLE, "")
+                token = sign_token(certificate, self.directory / KEY, on_behalf_of=user)
                 refresh_at_s, signed_mtime_ns = now_s + _TOKEN_REFRESH_S, mtime_ns
         except (FileUnusable, OSError) as error:
             if not token:

@@ -28,8 +28,10 @@ _LEEWAY_S = 300
 _ALGORITHMS = ("ES256", "ES384", "ES512", "EdDSA", "RS256")
 
 
-def sign_token(certificate_path: Path, key_path: Path, ttl_s: int = _TOKEN_TTL_S) -> str:
+def sign_token(certificate_path: Path, key_path: Path, ttl_s: int = _TOKEN_TTL_S, on_behalf_of: str = "") -> str:
     """Return a token that proves the possession of a certificate's key. It is valid for `ttl_s` seconds.
+
+    `on_behalf_of` is the user for whom the process works.
 
     Raises:
         FileUnusable: a file cannot be read.
@@ -42,7 +44,7 @@ def sign_token(certificate_path: Path, key_path: Path, ttl_s: int = _TOKEN_TTL_S
     if private_key.public_key() != certificate.public_key():
         raise FileUnusable(file=certificate_path, detail=f"it does not belong to {key_path}")
     chain = [base64.b64encode(certificate.public_bytes(Encoding.DER)).decode()]
-    claims = {"exp": int(time.time()) + ttl_s}
+    claims = {"exp": int(time.time()) + ttl_s, **({"sub": on_behalf_of} if on_behalf_of else {})}
     return jwt.encode(claims, private_key, algorithm=_select_jwt_algorithm(private_key), headers={"x5c": chain})
 
 
@@ -73,6 +75,11 @@ def verify_token(token: str, authorities: bytes) -> tuple[str, float]:
     except (jwt.PyJWTError, ValueError, KeyError, TypeError) as error:
         raise NotAuthenticated(detail=f"the token of a daemon is not valid: {error}") from None
     return get_common_name(certificate.subject) or "daemon", min(claims["exp"] + _LEEWAY_S, chain_expires_s)
+
+
+def read_token_user(token: str) -> str:
+    """Return `on_behalf_of` of a token that `verify_token` has accepted."""
+    return str(jwt.decode(token, options={"verify_signature": False}).get("sub", ""))
 
 
 def read_token_expiry_ms(token: str) -> int:

@@ -191,7 +191,7 @@ def _list_remarks(part: PartReport) -> list[str]:
 
 
 def _describe_undo(recovery: Recovery) -> str:
-    request, part, statement = recovery.request, recovery.report.part, recovery.request.undo.found
+    request, part, statement = recovery.request, recovery.report.part, recovery.request.undo.statement
     subject = f"statement {format_statement_id(statement.id)} in `{statement.database}`"
     counts = {"reverted": part.reverted, "put back": part.put_back, "deleted": part.deleted, "relinked": part.relinked}
     changes = ", ".join(f"{count:,} {action}" for action, count in counts.items() if count)
@@ -228,7 +228,8 @@ def _describe_undo(recovery: Recovery) -> str:
 def format_statement_classes(statement: StatementSummary) -> str:
     """Return what a statement has changed: the schema, or the classes of its records."""
     more = [f"and {statement.more_classes:,} more"] if statement.more_classes else []
-    return ", ".join([*["(schema)"] * statement.changes_schema, *statement.classes, *more]) or "-"
+    kind = ["(drop)" if statement.drops_records else "(schema)"] if statement.changes_schema else []
+    return ", ".join([*kind, *statement.classes, *more]) or "-"
 
 
 def statement_to_json(statement: StatementSummary) -> dict[str, Any]:
@@ -237,6 +238,7 @@ def statement_to_json(statement: StatementSummary) -> dict[str, Any]:
         "id": format_statement_id(statement.id),
         **fields_to_json(statement, "user", "database", "created", "updated", "deleted", "classes", "more_classes"),
         "changes_schema": statement.changes_schema,
+        "drops_records": statement.drops_records,
         **{
             name: {
                 "position": str(ChangePosition.from_message(position)),

@@ -895,6 +895,20 @@ self._working.sessions._sessions = sessions._sessions
         changes={"statement.first.previous()": "statement.first"},
     ),
     Mutant(
+        "old-summary-hides-a-gap",
+        breaks="P19: after the last change files are lost, the recovery window has no gap, and no snapshot is taken",
+        kill=f"{_ARCHIVER} -k lost_last_groups",
+        where="quiesce_core.repository.archive:Archive._delete_summaries_from",
+        changes={"self.list_summarized_groups(archive_format.get_group(number))": "()"},
+    ),
+    Mutant(
+        "copy-of-another-chain-does-nothing",
+        breaks="P19: the second site gets no changes, and each copy succeeds",
+        kill="pytest tests/unit/quiesce_core/repository/test_archive_upkeep.py -k has_more_files",
+        where="quiesce_core.repository.archive_upkeep:copy_archive",
+        changes={"source_end.position > end.position": "False"},
+    ),
+    Mutant(
         "end-hides-a-gap",
         breaks="P17: `--at end` stops at a missing change file without a word",
         kill=_TARGETS,

@@ -1,7 +1,7 @@
 """Continuous backup during a run. At the end, random points of the archive are compared with what the clients saw.
 
 The oracle is the clients' history, not the changes: each workload says what a cut of its history must contain. A point
-is the end of a log entry, a position inside one, or a time.
+is the end of a log entry, a position inside one, or a time. See tikv/tikv#16809: writes were missing after restarts.
 """
 
 from __future__ import annotations

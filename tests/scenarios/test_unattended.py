@@ -94,7 +94,7 @@ def test_status_says_that_the_nodes_await_a_restore(production: Production) -> N
         shutil.rmtree(host.data)
     production.start()
     for command in ("status", "doctor"):
-        until(lambda: "quiesce restore latest" in production.try_run(command).output, 30, command)  # noqa: B023
+        until(lambda: "quiesce restore --at end" in production.try_run(command).output, 30, command)  # noqa: B023
     for command in ("policies", "jobs", "backup", "databases"):
         refused(production.try_run(command), ClusterAwaitsRestore)
     production.run("restore", "latest")

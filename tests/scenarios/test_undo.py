@@ -90,7 +90,7 @@ def check_wrong_update(site: Production, client: Client) -> None:
     assert "secret" not in answer.output + answer.error
     assert read_documents(client, "Person") == expected
     own = find_last_statement(site)
-    assert (own["id"], own["updated"]) == (answer.output.split()[-1], PEOPLE - 1)
+    assert (own["id"], own["user"], own["updated"]) == (answer.output.split()[-1], "olga", PEOPLE - 1)
 
     def list_audited_jobs() -> list[tuple[str, str]]:
         entries = json.loads(site.run("audit", "--call", "Recoveries/Job", "--output", "json"))["entries"]
@@ -130,7 +130,7 @@ def check_takeover(site: Production, client: Client) -> None:
 def check_dropped_class(site: Production, client: Client) -> None:
     old = read_documents(client, "Person")
     client.drop_class(DATABASE, "Person")
-    answer = site.try_run("undo", find_last_statement(site)["id"], "--yes")
+    answer = site.try_run("undo", find_last_statement(site, "--class", "Person")["id"], "--yes")
     refused(answer, SchemaChangeNotUndone)
     [command] = re.findall(r"`quiesce (recover [^`]*)`", answer.error)
     site.run(*shlex.split(command), "--yes")

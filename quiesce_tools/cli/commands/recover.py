@@ -326,7 +326,7 @@ def recovery_to_json(recovery: Recovery) -> dict[str, Any]:
     if report.HasField("whole"):
         json_form |= fields_to_json(report.whole, "replaced_database", "replaced_records", "missing_indexes")
     if request.HasField("undo"):
-        json_form["undo"] = statement_to_json(request.undo.found)
+        json_form["undo"] = statement_to_json(request.undo.statement)
     if request.HasField("selection"):
         json_form["selection"] = selection_to_json(request)
     if report.HasField("part"):

@@ -350,12 +350,24 @@ def _describe_snapshot_loss(snapshot_id: str, repository: str, coordinator: str,
         if not force or is_repository_address(repository):
             raise
         return f"Snapshot {snapshot_id} has disappeared. This ends the warnings about it."
-    taken_ms = summary.log_position.time_ms
+    taken_ms, window_loss = summary.log_position.time_ms, ""
+    if (end_ms := _fetch_sole_base_end_ms(snapshot_id, repository, coordinator)) > taken_ms:
+        window_loss = f" The recovery window loses all times from this snapshot to {format_time(end_ms)}."
     return (
         f"This deletes snapshot {summary.id} of {format_time(taken_ms)} ({format_age(clock_ms() - taken_ms)}). "
         f"Databases: {_format_snapshot_databases(summary)}. "
-        f"It has {format_amount(summary.records, 'records')}, {format_size(summary.bytes_raw)}."
+        f"It has {format_amount(summary.records, 'records')}, {format_size(summary.bytes_raw)}.{window_loss}"
     )
+
+
+def _fetch_sole_base_end_ms(snapshot_id: str, repository: str, coordinator: str) -> int:
+    # Imported here, because the other commands do not need the archive.
+    from quiesce_core.repository.archive_outline import find_sole_base_end_ms
+
+    if (direct_repository := open_repository_if_address(repository)) is not None:
+        return find_sole_base_end_ms(direct_repository, direct_repository.find_snapshot(snapshot_id))
+    with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
+        return snapshots.get(snapshot_id, repository=repository, with_window=True).sole_base_end_ms
 
 
 @snapshots_group.command(name="pin", cls=MutatingCommand)

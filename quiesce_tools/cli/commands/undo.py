@@ -60,8 +60,8 @@ def undo_statement(
     with Recoveries(coordinator, **find_credentials(coordinator)) as recoveries:
 
         def start_undo(plan: Recovery) -> Iterator[RecoveryEvent]:
-            found = plan.request.undo.found
-            return recoveries.undo(found.id, database=found.database, user=found.user, **options)
+            statement = plan.request.undo.statement
+            return recoveries.undo(statement.id, database=statement.database, user=statement.user, **options)
 
         confirm_and_run(
             output,

@@ -14,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from coordinator.archive import archiver
-from coordinator.archive.archiver import Archiver
+from coordinator.archive.archiver import IDLE_PAUSES_S, Archiver
 from coordinator.archive.model import ArchiverReport, ArchiverTask, WindowState
 from quiesce import errors
 from quiesce.records.changes import ChangePosition, WatchToken
@@ -22,7 +22,7 @@ from quiesce.text import DAY_MS
 from quiesce.v1.change_pb2 import Change, ChangeLogStatus, ClusterChange, WatchResponse
 from quiesce_core.repository import archive_format, open_repository
 from quiesce_core.repository.archive import Archive
-from quiesce_core.repository.archive_outline import describe_archive
+from quiesce_core.repository.archive_outline import describe_archive, summarize_full_groups
 from quiesce_core.repository.storage import DirectoryStore
 from quiesce_core.snapshot import ManifestPosition, build_snapshot_id, decode_manifest
 from tests.unit.coordinator.fakes import make_draft
@@ -42,7 +42,7 @@ class FakeCluster:
         self.changes: list[Change] = []
         self.enabled_at = self.complete_after = ChangePosition(self.index, 0)
         self.archived = ChangePosition(0, 0)
-        self.sent_changes = 0
+        self.archived_since_ms = self.sent_changes = 0
 
     @property
     def time_ms(self) -> int:
@@ -95,7 +95,10 @@ class RunningArchiver:
         cluster.index += 1
         positions = {name: getattr(cluster, name).to_message() for name in ("enabled_at", "complete_after", "archived")}
         change_log = ChangeLogStatus(enabled=True, **positions).SerializeToString()
-        task = ArchiverTask([], CLUSTER_ID, cluster.repository.location, cluster.repository.protection, change_log, 60)
+        repository = cluster.repository
+        task = ArchiverTask(
+            [], CLUSTER_ID, repository.location, repository.protection, change_log, 60, cluster.archived_since_ms
+        )
         self.cluster = cluster
         self.reports = [ArchiverReport()]
         self.archiver = Archiver(task, cast("Any", cluster), self.reports.append)
@@ -161,6 +164,11 @@ def busy_cluster(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeC
 def intercept_uploads(monkeypatch: pytest.MonkeyPatch, intercept: Callable[[Callable[[], bool]], bool]) -> None:
     upload = DirectoryStore.put_if_absent
     monkeypatch.setattr(DirectoryStore, "put_if_absent", lambda *arguments: intercept(lambda: upload(*arguments)))
+
+
+@pytest.fixture
+def small_groups(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(archive_format, "GROUP_FILES", 4)
 
 
 async def test_each_archiver_continues_where_the_last_one_ended(busy_cluster: FakeCluster) -> None:
@@ -268,6 +276,32 @@ async def test_missing_file_needs_a_new_snapshot(busy_cluster: FakeCluster) -> N
     assert "missing" in window.new_gap.gap
 
 
+@pytest.mark.usefixtures("small_groups")
+@pytest.mark.parametrize("first_lost_group", [0, 1])
+async def test_lost_last_groups_are_a_gap_although_their_summaries_remain(
+    busy_cluster: FakeCluster, first_lost_group: int
+) -> None:
+    cluster = busy_cluster
+    cluster.archived_since_ms = cluster.time_ms
+    await archive_all(cluster)
+    cluster.back_up()
+    while len(cluster.archive.list_groups()) < 3:
+        cluster.write()
+        await archive_all(cluster)
+    summarize_full_groups(cluster.archive)
+    cluster.archived = ChangePosition(cluster.index)
+    cluster.write()
+    cluster.trim()
+    for group in cluster.archive.list_groups(first_lost_group):
+        shutil.rmtree(Path(cluster.repository.location) / archive_format.format_group_name(CLUSTER_ID, group))
+    async with archiving(cluster) as running:
+        await running.catch_up()
+    [gap] = describe_archive(cluster.archive).gaps
+    assert "has lost" in gap.gap
+    window = await archive_all(cluster)
+    assert (window.needs_snapshot, window.new_gap and window.new_gap.gap) == (True, gap.gap)
+
+
 @pytest.mark.parametrize("later_writes", [0, 5])
 async def test_cluster_that_was_set_back_does_not_continue_the_archive(
     busy_cluster: FakeCluster, later_writes: int
@@ -314,6 +348,27 @@ async def test_idle_cluster_gives_a_file_only_for_a_snapshot(
     assert [period.end_ms for period in window.periods] == [cluster.time_ms]
 
 
+async def test_idle_hour_needs_at_most_200_requests(busy_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """benbjohnson/litestream#234: listings were nearly the whole bill."""
+    requests: list[str] = []
+
+    def count_calls(name: str) -> None:
+        call = getattr(DirectoryStore, name)
+        monkeypatch.setattr(DirectoryStore, name, lambda *arguments: (requests.append(name), call(*arguments))[1])
+
+    busy_cluster.back_up()
+    async with archiving(busy_cluster) as running:
+        await running.read_window()
+        for name in ("put_if_absent", "get", "get_range", "get_size", "list_objects", "list_folders"):
+            count_calls(name)
+        for _ in range(int(3600 / IDLE_PAUSES_S[-1])):
+            busy_cluster.index += 1
+            await running.catch_up()
+        await running.read_window()
+    # In a bucket with locks, each file needs one more.
+    assert 0 < len(requests) + requests.count("put_if_absent") <= 200
+
+
 async def test_changes_wait_in_the_change_log_while_an_upload_hangs(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -351,8 +406,8 @@ async def test_window_that_follows_the_files_equals_the_one_that_is_read(busy_cl
     assert window.histograms[0].counts[-2:] == [47, 13]
 
 
+@pytest.mark.usefixtures("small_groups")
 async def test_full_group_gets_its_summary(busy_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(archive_format, "GROUP_FILES", 4)
     monkeypatch.setattr(archiver, "_REFRESH_FILES", 4)
     async with archiving(busy_cluster) as running:
         await running.read_window()

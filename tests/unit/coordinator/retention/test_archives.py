@@ -11,7 +11,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordinator.retention.archives import ABANDONED_ARCHIVE_MS
 from coordinator.retention.planning import RetentionCandidate, plan_retention
 from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec, RetentionSettings
 from coordinator.snapshots.change_copier import IDLE_COPY_INTERVAL_MS, ChangeCopier
@@ -22,6 +21,7 @@ from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import archive_format, open_repository
 from quiesce_core.repository.archive import Archive
 from quiesce_core.repository.archive_outline import compute_window
+from quiesce_core.repository.archive_upkeep import ABANDONED_ARCHIVE_MS
 from quiesce_core.repository.removal import remove_snapshot
 from tests.archives import START_MS, make_change, publish_empty_snapshot, write_archive
 from tests.unit.coordinator.fakes import FakeCluster, new_repository

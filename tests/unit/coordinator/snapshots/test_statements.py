@@ -12,7 +12,8 @@ import pytest
 
 from coordinator.snapshots import statements
 from coordinator.snapshots.statements import StatementSearch
-from quiesce.errors import ArchiveBehind, ChangeLogOff, HistoryTimeout, NoArchive, NoLeader
+from quiesce.errors import ArchiveBehind, ChangeLogOff, HistoryTimeout, NoArchive, NoLeader, StatementRunning
+from quiesce.records import create
 from quiesce.v1.history_pb2 import GetHistoryRequest
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.recovery_pb2 import RecoverRequest
@@ -54,6 +55,7 @@ class World:
 @pytest.fixture
 def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     monkeypatch.setattr(statements, "_POLL_S", 0)
+    monkeypatch.setattr(statements, "_QUIET_S", 0)
     with contextlib.closing(ArchivedSite(tmp_path)) as site:
         site.sql("CREATE CLASS Note")
         site.flush()
@@ -63,7 +65,17 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
 def test_an_undo_waits_until_the_archive_has_its_statement(world: World) -> None:
     statement_id, world.requests_until_flush = world.site.run("INSERT INTO Note SET n = 1"), 4
     request = world.resolve_undo(statement_id)
-    assert (request.database, request.undo.found.created) == (NAME, 1)
+    assert (request.database, request.undo.statement.created) == (NAME, 1)
+
+
+def test_a_statement_that_still_writes_is_not_undone(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def write_again() -> None:
+        world.site.write([create({}, class_name="Note")], 7)
+        world.site.flush()
+
+    monkeypatch.setattr(world, "list_databases", write_again)
+    with pytest.raises(StatementRunning):
+        world.resolve_undo(7)
 
 
 def test_an_archive_that_is_behind_or_off_is_reported(world: World, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -136,7 +136,7 @@ async def test_call_fails_at_once_only_if_all_nodes_await_a_restore(
 ) -> None:
     for node in cluster.nodes:
         node.before[method] = [refuse(AwaitingRestore(node_id=1)) for _ in range(100)]
-    with pytest.raises(ClusterAwaitsRestore, match="quiesce restore latest"):
+    with pytest.raises(ClusterAwaitsRestore, match="quiesce restore --at end"):
         await client.get("d", [])
     cluster.nodes[0].before[method] = []
     await client.get("d", [])

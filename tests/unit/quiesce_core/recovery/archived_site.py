@@ -74,9 +74,9 @@ class ArchivedSite(Site):
             self.flush()
         request = RecoverRequest(undo={"statement_id": statement_id, "user": options.pop("user", None)}, **options)
         request.on_conflict = OnConflict.Value(f"ON_CONFLICT_{on_conflict.upper()}")
-        found, point = find_statement(self.archive, request, lambda _: True)
-        request.undo.found.CopyFrom(found)
-        request.database = found.database
+        statement, point = find_statement(self.archive, request, lambda _: True)
+        request.undo.statement.CopyFrom(statement)
+        request.database = statement.database
         manifest = self.repository.find_snapshot(point.snapshot_id)
         until = ChangePosition.from_message(point.position)
         return self.run_engine(undo_statement, RecoveryPoint(self.repository, manifest, until=until), request)

@@ -11,6 +11,7 @@ from nodes.levels import LEVEL
 from nodes.service.validation import validate_and_encode_write, validate_used_ids
 from quiesce.client import AsyncClient
 from quiesce.errors import build_error_from_reason
+from quiesce.records.changes import ChangePosition
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.node_pb2 import MemberList
 from quiesce.v1.peer_pb2 import Command, ComputeChecksums, Outcome
@@ -48,12 +49,19 @@ class ReplicaCluster:
         return cast("AsyncClient", self)
 
     def recover(
-        self, repository: Repository, manifest: Manifest, attempt: RecoveryAttempt | None = None, **fields: Any
+        self,
+        repository: Repository,
+        manifest: Manifest,
+        attempt: RecoveryAttempt | None = None,
+        until: ChangePosition | None = None,
+        **fields: Any,
     ) -> RecoveryReport:
         self.job_count += 1
         request = RecoverRequest(**{"database": "people", **fields})
         attempt = attempt or RecordingAttempt(f"recovery-{self.job_count}")
-        return asyncio.run(recover_database(self.client, RecoveryPoint(repository, manifest), request, attempt))
+        return asyncio.run(
+            recover_database(self.client, RecoveryPoint(repository, manifest, until=until), request, attempt)
+        )
 
     def _apply(self, proposed: Command) -> Outcome:
         self.before(proposed)

@@ -131,6 +131,7 @@ TestRecoveredHistories.settings = settings(
 
 
 def test_dropped_database_continues_after_its_last_ids(site: Site) -> None:
+    """dolthub/dolt#8272: a table came back with its counter at 1."""
     records = site.replica.read_bodies(PEOPLE)
     for _ in range(2):
         position, cluster = site.take_ids()

@@ -212,7 +212,7 @@ def test_a_repeated_recovery_of_a_dropped_class_adds_the_newer_edges(
     newest = read_documents(site)
     site.sql("DROP CLASS Person UNSAFE")
     with monkeypatch.context() as patch:
-        patch.setattr(worksheet.Worksheet, "add_wanted_links", lambda *_: None)
+        patch.setattr(worksheet.Worksheet, "add_link_tasks", lambda *_: None)
         site.recover(point, "Person")
     site.recover(point, "Person")
     assert read_documents(site) == newest

@@ -32,6 +32,7 @@ from quiesce_core.recovery import undo
 from quiesce_core.recovery.history import read_history
 from quiesce_tools.cli.commands.recover import describe_plan, recovery_to_json
 from quiesce_tools.cli.main import run
+from quiesce_tools.cli.part_recovery import format_statement_classes
 from tests.unit.nodes.state import entries
 from tests.unit.quiesce_core.recovery.archived_site import ArchivedSite
 from tests.unit.quiesce_core.recovery.replica_client import NAME
@@ -229,6 +230,18 @@ def test_steps_get_smaller_while_clients_write_the_same_records(
     assert "visits" in site.read(ADA)
 
 
+def test_a_repeated_undo_does_not_bring_back_what_was_deleted_again(site: ArchivedSite) -> None:
+    wrong = site.run("DELETE VERTEX Person")
+    site.undo(wrong)
+    intended = site.run(f"DELETE VERTEX {ADA}")
+    expected = read_documents(site)
+    site.undo(wrong)
+    assert read_documents(site) == expected
+    site.undo(site.undo(intended).statement_id)
+    site.undo(wrong)
+    assert site.read_all().keys() == expected.keys()
+
+
 def test_a_later_drop_stays(site: ArchivedSite) -> None:
     wrong = site.run("DELETE EDGE Knows")
     site.sql("DROP CLASS Knows UNSAFE")
@@ -301,6 +314,18 @@ def test_the_history_finds_statements(site: ArchivedSite, monkeypatch: pytest.Mo
         site.history(database="peple")
 
 
+def test_the_history_tells_drops_from_other_changes_of_the_schema(site: ArchivedSite) -> None:
+    drop = site.run("DROP CLASS Knows UNSAFE")
+    site.sql("CREATE CLASS Note")
+    site.replica.apply_ok(entries.command(drop_database=DropDatabaseRequest(name=NAME)))
+    assert list(map(format_statement_classes, site.history(limit=3).statements)) == [
+        "(drop)",
+        "(schema)",
+        "(drop), Knows",
+    ]
+    assert site.history(class_name="Knows").statements[0].id == drop
+
+
 def test_the_history_of_a_record_has_each_version_across_snapshots_and_gaps(site: ArchivedSite) -> None:
     site.sql(f"UPDATE {CY} SET age = 31")
     site.back_up()
@@ -308,6 +333,7 @@ def test_the_history_of_a_record_has_each_version_across_snapshots_and_gaps(site
     site.flush()
     site.sql(f"UPDATE {CY} SET age = 32")
     site.flush(gap="a test")
+    assert "newest versions may be missing" in site.history(CY).warnings[-1]
     site.back_up()
     drop = site.run("DROP CLASS Person UNSAFE")
     versions = site.history(CY).versions[::-1]
@@ -332,7 +358,7 @@ def test_the_commands_show_the_history_and_the_plan(site: ArchivedSite, capsys: 
     wrong = site.run("UPDATE Person SET age = 0")
     site.sql(f"UPDATE {ADA} SET fare = 1")
     plan = Recovery(report=site.undo(wrong, dry_run=True), request={"dry_run": True})
-    plan.request.undo.found.CopyFrom(site.history(min_records=3, limit=1).statements[0])
+    plan.request.undo.statement.CopyFrom(site.history(min_records=3, limit=1).statements[0])
     assert "changes 3 records (3 reverted).\n" in describe_plan(plan)
     assert "Written since: 1 of its records, and 0 besides." in describe_plan(plan)
     assert recovery_to_json(plan)["undo"]["id"] == format_statement_id(wrong)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import random
 import shutil
 from collections.abc import Callable
@@ -18,7 +19,7 @@ from quiesce.errors import (
     RepositoryUnusable,
 )
 from quiesce.records.changes import ChangePosition
-from quiesce.text import DAY_MS, clock_ms
+from quiesce.text import DAY_MS, clock_ms, format_time
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.repository import Repository, archive_format, archive_upkeep, open_repository
 from quiesce_core.repository.archive import Archive
@@ -114,6 +115,7 @@ def test_lost_last_groups_and_damaged_summaries_are_reported(tmp_path: Path) -> 
     assert repair_repository(repository, None, 0, clock_ms()).repaired == [summary]
     for group in (2, 3):
         shutil.rmtree(tmp_path / archive_format.format_group_name(CLUSTER, group))
+    assert [gap.gap for gap in describe_archive(archive).gaps] == ["change files 8 to 11 are missing or damaged"]
     assert list_damaged(repository) == [archive.format_name(8)]
 
 
@@ -155,6 +157,9 @@ def test_a_copy_continues_after_any_failure_and_has_the_same_window(tmp_path: Pa
             copy_archive(source, target, fail)
     assert copy_archive(source, target) == (9, ChangePosition(13))
     assert copy_archive(source, target) == (0, ChangePosition(13))
+    # benbjohnson/litestream#771: files got new times, and recovery points vanished.
+    for path in (tmp_path / "target").rglob("*.changes"):
+        os.utime(path, (1, 1))
     assert describe_archive(target) == describe_archive(source)
     assert summarize_full_groups(target) == 0
     assert list(target.read_changes(ORIGIN)) == CHANGES
@@ -172,6 +177,36 @@ def test_a_copy_passes_damage_and_refuses_another_archive(tmp_path: Path) -> Non
     with pytest.raises(RepositoryUnusable, match="is not that of"):
         copy_archive(source, other)
     assert other.find_last_number() == 2
+
+
+def test_a_copy_refuses_a_target_whose_other_archive_has_more_files(tmp_path: Path) -> None:
+    """The policy has got a new first repository, whose archive counts from 0 again."""
+    old, target = fill(create(tmp_path / "old")), Archive(create(tmp_path / "target"), CLUSTER)
+    copy_archive(old, target)
+    new = write_archive(create(tmp_path / "new"), CLUSTER, [make_change(21)], after=ChangePosition(20))
+    with pytest.raises(RepositoryUnusable, match="Copy to another repository"):
+        copy_archive(new, target)
+    # A source that is only behind has nothing to copy.
+    old.repository.objects.delete(old.format_name(14))
+    assert copy_archive(old, target).files == 0
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_a_deleted_archive_can_be_written_and_copied_again(tmp_path: Path, is_interrupted: bool) -> None:
+    source = fill(create(tmp_path / "source"))
+    own, copy = (Archive(create(tmp_path / name), CLUSTER) for name in ("own", "copy"))
+    for archive in (own, copy):
+        copy_archive(source, archive)
+        prune_archive(archive, 4, clock_ms())
+        if is_interrupted:
+            archive.put_file(source.read_file(13))
+    later = [make_change(21)]
+    write_archive(own.repository, CLUSTER, later, after=ChangePosition(20))
+    write_archive(source.repository, CLUSTER, later)
+    copy_archive(source, copy)
+    for archive in (own, copy):
+        assert list(archive.read_changes(ChangePosition(20))) == later
+        assert not list_damaged(archive.repository, 1)
 
 
 def test_pruning_deletes_whole_old_groups_and_is_no_damage(tmp_path: Path) -> None:
@@ -201,6 +236,7 @@ def test_a_writer_that_stood_still_does_not_write_into_a_pruned_group(tmp_path: 
 
 
 def test_pruning_at_each_step_of_a_reader_does_not_disturb_it(tmp_path: Path) -> None:
+    """benbjohnson/litestream#1307: retention deleted files under a running restore."""
     archive = fill(repository := create(tmp_path))
     snapshot_id = publish_empty_snapshot(repository, CLUSTER, 5).snapshot_id
     pin_snapshot(repository, snapshot_id, "audit", owner="ann", now_ms=clock_ms())
@@ -283,3 +319,12 @@ def test_the_commands_cover_change_files(tmp_path: Path, capsys: pytest.CaptureF
     assert run(["repository", "check", source]) == 8
     assert f"Needed by the archive of cluster {CLUSTER}" in capsys.readouterr().err
     assert run(["repository", "repair", source, "--from", target]) == 0
+
+
+def test_deleting_the_first_snapshot_names_the_lost_times(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    fill(repository := create(tmp_path))
+    first, second = (publish_empty_snapshot(repository, CLUSTER, index) for index in (2, 9))
+    for snapshot, is_loss in ((first, True), (second, False)):
+        assert run(["snapshots", "delete", snapshot.snapshot_id, "--repository", str(tmp_path)]) != 0
+        question = " ".join(capsys.readouterr().err.split())
+        assert (f"from this snapshot to {format_time(START_MS + 9000)}" in question) == is_loss

@@ -67,6 +67,14 @@ def test_an_interrupted_download_is_repeated(store: ObjectStore, proxy: Proxy) -
     assert store.get("packs/a", len(data)) == data
 
 
+def test_an_interrupted_listing_is_repeated(store: ObjectStore, proxy: Proxy) -> None:
+    store.put_if_absent("changes/a/b", b"x")
+    proxy.inject(Fault.DOWNLOAD_CUT, method="GET")
+    assert [info.name for info in store.list_objects("changes")] == ["changes/a/b"]
+    proxy.inject(Fault.DOWNLOAD_CUT, method="GET")
+    assert store.list_folders("changes") == ["a"]
+
+
 @pytest.mark.parametrize(
     ("fault", "error", "remedy"),
     [

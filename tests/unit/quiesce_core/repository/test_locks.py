@@ -139,6 +139,23 @@ def test_change_files_and_their_copies_survive_an_attack(s3: S3Server, address: 
     assert [(span.after, span.until) for span in describe_archive(past).ranges] == [(origin, ChangePosition(18))]
 
 
+def test_the_check_of_locks_covers_the_change_files_of_a_snapshot(s3: S3Server, tmp_path: Path) -> None:
+    create_repository(address := s3.address(os.urandom(8).hex(), bucket=LOCKED_BUCKET), {}, clock_ms(), DAYS)
+    repository = open_repository(address)
+    manifest = back_up(build_sample_store(pages=1), repository, "s1")
+    index = manifest.log_position.index
+    changes = [make_change(index + 1), make_change(index + 2)]
+    plain = open_repository(tmp_path / "plain", create=True)
+    source = write_archive(plain, manifest.cluster_id, changes, after=ChangePosition(index), commands_per_file=1)
+    for number in range(4):
+        repository.objects.put_if_absent(source.format_name(number), source.read_file(number).data)
+    for number in (1, 2):
+        with pytest.raises(SnapshotNotLocked, match=source.format_name(number)):
+            check_locks(repository, manifest, lambda _done, _total: None)
+        Archive(repository, manifest.cluster_id).lock_file(number)
+    check_locks(repository, manifest, lambda _done, _total: None)
+
+
 def test_deleted_objects_are_readable_in_the_past_and_can_be_stored_again(
     address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

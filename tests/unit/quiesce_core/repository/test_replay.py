@@ -20,7 +20,9 @@ from nodes.store.checkpoint_reader import SnapshotReader
 from nodes.store.engine import INDEXES, RECORDS
 from nodes.worker.walk import compute_store_content_id, compute_store_table
 from quiesce.errors import ChangesDoNotFit, DamagedObject, DatabaseNotAtPoint, DiskOutOfSpace, InvalidRequest
+from quiesce.limits import BATCH_BYTES
 from quiesce.records.changes import ChangePosition
+from quiesce.sql.point_queries import build_visible_definition
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.change_pb2 import Change
 from quiesce.v1.node_pb2 import RestoreExclusions
@@ -43,6 +45,7 @@ from tests.unit.nodes.state.entries import (
     new_index,
     write,
 )
+from tests.unit.quiesce_core.recovery.replica_cluster import ReplicaCluster
 from tests.unit.quiesce_core.repository.archived import ArchivedReplica
 
 CLUSTERS, POSITIONS = range(6, 10), (*range(8), *range(1022, 1028))
@@ -148,6 +151,7 @@ def test_each_position_has_the_state_of_the_store(
                 states[ChangePosition(source.replica.position.log_index, offset)] = describe_store(twin)
         if random.random() < 0.3:
             # A file may end inside an entry, and a snapshot may be at the start, in the middle or at the end of one.
+            # gardener/etcd-backup-restore#844: a change inside the snapshot was applied again.
             source.write_file(ChangePosition(source.replica.position.log_index, random.randrange(len(commands))))
         if number % 20 == 19:
             snapshots.append(source.back_up(f"s{number}"))
@@ -165,6 +169,7 @@ def test_each_position_has_the_state_of_the_store(
         assert require_identity(directory).ancestors[0].index == position.log_index - 1
         restored = new_replica(directory)
         with closing(restored.state):
+            assert restored.state.store.state.change_log is None, "a drill must not archive"
             assert describe_store(restored) | {"table": None} == states[position] | {"table": None}
         assert report.manifest.content_id == states[position]["content id"]
     assert [prove_snapshot(source.repository, snapshot, lambda: None) for snapshot in snapshots] == [
@@ -188,6 +193,7 @@ def test_single_record_needs_only_its_own_page(source: ArchivedReplica) -> None:
 
 
 def test_snapshot_inside_an_import_restores_after_it(source: ArchivedReplica) -> None:
+    """cockroachdb/cockroach#63162: incremental backups missed the data of running imports."""
     cluster = db.SchemaChange(create_cluster=db.RecordCluster(id=9, name="more"))
     source.apply_ok(new_database("shop"), new_database("hidden", importing=True), alter(cluster, database="hidden"))
     source.apply_ok(write(entries.fill(9, (1, 1, b"{}")), database="hidden"))
@@ -202,6 +208,56 @@ def test_snapshot_inside_an_import_restores_after_it(source: ArchivedReplica) ->
         point.open_database("hidden")
     with pytest.raises(InvalidRequest, match="from after it"):
         RecoveryPoint(source.repository, snapshot, until=ChangePosition(1))
+
+
+def test_recovery_by_name_around_an_interrupted_replacement(source: ArchivedReplica) -> None:
+    """pingcap/tidb#61525: a repeated restore mishandled create, drop and rename."""
+
+    def note_state(proposed: Command) -> None:
+        states[source.replica.position] = describe_store(source.replica)
+        if proposed.HasField("publish_recovered") and cluster.job_count == 1:
+            raise InterruptedError
+
+    snapshot, cluster = source.back_up("s1"), ReplicaCluster(source.replica)
+    states, cluster.before = dict[ChangePosition, dict[str, Any]](), note_state
+    before = source.apply_ok(write(entries.delete(6, 0)))
+    with pytest.raises(InterruptedError):
+        cluster.recover(source.repository, snapshot, replace=True)
+    cluster.recover(source.repository, snapshot, replace=True)
+    after = source.apply_ok(write(create("A", k="0")))
+    states[after] = describe_store(source.replica)
+    source.write_file()
+    for position, expected in states.items():
+        check_point(RecoveryPoint(source.repository, snapshot, until=position), expected)
+    cluster.before = lambda _: None
+    for until, records in ((before, 5), (after, 7)):
+        assert cluster.recover(source.repository, snapshot, until=until, target=f"copy{records}").records == records
+    source.write_file()
+    assert prove_snapshot(source.repository, source.back_up("s2"), source.write_file) == "s1"
+
+
+def test_no_point_shows_a_discarded_merge(source: ArchivedReplica) -> None:
+    """cockroachdb/cockroach#88042: the rows of a cancelled import came back."""
+    snapshot, hidden = source.back_up("s1"), db.RecordCluster(id=9, name="more", importing=True)
+    commands = (
+        alter(db.SchemaChange(create_cluster=hidden)),
+        write(entries.fill(9, (1, 1, b"{}"))),
+        alter(db.SchemaChange(discard_cluster="more")),
+    )
+    positions = [source.apply_ok(one_command) for one_command in commands]
+    source.write_file()
+    databases = [RecoveryPoint(source.repository, snapshot, until=until).open_database("people") for until in positions]
+    assert all(cluster.id != 9 for database in databases for cluster in build_visible_definition(database).clusters)
+    assert not databases[-1].get_records([(9, 1)])
+
+
+@pytest.mark.long
+def test_largest_write_passes_the_archive(source: ArchivedReplica) -> None:
+    """meteor/meteor#14763: an event above the size of a message caused an endless loop."""
+    snapshot, text = source.back_up("s1"), "x" * (BATCH_BYTES // 4 - 30)
+    until = source.apply_ok(*(write(*(create("A", text=text) for _ in range(4))) for _ in range(2)))
+    source.write_file()
+    check_point(RecoveryPoint(source.repository, snapshot, until=until), describe_store(source.replica))
 
 
 def archive_with_fault(source: ArchivedReplica, fault: Callable[[list[Change]], object]) -> ChangePosition:

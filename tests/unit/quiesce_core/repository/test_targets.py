@@ -99,6 +99,8 @@ def run_json(capsys: pytest.CaptureFixture[str], source: ArchivedReplica, *words
 def test_commands_read_the_state_at_a_target(
     source: ArchivedReplica, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """pgbackrest/pgbackrest#1934: an idle time restores, and a later one fails before any work."""
+
     def query(*target: str) -> str:
         return str(run_json(capsys, source, "console", *target, "--database", "people", "-c", "SELECT n FROM A"))
 
@@ -202,6 +204,7 @@ def test_restored_cluster_continues_the_time_line(source: ArchivedReplica) -> No
 
 @pytest.mark.parametrize(("name", "end_s"), [("", 8), ("staging", 30)])
 def test_two_time_lines_need_a_choice(source: ArchivedReplica, name: str, end_s: int) -> None:
+    """pgbackrest/pgbackrest#2064: a stray time line broke restores."""
     lineage = add_successor(source, name, 6, end_s)
     for target in (7, END):
         with pytest.raises(SeveralClusters, match="--cluster-id c2"):

@@ -49,6 +49,7 @@ from quiesce_core.server.access import (
     get_required_right,
 )
 from quiesce_core.server.certificates import create_authority, issue_certificate
+from quiesce_core.server.daemon_certificate import ON_BEHALF_OF_VARIABLE, DaemonCertificate
 from scripts.generate_docs import list_methods
 from tests.waiting import until
 
@@ -116,6 +117,13 @@ def test_signed_token_authenticates_daemon(certificates: Path) -> None:
     name, expires_s = signed_tokens.verify_token(token, (certificates / "ca.crt").read_bytes())
     assert name == "node-2"
     assert time.time() < expires_s < time.time() + 3_600
+
+
+def test_child_process_of_a_coordinator_names_its_user(certificates: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(ON_BEHALF_OF_VARIABLE, "olga")
+    token = DaemonCertificate(certificates / "node-2").get_signed_token()
+    caller = Authorizer((certificates / "ca.crt").read_bytes)._authenticate_daemon(token)
+    assert (caller.name, caller.on_behalf_of) == ("node-2", "olga")
 
 
 def test_verified_token_ends_with_its_authority(certificates: Path, monkeypatch: pytest.MonkeyPatch) -> None:
