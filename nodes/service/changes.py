@@ -42,6 +42,8 @@ from quiesce_core.server.calls import Context
 
 # A watch looks for new changes this often. So one message carries many small writes.
 _POLL_INTERVAL_S = 0.05
+# The archiver collects changes for seconds anyway, and each message takes processor time from the writes.
+_ARCHIVER_POLL_INTERVAL_S = 0.2
 # An idle watch confirms this often that its node still follows a leader, and then reports its progress.
 _PROGRESS_INTERVAL_S = 1.0
 _CONSENSUS_TIMEOUT_S = 5.0
@@ -141,7 +143,7 @@ class ChangesService(change_pb2_grpc.ChangesServicer):
             raise InvalidRequest(detail=f"a watch cannot begin after position {after}, because the log ends at {end}")
         position, max_bytes = after or end, 0
         confirm_at_s = time.monotonic() + _PROGRESS_INTERVAL_S
-        send_at_s = 0.0
+        send_at_s, poll_interval_s = 0.0, _POLL_INTERVAL_S if request.database else _ARCHIVER_POLL_INTERVAL_S
         while True:
             step = await self._send_next_answer(request, context, position, max_bytes, time.monotonic() >= send_at_s)
             if step.has_answer:
@@ -150,7 +152,7 @@ class ChangesService(change_pb2_grpc.ChangesServicer):
                 raise UnknownDatabase(database=request.database)
             position, max_bytes = step.position, _READ_BYTES
             if step.is_at_end:
-                await self._wait_for_change(position, send_at_s)
+                await self._wait_for_change(position, send_at_s, poll_interval_s)
             if time.monotonic() >= confirm_at_s:
                 # Otherwise a node that is cut off would report for ever that nothing happens.
                 await self._consensus.await_read_barrier(timeout_s=_CONSENSUS_TIMEOUT_S)
@@ -161,10 +163,10 @@ class ChangesService(change_pb2_grpc.ChangesServicer):
         if self._calls.gate.stopping or self._state.node_id in self._state.store.state.diverged.named_at:
             raise self._calls.build_not_serving_error()
 
-    async def _wait_for_change(self, position: ChangePosition, deadline_s: float) -> None:
+    async def _wait_for_change(self, position: ChangePosition, deadline_s: float, poll_interval_s: float) -> None:
         """Wait until there is something to read after a position, or until a monotonic time."""
         while True:
-            await asyncio.sleep(_POLL_INTERVAL_S)
+            await asyncio.sleep(poll_interval_s)
             self._check_may_serve()
             change_log = self._state.store.state.change_log
             if change_log is None or change_log.last > position or time.monotonic() >= deadline_s:

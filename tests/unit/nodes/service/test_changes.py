@@ -106,6 +106,7 @@ async def nodes(
 ) -> AsyncIterator[list[WatchedNode]]:
     """The leader, and a follower that applies the log only for a read barrier, and is cut off at first."""
     monkeypatch.setattr(changes, "_POLL_INTERVAL_S", 0.005)
+    monkeypatch.setattr(changes, "_ARCHIVER_POLL_INTERVAL_S", 0.005)
     monkeypatch.setattr(changes, "_PROGRESS_INTERVAL_S", 0.05)
     follower = LoggingReplica(tmp_path / "2", 2)
     with ThreadPoolExecutor(2) as threads:
