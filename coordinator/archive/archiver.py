@@ -4,7 +4,7 @@ It reads an `ArchiverTask` from standard input, and writes an `ArchiverReport` a
 error ends it. The coordinator then starts another one, which continues after the last file in the repository. So there
 is only one way to recover, whether an upload has failed, a process has died or another archiver was faster.
 
-It runs at normal priority, because it must keep up with the writes. See docs/decisions/0122.
+It keeps the priority of the coordinator, because it must keep up with the writes. See docs/decisions/0122.
 """
 
 from __future__ import annotations
