@@ -190,11 +190,12 @@ def test_a_newer_key_or_constraint_refuses_the_undo(site: ArchivedSite, later: s
     assert site.read_all() == before
 
 
+@pytest.mark.parametrize("finished_writes", [1, 2])
 def test_an_interrupted_undo_continues_without_conflicts_with_itself(
-    site: ArchivedSite, monkeypatch: pytest.MonkeyPatch
+    site: ArchivedSite, monkeypatch: pytest.MonkeyPatch, finished_writes: int
 ) -> None:
     def interrupt() -> None:
-        if site.write_count:
+        if site.write_count >= finished_writes:
             raise NoLeader
 
     before = read_documents(site)
