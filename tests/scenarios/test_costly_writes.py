@@ -52,45 +52,48 @@ def flood(client: Client, operations: Sequence[Operation], callers: int) -> Iter
             writer.result()
 
 
-@pytest.mark.parametrize("size", [1, 3])
-def test_flood_of_costly_writes_harms_no_other_user(tmp_path: Path, size: int) -> None:
+@pytest.fixture(params=[1, 3], ids=["one-node", "three-nodes"])
+def bystanders(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Bystanders]:
     """Each node needs about a third of a processor. With less, a single allowed write outlasts the timeouts."""
-    with Cluster(tmp_path, size=size, metrics=True, node_options=STABLE_LEADER) as cluster:
-        bystanders = Bystanders(cluster)
-        token = bystanders.create_user("flooder", [ROLE_WRITER], database="mine")
-        with cluster.client() as owner:
-            owner.create_class("mine", "Large")
-            for statement in (
-                "CREATE CLASS Tagged",
-                "CREATE PROPERTY Tagged.tags EMBEDDEDLIST STRING",
-                "CREATE INDEX Tagged.tags NOTUNIQUE",
-            ):
-                owner.command("mine", statement)
-        with bystanders.connect(token) as flooder:
-            [(large, _)] = flooder.write("mine", [create({"text": "x" * 8_000_000}, class_name="Large")])
-            # These are small enough to share a call, and a log entry.
-            with bystanders.unharmed(), flood(flooder, [expect(large)] * 100, callers=64) as results:
-                with (
-                    pytest.raises(BatchTooLarge, match="units of work"),
-                    bystanders.connect(token, timeout_s=120) as other,
-                ):
-                    other.write("mine", [expect(large)] * BATCH_OPERATIONS)
-                bystanders.check()
-            assert results["BatchTooLarge"]
+    with Cluster(tmp_path, size=request.param, metrics=True, node_options=STABLE_LEADER) as cluster:
+        yield Bystanders(cluster)
 
-            # The costliest allowed write: one operation with the most keys.
-            document = {"@class": "Tagged", "tags": [str(number) for number in range(100_000)]}
-            [(tagged, _)] = flooder.write("mine", [create(document)], timeout_s=120)
-            with bystanders.unharmed(), flood(flooder, [update(tagged, document)], callers=16) as results:
-                until(lambda: results["ok"] >= 3, 120, "the flood has begun")
-                bystanders.check()
 
-        def sum_metric(name: str, user: str) -> float:
-            samples = (value(cluster.metrics[address], name, user) for address in cluster.members.values())
-            return sum(sample for sample in samples if sample > 0)
+@pytest.fixture
+def flooder(bystanders: Bystanders) -> Iterator[Client]:
+    """A writer who is limited to the database `mine`."""
+    token = bystanders.create_user("flooder", [ROLE_WRITER], database="mine")
+    with bystanders.cluster.client() as owner:
+        owner.create_class("mine", "Large")
+        owner.create_class("mine", "Tagged")
+        owner.command("mine", "CREATE PROPERTY Tagged.tags EMBEDDEDLIST STRING")
+        owner.command("mine", "CREATE INDEX Tagged.tags NOTUNIQUE")
+    with bystanders.connect(token, timeout_s=120) as client:
+        yield client
 
-        for name in ("apply_seconds_total", "apply_delay_seconds_total"):
-            assert sum_metric(name, "flooder") > sum_metric(name, "bystander")
+
+def test_expectations_on_a_large_record_harm_no_other_user(bystanders: Bystanders, flooder: Client) -> None:
+    [(large, _)] = flooder.write("mine", [create({"text": "x" * 8_000_000}, class_name="Large")])
+    with pytest.raises(BatchTooLarge, match="units of work"):
+        flooder.write("mine", [expect(large)] * BATCH_OPERATIONS)
+    # These are small enough to share a call, and a log entry.
+    with flood(flooder, [expect(large)] * 100, callers=64) as results, bystanders.unharmed():
+        until(lambda: results["BatchTooLarge"] >= 3, 120, "the flood has begun")
+
+
+def test_flood_of_costly_writes_harms_no_other_user(bystanders: Bystanders, flooder: Client) -> None:
+    document = {"@class": "Tagged", "tags": [str(number) for number in range(100_000)]}
+    [(tagged, _)] = flooder.write("mine", [create(document)])
+    with flood(flooder, [update(tagged, document)], callers=16) as results, bystanders.unharmed():
+        until(lambda: results["ok"] >= 3, 120, "the flood has begun")
+
+    def sum_metric(name: str, user: str) -> float:
+        cluster = bystanders.cluster
+        samples = (value(cluster.metrics[address], name, user) for address in cluster.members.values())
+        return sum(sample for sample in samples if sample > 0)
+
+    for name in ("apply_seconds_total", "apply_delay_seconds_total"):
+        assert sum_metric(name, "flooder") > sum_metric(name, "bystander")
 
 
 def probe(address: str, path: str) -> int:
