@@ -857,7 +857,7 @@ self._working.sessions._sessions = sessions._sessions
     Mutant(
         "cached-class-is-free",
         breaks="P5: a replica that has restarted refuses other writes",
-        kill="pytest tests/unit/test_simulation.py -k coverage",
+        kill="pytest tests/unit/nodes/state/test_write_budget.py -k caches",
         where="nodes.state.writes:_WriteApplier._get_cluster_plan",
         changes={
             "plan = self.schema.get_cluster_plan(cluster)": "if cluster in self.schema._cluster_plans:\n"

@@ -107,6 +107,8 @@ def test_work_does_not_depend_on_caches_or_native_code(replica: Replica, monkeyp
     cold, warm = (measure_work(replica, write(*creates)) for _ in range(2))
     monkeypatch.setattr(writes, "created_records", lambda *_: None)
     assert cold == warm == measure_work(replica, write(*creates))
+    update = entries.update(6, 1, entries.body("A", number=1))
+    assert measure_work(replica, write(update)) == measure_work(replica, write(update))
     # The record is among the pending changes, and then in the store.
     monkeypatch.setattr(write_budget, "WRITE_WORK", 0)
     *_, pending = replica(write(entries.update(6, 0, entries.body("A", number=1))), write(EXPECT, EXPECT))
