@@ -33,6 +33,8 @@ DATABASE_ID_LEVEL = 3
 CHANGE_LOG_LEVEL = 3
 # From this level on, each write has a budget of work, and may have a limit for the work of its user.
 BUDGET_LEVEL = 3
+# From this level on, each user has a share of the audit log.
+AUDIT_SHARES_LEVEL = 3
 # The minimum levels of the kinds of commands. Version 0.1.0 has all others.
 _COMMAND_LEVELS = {
     "hold_level": 2,

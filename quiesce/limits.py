@@ -81,11 +81,14 @@ COPY_WAIT_DAYS = 7
 # The entries in each chain of the audit log, and the days for which they are kept.
 AUDIT_ENTRIES = 100_000
 AUDIT_DAYS = 90
-# The entries that a daemon keeps while the cluster has no leader, and the kinds of refused calls that it counts apart.
+# The entries of one user in a chain. Further ones go to the chain `overflow`.
+AUDIT_USER_ENTRIES = 10_000
+# The entries that a daemon keeps while the cluster has no leader, and the kinds of refused calls that it counts apart
+# for each user.
 AUDIT_PENDING_ENTRIES = 1_000
 AUDIT_SOURCES = 100
-# Equal reads of a snapshot share one entry of the audit log for this many seconds.
-AUDIT_REPEAT_S = 600
+# Equal scans, or reads of a snapshot, share one entry of the audit log for this many seconds.
+AUDIT_REPEAT_S = 3_600
 # The regular expression of a property counts as this many bytes of the definition.
 PATTERN_BYTES = 8 << 10
 # The work of compiling all regular expressions of a database, a request or a query. A step takes up to 10 ns.
@@ -199,12 +202,19 @@ PEER_SILENCE_S = 10
 
 # --- OrientDB's HTTP interface, `quiesce web`
 
-# Connections. Further ones get the status 503. Also the open calls of gRPC clients.
-HTTP_CONNECTIONS = 256
+# The capacities of pools, which callers share fairly: connections, open requests, passwords that are being checked.
+HTTP_CONNECTIONS = 512
+HTTP_REQUESTS = 256
+HTTP_LOG_INS = 8
+# Seconds for which a request waits for a slot.
+HTTP_WAIT_S = 30
 # Seconds until the header of a request has arrived, its body, and until the answer is sent.
 HTTP_HEADER_S = 10
 HTTP_BODY_S = 30
 HTTP_REQUEST_S = 120
+# A request without a user: the seconds until its answer is sent, and its body.
+HTTP_STRANGER_S = 20
+HTTP_STRANGER_BYTES = 16 << 10
 # The header and the body of a request.
 HTTP_HEADER_BYTES = 64 << 10
 HTTP_BODY_BYTES = RECORD_BYTES
@@ -212,12 +222,13 @@ HTTP_BODY_BYTES = RECORD_BYTES
 HTTP_RESPONSE_BYTES = 32 * MEBIBYTE
 # The bodies and answers of all open requests together. A byte of a body counts 32 times: decoded JSON is larger.
 HTTP_MEMORY_BYTES = 512 * MEBIBYTE
-# Statements that run at the same time, for HTTP and again for gRPC. Further ones wait.
+# Statements that run at the same time, for HTTP and gRPC together. Further ones wait.
 HTTP_STATEMENTS = 8
-# Seconds for one statement.
+# Seconds for one statement, and all memory that Python holds for it.
 HTTP_STATEMENT_S = 60
+HTTP_STATEMENT_BYTES = 256 * MEBIBYTE
 # Exports and imports that run at the same time, and seconds for each. Further ones wait.
-HTTP_TRANSFERS = 2
+HTTP_TRANSFERS = 3
 HTTP_TRANSFER_S = 3_600
 # The file of an import.
 HTTP_IMPORT_BYTES = 4_096 * MEBIBYTE

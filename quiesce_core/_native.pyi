@@ -10,6 +10,11 @@ class MessageShape:
     def exceeds(self, data: bytes, most: int) -> bool: ...
 
 @final
+class MemoryLimit:
+    def __new__(cls, limit_bytes: int) -> MemoryLimit: ...
+    def call(self, function: Callable[[], Any]) -> Any: ...
+
+@final
 class Ready:
     messages: list[tuple[int, bytes]]
     snapshots: list[tuple[int, int, bytes]]

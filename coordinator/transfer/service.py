@@ -31,7 +31,7 @@ from quiesce.v1.transfer_pb2 import (
     TransferProgress,
 )
 from quiesce.v1.transfer_pb2_grpc import TransfersServicer
-from quiesce_core.server.access import authorize_current_caller
+from quiesce_core.server.access import authorize_stream_header
 from quiesce_core.server.calls import Context
 
 TRANSFER_SERVICE = transfer_pb2.DESCRIPTOR.services_by_name["Transfers"].full_name
@@ -71,7 +71,7 @@ class TransferService(TransfersServicer):
         call = FileCall(context, self._stall_s)
         header: ImportHeader = await call.read_header()
         # The guard has only seen the call, and not the name of the database.
-        authorize_current_caller(header, RIGHT_SCHEMA)
+        authorize_stream_header(header, RIGHT_SCHEMA)
         async with self._open_transfer() as (directory, process):
             file = directory.path / "file"
             await call.receive_file(directory, file, ImportResponse)

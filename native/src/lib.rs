@@ -6,6 +6,7 @@
 //!   keys of indexes, `record` prepares records for the store, `scan` packs records of the store into
 //!   the answers of a scan, and `segment` converts them to and from the format of snapshots.
 //!   `checksum` hashes them, and `change` encodes them for the change log.
+//! * `memory_limit` counts what Python allocates for one SQL statement.
 
 mod admission;
 mod change;
@@ -18,6 +19,7 @@ mod export;
 mod index_keys;
 mod java_syntax;
 mod json;
+mod memory_limit;
 mod pattern;
 mod ready;
 mod record;
@@ -58,6 +60,8 @@ mod _native {
     use super::export::{cut_records, maybe_dated, maybe_untyped_links, KnownRecords, RecordTexts};
     #[pymodule_export]
     use super::index_keys::index_keys;
+    #[pymodule_export]
+    use super::memory_limit::MemoryLimit;
     #[pymodule_export]
     use super::pattern::{build_pattern, Pattern};
     #[pymodule_export]

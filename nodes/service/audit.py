@@ -3,8 +3,9 @@
 
 from __future__ import annotations
 
+from nodes.levels import AUDIT_SHARES_LEVEL
 from nodes.service.requests import ClientCalls, Proposer, ViewProvider
-from quiesce.limits import AUDIT_DAYS, AUDIT_ENTRIES
+from quiesce.limits import AUDIT_DAYS, AUDIT_ENTRIES, AUDIT_USER_ENTRIES
 from quiesce.text import DAY_MS
 from quiesce.v1 import audit_pb2, audit_pb2_grpc
 from quiesce.v1.record_pb2 import READ_CONSISTENCY_LINEARIZABLE
@@ -48,6 +49,7 @@ class AuditService(audit_pb2_grpc.AuditServicer):
             entry.daemon = caller.name if caller is not None else ""
         # Nodes of different versions may have other limits. The limits in the command are the same for all replicas.
         request.maximum = AUDIT_ENTRIES
+        request.maximum_per_user = AUDIT_USER_ENTRIES if self._proposals.has_level(AUDIT_SHARES_LEVEL) else 0
         request.delete_before_ms = max(0, self._proposals.calendar_ms() - AUDIT_DAYS * DAY_MS)
         await self._proposals.propose(timeout_s=timeout_s, append_audit_entries=request)
         return audit_pb2.AppendAuditEntriesResponse()

@@ -1,4 +1,4 @@
-"""The audit log in the replicated state: two chains of entries, each of which contains the hash of the one before."""
+"""The audit log in the replicated state: chains of entries, each of which contains the hash of the one before."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from nodes.state.working import WorkingState
 from nodes.store import keys
 from nodes.store.engine import META
 from quiesce.audit import hash_entry
-from quiesce.v1.audit_pb2 import AppendAuditEntriesRequest, AuditChainState, AuditEntry
+from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ANONYMOUS, AUDIT_CHAIN_OVERFLOW, AppendAuditEntriesRequest, AuditEntry
 from quiesce.v1.peer_pb2 import AuditState
 
 # A daemon repeats a request until it gets an answer. The ids of the last requests show which were applied already.
@@ -24,6 +24,8 @@ def append_entries(working: WorkingState, request: AppendAuditEntriesRequest) ->
     state.requests.append(request.id)
     del state.requests[:-_MAX_REQUEST_IDS]
     for entry in request.entries:
+        if request.maximum_per_user:
+            _assign_chain(entry, state, request.maximum_per_user)
         chain = state.chains[entry.chain]
         chain.last_number += 1
         entry.number, entry.previous_hash = chain.last_number, chain.last_hash
@@ -32,20 +34,40 @@ def append_entries(working: WorkingState, request: AppendAuditEntriesRequest) ->
         key = keys.audit_key(entry.chain, entry.number)
         working.pending.put(META, key, entry.SerializeToString(deterministic=True))
     for chain_id in sorted(state.chains):
-        _delete_old_entries(working, chain_id, state.chains[chain_id], request)
+        _delete_old_entries(working, chain_id, state, request)
     working.set_audit(state)
 
 
+def _assign_chain(entry: AuditEntry, state: AuditState, maximum_per_user: int) -> None:
+    """Count an entry for its user's share, or move it to a chain in which it cannot push out those of quiet users."""
+    if not entry.user:
+        entry.chain = AUDIT_CHAIN_ANONYMOUS
+    elif state.share_counts.get(_format_share_key(entry), 0) >= maximum_per_user:
+        entry.chain = AUDIT_CHAIN_OVERFLOW
+    else:
+        state.share_counts[_format_share_key(entry)] += 1
+
+
+def _format_share_key(entry: AuditEntry) -> str:
+    return f"{entry.chain}/{entry.user}"
+
+
 def _delete_old_entries(
-    working: WorkingState, chain_id: int, chain: AuditChainState, request: AppendAuditEntriesRequest
+    working: WorkingState, chain_id: int, state: AuditState, request: AppendAuditEntriesRequest
 ) -> None:
+    chain = state.chains[chain_id]
     for _ in range(_MAX_DELETES_PER_COMMAND):
         if chain.deleted_through == chain.last_number:
             return
         key = keys.audit_key(chain_id, chain.deleted_through + 1)
-        if chain.last_number - chain.deleted_through <= request.maximum:
-            oldest = AuditEntry.FromString(working.pending.get(META, key) or b"")
-            if oldest.recorded_ms >= request.delete_before_ms:
-                return
+        oldest = AuditEntry.FromString(working.pending.get(META, key) or b"")
+        if (
+            chain.last_number - chain.deleted_through <= request.maximum
+            and oldest.recorded_ms >= request.delete_before_ms
+        ):
+            return
         working.pending.put(META, key, None)
         chain.deleted_through += 1
+        # Entries from before level 3 were not counted. So the count may reach 0 too early, but never too late.
+        if (count := state.share_counts.pop(_format_share_key(oldest), 0)) > 1:
+            state.share_counts[_format_share_key(oldest)] = count - 1

@@ -25,8 +25,6 @@ from quiesce.rpc.credentials import require_tls
 from quiesce.v1 import access_pb2, latency_pb2, node_pb2
 from quiesce.v1.access_pb2 import Role, Token, User
 from quiesce.v1.audit_pb2 import (
-    AUDIT_CHAIN_ACCESS,
-    AUDIT_CHAIN_CALLS,
     AppendAuditEntriesRequest,
     AuditChain,
     AuditChainState,
@@ -645,7 +643,8 @@ class AsyncUsers:
         )
 
 
-_CHAINS = (AUDIT_CHAIN_CALLS, AUDIT_CHAIN_ACCESS)
+# The first value is AUDIT_CHAIN_UNSPECIFIED.
+_CHAINS = AuditChain.values()[1:]
 _READ_OPERATION = "reading the audit log"
 
 

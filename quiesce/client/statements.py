@@ -7,6 +7,7 @@ thread. Either way its reads run in the client's event loop. All reads of a quer
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import ctypes
 import threading
 import time
@@ -131,6 +132,9 @@ class StatementThread:
         self._cancelled = False
         # The thread, while it runs a step.
         self._thread_id: int | None = None
+        self._last_step: Future[Any] | None = None
+        # Whether the statement has sent a write or a change of the schema, with whatever result.
+        self.has_sent_change = False
 
     async def run_statement(self, execute: Callable[[], Result]) -> Result:
         """Run a whole statement, and return its result."""
@@ -140,7 +144,7 @@ class StatementThread:
             if not self._is_shared_pool:
                 self._executor.shutdown(wait=False)
 
-    async def stream_rows(self, execute: Callable[[], Generator[Row]]) -> AsyncGenerator[Row, None]:
+    async def stream_rows(self, execute: Callable[[], Generator[Result]]) -> AsyncGenerator[Result, None]:
         """Yield the rows of the generator that `execute` returns."""
         try:
             rows = await self._run_in_thread(execute)
@@ -150,14 +154,28 @@ class StatementThread:
                         yield row
             finally:
                 # If a step was cancelled, the thread ends it first.
-                await asyncio.shield(self._loop.run_in_executor(self._executor, rows.close))
+                await asyncio.shield(self._submit_step(rows.close))
         finally:
             self._executor.shutdown(wait=False)
+
+    def call_when_idle(self, callback: Callable[[], object]) -> None:
+        """Call a function in the event loop as soon as no step runs. A cancelled step may still run for a moment."""
+        if self._last_step is None or self._last_step.done():
+            callback()
+        else:
+            asyncio.wrap_future(self._last_step).add_done_callback(
+                # Otherwise asyncio would log an error that was never read.
+                lambda step: (step.cancelled() or step.exception(), callback())
+            )
+
+    def _submit_step(self, function: Callable[[], Result]) -> asyncio.Future[Result]:
+        self._last_step = self._executor.submit(contextvars.copy_context().run, function)
+        return asyncio.wrap_future(self._last_step)
 
     async def _run_in_thread(self, function: Callable[[], Result]) -> Result:
         """Run a step in the thread. If this call is cancelled, the read that the thread waits for is cancelled too."""
         try:
-            return await self._loop.run_in_executor(self._executor, self._run_step, function)
+            return await self._submit_step(lambda: self._run_step(function))
         except asyncio.CancelledError:
             with self._lock:
                 self._cancelled = True
@@ -208,7 +226,7 @@ class StatementThread:
             asyncio.run_coroutine_threadsafe(coroutine, self._loop)
 
 
-def _fetch_row_batch(rows: Iterator[Row]) -> list[Row]:
+def _fetch_row_batch(rows: Iterator[Result]) -> list[Result]:
     batch = []
     deadline_s = time.monotonic() + _STEP_S
     for row in rows:
@@ -270,7 +288,7 @@ class ClientDatabase:
         self, writes: Sequence[RecordWrite], database_id: int, statement_id: int
     ) -> Sequence[tuple[RID, int]]:
         def send(operations: Sequence[Operation]) -> WriteResult:
-            return self._loop.run(
+            return self._send_change(
                 self._client.write(self._name, operations, database_id=database_id, statement_id=statement_id)
             )
 
@@ -278,7 +296,12 @@ class ClientDatabase:
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:
         """Apply all changes to the schema, or none."""
-        return self._loop.run(self._client.alter_schema(self._name, changes))
+        return self._send_change(self._client.alter_schema(self._name, changes))
+
+    def _send_change(self, call: Coroutine[Any, Any, Result]) -> Result:
+        if isinstance(self._loop, StatementThread):
+            self._loop.has_sent_change = True
+        return self._loop.run(call)
 
 
 class ClientView:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextvars import ContextVar
 from pathlib import Path
 from typing import TypeAlias, TypedDict
 
@@ -18,6 +19,9 @@ from quiesce.rpc.tls import TrustedAuthorities, read_file
 CA_VARIABLE, TOKEN_VARIABLE, INSECURE_VARIABLE = "QUIESCE_CA", "QUIESCE_TOKEN", "QUIESCE_INSECURE"
 # The metadata of a call with its token (RFC 6750).
 AUTHORIZATION, BEARER = "authorization", "Bearer "
+# The metadata with the address of the client for which a proxy calls. `quiesce web` sets the variable for each request.
+FORWARDED_FOR = "x-forwarded-for"
+FORWARDED_HOST: ContextVar[str] = ContextVar("forwarded host", default="")
 Metadata = tuple[tuple[str, str], ...]
 # A token, or a function that returns the current one. The function is called for each call, and must not block.
 TokenSource: TypeAlias = str | Callable[[], str]
@@ -126,4 +130,5 @@ def build_auth_metadata(credentials: Credentials) -> Metadata:
     """Return the metadata that tells a daemon who calls."""
     source = credentials["token"]
     token = source() if callable(source) else source
-    return ((AUTHORIZATION, BEARER + token),) if token else ()
+    metadata = ((AUTHORIZATION, BEARER + token),) if token else ()
+    return (*metadata, (FORWARDED_FOR, host)) if (host := FORWARDED_HOST.get()) else metadata

@@ -29,16 +29,24 @@ class _AuditChainEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_AuditChain
     AUDIT_CHAIN_CALLS: _AuditChain.ValueType  # 1
     """Calls that change databases, backups, nodes and users."""
     AUDIT_CHAIN_ACCESS: _AuditChain.ValueType  # 2
-    """What strangers and applications can cause: log-ins, exports, and refused calls."""
+    """What applications can cause: log-ins, exports, scans, and refused calls."""
+    AUDIT_CHAIN_OVERFLOW: _AuditChain.ValueType  # 3
+    """The entries of users who have their full share of one of the first two chains."""
+    AUDIT_CHAIN_ANONYMOUS: _AuditChain.ValueType  # 4
+    """The entries without a user: failed log-ins, and calls without a valid token."""
 
 class AuditChain(_AuditChain, metaclass=_AuditChainEnumTypeWrapper):
-    """The log has two chains, so that attempts to log in cannot fill the first one. Each chain has its own limit."""
+    """The log has several chains, so that no caller can push out the entries of others. Each chain has its own limit."""
 
 AUDIT_CHAIN_UNSPECIFIED: AuditChain.ValueType  # 0
 AUDIT_CHAIN_CALLS: AuditChain.ValueType  # 1
 """Calls that change databases, backups, nodes and users."""
 AUDIT_CHAIN_ACCESS: AuditChain.ValueType  # 2
-"""What strangers and applications can cause: log-ins, exports, and refused calls."""
+"""What applications can cause: log-ins, exports, scans, and refused calls."""
+AUDIT_CHAIN_OVERFLOW: AuditChain.ValueType  # 3
+"""The entries of users who have their full share of one of the first two chains."""
+AUDIT_CHAIN_ANONYMOUS: AuditChain.ValueType  # 4
+"""The entries without a user: failed log-ins, and calls without a valid token."""
 Global___AuditChain: _TypeAlias = AuditChain  # noqa: Y015
 
 @_typing.final
@@ -85,24 +93,24 @@ class AuditEntry(_message.Message):
     keys of `subject` in the order of their bytes. Empty in the first entry.
     """
     time_ms: _builtins.int
-    """When the call ended, by the clock of the daemon."""
+    """When the call ended, by the clock of the daemon. With the result `STARTED`: when it began."""
     user: _builtins.str
     """Empty: unknown, because the call was refused."""
     source: _builtins.str
-    """The address of the caller, without its port."""
+    """The address of the caller, without its port. `A via B`: the caller B has said that it calls for its client A."""
     daemon: _builtins.str
     """The daemon that received the call: the name in its certificate."""
     call: _builtins.str
     """Such as `Databases/Drop`. Empty: entries that the daemon could not keep, or refused calls from too many sources."""
     result: _builtins.str
-    """`OK`, or the reason of the error."""
+    """`OK`, or the reason of the error. `STARTED`: a read of many records, whose end is not recorded."""
     count: _builtins.int
     """More than 1: so many equal refusals, counted for a minute."""
     recorded_ms: _builtins.int
     """When the cluster recorded the entry, in log time. It never decreases within a chain."""
     @_builtins.property
     def subject(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """What the call was about, such as `database` or `node_id`."""
+        """The fields of the request, such as `database` or `roles`, without secrets and records."""
 
     def __init__(
         self,
@@ -218,11 +226,16 @@ class AppendAuditEntriesRequest(_message.Message):
     ENTRIES_FIELD_NUMBER: _builtins.int
     DELETE_BEFORE_MS_FIELD_NUMBER: _builtins.int
     MAXIMUM_FIELD_NUMBER: _builtins.int
+    MAXIMUM_PER_USER_FIELD_NUMBER: _builtins.int
     id: _builtins.bytes
     """Chosen at random by the sender. A repeated request has the same id, and is ignored."""
     delete_before_ms: _builtins.int
     """Set by the leader: delete entries that were recorded before this, and the oldest ones above this number in a chain."""
     maximum: _builtins.int
+    maximum_per_user: _builtins.int
+    """Set by the leader, from level 3 on: the share of one user in the chains CALLS and ACCESS. 0: entries stay in the
+    chain that they name.
+    """
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___AuditEntry]:
         """Without `number`, `previous_hash`, `daemon` and `recorded_ms`."""
@@ -234,10 +247,11 @@ class AppendAuditEntriesRequest(_message.Message):
         entries: _abc.Iterable[Global___AuditEntry] | None = ...,
         delete_before_ms: _builtins.int = ...,
         maximum: _builtins.int = ...,
+        maximum_per_user: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete_before_ms", b"delete_before_ms", "entries", b"entries", "id", b"id", "maximum", b"maximum"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete_before_ms", b"delete_before_ms", "entries", b"entries", "id", b"id", "maximum", b"maximum", "maximum_per_user", b"maximum_per_user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

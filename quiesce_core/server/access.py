@@ -25,8 +25,15 @@ from google.protobuf import descriptor_pool
 from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import Message
 
-from quiesce.errors import NoLeader, NotAllowed, NotAuthenticated, NotLeader, QuiesceError, wrap_errors_after_change
-from quiesce.records.changes import format_statement_id
+from quiesce.errors import (
+    NoLeader,
+    NotAllowed,
+    NotAuthenticated,
+    NotLeader,
+    QuiesceError,
+    denies_change,
+    wrap_errors_after_change,
+)
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.text import clock_ms
 from quiesce.v1.access_pb2 import (
@@ -60,15 +67,16 @@ from quiesce.v1.access_pb2 import (
     User,
     right,
 )
-from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AUDIT_CHAIN_CALLS, AuditEntry
+from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AUDIT_CHAIN_CALLS, AuditChain, AuditEntry
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest
 from quiesce.v1.policy_pb2 import CreatePolicyRequest, UpdatePolicyRequest
 from quiesce.v1.record_pb2 import CombineRequest
 from quiesce.v1.recovery_pb2 import RecoverRequest
 from quiesce_core.schema.system import SYSTEM
+from quiesce_core.server.audit_subjects import describe_request
 from quiesce_core.server.audit_trail import AuditTrail
-from quiesce_core.server.calls import Context, get_peer_host
+from quiesce_core.server.calls import Context, format_source
 from quiesce_core.server.shares import CallerClass, Principal
 
 Rights = frozenset[Right.ValueType]
@@ -98,13 +106,16 @@ _UNAUDITED_RIGHTS = {RIGHT_PUBLIC, RIGHT_CONNECT, RIGHT_READ, RIGHT_WRITE, RIGHT
 _RENEW_METHOD = "/quiesce.v1.Node/RenewDrain"
 # Its right is `read`, but its parts may be writes.
 _COMBINE_METHOD = "/quiesce.v1.Records/Combine"
-# A query makes thousands of these calls, so equal ones share an entry. They are unary: a caller who cancels one gets
-# nothing, whereas a cancelled stream would have delivered records and count as refused.
-_SNAPSHOT_READ_METHODS = {
-    f"/quiesce.v1.SnapshotRecords/{method}" for method in ("Open", "ReadPages", "Get", "ReadSegments", "GetHistory")
+_EXPORT_METHOD = "/quiesce.v1.Transfers/Export"
+# These copy many records. They get their entries when they begin, because a caller may leave before the end. A query
+# makes thousands of them, so equal ones share an entry.
+_BULK_READ_METHODS = {
+    *(f"/quiesce.v1.SnapshotRecords/{method}" for method in ("Open", "ReadPages", "Get", "ReadSegments", "GetHistory")),
+    *(f"/quiesce.v1.{method}" for method in ("Records/Scan", "Records/ScanIndex", "Changes/Watch")),
+    _EXPORT_METHOD,
 }
-_AUDITED_METHODS = _SNAPSHOT_READ_METHODS | {
-    f"/quiesce.v1.{method}" for method in ("Users/LogIn", "Users/SetPassword", "Users/RevokeTokens", "Transfers/Export")
+_AUDITED_METHODS = _BULK_READ_METHODS | {
+    f"/quiesce.v1.Users/{method}" for method in ("LogIn", "SetPassword", "RevokeTokens")
 }
 # The rights of strangers and applications. Their calls must not push the calls of administrators out of the audit log.
 _UNPRIVILEGED_RIGHTS = {RIGHT_PUBLIC, RIGHT_CONNECT, RIGHT_READ, RIGHT_WRITE}
@@ -112,25 +123,6 @@ _UNPRIVILEGED_RIGHTS = {RIGHT_PUBLIC, RIGHT_CONNECT, RIGHT_READ, RIGHT_WRITE}
 # confirmed the token recently. See docs/decisions/0134-a-majority-confirms-tokens.md.
 _REPAIR_RIGHTS = {RIGHT_CONNECT, RIGHT_MONITOR, RIGHT_MEMBERS}
 _REPAIR_METHODS = {"/quiesce.v1.Snapshots/PlanRestore", "/quiesce.v1.Snapshots/Restore"}
-_MAX_SUBJECT_CHARACTERS = 200
-# The fields of a request that say what it is about. Others may have secrets, or be long.
-_SUBJECT_FIELDS = (
-    "name",
-    "database",
-    "user",
-    "id",
-    "repository",
-    "snapshot_id",
-    "policy",
-    "node_id",
-    "address",
-    "job_id",
-    "cluster_id",
-    "dry_run",
-    "target",
-    "replace",
-    "upload_id",
-)
 _TOKEN_CACHE_SIZE = 1_000
 # A signed token works for up to this time after its authority was removed. That of `quiesce init` lasts for a year.
 _TOKEN_CACHE_TTL_S = 10.0
@@ -252,6 +244,19 @@ def format_roles_with_right(required_right: Right.ValueType) -> str:
 
 # The caller of the current call. None: the server has no guard, or the method is for everybody.
 CALLER: contextvars.ContextVar[Caller | None] = contextvars.ContextVar("caller", default=None)
+# The entry of the current call for the audit log, if the call streams its requests.
+_STREAM_ENTRY: contextvars.ContextVar[AuditEntry | None] = contextvars.ContextVar("stream entry", default=None)
+
+
+def authorize_stream_header(header: Message, required_right: Right.ValueType) -> None:
+    """Check the message that says what a stream of requests is about, and put it into the audit log.
+
+    Raises:
+        NotAllowed: the caller may not do that.
+    """
+    if (entry := _STREAM_ENTRY.get()) is not None:
+        entry.subject.update(describe_request(header))
+    authorize_current_caller(header, required_right)
 
 
 def authorize_current_caller(request: Message, required_right: Right.ValueType) -> None:
@@ -448,20 +453,19 @@ class MethodAccess:
         try:
             authorize_current_caller(request, self._required_right)
         except NotAllowed as error:
-            self._log_refusal(context, error)
+            self._log_refusal(context, error, describe_request(request))
             raise
 
-    def _log_refusal(self, context: Context, error: QuiesceError) -> None:
+    def _log_refusal(self, context: Context, error: QuiesceError, subject: Mapping[str, str] | None = None) -> None:
         self._log.warning("call refused", method=self._method, source=context.peer(), reason=error.message())
         if self._authorizer is not None:
-            self._authorizer.audit.count_refusal(
-                self._build_audit_entry(context, error.fields.get("user", ""), error.reason())
-            )
+            entry = self._build_audit_entry(context, error.fields.get("user", ""), subject)
+            entry.result = error.reason()
+            self._authorizer.audit.count_refusal(entry)
 
-    def _build_audit_entry(self, context: Context, user: str, result: str, **fields: Any) -> AuditEntry:
-        source = get_peer_host(context)
+    def _build_audit_entry(self, context: Context, user: str, subject: Mapping[str, str] | None) -> AuditEntry:
         call = self._method.removeprefix("/quiesce.v1.")
-        return AuditEntry(time_ms=clock_ms(), user=user, source=source, call=call, result=result, count=1, **fields)
+        return AuditEntry(user=user, source=format_source(context), call=call, subject=subject, count=1)
 
     def wrap_with_audit(self, handler: Callable[..., Any]) -> Callable[..., Any]:
         """Return a handler that also writes each call to the audit log, if such calls belong there."""
@@ -489,46 +493,55 @@ class MethodAccess:
 
     @contextmanager
     def _audit_call(self, audit: AuditTrail, request: Any, context: Context) -> Iterator[None]:
-        caller, result = CALLER.get(), "CANCELLED"
-        # Read the fields now, because the handler may change the request.
-        subject_message = getattr(request, "spec", request)
-        subject = {
-            name: str(value)[:_MAX_SUBJECT_CHARACTERS]
-            for name in _SUBJECT_FIELDS
-            if (value := getattr(subject_message, name, None))
-        }
-        if isinstance(request, RecoverRequest) and request.HasField("selection"):
-            # Only the kinds: an auditor may not read records, and a condition may have their values.
-            subject["selection"] = ",".join(field.name for field, _ in request.selection.ListFields())
-        if isinstance(request, RecoverRequest) and request.HasField("undo"):
-            subject["undo"] = format_statement_id(request.undo.statement_id)
-        if assertions := _list_assertions(request):
-            subject["assertions"] = ",".join(assertion.database for assertion in assertions)[:_MAX_SUBJECT_CHARACTERS]
-        is_redirected = False
+        caller, is_stream = CALLER.get(), not isinstance(request, Message)
+        # Now, because the handler may change the request, and a cancelled call has no address.
+        entry = self._build_audit_entry(
+            context, "" if caller is None else caller.name, None if is_stream else describe_request(request)
+        )
+        if self._method in _BULK_READ_METHODS:
+            # The coordinators read their own state all the time. Each export gets an entry.
+            is_export = "whole_database" in entry.subject or self._method == _EXPORT_METHOD
+            if entry.subject.get("database") != SYSTEM and (is_export or audit.note_first_of_its_kind(entry)):
+                entry.result = "STARTED"
+                self._record_call(audit, entry, AUDIT_CHAIN_ACCESS)
+            yield
+            return
+        _STREAM_ENTRY.set(entry if is_stream else None)
+        is_administrative = self._required_right not in _UNPRIVILEGED_RIGHTS or (
+            caller is not None and RIGHT_USERS in caller.rights
+        )
+        entry.result, failure = "CANCELLED", None
         try:
             yield
-            result = "OK"
+            entry.result = "OK"
+            # A log-in has no caller.
+            entry.user = entry.user or entry.subject.get("name", "")
         except QuiesceError as error:
-            result = error.reason()
-            # The client repeats such a call at another node, which records it.
-            is_redirected = isinstance(error, NotLeader | NoLeader)
+            entry.result, failure = error.reason(), error
             raise
         finally:
-            refused = result != "OK" and self._required_right in _UNPRIVILEGED_RIGHTS
-            user = caller.name if caller is not None else "" if refused else subject.get("name", "")
-            is_administrative = self._required_right not in _UNPRIVILEGED_RIGHTS or (
-                caller is not None and RIGHT_USERS in caller.rights
-            )
-            chain = AUDIT_CHAIN_CALLS if is_administrative else AUDIT_CHAIN_ACCESS
-            # Lines with the event AUDIT are never dropped. So strangers must not be able to cause many.
-            event = "call refused" if refused else AUDIT_EVENT
-            entry = self._build_audit_entry(context, user, result, chain=chain, subject=subject)
-            if refused or self._method not in _SNAPSHOT_READ_METHODS or audit.note_first_of_its_kind(entry):
-                self._log.info(
-                    event, user=user, call=self._method, source=context.peer(), result=result, subject=subject
-                )
-                if not is_redirected:
-                    (audit.count_refusal if refused else audit.add)(entry)
+            if entry.user and not (failure is not None and denies_change(failure)):
+                self._record_call(audit, entry, AUDIT_CHAIN_CALLS if is_administrative else AUDIT_CHAIN_ACCESS)
+            # The client repeats a redirected call at another node, which records it.
+            elif not isinstance(failure, NotLeader | NoLeader):
+                # Lines with the event AUDIT_EVENT are never dropped. So strangers must not be able to cause them.
+                self._log_entry("call refused", entry)
+                audit.count_refusal(entry)
+
+    def _record_call(self, audit: AuditTrail, entry: AuditEntry, chain: AuditChain.ValueType) -> None:
+        entry.chain, entry.time_ms = chain, clock_ms()
+        self._log_entry(AUDIT_EVENT, entry)
+        audit.add(entry)
+
+    def _log_entry(self, event: str, entry: AuditEntry) -> None:
+        self._log.info(
+            event,
+            user=entry.user,
+            call=self._method,
+            source=entry.source,
+            result=entry.result,
+            subject=dict(entry.subject),
+        )
 
 
 def hash_token(token: str) -> str:

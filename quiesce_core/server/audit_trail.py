@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -43,6 +43,11 @@ class _Refusals:
     sent_minute: int = 0
 
 
+def _identify_kind(entry: AuditEntry) -> tuple[object, ...]:
+    """Return what equal calls have in common. The user comes first."""
+    return entry.user, entry.source, entry.call, entry.result, *sorted(entry.subject.items())
+
+
 class AuditTrail:
     """The entries that a daemon has not sent to the cluster yet.
 
@@ -54,7 +59,9 @@ class AuditTrail:
         self._log = structlog.get_logger("audit log")
         self._now_ms = now_ms
         self._entries: deque[AuditEntry] = deque()
-        self._refusals: dict[tuple[str, str, str, str], _Refusals] = {}
+        self._refusals: dict[tuple[object, ...], _Refusals] = {}
+        # The number of keys in `_refusals`, by user.
+        self._refusal_kinds: Counter[str] = Counter()
         # When each kind of repeated call got its last entry, in Unix milliseconds. The oldest comes first.
         self._recorded_ms: dict[tuple[object, ...], int] = {}
         # The request that is being sent.
@@ -62,16 +69,18 @@ class AuditTrail:
         self._added = asyncio.Event()
 
     def add(self, entry: AuditEntry) -> None:
-        """Add an entry."""
-        if len(self._entries) >= AUDIT_PENDING_ENTRIES:
-            self.count_refusal(AuditEntry(result=NOT_RECORDED, count=entry.count))
-            return
+        """Add an entry. If too many wait, the user with the most entries loses its newest one."""
         self._entries.append(entry)
         self._added.set()
+        if len(self._entries) > AUDIT_PENDING_ENTRIES:
+            [(user, _)] = Counter(waiting.user for waiting in self._entries).most_common(1)
+            offset = next(offset for offset, waiting in enumerate(reversed(self._entries), 1) if waiting.user == user)
+            self.count_refusal(AuditEntry(user=user, result=NOT_RECORDED, count=self._entries[-offset].count))
+            del self._entries[-offset]
 
     def note_first_of_its_kind(self, entry: AuditEntry) -> bool:
         """Return whether a call needs an entry, because no equal call has got one within AUDIT_REPEAT_S."""
-        key, now_ms = (entry.user, entry.source, entry.call, *sorted(entry.subject.items())), self._now_ms()
+        key, now_ms = _identify_kind(entry), self._now_ms()
         if key in self._recorded_ms and 0 <= now_ms - self._recorded_ms[key] < AUDIT_REPEAT_S * 1_000:
             return False
         self._recorded_ms.pop(key, None)
@@ -82,13 +91,15 @@ class AuditTrail:
         return True
 
     def count_refusal(self, entry: AuditEntry) -> None:
-        """Add a refused call. Equal ones get one entry per minute, so that a stranger cannot fill the log."""
-        key = entry.user, entry.source, entry.call, entry.result
-        if entry.source and key not in self._refusals and len(self._refusals) >= AUDIT_SOURCES:
-            entry, key = AuditEntry(result=REFUSED, count=entry.count), ("", "", "", REFUSED)
+        """Add a refused call. Equal ones get one entry per minute, so that a caller cannot fill the log."""
+        key = _identify_kind(entry)
+        if entry.source and key not in self._refusals and self._refusal_kinds[entry.user] >= AUDIT_SOURCES:
+            entry = AuditEntry(user=entry.user, result=REFUSED, count=entry.count)
+            key = _identify_kind(entry)
         refusals = self._refusals.get(key)
         if refusals is None:
             refusals = self._refusals[key] = _Refusals()
+            self._refusal_kinds[entry.user] += 1
             self._added.set()
         if refusals.pending_entry is None:
             entry.chain, entry.time_ms = AUDIT_CHAIN_ACCESS, self._now_ms()
@@ -111,6 +122,7 @@ class AuditTrail:
                 continue
             if refusals.pending_entry is None:
                 del self._refusals[key]
+                self._refusal_kinds -= Counter((str(key[0]),))
                 continue
             yield refusals.pending_entry
             refusals.pending_entry, refusals.sent_minute = None, minute

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from ipaddress import ip_address
 from typing import Any
 from urllib.parse import unquote
 
 import grpc.aio
+
+from quiesce.rpc.credentials import FORWARDED_FOR
 
 Context = grpc.aio.ServicerContext[Any, Any]
 
@@ -14,3 +17,24 @@ def get_peer_host(context: Context) -> str:
     """Return the IP address of the caller."""
     # gRPC names a peer by a URI, such as ipv4:127.0.0.1:50000 or ipv6:%5B::1%5D:50000.
     return unquote(context.peer().partition(":")[2].rpartition(":")[0]).strip("[]")
+
+
+def get_forwarded_host(context: Context) -> str:
+    """Return the IP address of the client for which the caller says that it calls, or an empty text.
+
+    Any caller can say this. So it may only tell apart the clients of one caller, and never replace `get_peer_host`.
+    """
+    for key, value in context.invocation_metadata() or ():
+        if key == FORWARDED_FOR:
+            try:
+                # The zone of an IPv6 address could be any text.
+                return str(ip_address(str(value).partition("%")[0]))
+            except ValueError:
+                break
+    return ""
+
+
+def format_source(context: Context) -> str:
+    """Return where a call comes from: `10.0.0.7`, or `192.0.2.1 via 10.0.0.7` for a client of `quiesce web`."""
+    peer, forwarded = get_peer_host(context), get_forwarded_host(context)
+    return f"{forwarded} via {peer}" if forwarded else peer

@@ -3,7 +3,8 @@
 Start with `WebServer` in `server.py`. It checks each request, finds its session, and calls the function for its path:
 statements.py runs SQL, documents.py reads and writes records, and databases.py describes, exports and imports
 databases. record_json.py has the format of records. query.py runs SQL for gRPC clients. sessions.py has the log-ins of
-all of them.
+all of them, and authentication.py checks passwords. connections.py counts connections. capacity.py has the fair shares,
+and the memory limit of statements.
 
 status.py serves the status page, whose files are in `page`. backups.py collects the data about backups, and
 headlines.py decides what the first lines of the page say.

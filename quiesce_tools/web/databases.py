@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import os
 import platform
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from concurrent.futures import ThreadPoolExecutor
 from http import HTTPStatus
 from importlib.metadata import version
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import Any, cast
+from typing import IO, Any, cast
+from urllib.parse import quote
 
 import msgspec
 from starlette.responses import Response, StreamingResponse
@@ -24,13 +25,16 @@ from starlette.responses import Response, StreamingResponse
 from quiesce.client import AsyncClient
 from quiesce.client.statements import StatementThread
 from quiesce.errors import QuiesceError
-from quiesce.limits import HTTP_TRANSFERS
+from quiesce.limits import HTTP_WAIT_S
 from quiesce.sql.catalog import Catalog
 from quiesce.text import format_amount
 from quiesce.unicode import to_lower_case
+from quiesce.v1.access_pb2 import RIGHT_SCHEMA
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition
+from quiesce.v1.transfer_pb2 import ImportHeader
 from quiesce_core.orientdb import ImportOptions, ImportReport, export_database, import_database
 from quiesce_core.orientdb.import_plan import ImportClient
+from quiesce_core.server.access import Caller
 from quiesce_tools.web.requests import WebRequest, build_json_response
 
 # The version of OrientDB whose interface this is. Clients compare it.
@@ -172,8 +176,6 @@ def _describe_index(index: IndexDefinition, catalog: Catalog) -> dict[str, Any]:
 
 
 _CHUNK_BYTES = 64 << 10
-_upload_slots = asyncio.Semaphore(HTTP_TRANSFERS)
-_transfer_pool = ThreadPoolExecutor(HTTP_TRANSFERS, "quiesce-transfer")
 
 
 class ExportClientProxy:
@@ -219,25 +221,32 @@ async def handle_import(request: WebRequest) -> Response:
 
     The database is replaced after the whole file is imported and checked. If the import fails, it stays as it is.
     """
-    client = cast("ImportClient", ImportClientProxy(request.session.client, asyncio.get_running_loop()))
-    # Otherwise many uploads at once could fill the disk.
-    async with _upload_slots:
-        report = await _import_request_body(request, client)
+    session = request.session
+    if session.client.credentials["ca"]:
+        # The nodes check this too, but only after the upload.
+        caller = Caller.from_user(await session.client.users.who_am_i())
+        caller.authorize_request(ImportHeader(database=session.database), RIGHT_SCHEMA)
+    client = cast("ImportClient", ImportClientProxy(session.client, asyncio.get_running_loop()))
+    with contextlib.ExitStack() as upload:
+        # Otherwise many uploads at once could fill the disk.
+        slot = upload.enter_context(await request.capacity.transfers.wait_and_acquire(session.principal, HTTP_WAIT_S))
+        file = upload.enter_context(TemporaryFile(prefix="quiesce-import-"))
+        await request.save_body(file)
+        # From here on, the thread owns the slot and the file.
+        upload.pop_all()
+    context = contextvars.copy_context()
+    report = await slot.run_in_thread(lambda: context.run(_import_file, client, file, session.database))
     return build_json_response(
         {"responseText": f"Database imported correctly: {format_amount(report.records, 'records')}."}
     )
 
 
-async def _import_request_body(request: WebRequest, client: ImportClient) -> ImportReport:
-    with TemporaryFile(prefix="quiesce-import-") as file:
-        await request.save_body(file)
-        path, options = Path(f"/proc/self/fd/{file.fileno()}"), ImportOptions(replace_empty=True)
-
-        def run_import() -> ImportReport:
-            return asyncio.run(import_database(client, path, request.session.database, options))
-
+def _import_file(client: ImportClient, file: IO[bytes], database: str) -> ImportReport:
+    """Import a temporary file, and close it."""
+    with file:
+        path = Path(f"/proc/self/fd/{file.fileno()}")
         try:
-            return await asyncio.get_running_loop().run_in_executor(_transfer_pool, run_import)
+            return asyncio.run(import_database(client, path, database, ImportOptions(replace_empty=True)))
         except QuiesceError as error:
             raise error.replace_in_fields(str(path), "The body of the request") from error
 
@@ -245,8 +254,15 @@ async def _import_request_body(request: WebRequest, client: ImportClient) -> Imp
 async def handle_export(request: WebRequest) -> Response:
     """GET /export/DATABASE: the state of the database at one moment."""
     session = request.session
-    thread = StatementThread(_transfer_pool)
-    read_fd, write_fd = os.pipe()
+    slot = await request.capacity.transfers.wait_and_acquire(session.principal, HTTP_WAIT_S)
+    thread, context = StatementThread(), contextvars.copy_context()
+    try:
+        read_fd, write_fd = os.pipe()
+    except OSError:
+        slot.release()
+        raise
+    # Without a reader, the next write ends the export.
+    reader = request.cleanup.enter_context(os.fdopen(read_fd, "rb", buffering=0))
 
     def run_export() -> None:
         try:
@@ -256,13 +272,12 @@ async def handle_export(request: WebRequest) -> Response:
         finally:
             os.close(write_fd)
 
+    exporting = asyncio.create_task(slot.run_in_thread(lambda: context.run(run_export)))
+    # If the client has left, asyncio would log an error that was never read.
+    exporting.add_done_callback(lambda task: task.cancelled() or task.exception())
     content = asyncio.StreamReader()
-    pipe, _ = await asyncio.get_running_loop().connect_read_pipe(
-        lambda: asyncio.StreamReaderProtocol(content), os.fdopen(read_fd, "rb", buffering=0)
-    )
-    # Without a reader, the next write ends the export.
-    request.add_cleanup(pipe.close)
-    exporting = asyncio.create_task(thread.run_statement(run_export))
+    pipe, _ = await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(content), reader)
+    request.cleanup.callback(pipe.close)
     first_chunk = await content.read(_CHUNK_BYTES)
     if not first_chunk:
         # It has failed, and the client gets the error.
@@ -276,5 +291,5 @@ async def handle_export(request: WebRequest) -> Response:
         # If it fails now, the connection breaks, so that the client does not take the file for complete.
         await exporting
 
-    headers = {"Content-Disposition": f"attachment; filename={session.database}.gz"}
+    headers = {"Content-Disposition": f"attachment; filename={quote(session.database)}.gz"}
     return StreamingResponse(stream_chunks(), headers=headers, media_type="application/x-gzip")

@@ -43,7 +43,13 @@ from quiesce.sql.syntax import (
 )
 from quiesce.sql.times import contains_time
 from quiesce.unicode import to_lower_case
-from quiesce_tools.web.record_json import SubmittedDocument, convert_json_parameters, decode_submitted_json, row_to_json
+from quiesce_tools.web.record_json import (
+    SubmittedDocument,
+    convert_json_parameters,
+    decode_submitted_json,
+    parse_version,
+    row_to_json,
+)
 from quiesce_tools.web.requests import JSON, ResponseBuffer, WebRequest, build_json_response
 from quiesce_tools.web.statements import format_batch_count, refuse_fetch_plan
 
@@ -64,7 +70,7 @@ async def read_document(request: WebRequest) -> Response:
 
 async def create_document(request: WebRequest) -> Response:
     """POST /document/DATABASE: create a record of the class in `@class`, and this class if it does not exist."""
-    submitted = SubmittedDocument(await request.read_body())
+    submitted = await request.parse_body(SubmittedDocument)
     if not submitted.class_name:
         raise InvalidRequest(detail="a new record needs a class: add `@class`")
     session = request.session
@@ -87,7 +93,7 @@ async def create_document(request: WebRequest) -> Response:
 
 async def update_document(request: WebRequest) -> Response:
     """PUT or PATCH /document/DATABASE/RID: replace all fields. PATCH and `updateMode=partial` keep the others."""
-    rid, submitted = _parse_path_rid(request), SubmittedDocument(await request.read_body())
+    rid, submitted = _parse_path_rid(request), await request.parse_body(SubmittedDocument)
     submitted.set_time_zone(await _fetch_time_zone(request, submitted.document))
     expected_version = _get_expected_version(request, submitted.version)
     if expected_version is None and request.method == "PATCH":
@@ -169,8 +175,8 @@ def _parse_path_rid(request: WebRequest) -> RID:
 
 def _get_expected_version(request: WebRequest, body_version: int | None) -> int | None:
     """Return the version that the record must have: `If-Match`, or `@version` of the body."""
-    header = request.headers.get("if-match", "").strip('" ')
-    return int(header) if header.isdecimal() else body_version
+    version = parse_version(request.headers.get("if-match", "").strip('" '))
+    return body_version if version is None else version
 
 
 def _build_record_response(row: RecordRow, status: HTTPStatus = HTTPStatus.OK) -> Response:
@@ -200,10 +206,7 @@ class _BatchBody(msgspec.Struct):
 
 async def run_batch(request: WebRequest) -> Response:
     """POST /batch/DATABASE. With `transaction`, all changes are applied, or none. All operations are parsed first."""
-    try:
-        batch: _BatchBody = decode_submitted_json(await request.read_body(), _BatchBody)
-    except (msgspec.MsgspecError, RecursionError) as error:
-        raise InvalidRequest(detail=f"the body is not a batch: {error}") from None
+    batch: _BatchBody = await request.parse_body(lambda body: decode_submitted_json(body, _BatchBody))
     session = request.session
 
     def run_steps(thread: StatementThread) -> bytes:
@@ -214,7 +217,7 @@ async def run_batch(request: WebRequest) -> Response:
         run = run_as_transaction if batch.transaction else run_script
         result = run(ClientDatabase(session.client, thread, session.database), steps)
         request.changed = result.has_changed
-        body = ResponseBuffer(request)
+        body = ResponseBuffer()
         body.write(b'{"result":[')
         body.write_json_items(map(row_to_json, result.rows))
         body.write(b"]%b}" % format_batch_count(result.batches))

@@ -4,33 +4,42 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator
+import time
+from collections.abc import AsyncGenerator, Generator, Iterator
+from pathlib import Path
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import grpc.aio
 
 from quiesce.client import AsyncClient
+from quiesce.client.statements import StatementThread, execute_command, execute_query
 from quiesce.errors import (
     DeadlineExceeded,
-    FailedAfterChange,
     MaxResponseBytesExceeded,
     NotAuthenticated,
     wrap_errors_after_change,
 )
-from quiesce.limits import HTTP_CONNECTIONS, HTTP_STATEMENT_S, HTTP_STATEMENTS
+from quiesce.limits import HTTP_REQUESTS, HTTP_STATEMENT_S
 from quiesce.records import Document, RecordKind, encode_columns, encode_document
-from quiesce.rpc.credentials import AUTHORIZATION, BEARER
+from quiesce.rpc.credentials import AUTHORIZATION, BEARER, FORWARDED_HOST
+from quiesce.rpc.tls import TrustedAuthorities
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.v1 import query_pb2, query_pb2_grpc, record_pb2
+from quiesce_core.server.access import CALLER, Authorizer, Caller
 from quiesce_core.server.admission import get_max_response_bytes
-from quiesce_core.server.calls import Context
+from quiesce_core.server.calls import Context, get_peer_host
 from quiesce_core.server.server import RpcServer
+from quiesce_core.server.shares import SOLE_USER
+from quiesce_tools.web.capacity import WebCapacity
 from quiesce_tools.web.record_json import convert_json_parameters, decode_submitted_document
 from quiesce_tools.web.sessions import WebSessions
 
 QUERY_SERVICE = "quiesce.v1.Query"
 # Rows travel in messages of about this size, so that the first ones arrive early.
 _BATCH_BYTES = 256 << 10
+# New roles of a user count after this time. Lost ones count at once, because the nodes check them, too.
+_CALLER_TTL_S = 10.0
 
 
 class QueryService(query_pb2_grpc.QueryServicer):
@@ -38,16 +47,53 @@ class QueryService(query_pb2_grpc.QueryServicer):
 
     Args:
         sessions: keeps the clients for the tokens.
+        capacity: has the slots for statements.
         cluster: addresses of the cluster's nodes.
         shared: the client for all callers, if the cluster has no users.
     """
 
-    def __init__(self, sessions: WebSessions, cluster: str, shared: AsyncClient) -> None:
+    def __init__(self, sessions: WebSessions, capacity: WebCapacity, cluster: str, shared: AsyncClient) -> None:
         self._sessions = sessions
+        self._capacity = capacity
         self._cluster = cluster
         self._shared = None if shared.credentials["ca"] else shared
         self._credentials = shared.credentials
-        self._statement_slots = asyncio.Semaphore(HTTP_STATEMENTS)
+        # The user of each client, and when to ask for it again.
+        self._callers: WeakKeyDictionary[AsyncClient, tuple[Caller, float]] = WeakKeyDictionary()
+
+    def create_authorizer(self) -> Authorizer | None:
+        """Return the guard that finds the caller before a request is read. The nodes check the rights again."""
+        if self._shared is not None:
+            return None
+        authorizer = Authorizer(TrustedAuthorities(Path(self._credentials["ca"])).load_certificates)
+        authorizer.authenticate_user = self._find_caller
+        return authorizer
+
+    async def _find_caller(self, token: str, _confirmed: bool) -> Caller:
+        # The nodes have the token confirmed, for each read and write of the statement.
+        with self._use_client(token) as client:
+            caller, expires_s = self._callers.get(client, (None, 0.0))
+            if caller is None or expires_s < time.monotonic():
+                caller = Caller.from_user(await client.users.who_am_i())
+                self._callers[client] = caller, time.monotonic() + _CALLER_TTL_S
+            return caller
+
+    @contextlib.contextmanager
+    def _use_client(self, token: str) -> Iterator[AsyncClient]:
+        """Provide the client for a token. Raises NotAuthenticated."""
+        if self._shared is not None:
+            yield self._shared
+            return
+        # A client without a token would have the rights of this process.
+        if not token.strip():
+            raise NotAuthenticated(detail="the call has no token")
+        with contextlib.ExitStack() as cleanup:
+            client = self._sessions.get_client_for_token(token, self._create_client, cleanup)
+            try:
+                yield client
+            except NotAuthenticated:
+                self._sessions.drop_login(client)
+                raise
 
     def _create_client(self, token: str) -> AsyncClient:
         return AsyncClient(self._cluster, name="web, gRPC", **self._credentials | {"token": token})
@@ -56,11 +102,17 @@ class QueryService(query_pb2_grpc.QueryServicer):
         self, request: query_pb2.SelectRequest, context: Context
     ) -> AsyncGenerator[query_pb2.SelectResponse, None]:
         """Yield the rows of a SELECT in batches."""
-        deadline_s = _compute_deadline_s()
+        deadline_s, max_bytes = _compute_deadline_s(), min(_BATCH_BYTES, get_max_response_bytes(request))
+
+        def compute_batches() -> Generator[query_pb2.SelectResponse]:
+            values, named = _decode_parameters(request.parameters)
+            rows = execute_query(client, thread, request.database, request.statement, values, named)
+            with contextlib.closing(rows):
+                yield from _batch_rows(rows, max_bytes)
+
         async with (
-            self._admit_call(context, deadline_s) as client,
-            contextlib.aclosing(_run_select(client, request)) as rows,
-            contextlib.aclosing(_batch_rows(rows, min(_BATCH_BYTES, get_max_response_bytes(request)))) as batches,
+            self._admit_call(context, streams=True) as (client, thread),
+            contextlib.aclosing(thread.stream_rows(compute_batches)) as batches,
         ):
             while True:
                 async with _enforce_deadline(deadline_s):
@@ -72,59 +124,65 @@ class QueryService(query_pb2_grpc.QueryServicer):
     async def Command(self, request: query_pb2.CommandRequest, context: Context) -> query_pb2.CommandResponse:  # noqa: N802
         """Run a statement that changes something, or a script."""
 
-        async def run_statement() -> query_pb2.CommandResponse:
+        async def run_statement(admitted: asyncio.Event) -> query_pb2.CommandResponse:
             deadline_s = _compute_deadline_s()
-            async with self._admit_call(context, deadline_s) as client, _enforce_deadline(deadline_s):
-                values, named = _decode_parameters(request.parameters)
-                result = await client.command(request.database, request.statement, *values, **named)
-            created = [
-                record_pb2.Record(cluster=row.rid.cluster, position=row.rid.position, version=row.version)
-                for row in result.records
-                if isinstance(row, RecordRow)
-            ]
-            with wrap_errors_after_change("The database was changed", happened=result.has_changed):
-                response = query_pb2.CommandResponse(
-                    count=result.count, created=created, batches=result.batches, rows=map(row_to_message, result.rows)
-                )
-            if result.has_changed and response.ByteSize() > (limit := get_max_response_bytes(request)):
-                cause = MaxResponseBytesExceeded(limit=limit).message()
-                raise FailedAfterChange(change="The database was changed", cause=cause)
-            return response
+            async with self._admit_call(context, streams=False) as (client, thread), _enforce_deadline(deadline_s):
+                admitted.set()
+                return await thread.run_statement(lambda: _run_command(client, thread, request))
 
-        running = asyncio.create_task(run_statement())
+        admitted = asyncio.Event()
+        running = asyncio.create_task(run_statement(admitted))
         # If the caller has disconnected, asyncio would log an error that was never read.
         running.add_done_callback(lambda task: task.cancelled() or task.exception())
-        return await asyncio.shield(running)
+        try:
+            return await asyncio.shield(running)
+        finally:
+            # A change that has begun is completed. One that still waits must not outlive the slot of its call.
+            if not admitted.is_set():
+                running.cancel()
 
     @contextlib.asynccontextmanager
-    async def _admit_call(self, context: Context, deadline_s: float) -> AsyncGenerator[AsyncClient, None]:
-        """Wait for a place, and provide the client of the caller.
+    async def _admit_call(
+        self, context: Context, *, streams: bool
+    ) -> AsyncGenerator[tuple[AsyncClient, StatementThread], None]:
+        """Wait for a slot, and provide the client of the caller and the thread for its statement.
 
         Raises:
             NotAuthenticated: the call has no valid token.
-            DeadlineExceeded: there was no place in time.
+            ServerOverloaded: there was no slot in time.
         """
-        with contextlib.ExitStack() as cleanup:
-            client = self._shared
-            if client is None:
-                authorization = dict(context.invocation_metadata() or ()).get(AUTHORIZATION, "")
-                token = (
-                    authorization.removeprefix(BEARER).strip()
-                    if isinstance(authorization, str) and authorization.startswith(BEARER)
-                    else ""
-                )
-                # A client without a token would have the rights of this process.
-                if not token:
-                    raise NotAuthenticated(detail="the call has no token")
-                client = self._sessions.get_client_for_token(token, self._create_client, cleanup)
-            async with _enforce_deadline(deadline_s):
-                await self._statement_slots.acquire()
-            cleanup.callback(self._statement_slots.release)
-            try:
-                yield client
-            except NotAuthenticated:
-                self._sessions.drop_login(client)
-                raise
+        authorization, caller = dict(context.invocation_metadata() or ()).get(AUTHORIZATION, ""), CALLER.get()
+        has_token = isinstance(authorization, str) and authorization.startswith(BEARER)
+        with self._use_client(str(authorization).removeprefix(BEARER) if has_token else "") as client:
+            FORWARDED_HOST.set(get_peer_host(context))
+            principal = SOLE_USER if caller is None else caller.principal
+            async with self._capacity.admit_statement(principal, streams=streams) as thread:
+                yield client, thread
+
+
+def _run_command(
+    client: AsyncClient, thread: StatementThread, request: query_pb2.CommandRequest
+) -> query_pb2.CommandResponse:
+    result = execute_command(
+        client, thread, request.database, request.statement, *_decode_parameters(request.parameters)
+    )
+    created = [
+        record_pb2.Record(cluster=row.rid.cluster, position=row.rid.position, version=row.version)
+        for row in result.records
+        if isinstance(row, RecordRow)
+    ]
+    with wrap_errors_after_change("The database was changed", happened=result.has_changed):
+        response = query_pb2.CommandResponse(count=result.count, created=created, batches=result.batches)
+        size_bytes, limit = response.ByteSize(), get_max_response_bytes(request)
+        # Row by row, because the memory of messages is not Python's, and so does not count for the statement.
+        for message in map(row_to_message, result.rows):
+            if size_bytes > limit:
+                break
+            response.rows.append(message)
+            size_bytes += message.ByteSize()
+        if response.ByteSize() > limit:
+            raise MaxResponseBytesExceeded(limit=limit)
+    return response
 
 
 def _compute_deadline_s() -> float:
@@ -141,17 +199,10 @@ async def _enforce_deadline(deadline_s: float) -> AsyncGenerator[None, None]:
         raise DeadlineExceeded(operation="The statement", seconds=HTTP_STATEMENT_S) from None
 
 
-def _run_select(client: AsyncClient, request: query_pb2.SelectRequest) -> AsyncGenerator[Row, None]:
-    values, named = _decode_parameters(request.parameters)
-    return client.query(request.database, request.statement, *values, **named)
-
-
-async def _batch_rows(
-    rows: AsyncGenerator[Row, None], max_bytes: int
-) -> AsyncGenerator[query_pb2.SelectResponse, None]:
+def _batch_rows(rows: Iterator[Row], max_bytes: int) -> Iterator[query_pb2.SelectResponse]:
     """Yield messages of at most `max_bytes` bytes, unless a single row is larger."""
     batch, size_bytes = query_pb2.SelectResponse(), 0
-    async for row in rows:
+    for row in rows:
         message = row_to_message(row)
         # Each row has a tag and a length of up to 5 bytes.
         row_bytes = message.ByteSize() + 6
@@ -164,14 +215,11 @@ async def _batch_rows(
         yield batch
 
 
-def create_query_server(
-    address: str, certificate: tuple[bytes, bytes] | None, service: query_pb2_grpc.QueryServicer
-) -> RpcServer:
+def create_query_server(address: str, certificate: tuple[bytes, bytes] | None, service: QueryService) -> RpcServer:
     """Return the server for gRPC clients. `certificate` is the key and the certificate; None: plain text."""
     credentials = None if certificate is None else grpc.ssl_server_credentials([certificate])
-    # The nodes check the token, because every call of this process presents it.
-    server = RpcServer(address, credentials=lambda: credentials, make_authorizer=lambda: None)
-    intake = server.create_intake(server.admission.create_pool("query_calls", HTTP_CONNECTIONS))
+    server = RpcServer(address, credentials=lambda: credentials, make_authorizer=service.create_authorizer)
+    intake = server.create_intake(server.admission.create_pool("query_calls", HTTP_REQUESTS))
     query_pb2_grpc.add_QueryServicer_to_server(service, intake.as_server)
     return server
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from quiesce.errors import InvalidDocument
+from quiesce.errors import InvalidDocument, InvalidRequest
 from quiesce.records import (
     RID,
     Byte,
@@ -51,6 +51,7 @@ from quiesce_tools.web.requests import encode_json
 
 # Without leading zeros: as a link, a text such as `#007:01` would lose them.
 _RID = re.compile(r"#(?:0|[1-9][0-9]{0,4}):(?:0|[1-9][0-9]{0,18})")
+_MAX_VERSION_DIGITS = 20
 # The codes of `@fieldTypes`. Other types follow from the JSON.
 _FIELD_TYPE_CODES: dict[type, str] = {
     Byte: "b",
@@ -154,8 +155,7 @@ class SubmittedDocument:
         named = dict(fields)
         rid = named.get("@rid")
         self.rid = RID.parse(rid) if isinstance(rid, str) and _RID.fullmatch(rid) else None
-        version = str(named.get("@version", ""))
-        self.version = int(version) if version.isdecimal() else None
+        self.version = parse_version(str(named.get("@version", "")))
         self.class_name = named.get("@class")
         if not isinstance(self.class_name, str | None):
             raise InvalidDocument(where="the request", detail="@class is not a text")
@@ -179,9 +179,21 @@ class SubmittedDocument:
                 self.document[name] = value
 
 
-def decode_submitted_json(text: bytes, json_type: Any) -> Any:
-    """Decode JSON of a client. Its numbers keep all digits for a DECIMAL. Raises MsgspecError and RecursionError."""
-    return msgspec.json.Decoder(json_type, float_hook=_parse_fraction).decode(text)
+def parse_version(text: str) -> int | None:
+    """Return the version of a record, or None if the text is no number. Raises InvalidRequest."""
+    if not text.isdecimal():
+        return None
+    if len(text) > _MAX_VERSION_DIGITS:
+        raise InvalidRequest(detail=f"the version {text[:30]}… is too large")
+    return int(text)
+
+
+def decode_submitted_json(text: bytes, json_type: Any, where: str = "the request") -> Any:
+    """Decode JSON of a client. Its numbers keep all digits for a DECIMAL. Raises InvalidDocument."""
+    try:
+        return msgspec.json.Decoder(json_type, float_hook=_parse_fraction).decode(text)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise InvalidDocument(where=where, detail=error) from None
 
 
 def _parse_fraction(text: str) -> float | Decimal:
@@ -195,10 +207,7 @@ def _parse_fraction(text: str) -> float | Decimal:
 def decode_submitted_document(text: bytes, where: str = "the record") -> Document:
     """Decode a document of a client. Its numbers keep all digits for a DECIMAL. Raises InvalidDocument."""
     document = decode_document(text, where=where)
-    try:
-        restored: Document = _restore_digits(document, decode_submitted_json(text, Any))
-    except (msgspec.MsgspecError, RecursionError) as error:
-        raise InvalidDocument(where=where, detail=error) from None
+    restored: Document = _restore_digits(document, decode_submitted_json(text, Any, where))
     return restored
 
 

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import threading
-from collections.abc import Callable, Iterable, Mapping
-from concurrent.futures import ThreadPoolExecutor
+import contextlib
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import IO, Any, TypeVar
@@ -30,7 +29,6 @@ from quiesce.errors import (
     NotAuthenticated,
     QuiesceError,
     RequestTooLarge,
-    ServerOverloaded,
     StaleVersion,
     StatementNotSupported,
     StatementTooLarge,
@@ -43,16 +41,20 @@ from quiesce.limits import (
     HTTP_BODY_BYTES,
     HTTP_BODY_S,
     HTTP_IMPORT_BYTES,
-    HTTP_MEMORY_BYTES,
     HTTP_RESPONSE_BYTES,
     HTTP_STATEMENT_S,
+    HTTP_STRANGER_BYTES,
     MEBIBYTE,
 )
+from quiesce_core.server.shares import SOLE_USER, CallerClass, Principal, Slot
+from quiesce_tools.web.capacity import WebCapacity
 
 Result = TypeVar("Result")
 
 JSON = "application/json; charset=utf-8"
 TEXT = "text/plain; charset=utf-8"
+# A body or an answer of this size is harmless, even on all connections together.
+SMALL_BODY_BYTES = 64 << 10
 # Bytes of memory for each byte of a body: a list of small values needs that much after it is decoded.
 _DECODED_SIZE_FACTOR = 32
 _encode = msgspec.json.Encoder(decimal_format="number").encode
@@ -70,40 +72,20 @@ class HttpError(Exception):
 
 @dataclass(eq=False, slots=True)
 class WebSession:
-    """The log-in of one user to one database. `client` has the user's rights."""
+    """The log-in of one user to one database. `client` has the user's rights, and `principal` its shares."""
 
     user: str
     database: str
     client: AsyncClient
+    principal: Principal = SOLE_USER
     expires_s: float = 0.0
-
-
-class MemoryBudget:
-    """Counts the bytes of bodies and answers that all open requests hold together."""
-
-    def __init__(self, address: str, limit: int = HTTP_MEMORY_BYTES) -> None:
-        self._address = address
-        self._limit = limit
-        self._used_bytes = 0
-        self._lock = threading.Lock()
-
-    def adjust_usage(self, delta_bytes: int) -> None:
-        """Add `delta_bytes` bytes. A negative number releases them.
-
-        Raises:
-            ServerOverloaded: other requests need the memory.
-        """
-        with self._lock:
-            if delta_bytes > 0 and self._used_bytes + delta_bytes > self._limit:
-                detail = f"its requests and answers need more than {self._limit // MEBIBYTE} MiB of memory"
-                raise ServerOverloaded(address=self._address, detail=detail, retry_ms=1_000)
-            self._used_bytes += delta_bytes
 
 
 class WebRequest:
     """A request of a client with its session.
 
     `arguments` are the parts of the path after its first name: `/document/shop/12:0` has `["shop", "12:0"]`.
+    `cleanup` ends after the answer is sent, or cannot be sent.
     """
 
     def __init__(
@@ -111,8 +93,8 @@ class WebRequest:
         request: Request,
         arguments: list[str],
         session: WebSession,
-        budget: MemoryBudget,
-        pool: ThreadPoolExecutor,
+        capacity: WebCapacity,
+        cleanup: contextlib.ExitStack,
     ) -> None:
         self.method = request.method
         self.headers: Headers = request.headers
@@ -123,13 +105,10 @@ class WebRequest:
         # Whether the request has changed something. Its errors must then not say that nothing was changed.
         self.changed = False
         self.session = session
+        self.capacity = capacity
+        self.cleanup = cleanup
         self._request = request
-        self._budget = budget
-        self._pool = pool
-        self._reserved_bytes = 0
-        self._cleanups: list[Callable[[], None]] = []
-        self._ended = False
-        self._lock = threading.Lock()
+        self._memory: Slot | None = None
 
     def get_path_argument(self, index: int, default: str = "") -> str:
         """Return a part of the path, or `default` if the path is shorter."""
@@ -139,80 +118,76 @@ class WebRequest:
         """Read the body.
 
         Raises:
-            RequestTooLarge: it has more than HTTP_BODY_BYTES.
+            RequestTooLarge: it has more than HTTP_BODY_BYTES, or a stranger's more than HTTP_STRANGER_BYTES.
             DeadlineExceeded: it did not arrive in time.
+            ServerOverloaded: the caller has used up its share of the memory.
         """
+        is_stranger = self.session.principal.caller_class is CallerClass.STRANGER
         chunks = []
-        size_bytes = 0
-        try:
-            async with asyncio.timeout(HTTP_BODY_S):
-                async for chunk in self._request.stream():
-                    size_bytes += len(chunk)
-                    if size_bytes > HTTP_BODY_BYTES:
-                        raise RequestTooLarge(
-                            method=self._request.url.path[:100], limit=HTTP_BODY_BYTES // MEBIBYTE, unit="MiB"
-                        )
-                    self.reserve_memory(_DECODED_SIZE_FACTOR * len(chunk))
-                    chunks.append(chunk)
-        except TimeoutError:
-            raise DeadlineExceeded(operation="Receiving the request", seconds=HTTP_BODY_S) from None
+        async with _enforce_body_deadline():
+            async for chunk in self._stream_body(HTTP_STRANGER_BYTES if is_stranger else HTTP_BODY_BYTES):
+                self.reserve_memory(_DECODED_SIZE_FACTOR * len(chunk))
+                chunks.append(chunk)
         return b"".join(chunks)
+
+    async def parse_body(self, parse: Callable[[bytes], Result]) -> Result:
+        """Read and parse the body. A large one is parsed in a thread, because all other requests would wait."""
+        body = await self.read_body()
+        return parse(body) if len(body) <= SMALL_BODY_BYTES else await self.run_in_thread(lambda _: parse(body))
 
     async def save_body(self, file: IO[bytes]) -> None:
         """Write the body to a file. It may be larger than memory.
 
         Raises:
             RequestTooLarge: it has more than HTTP_IMPORT_BYTES.
+            DeadlineExceeded: nothing has arrived for HTTP_BODY_S seconds.
             FileUnusable: the disk is full.
         """
-        size_bytes = 0
         try:
-            async for chunk in self._request.stream():
-                size_bytes += len(chunk)
-                if size_bytes > HTTP_IMPORT_BYTES:
-                    raise RequestTooLarge(method="/import", limit=HTTP_IMPORT_BYTES // MEBIBYTE, unit="MiB")
-                file.write(chunk)
+            async with _enforce_body_deadline() as deadline:
+                async for chunk in self._stream_body(HTTP_IMPORT_BYTES):
+                    file.write(chunk)
+                    deadline.reschedule(asyncio.get_running_loop().time() + HTTP_BODY_S)
             file.flush()
         except OSError as error:
             raise FileUnusable(file="the body of the request", detail=error.strerror or error) from None
 
+    async def _stream_body(self, max_bytes: int) -> AsyncIterator[bytes]:
+        size_bytes = 0
+        async for chunk in self._request.stream():
+            size_bytes += len(chunk)
+            if size_bytes > max_bytes:
+                limit, unit = (max_bytes // MEBIBYTE, "MiB") if max_bytes >= MEBIBYTE else (max_bytes >> 10, "KiB")
+                raise RequestTooLarge(method=self._request.scope["path"][:100], limit=limit, unit=unit)
+            yield chunk
+
     def reserve_memory(self, size_bytes: int) -> None:
-        """Count bytes that this request keeps in memory until its answer is sent. Any thread may call this.
+        """Count bytes that this request keeps in memory until its answer is sent. Only the event loop may call this.
 
         Raises:
-            ServerOverloaded: other requests need the memory.
-            HttpError: the request has ended.
+            ServerOverloaded: the caller has used up its share.
         """
-        with self._lock:
-            if self._ended:
-                # The time of the request is over, and only its statement still runs.
-                raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, "The request has ended.")
-            self._budget.adjust_usage(size_bytes)
-            self._reserved_bytes += size_bytes
-
-    def add_cleanup(self, cleanup: Callable[[], None]) -> None:
-        """Call a function after the answer is sent, or cannot be sent."""
-        self._cleanups.append(cleanup)
-
-    def close(self) -> None:
-        """Release everything that the request holds. A statement that still runs for it stops at its next row."""
-        for cleanup in self._cleanups:
-            cleanup()
-        with self._lock:
-            self._budget.adjust_usage(-self._reserved_bytes)
-            self._reserved_bytes, self._ended = 0, True
+        if self._memory is not None:
+            self._memory.resize(self._memory.amount + size_bytes)
+        elif size_bytes:
+            self._memory = self.cleanup.enter_context(self.capacity.memory.acquire(self.session.principal, size_bytes))
 
     async def run_in_thread(self, work: Callable[[StatementThread], Result]) -> Result:
-        """Run SQL in a worker thread. At most HTTP_STATEMENTS run at the same time; others wait.
+        """Run SQL in a worker thread. It waits for a slot, and its memory is limited.
 
         If the client closes the connection, a statement that only reads is cancelled. A change is completed.
 
         Raises:
             DeadlineExceeded: it took more than HTTP_STATEMENT_S seconds.
+            StatementTooLarge, ServerOverloaded: it needs too much memory, or got no slot.
             ClientDisconnect: there is no client any more.
         """
-        thread = StatementThread(self._pool)
-        statement_task = asyncio.create_task(thread.run_statement(lambda: work(thread)))
+
+        async def run_statement() -> Result:
+            async with self.capacity.admit_statement(self.session.principal) as thread:
+                return await thread.run_statement(lambda: work(thread))
+
+        statement_task = asyncio.create_task(run_statement())
         disconnect_task = asyncio.create_task(self._wait_for_disconnect())
         disconnect_task.add_done_callback(lambda _: statement_task.cancel() if self.read_only else None)
         try:
@@ -233,11 +208,19 @@ class WebRequest:
             pass
 
 
-class ResponseBuffer:
-    """Collects the text of an answer, and counts its memory."""
+@contextlib.asynccontextmanager
+async def _enforce_body_deadline() -> AsyncGenerator[asyncio.Timeout]:
+    try:
+        async with asyncio.timeout(HTTP_BODY_S) as deadline:
+            yield deadline
+    except TimeoutError:
+        raise DeadlineExceeded(operation="Receiving the request", seconds=HTTP_BODY_S) from None
 
-    def __init__(self, request: WebRequest) -> None:
-        self._request = request
+
+class ResponseBuffer:
+    """Collects the text of an answer, and limits its size."""
+
+    def __init__(self) -> None:
         self._parts: list[bytes] = []
         self._size = 0
 
@@ -252,7 +235,6 @@ class ResponseBuffer:
             raise StatementTooLarge(
                 limit=HTTP_RESPONSE_BYTES // MEBIBYTE, unit="MiB", purpose="the answer", remedy="add a LIMIT"
             )
-        self._request.reserve_memory(len(chunk))
         self._parts.append(chunk)
 
     def write_json_items(self, values: Iterable[Any]) -> None:

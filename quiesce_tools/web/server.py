@@ -6,51 +6,40 @@ import asyncio
 import base64
 import binascii
 import contextlib
-import hmac
 import logging
 import mimetypes
-import secrets
 import signal
 import ssl
 import zipfile
-from collections.abc import Awaitable, Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from http import HTTPStatus
 from ipaddress import ip_address
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-import uvicorn
 from starlette.datastructures import Headers
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import Message, Receive, Scope, Send
-from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from coordinator.health.rules import check_web_certificate
 from quiesce.client import AsyncClient
 from quiesce.errors import (
     DeadlineExceeded,
-    FailedAfterChange,
     FileUnusable,
-    LogInFailed,
     NotAuthenticated,
     QuiesceError,
     UnknownDatabase,
-    denies_change,
+    wrap_errors_after_change,
 )
-from quiesce.limits import (
-    HTTP_CONNECTIONS,
-    HTTP_HEADER_BYTES,
-    HTTP_HEADER_S,
-    HTTP_REQUEST_S,
-    HTTP_STATEMENTS,
-    HTTP_TRANSFER_S,
-)
-from quiesce.rpc.credentials import Credentials
+from quiesce.rpc.credentials import FORWARDED_HOST, Credentials
 from quiesce.text import DAY_MS, clock_ms
 from quiesce_core.server.expiry import CertificateExpiry
-from quiesce_core.server.server import open_listening_socket
+from quiesce_core.server.server import open_listening_socket, reserve_connection_limit
+from quiesce_tools.web.authentication import Authenticator, Exchange
+from quiesce_tools.web.capacity import WebCapacity, build_nesting_error
+from quiesce_tools.web.connections import SHUTDOWN_GRACE_S, CountingListener, HttpConnection, HttpServer
 from quiesce_tools.web.databases import (
     ORIENTDB_VERSION,
     create_database,
@@ -64,9 +53,9 @@ from quiesce_tools.web.documents import create_document, delete_document, read_d
 from quiesce_tools.web.query import QUERY_SERVICE, QueryService, create_query_server
 from quiesce_tools.web.requests import (
     JSON,
+    SMALL_BODY_BYTES,
     TEXT,
     HttpError,
-    MemoryBudget,
     WebRequest,
     WebSession,
     build_error_response,
@@ -82,10 +71,7 @@ from quiesce_tools.web.status import (
     parse_login_body,
 )
 
-# Seconds for open requests when the server stops.
-SHUTDOWN_GRACE_S = 5
 _log = logging.getLogger(__name__)
-_TRANSFER_PATHS = ("/export/", "/import/")
 _COOKIE = "OSESSIONID"
 _PAGE_COOKIE = "QUIESCE"
 # The value of the cookie after the end of a session.
@@ -99,8 +85,9 @@ async def _handle_connect(_: WebRequest) -> Response:
     return Response(None, HTTPStatus.NO_CONTENT)
 
 
-# The functions by method and path. These need no log-in, and the path is exactly this.
-_PUBLIC_ROUTES: dict[tuple[str, str], Handler] = {("GET", "listDatabases"): list_databases}
+# The functions by method and path. These need no log-in if the cluster has no users, or if Studio is served: its form
+# for the log-in offers the databases. The path is exactly this.
+_LOG_IN_FORM_ROUTES: dict[tuple[str, str], Handler] = {("GET", "listDatabases"): list_databases}
 # Answers that never change.
 _STATIC_RESPONSES: dict[str, Callable[[], Response]] = {
     "server/version": lambda: Response(ORIENTDB_VERSION, media_type=JSON),
@@ -178,40 +165,16 @@ class WebServer:
         coordinator: str = "",
         expiry: CertificateExpiry = CertificateExpiry(),  # noqa: B008 - it is immutable
     ) -> None:
-        # It has the rights of this process, and is only used to list the databases and to check passwords.
-        self._client = client
-        self._cluster = cluster
         self._has_users = bool(client.credentials["ca"])
-        self._secret = secrets.token_bytes(32)
         self._host_names = {"localhost", *(name.lower() for name in names)}
         self._studio = studio
         self._files = PageFiles()
         self._status = StatusPage(cluster, coordinator, expiry)
         self.sessions = WebSessions()
-        self._budget = MemoryBudget(address)
-        self._pool = ThreadPoolExecutor(HTTP_STATEMENTS, "quiesce-statement")
-
-    async def log_in(self, user: str, password: str, cleanup: contextlib.ExitStack) -> AsyncClient | None:
-        """Return the client of a user, or None if the password is wrong. `_route_request` explains `cleanup`.
-
-        A cluster without certificates has no users. Then every name is accepted, and all sessions share one client.
-        """
-        if not self._has_users:
-            return self._client
-        # The cluster takes 0.35 s to check a password. So it is remembered as long as a session.
-        secret = hmac.digest(self._secret, f"{user}:{password}".encode(), "sha256").hex()
-        client = self.sessions.find_login(secret)
-        if client is None:
-            try:
-                token = await self._client.users.log_in(user, password)
-            except LogInFailed:
-                return None
-            client = AsyncClient(
-                self._cluster, name=f"web, {user}", **self._client.credentials | {"token": token.token}
-            )
-            self.sessions.add_login(secret, client)
-        self.sessions.retain_client(client, cleanup)
-        return client
+        self.capacity = WebCapacity(address)
+        # By the address and the port of the client.
+        self.connections: dict[tuple[str, int], HttpConnection] = {}
+        self._authenticator = Authenticator(client, cluster, self.sessions, self.capacity)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Answer one request."""
@@ -219,43 +182,50 @@ class WebServer:
             return
         started = False
 
-        async def send_and_track(message: Message) -> None:
+        async def send_in_parts(message: Message) -> None:
             nonlocal started
-            started = True
-            await send(message)
+            started, body = True, message.get("body", b"")
+            # uvicorn would copy a whole body into the buffer of the connection, which no pool and no deadline limits.
+            offsets = range(0, len(body), SMALL_BODY_BYTES)
+            for offset in offsets[:-1]:
+                await send({**message, "body": body[offset : offset + SMALL_BODY_BYTES], "more_body": True})
+            await send({**message, "body": body[offsets[-1] :]} if len(offsets) > 1 else message)
 
-        request = Request(scope, receive)
+        exchange = Exchange(Request(scope, receive), self.connections.get(scope.get("client") or ("", 0)))
+        # The nodes record it, and count failed log-ins by it.
+        FORWARDED_HOST.set(exchange.host)
         with contextlib.suppress(ClientDisconnect):
             try:
-                async with asyncio.timeout(
-                    HTTP_TRANSFER_S if scope["path"].startswith(_TRANSFER_PATHS) else HTTP_REQUEST_S
-                ):
-                    await self._serve_request(request, send_and_track)
+                async with exchange.deadline:
+                    await self._serve_request(exchange, send_in_parts)
             except TimeoutError:
                 # Otherwise the client reads too slowly. The server closes the connection.
                 if not started:
-                    error = DeadlineExceeded(operation="The request", seconds=HTTP_REQUEST_S)
+                    error = DeadlineExceeded(operation="The request", seconds=exchange.timeout_s)
                     await build_error_response(error)(scope, receive, send)
 
-    async def _serve_request(self, request: Request, send: Send) -> None:
-        with contextlib.ExitStack() as cleanup:
+    async def _serve_request(self, exchange: Exchange, send: Send) -> None:
+        request = exchange.request
+        with exchange.cleanup:
+            if exchange.connection is not None:
+                exchange.cleanup.enter_context(exchange.connection.serve_request())
             try:
-                response = await self._route_request(request, cleanup)
+                response = await self._route_request(exchange)
             except (QuiesceError, HttpError) as error:
                 response = build_error_response(error)
             except ClientDisconnect:
                 raise
             except Exception:  # noqa: BLE001 - the client gets an error without details
-                _log.exception("%s %r failed", request.method, request.url.path[:200])
+                _log.exception("%s %r failed", request.method, request.scope["path"][:200])
                 response = build_error_response(QuiesceError(detail="the log of `quiesce web` has the details"))
             for name, value in _HEADERS.items():
                 response.headers.setdefault(name, value)
-            if request.url.scheme == "https" and (cookie := response.headers.get("Set-Cookie")):
+            if request.scope["scheme"] == "https" and (cookie := response.headers.get("Set-Cookie")):
                 response.headers["Set-Cookie"] = f"{cookie}; Secure"
             await response(request.scope, request.receive, send)
 
-    async def _route_request(self, request: Request, cleanup: contextlib.ExitStack) -> Response:
-        """Return the answer. `cleanup` releases what the request uses after it is sent."""
+    async def _route_request(self, exchange: Exchange) -> Response:
+        request = exchange.request
         # Only the raw path shows which slashes belong to the text of a statement.
         raw = request.scope["raw_path"].decode("ascii", "replace").strip("/")
         path = unquote(raw)
@@ -276,65 +246,98 @@ class WebServer:
 
         endpoint, *arguments = map(unquote, raw.split("/"))
         if endpoint == "status":
-            return await self._serve_status_request(request, arguments, cleanup)
+            return await self._serve_status_request(exchange, arguments)
+        return await self._serve_orientdb_request(exchange, endpoint, arguments)
+
+    async def _serve_orientdb_request(self, exchange: Exchange, endpoint: str, arguments: list[str]) -> Response:
+        request, cookie = exchange.request, ""
         route = request.method, endpoint
-        cookie = ""
-        if handler := _PUBLIC_ROUTES.get((request.method, path)):
-            session = WebSession("", "", self._client)
+        if not arguments and (handler := _LOG_IN_FORM_ROUTES.get(route)):
+            session = await self._find_session_for_log_in_form(exchange)
         elif arguments and arguments[0] and (handler := _SERVER_ROUTES.get(route)):
-            session = await self._authenticate_basic(request.headers, arguments[0], cleanup)
+            session = await self._authenticate_basic(exchange, arguments[0])
         elif arguments and arguments[0] and (handler := _DATABASE_ROUTES.get(route)):
-            session, cookie = await self._find_or_start_session(request, arguments[0], cleanup)
+            session, cookie = await self._find_or_start_session(exchange, arguments[0])
         else:
+            path = "/".join((endpoint, *arguments))
             raise HttpError(HTTPStatus.METHOD_NOT_ALLOWED, f"Command not found: {path[:200]}")
-        web_request = WebRequest(request, arguments, session, self._budget, self._pool)
-        cleanup.callback(web_request.close)
-        response = await self._call_handler(web_request, handler)
+        web_request = WebRequest(request, arguments, session, self.capacity, exchange.cleanup)
+        try:
+            response = await _call_handler(web_request, handler)
+        except (QuiesceError, HttpError) as error:
+            if isinstance(error, NotAuthenticated):
+                self.sessions.drop_login(session.client)
+            response = build_error_response(error)
         if cookie:
             response.headers["Set-Cookie"] = _format_session_cookie(cookie)
         return response
 
-    async def _call_handler(self, request: WebRequest, handler: Handler) -> Response:
-        try:
-            return await handler(request)
-        except (QuiesceError, HttpError) as error:
-            if isinstance(error, NotAuthenticated):
-                self.sessions.drop_login(request.session.client)
-            if request.changed and isinstance(error, QuiesceError) and denies_change(error):
-                return build_error_response(FailedAfterChange(change="The database was changed", cause=error.message()))
-            return build_error_response(error)
+    # --- sessions
 
-    async def _serve_status_request(
-        self, request: Request, arguments: list[str], cleanup: contextlib.ExitStack
-    ) -> Response:
-        """Answer the status page. Its session belongs to no database, and has a cookie of its own."""
-        cookie = request.cookies.get(_PAGE_COOKIE, "")
+    async def _authenticate_basic(self, exchange: Exchange, database: str) -> WebSession:
+        credentials = _parse_basic_auth(exchange.request.headers)
+        session = None if credentials is None else await self._authenticator.log_in(exchange, *credentials)
+        if session is None:
+            raise _build_unauthorized_error(exchange.request.headers, database)
+        return replace(session, database=database)
+
+    async def _find_session_for_log_in_form(self, exchange: Exchange) -> WebSession:
+        if "authorization" not in exchange.request.headers:
+            if (session := self.sessions.find(exchange.request.cookies.get(_COOKIE, ""))) is not None:
+                self._authenticator.admit(exchange, session)
+                return session
+            if self._studio is not None or not self._has_users:
+                return self._authenticator.admit_without_log_in(exchange)
+        return await self._authenticate_basic(exchange, "")
+
+    async def _find_or_start_session(self, exchange: Exchange, database: str) -> tuple[WebSession, str]:
+        """Return the session of a request and its cookie. Without a cookie, the name and the password start one."""
+        request = exchange.request
+        cookie = request.cookies.get(_COOKIE, "")
         session = self.sessions.find(cookie)
-        if not self._has_users:
-            # A cluster without certificates has no users.
-            session = WebSession("", "", self._client)
-        elif session is not None and session.database:
-            session = None
-        if session is not None:
-            self.sessions.retain_client(session.client, cleanup)
-        web_request = WebRequest(
-            request, arguments, session or WebSession("", "", self._client), self._budget, self._pool
-        )
-        cleanup.callback(web_request.close)
+        if session is not None and session.database == database:
+            credentials = _parse_basic_auth(request.headers)
+            if credentials is None or credentials[0] == session.user:
+                self._authenticator.admit(exchange, session)
+                return session, cookie
+        session = await self._authenticate_basic(exchange, database)
         try:
-            if arguments == ["session"]:
-                return await self._handle_page_session(
-                    web_request, cookie, None if session is None else session.user, cleanup
-                )
-            return build_login_required_response() if session is None else await self._status.respond(web_request)
+            await session.client.database(database)
+        except UnknownDatabase:
+            # As in OrientDB, the answer does not tell which databases exist.
+            raise _build_unauthorized_error(request.headers, database) from None
         except NotAuthenticated:
-            self.sessions.drop_login(web_request.session.client)
+            self.sessions.drop_login(session.client)
+            raise
+        return session, self.sessions.add(session)
+
+    async def _serve_status_request(self, exchange: Exchange, arguments: list[str]) -> Response:
+        """Answer the status page. Its session belongs to no database, and has a cookie of its own."""
+        cookie = exchange.request.cookies.get(_PAGE_COOKIE, "")
+        session = self.sessions.find(cookie)
+        if session is not None and session.database:
+            session = None
+        user = None if session is None and self._has_users else "" if session is None else session.user
+        try:
+            if session is None:
+                session = self._authenticator.admit_without_log_in(exchange)
+            else:
+                self._authenticator.admit(exchange, session)
+            request = WebRequest(exchange.request, arguments, session, self.capacity, exchange.cleanup)
+            if arguments == ["session"]:
+                return await self._handle_page_session(exchange, request, cookie, user)
+            return (
+                build_login_required_response() if user is None else await _call_handler(request, self._status.respond)
+            )
+        except NotAuthenticated:
+            if session is not None:
+                self.sessions.drop_login(session.client)
             return build_login_required_response()
         except QuiesceError as error:
             return build_page_error_response(error)
 
     async def _handle_page_session(
-        self, request: WebRequest, cookie: str, user: str | None, cleanup: contextlib.ExitStack
+        self, exchange: Exchange, request: WebRequest, cookie: str, user: str | None
     ) -> Response:
         """Show, begin or end the session of the status page."""
         if request.method == "GET":
@@ -342,45 +345,31 @@ class WebServer:
         self.sessions.end_session(cookie)
         cookie = _NO_SESSION
         if request.method == "POST":
-            user, password = parse_login_body(await request.read_body())
-            client = await self.log_in(user, password, cleanup)
-            if client is None:
+            session = await self._authenticator.log_in(exchange, *parse_login_body(await request.read_body()))
+            if session is None:
                 return build_login_required_response("The name or the password is wrong.")
-            cookie = self.sessions.add(WebSession(user, "", client))
+            cookie = self.sessions.add(session)
         headers = {"Set-Cookie": f"{_PAGE_COOKIE}={cookie}; Path=/status/; HttpOnly; SameSite=Strict"}
         return Response(None, HTTPStatus.NO_CONTENT, headers)
-
-    async def _find_or_start_session(
-        self, request: Request, database: str, cleanup: contextlib.ExitStack
-    ) -> tuple[WebSession, str]:
-        """Return the session of a request and its cookie. Without a cookie, the name and the password start one."""
-        cookie = request.cookies.get(_COOKIE, "")
-        session = self.sessions.find(cookie)
-        if session is not None and session.database == database:
-            credentials = _parse_basic_auth(request.headers)
-            if credentials is None or credentials[0] == session.user:
-                self.sessions.retain_client(session.client, cleanup)
-                return session, cookie
-        session = await self._authenticate_basic(request.headers, database, cleanup)
-        try:
-            await session.client.database(database)
-        except UnknownDatabase:
-            # As in OrientDB, the answer does not tell which databases exist.
-            raise _build_unauthorized_error(request.headers, database) from None
-        return session, self.sessions.add(session)
-
-    async def _authenticate_basic(self, headers: Headers, database: str, cleanup: contextlib.ExitStack) -> WebSession:
-        credentials = _parse_basic_auth(headers)
-        client = None if credentials is None else await self.log_in(*credentials, cleanup)
-        if credentials is None or client is None:
-            raise _build_unauthorized_error(headers, database)
-        return WebSession(credentials[0], database, client)
 
     def _disconnect(self, request: Request) -> Response:
         """End the session. As in OrientDB, the status is 401, so that a browser forgets the password."""
         self.sessions.end_session(request.cookies.get(_COOKIE, ""))
         headers = {"Set-Cookie": _format_session_cookie(_NO_SESSION), "Connection": "close"}
         return build_error_response(HttpError(HTTPStatus.UNAUTHORIZED, "Logged out", headers))
+
+
+async def _call_handler(request: WebRequest, handler: Handler) -> Response:
+    """Return the answer of a handler, and count its memory until it is sent."""
+    try:
+        response = await handler(request)
+        # A stream has no body.
+        if len(body := getattr(response, "body", b"")) > SMALL_BODY_BYTES:
+            request.reserve_memory(len(body))
+    except (QuiesceError, RecursionError) as error:
+        with wrap_errors_after_change("The database was changed", happened=request.changed):
+            raise error if isinstance(error, QuiesceError) else build_nesting_error() from None
+    return response
 
 
 def _check_origin(headers: Headers, host_names: set[str], *, allow_navigation: bool) -> None:
@@ -438,43 +427,6 @@ def _build_unauthorized_error(headers: Headers, database: str) -> HttpError:
 
 def _format_session_cookie(value: str) -> str:
     return f"{_COOKIE}={value}; Path=/; HttpOnly; SameSite=Strict"
-
-
-class _HeaderTimeoutProtocol(H11Protocol):
-    """Closes connections whose next request does not arrive in time. uvicorn limits only the pause before it."""
-
-    _header_timer: asyncio.TimerHandle | None = None
-
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        super().connection_made(transport)
-        self._start_header_timer()
-
-    def data_received(self, data: bytes) -> None:
-        super().data_received(data)
-        if self.cycle is not None and not self.cycle.response_complete:
-            self._cancel_header_timer()
-        elif self._header_timer is None:
-            self._start_header_timer()
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        self._cancel_header_timer()
-        super().connection_lost(exc)
-
-    def _start_header_timer(self) -> None:
-        self._header_timer = self.loop.call_later(HTTP_HEADER_S, self.transport.close)
-
-    def _cancel_header_timer(self) -> None:
-        if self._header_timer is not None:
-            self._header_timer.cancel()
-            self._header_timer = None
-
-
-class _HttpServer(uvicorn.Server):
-    """Leaves signals to `serve_web`."""
-
-    @contextlib.contextmanager
-    def capture_signals(self) -> Iterator[None]:
-        yield
 
 
 def create_https_context(certificate: Path, key: Path) -> ssl.SSLContext:
@@ -547,33 +499,20 @@ async def serve_web(
     for signal_number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(signal_number, stop.set)
     async with AsyncClient(cluster, name=f"web {address}", **credentials) as client:
+        reserve_connection_limit()
         listener = open_listening_socket(address)
         web = WebServer(client, cluster, address, names=names, studio=files, coordinator=coordinator, expiry=expiry)
-        config = uvicorn.Config(
-            web,
-            http=_HeaderTimeoutProtocol,
-            ws="none",
-            lifespan="off",
-            log_config=None,
-            ssl_context_factory=None if https is None else lambda _config, _default: https,
-            # Anyone can cause warnings.
-            log_level="error",
-            access_log=False,
-            proxy_headers=False,
-            server_header=False,
-            limit_concurrency=HTTP_CONNECTIONS,
-            h11_max_incomplete_event_size=HTTP_HEADER_BYTES,
-            timeout_graceful_shutdown=SHUTDOWN_GRACE_S,
-        )
-        grpc_server = (
-            create_query_server(grpc, certificate, QueryService(web.sessions, cluster, client)) if grpc else None
-        )
-        if grpc_server is not None:
+        grpc_server = None
+        if grpc:
+            grpc_server = create_query_server(
+                grpc, certificate, QueryService(web.sessions, web.capacity, cluster, client)
+            )
             await grpc_server.start([QUERY_SERVICE])
-        server = _HttpServer(config)
-        serving = asyncio.create_task(server.serve([listener]))
-        expiring = asyncio.create_task(web.sessions.run())
-        warning = asyncio.create_task(_log_expiry_daily(expiry))
+        server = HttpServer(web, https)
+        serving = asyncio.create_task(
+            server.serve([CountingListener(listener, web.capacity.connections, web.connections)])
+        )
+        upkeep = asyncio.gather(web.sessions.run(), web.capacity.log_refusals(), _log_expiry_daily(expiry))
         ready()
         stopping = asyncio.create_task(stop.wait())
         await asyncio.wait({serving, stopping}, return_when=asyncio.FIRST_COMPLETED)
@@ -581,6 +520,7 @@ async def serve_web(
         if grpc_server is not None:
             await grpc_server.stop(SHUTDOWN_GRACE_S)
         await serving
-        expiring.cancel()
-        warning.cancel()
+        upkeep.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await upkeep
         await web.sessions.close(SHUTDOWN_GRACE_S)

@@ -21,7 +21,7 @@ _log = logging.getLogger(__name__)
 
 
 class WebSessions:
-    """The sessions by the value of their cookie. The one that was unused for longest is dropped first.
+    """The sessions by the value of their cookie. If there are too many, the user with the most loses the oldest.
 
     A log-in has a token, and serves all sessions with the same name and password. After the last session and the last
     open request the token is revoked, because otherwise it would be valid for a week.
@@ -31,8 +31,10 @@ class WebSessions:
         self._clock = clock
         self._secret = secrets.token_bytes(32)
         self._sessions: OrderedDict[str, WebSession] = OrderedDict()
-        # The clients of log-ins, by a secret value that stands for name and password.
-        self._login_clients: dict[str, AsyncClient] = {}
+        # The cookies of each user, in the same order.
+        self._cookies_by_user: dict[str, dict[str, None]] = {}
+        # The log-ins by the name of the user, and then by a secret value that stands for the password.
+        self._logins: dict[str, dict[str, WebSession]] = {}
         # The clients to close at the end, and whether to revoke their tokens.
         self._revoke_on_close: dict[AsyncClient, bool] = {}
         # The number of sessions and open requests of each log-in.
@@ -45,6 +47,8 @@ class WebSessions:
         if session := self._sessions.get(cookie):
             session.expires_s = self._clock() + HTTP_SESSION_S
             self._sessions.move_to_end(cookie)
+            cookies = self._cookies_by_user[session.user]
+            cookies[cookie] = cookies.pop(cookie)
         return session
 
     def add(self, session: WebSession, cookie: str = "") -> str:
@@ -53,13 +57,18 @@ class WebSessions:
         session.expires_s = self._clock() + HTTP_SESSION_S
         self._sessions[cookie] = session
         self._reference_counts[session.client] += 1
-        while len(self._sessions) > HTTP_SESSIONS:
-            self.end_session(next(iter(self._sessions)))
+        self._cookies_by_user.setdefault(session.user, {})[cookie] = None
+        if len(self._sessions) > HTTP_SESSIONS:
+            most_cookies = max(self._cookies_by_user.values(), key=len)
+            self.end_session(next(iter(most_cookies)))
         return cookie
 
     def end_session(self, cookie: str) -> None:
         """Drop a session."""
         if session := self._sessions.pop(cookie, None):
+            del self._cookies_by_user[session.user][cookie]
+            if not self._cookies_by_user[session.user]:
+                del self._cookies_by_user[session.user]
             self._release_client(session.client)
 
     def expire_sessions(self) -> None:
@@ -67,19 +76,29 @@ class WebSessions:
         while self._sessions and next(iter(self._sessions.values())).expires_s < self._clock():
             self.end_session(next(iter(self._sessions)))
 
-    def find_login(self, secret: str) -> AsyncClient | None:
-        """Return the client of a log-in that has a session or an open request."""
-        return self._login_clients.get(secret)
+    def has_login(self, user: str) -> bool:
+        """Return whether `find_login` would accept any password for a user."""
+        return user in self._logins
 
-    def add_login(self, secret: str, client: AsyncClient) -> None:
+    def find_login(self, user: str, password: str) -> WebSession | None:
+        """Return a log-in that has a session or an open request. It has no database."""
+        return self._logins.get(user, {}).get(self._hash_secret(password))
+
+    def add_login(self, login: WebSession, password: str) -> None:
         """Keep a log-in until it is unused, and then revoke its token. The caller must use it next."""
-        self._login_clients[secret] = client
-        self._revoke_on_close[client] = True
+        self._logins.setdefault(login.user, {})[self._hash_secret(password)] = login
+        self._revoke_on_close[login.client] = True
+
+    def _hash_secret(self, secret: str) -> str:
+        # Not a plain hash, because the hash of a token is no secret, and the result would also work as a cookie.
+        return hmac.digest(self._secret, secret.encode(), "sha256").hex()
 
     def drop_login(self, client: AsyncClient) -> None:
         """Drop a log-in whose token is refused, with all its sessions. The next request has to log in again."""
-        self._login_clients = {
-            secret: login_client for secret, login_client in self._login_clients.items() if login_client is not client
+        self._logins = {
+            user: kept
+            for user, logins in self._logins.items()
+            if (kept := {secret: login for secret, login in logins.items() if login.client is not client})
         }
         for cookie in [cookie for cookie, session in self._sessions.items() if session.client is client]:
             self.end_session(cookie)
@@ -88,8 +107,7 @@ class WebSessions:
         self, token: str, connect: Callable[[str], AsyncClient], cleanup: contextlib.ExitStack
     ) -> AsyncClient:
         """Return the client for a request with a token, which stays valid after its session."""
-        # Not a plain hash, because the hash of a token is no secret, and this name would also work as a cookie.
-        session_key = hmac.digest(self._secret, token.encode(), "sha256").hex()
+        session_key = self._hash_secret(token)
         session = self.find(session_key)
         if session is None:
             session = WebSession("", "", connect(token))

@@ -13,7 +13,6 @@ from decimal import Decimal
 from http import HTTPStatus
 from typing import Any
 
-import msgspec
 from starlette.responses import Response
 
 from quiesce.client.statements import StatementThread, execute_command, execute_query
@@ -68,9 +67,8 @@ async def run_query(request: WebRequest) -> Response:
 
 async def run_command(request: WebRequest) -> Response:
     """POST /command/DATABASE/sql/TEXT/LIMIT: run any statement. A body replaces the text in the path."""
-    return await _respond_to_statement(
-        request, _parse_statement_request(request, await request.read_body(), None), read_only=False
-    )
+    statement = await request.parse_body(lambda body: _parse_statement_request(request, body, None))
+    return await _respond_to_statement(request, statement, read_only=False)
 
 
 def refuse_fetch_plan(fetch_plan: str) -> None:
@@ -93,10 +91,7 @@ def _parse_statement_request(request: WebRequest, body: bytes, default_limit: in
     text: Any = request.get_path_argument(2)
     parameters = mode = None
     if body.lstrip()[:1] == b"{":
-        try:
-            payload = decode_submitted_json(body, dict[str, Any])
-        except (msgspec.MsgspecError, RecursionError) as error:
-            raise InvalidRequest(detail=f"the body is not a JSON object: {error}") from None
+        payload = decode_submitted_json(body, dict[str, Any])
         text, parameters, mode = payload.get("command", ""), payload.get("parameters"), payload.get("mode")
         refuse_fetch_plan(str(payload.get("fetchPlan") or ""))
     elif body.strip():
@@ -152,7 +147,7 @@ class StatementExecution:
 
     def render_json(self) -> bytes:
         """Return the rows as a list."""
-        body = ResponseBuffer(self._request)
+        body = ResponseBuffer()
         body.write(b'{"result":[')
         body.write_json_items(map(row_to_json, self.execute()))
         body.write(b"]" + self._format_json_trailer())
@@ -163,11 +158,10 @@ class StatementExecution:
         rows = []
         columns: dict[str, None] = {}
         for row in self.execute():
-            cells = {name: _format_csv_cell(value) for name, value in row_to_json(row).items() if name[0] != "@"}
-            self._request.reserve_memory(sum(map(len, cells.values())))
+            cells = {name: _format_csv_cell(value) for name, value in row_to_json(row).items() if name[:1] != "@"}
             columns |= dict.fromkeys(cells)
             rows.append(cells)
-        body = ResponseBuffer(self._request)
+        body = ResponseBuffer()
         body.write(
             ",".join(_quote_csv(name) if set(name) & set(',"\r\n') else name for name in columns).encode() + b"\r\n"
         )
@@ -178,7 +172,7 @@ class StatementExecution:
     def render_graph(self) -> bytes:
         """Return the vertices and the edges of `collect_subgraph` as two lists."""
         vertices, edges = self.collect_subgraph()
-        body = ResponseBuffer(self._request)
+        body = ResponseBuffer()
         body.write(b'{"graph":{"vertices":[')
         body.write_json_items(map(graph_element_to_json, vertices))
         body.write(b'],"edges":[')
@@ -189,7 +183,7 @@ class StatementExecution:
     def collect_subgraph(self) -> tuple[list[RecordRow], list[RecordRow]]:
         """Return the vertices and edges of the result, the ends of the edges, and the edges between the vertices."""
         catalog = self._fetch_catalog()
-        records = list(self._filter_records(self.execute()))
+        records = [row for row in self.execute() if isinstance(row, RecordRow)]
         vertices = {row.rid: row for row in records if catalog.is_subclass(row.class_name or "", "V")}
         edges = {row.rid: row for row in records if catalog.is_subclass(row.class_name or "", "E")}
         endpoints = {
@@ -206,18 +200,12 @@ class StatementExecution:
         elapsed_ms = (time.monotonic() - self._started_s) * 1_000
         return format_batch_count(self._batches) + b',"elapsedMs":%d}' % elapsed_ms
 
-    def _filter_records(self, rows: Iterable[Row]) -> Iterator[RecordRow]:
-        for row in rows:
-            if isinstance(row, RecordRow):
-                self._request.reserve_memory(row.size)
-                yield row
-
     def _read_records(self, rids: Iterable[RID], catalog: Catalog) -> dict[RID, RecordRow]:
         """Read records, in their current state. Records that do not exist are left out."""
         rows_by_id = {}
         for batch in split_into_batches(sorted(rids)):
             rows = (RecordRow.from_record(record, catalog.time_zone) for record in self._fetch_records(batch))
-            rows_by_id.update({row.rid: row for row in self._filter_records(rows)})
+            rows_by_id.update({row.rid: row for row in rows})
         return rows_by_id
 
     def _fetch_records(self, rids: list[RID]) -> Iterable[Record]:

@@ -11,13 +11,13 @@ import gzip
 import hashlib
 import mimetypes
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 from zoneinfo import ZoneInfo
 
-import msgspec
 from starlette.datastructures import Headers
 from starlette.responses import Response
 
@@ -26,7 +26,7 @@ from coordinator.health.report import fetch_health
 from coordinator.health.rules import check_web_certificate
 from coordinator.health.state import NODE_STATUS_TIMEOUT_S
 from quiesce.client import AsyncClient, AsyncServedDatabase, AsyncSnapshotRecords
-from quiesce.errors import InvalidRequest, NotAllowed, QuiesceError
+from quiesce.errors import InvalidDocument, InvalidRequest, NotAllowed, QuiesceError
 from quiesce.limits import STATUS_REQUEST_S, STATUS_ROWS, STATUS_VERTICES
 from quiesce.records.recovery_target import point_to_json
 from quiesce.sql.catalog import Catalog
@@ -41,8 +41,8 @@ from quiesce_tools.json_forms import fields_to_json, health_to_json
 from quiesce_tools.web.backups import BackupReader
 from quiesce_tools.web.databases import describe_database
 from quiesce_tools.web.headlines import Headline, Urgency, build_database_headline, build_nodes_headline
-from quiesce_tools.web.record_json import graph_element_to_json
-from quiesce_tools.web.requests import JSON, WebRequest, WebSession, build_json_response
+from quiesce_tools.web.record_json import decode_submitted_json, graph_element_to_json
+from quiesce_tools.web.requests import JSON, WebRequest, build_json_response
 from quiesce_tools.web.snapshots import SnapshotExecution, SnapshotPath, compare_with_now, list_readable_snapshots
 from quiesce_tools.web.statements import StatementExecution, SubmittedStatement
 
@@ -183,7 +183,7 @@ class StatusPage:
         """`zone` is the time zone of the calendar."""
         try:
             zone = ZoneInfo(request.options.get("zone", "UTC"))
-        except (ValueError, OSError):
+        except (KeyError, ValueError, OSError):
             zone = ZoneInfo("UTC")
         return await self._get_backup_reader(request).read_overview(
             await self._fetch_lineage(request), zone, lambda: self._fetch_report(request)
@@ -253,7 +253,7 @@ class StatusPage:
             return await request.run_in_thread(
                 lambda thread: render(SnapshotExecution(request, thread, statement, opened))
             )
-        request.session = WebSession(request.session.user, name, request.session.client)
+        request.session = replace(request.session, database=name)
         return await request.run_in_thread(
             lambda thread: render(StatementExecution(request, thread, statement, read_only=True))
         )
@@ -304,9 +304,10 @@ def parse_login_body(body: bytes) -> tuple[str, str]:
         InvalidRequest: there are none.
     """
     try:
-        payload = msgspec.json.decode(body, type=dict[str, str])
+        payload = decode_submitted_json(body, dict[str, str])
         return payload["user"], payload["password"]
-    except (msgspec.DecodeError, KeyError):
+    except (InvalidDocument, KeyError):
+        # Without the cause, which may quote the password.
         raise InvalidRequest(detail="a log-in needs `user` and `password`") from None
 
 
@@ -351,15 +352,15 @@ def _build_graph_json(execution: StatementExecution) -> dict[str, Any]:
     edge_objects = [graph_element_to_json(edge) for edge in edges]
     return {
         "vertices": [_vertex_to_json(vertex) for vertex in vertices[:STATUS_VERTICES]],
-        "edges": [edge for edge in edge_objects if edge.get("out") in visible_rids and edge.get("in") in visible_rids],
+        "edges": [edge for edge in edge_objects if {str(edge.get("out")), str(edge.get("in"))} <= visible_rids],
         "hidden": len(vertices) - len(visible_rids),
     }
 
 
 async def _read_statement_text(request: WebRequest) -> str:
     try:
-        return msgspec.json.decode(await request.read_body(), type=dict[str, str])["command"]
-    except (msgspec.DecodeError, KeyError):
+        return str((await request.parse_body(lambda body: decode_submitted_json(body, dict[str, str])))["command"])
+    except (InvalidDocument, KeyError):
         raise InvalidRequest(detail="the request has no `command`") from None
 
 

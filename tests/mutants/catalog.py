@@ -1763,6 +1763,49 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         where="nodes.state.audit:append_entries",
         changes={"request.id in working.state.audit.requests": "False"},
     ),
+    Mutant(
+        "one-user-flushes-the-audit-log",
+        breaks="the audit log: a developer pushes out the entries of all others",
+        kill="pytest tests/unit/nodes/state/test_audit.py -k push_out",
+        where="nodes.state.audit:_assign_chain",
+        changes={"state.share_counts[_format_share_key(entry)] += 1": "pass"},
+    ),
+    Mutant(
+        "the-audit-log-shows-passwords",
+        breaks="the audit log: an auditor reads passwords and conditions",
+        kill="pytest tests/unit/quiesce_core/server/test_audit_subjects.py -k fields_of_the_request",
+        where="quiesce_core.server.audit_subjects:_format_field",
+        changes={"field.name in SECRET_FIELDS": "False"},
+    ),
+    # Callers of `quiesce web`.
+    Mutant(
+        "a-forged-address-gives-new-guesses",
+        breaks="a guesser who invents clients is never delayed",
+        kill="pytest tests/unit/quiesce_core/server/test_log_in_delays.py -k forged",
+        where="quiesce_core.server.log_in_delays:LogInDelays._find_failures",
+        changes={"len(by_client) < FORWARDED_HOSTS": "True"},
+    ),
+    Mutant(
+        "the-cache-answers-guesses",
+        breaks="a guesser who does not wait for the cluster tries any number of passwords",
+        kill="pytest tests/unit/quiesce_tools/web/test_authentication.py -k hangs_up",
+        where="quiesce_tools.web.authentication:Authenticator._log_in_at_cluster",
+        changes={"self._sessions.has_login(source.name)": "False"},
+    ),
+    Mutant(
+        "a-statement-has-any-memory",
+        breaks="a reader takes all memory of the web server",
+        kill="pytest tests/unit/quiesce_tools/web/test_capacity.py -k much_memory",
+        where="quiesce_tools.web.capacity:LimitedStatementThread._run_step",
+        changes={"self._memory.call(function)": "function()"},
+    ),
+    Mutant(
+        "an-upload-comes-before-its-right",
+        breaks="a reader fills the disk of the web server",
+        kill="pytest tests/unit/quiesce_tools/web/test_authentication.py -k upload",
+        where="quiesce_tools.web.databases:handle_import",
+        changes={"caller.authorize_request(ImportHeader(database=session.database), RIGHT_SCHEMA)": "pass"},
+    ),
     # Users.
     Mutant(
         "an-old-password-gets-a-new-token",
@@ -1937,8 +1980,8 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         "sql-over-grpc-needs-no-token",
         breaks="a stranger queries all databases with the token of `quiesce web`",
         kill="pytest tests/unit/quiesce_tools/web/test_query.py -k without_a_token",
-        where="quiesce_tools.web.query:QueryService._admit_call",
-        changes={"not token": "False"},
+        where="quiesce_tools.web.query:QueryService._use_client",
+        changes={"not token.strip()": "False"},
     ),
     Mutant(
         "a-resumed-policy-looks-healthy",

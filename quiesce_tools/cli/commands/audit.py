@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from datetime import datetime
 from typing import Any
 
@@ -15,6 +16,9 @@ from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce_tools.cli.options import LONG_TIMEOUT_S, Decorated, ParsedValue, cluster_option, find_credentials
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.json_forms import fields_to_json
+
+# Between the names in a value of a subject, such as `roles=admin databases=shop,blog`.
+_SEPARATORS = re.compile(r"[ ,=()]")
 
 
 def _parse_since_ms(text: str) -> int:
@@ -66,8 +70,8 @@ def list_entries(output: Output, since: int, user: str, call: str, about: str, c
 
     $ quiesce audit list --since 90d --output json
 
-    It has log-ins, refused calls, and calls that change databases, backups, nodes or users. Entries are kept for 90
-    days.
+    It has log-ins, refused calls, exports, scans, and calls that change databases, backups, nodes or users. Entries
+    are kept for 90 days.
     """
     with Client(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster)) as client:
         entries = [
@@ -75,7 +79,10 @@ def list_entries(output: Output, since: int, user: str, call: str, about: str, c
             for entry in client.audit.list_entries(since_ms=since)
             if (not user or entry.user == user)
             and call.lower() in entry.call.lower()
-            and (not about or about in entry.subject.values())
+            and (
+                not about
+                or any(about in _SEPARATORS.split(value) or about == value for value in entry.subject.values())
+            )
         ]
     rows = [
         [

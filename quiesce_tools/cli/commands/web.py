@@ -68,6 +68,7 @@ def run_web_server(
     All of them log in with the name and the password of a user.
     """
     from quiesce.addresses import parse_address
+    from quiesce_core.daemon.process import configure_logs
     from quiesce_tools.web.server import create_https_context, serve_web
 
     if (certificate is None) is not (key is None):
@@ -94,6 +95,8 @@ def run_web_server(
     def announce_ready() -> None:
         output.print_result({"address": address, "studio": studio is not None}, "\n".join(lines))
 
+    # Limits the lines about refused gRPC calls, which anyone can cause.
+    configure_logs(log_format="console", level="warning")
     asyncio.run(
         serve_web(
             cluster,

@@ -77,7 +77,7 @@ function Conditions({ health }) {
 
 function Layout({ session, onLogOut }) {
   const [viewName, ...routeArguments] = useRoute();
-  const activeView = VIEWS[viewName] ? viewName : "restore";
+  const activeView = Object.hasOwn(VIEWS, viewName) ? viewName : "restore";
   const health = usePolling("health", 5);
   const nodes = usePolling("nodes", 2);
   const backups = usePolling(`backups?zone=${encodeURIComponent(timeZone)}`, 15);

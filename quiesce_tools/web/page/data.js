@@ -12,7 +12,8 @@ const PREVIEW_RECORDS = 50;
 const MAX_CELL_LENGTH = 160;
 const MODES = { table: "Table", json: "JSON", graph: "Graph", explain: "Explain" };
 const HIDDEN_FIELDS = new Set(["@type", "@fieldTypes", "@version"]);
-const COLUMN_TITLES = { "@rid": "Record", "@class": "Class" };
+// No object, because a field may have the name of an inherited property, such as `constructor`.
+const COLUMN_TITLES = new Map([["@rid", "Record"], ["@class", "Class"]]);
 const buildHash = (...parts) => `#/${parts.map(encodeURIComponent).join("/")}`;
 const TIME_PREFIX = "@at:";
 /** Return the time in the suffix of a source, in Unix milliseconds. NaN: it has none. */
@@ -27,7 +28,7 @@ function formatCell(value) {
 
 function Cell({ name, value, database }) {
   const cssClass = typeof value === "number" ? "number" : "";
-  if (name !== "@rid" || !value) return html`<td class=${cssClass}>${formatCell(value)}</td>`;
+  if (name !== "@rid" || typeof value !== "string") return html`<td class=${cssClass}>${formatCell(value)}</td>`;
   return html`<td><a href=${buildHash("query", database, "graph", `SELECT FROM ${value}`)}>${value}</a></td>`;
 }
 
@@ -35,9 +36,9 @@ function ResultTable({ rows, database }) {
   const names = [...new Set(rows.flatMap(Object.keys))].filter((name) => !HIDDEN_FIELDS.has(name));
   if (!rows.length) return null;
   return html`<div class="scroll"><table>
-    <${TableHead} names=${names.map((name) => COLUMN_TITLES[name] ?? name)} />
+    <thead><tr>${names.map((name) => html`<th>${COLUMN_TITLES.get(name) ?? name}</th>`)}</tr></thead>
     <tbody>${rows.map((row) => html`<tr>${names.map((name) =>
-      html`<${Cell} name=${name} value=${row[name]} database=${database} />`)}</tr>`)}</tbody>
+      html`<${Cell} name=${name} value=${Object.hasOwn(row, name) ? row[name] : null} database=${database} />`)}</tr>`)}</tbody>
   </table></div>`;
 }
 
@@ -102,7 +103,7 @@ function SourceMenus({ sources: { listing, snapshots, database, suffix, names, c
   const localTime = timeMs ? new Date(timeMs - new Date(timeMs).getTimezoneOffset() * 60_000).toISOString() : "";
   function chooseTime(event) {
     const chosen = new Date(event.target.value);
-    const repository = suffix.split("@")[2] ?? snapshots[0].repository;
+    const repository = suffix.split("@")[2] ?? snapshots[0]?.repository ?? "default";
     if (chosen.getTime() > 0) onChoose(`${database}${TIME_PREFIX}${chosen.toISOString()}@${repository}`);
   }
   const unreadable = listing.data?.unreadable ?? [];

@@ -41,7 +41,7 @@ spec:
         {{- end }}
         resources:
           requests: {cpu: 100m, memory: 256Mi}
-          limits: {memory: 2Gi}
+          limits: {memory: 3Gi}
         volumeMounts:
         - {name: authority, mountPath: /etc/quiesce-ca, readOnly: true}
         - {name: temporary, mountPath: /tmp}
@@ -50,7 +50,7 @@ spec:
         {{- end }}
       volumes:
       - {name: authority, secret: {secretName: quiesce-certificate, items: [{key: ca.crt, path: ca.crt}]}}
-      - {name: temporary, emptyDir: {sizeLimit: 10Gi}}
+      - {name: temporary, emptyDir: {sizeLimit: 13Gi}}
       {{- if $web.tlsSecret }}
       - {name: https, secret: {secretName: {{ quote $web.tlsSecret }}, defaultMode: 0440}}
 ---

@@ -11,7 +11,15 @@ from nodes.store import keys
 from nodes.store.engine import META
 from quiesce.audit import check_chain, check_copies
 from quiesce.errors import AuditLogChanged
-from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AUDIT_CHAIN_CALLS, AuditChain, AuditChainState, AuditEntry
+from quiesce.v1.audit_pb2 import (
+    AUDIT_CHAIN_ACCESS,
+    AUDIT_CHAIN_ANONYMOUS,
+    AUDIT_CHAIN_CALLS,
+    AUDIT_CHAIN_OVERFLOW,
+    AuditChain,
+    AuditChainState,
+    AuditEntry,
+)
 from quiesce.v1.peer_pb2 import Command
 from tests.unit.nodes.state.entries import Replica, command, dump_store
 
@@ -23,10 +31,12 @@ def append(
     time_ms: int = 0,
     maximum: int = 100,
     delete_before_ms: int = 0,
+    user: str = "",
+    share: int = 0,
 ) -> Command:
-    entries = [AuditEntry(chain=chain, call=call, subject={"name": "a", "database": "b"}) for call in calls]
+    entries = [AuditEntry(chain=chain, user=user, call=call, subject={"name": "a", "database": "b"}) for call in calls]
     fields = {"id": request.encode(), "entries": entries, "maximum": maximum, "delete_before_ms": delete_before_ms}
-    return command(time_ms, append_audit_entries=fields)
+    return command(time_ms, append_audit_entries=fields | {"maximum_per_user": share})
 
 
 def read_chain(
@@ -59,6 +69,21 @@ def test_each_chain_has_its_own_limit(tmp_path: Path) -> None:
         replica.apply_ok(append(f"a{number}", f"log-in {number}", chain=AUDIT_CHAIN_ACCESS, maximum=3))
     assert calls(replica) == ["drop"]
     assert calls(replica, AUDIT_CHAIN_ACCESS) == ["log-in 2", "log-in 3", "log-in 4"]
+
+
+def test_one_user_cannot_push_out_the_entries_of_others(tmp_path: Path) -> None:
+    replica = Replica(tmp_path)
+    replica.apply_ok(append("1", "drop", user="ada", maximum=4, share=2))
+    replica.apply_ok(append("2", *"abcdefgh", user="eve", maximum=4, share=2))
+    replica.reopen()
+    replica.apply_ok(append("3", "i", user="eve", maximum=4, share=2), append("4", *"stuvwxyz", maximum=4, share=2))
+    assert calls(replica) == ["drop", "a", "b"]
+    assert (calls(replica, AUDIT_CHAIN_OVERFLOW), calls(replica, AUDIT_CHAIN_ANONYMOUS)) == ([*"fghi"], [*"wxyz"])
+    # The share is free again after its entries are deleted.
+    replica.apply_ok(append("5", time_ms=9_000, delete_before_ms=9_000))
+    assert not replica.state.store.state.audit.share_counts
+    replica.apply_ok(append("6", "j", user="eve", time_ms=9_000, share=2))
+    assert calls(replica) == ["j"]
 
 
 def test_old_entries_are_deleted_by_log_time_in_small_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -173,6 +173,9 @@ class FakePeerContext:
     def peer(self) -> str:
         return "ipv6:%5Bfd00::7%5D:50000"
 
+    def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
+        return ()
+
 
 async def audit_call(method: str, request: Message, caller: Caller | None, error: QuiesceError | None = None) -> Any:
     """Return the entry of the audit log for one call, or None."""
@@ -215,7 +218,7 @@ async def test_an_assertion_needs_the_right_to_read_its_database_and_is_audited(
                 caller.authorize_request(request, required_right)
         caller = Caller("olga", reading_rights, frozenset({"shop"}))
         caller.authorize_request(request, required_right)
-        assert dict((await audit_call(method, request, caller)).subject) == {"assertions": "shop"}
+        assert dict((await audit_call(method, request, caller)).subject) == {"assertions": "database=shop query=hidden"}
 
 
 async def test_a_failed_log_in_names_no_user_and_never_a_password() -> None:
@@ -239,12 +242,8 @@ async def test_token_expiry_in_mutating_stream_is_not_reported_as_not_applied(
     access = MethodAccess(guard, f"/quiesce.v1.{method}")
     CALLER.set(Caller("ada", ROLE_RIGHTS[ROLE_ADMIN]))
 
-    class WithoutToken(FakePeerContext):
-        def invocation_metadata(self) -> tuple[()]:
-            return ()
-
     async def serve() -> None:
-        with access.track_stream(WithoutToken()):
+        with access.track_stream(FakePeerContext()):
             await asyncio.Event().wait()
 
     serving = asyncio.create_task(serve())

@@ -52,6 +52,18 @@ def test_entries_above_the_limit_are_counted() -> None:
     assert REFUSED not in {entry.result for entry in taken}
 
 
+def test_a_flood_of_one_user_hides_no_entry_of_another() -> None:
+    trail = AuditTrail(lambda: 60_000)
+    for number in range(AUDIT_PENDING_ENTRIES + 5):
+        trail.add(AuditEntry(user="eve", result="OK", count=1))
+        trail.count_refusal(AuditEntry(user="eve", source="a", subject={"name": str(number)}, count=1))
+    trail.add(AuditEntry(user="ada", call="Databases/Drop", count=1))
+    trail.count_refusal(AuditEntry(user="ada", source="a", call="Users/Create", count=1))
+    taken = everything(trail)
+    assert [entry.call for entry in taken if entry.user == "ada"] == ["Databases/Drop", "Users/Create"]
+    assert sum(entry.count for entry in taken) == 2 * (AUDIT_PENDING_ENTRIES + 6)
+
+
 async def test_a_request_is_repeated_until_the_cluster_has_a_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(audit_trail, "_PAUSE_S", 0)
     monkeypatch.setattr(audit_trail, "_MAX_REFUSED_S", 0)

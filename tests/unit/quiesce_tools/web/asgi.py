@@ -40,6 +40,7 @@ async def send_request(
     body: bytes = b"",
     leaves: asyncio.Event | None = None,
     scheme: str = "http",
+    host: str = "127.0.0.1",
 ) -> AsgiResponse:
     """Return the answer to a request. `Host` is localhost unless it is given.
 
@@ -51,11 +52,12 @@ async def send_request(
     scope = {
         "type": "http",
         "scheme": scheme,
+        "client": (host, 50_000),
         "method": method,
         "path": path,
         "raw_path": path.encode(),
         "query_string": query.encode(),
-        "headers": [(name.encode(), value.encode()) for name, value in given.items()],
+        "headers": [(name.encode(), value.encode("latin-1")) for name, value in given.items()],
     }
     messages: list[Any] = []
 
@@ -72,5 +74,5 @@ async def send_request(
 
     await server(scope, receive, send)
     start, *parts = messages or [{"status": 0, "headers": []}]
-    found = {name.decode(): value.decode() for name, value in start["headers"]}
+    found = {name.decode(): value.decode("latin-1") for name, value in start["headers"]}
     return AsgiResponse(start["status"], found, b"".join(part.get("body", b"") for part in parts))

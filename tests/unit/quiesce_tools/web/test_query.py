@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
+import threading
+from collections.abc import Generator
 from datetime import UTC, datetime
 from decimal import Decimal
 from pathlib import Path
@@ -13,13 +14,14 @@ import pytest
 
 from quiesce.client import AsyncClient
 from quiesce.errors import DeadlineExceeded, NotAuthenticated
-from quiesce.limits import HTTP_STATEMENTS
 from quiesce.records import RID, Document, RecordKind
 from quiesce.sql.rows import ComputedRow, RecordRow, Row
 from quiesce.v1.query_pb2 import CommandRequest, SelectRequest
 from quiesce_core.server.certificates import create_authority
+from quiesce_tools.web.capacity import WebCapacity
 from quiesce_tools.web.query import QueryService, _decode_parameters, row_to_message
 from quiesce_tools.web.sessions import WebSessions
+from tests.waiting import until
 
 
 def test_record_row_has_its_id_and_stored_body() -> None:
@@ -45,6 +47,9 @@ class FakeServicerContext:
     def __init__(self, **metadata: str) -> None:
         self._metadata = tuple(metadata.items())
 
+    def peer(self) -> str:
+        return "ipv4:127.0.0.1:50000"
+
     def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
         return self._metadata
 
@@ -55,23 +60,31 @@ class FakeServicerContext:
 async def test_a_call_without_a_token_never_has_the_rights_of_this_process(
     sent: dict[str, str], tmp_path: Path
 ) -> None:
-    service = QueryService(WebSessions(), "localhost:1", AsyncClient("localhost:1", ca=create_authority(tmp_path)))
+    service = QueryService(
+        WebSessions(), WebCapacity(""), "localhost:1", AsyncClient("localhost:1", ca=create_authority(tmp_path))
+    )
     with pytest.raises(NotAuthenticated):
         await service.Command(CommandRequest(), cast("Any", FakeServicerContext(authorization=sent)))
 
 
-async def test_query_times_out_and_releases_its_slot(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def slow(*_: object) -> AsyncGenerator[Row, None]:
-        yield ComputedRow({"n": 1})
-        await asyncio.sleep(60)
+async def test_query_times_out_and_holds_its_slot_until_its_thread_stops(monkeypatch: pytest.MonkeyPatch) -> None:
+    may_end = threading.Event()
 
-    monkeypatch.setattr(AsyncClient, "query", slow)
+    def wait(*_: object) -> Generator[Row]:
+        may_end.wait()
+        yield ComputedRow({"n": 1})
+
+    monkeypatch.setattr("quiesce_tools.web.query.execute_query", wait)
     monkeypatch.setattr("quiesce_tools.web.query.HTTP_STATEMENT_S", 0.05)
-    service = QueryService(WebSessions(), "localhost:1", AsyncClient("localhost:1", ca=""))
-    for _ in range(HTTP_STATEMENTS + 1):
-        with pytest.raises(DeadlineExceeded):
-            async for _ in service.Select(SelectRequest(), cast("Any", FakeServicerContext())):
-                pass
+    capacity = WebCapacity("")
+    service = QueryService(WebSessions(), capacity, "localhost:1", AsyncClient("localhost:1", ca=""))
+    selecting = asyncio.ensure_future(anext(service.Select(SelectRequest(), cast("Any", FakeServicerContext()))))
+    await asyncio.sleep(0.1)
+    assert capacity.statements.used == 1
+    may_end.set()
+    with pytest.raises(DeadlineExceeded):
+        await selecting
+    await until(lambda: not capacity.statements.used)
 
 
 def test_parameters_are_a_list_or_an_object_with_types() -> None:

@@ -12,13 +12,15 @@ from types import SimpleNamespace
 import pytest
 
 from quiesce.client import AsyncClient, AsyncUsers
-from quiesce.errors import FileUnusable, NotAllowed, RequestTooLarge, ServerOverloaded, UnknownDatabase
+from quiesce.errors import FileUnusable, NotAllowed, RequestTooLarge, UnknownDatabase
 from quiesce.limits import HTTP_BODY_BYTES, HTTP_SESSION_S, HTTP_SESSIONS
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.health_pb2 import HealthReport
 from quiesce_core.server.certificates import create_authority
+from quiesce_core.server.shares import SOLE_USER
 from quiesce_tools.web import requests
-from quiesce_tools.web.requests import MemoryBudget, WebSession
+from quiesce_tools.web.authentication import Authenticator
+from quiesce_tools.web.requests import WebSession
 from quiesce_tools.web.server import Studio, WebServer
 from quiesce_tools.web.sessions import WebSessions
 from tests.unit.quiesce.client.fake_node import FakeCluster
@@ -141,7 +143,7 @@ async def test_the_status_page_has_its_own_session(
     client: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server = WebServer(AsyncClient("localhost:1", ca=create_authority(tmp_path)), "", "localhost:2480")
-    monkeypatch.setattr(WebServer, "log_in", lambda *_: asyncio.sleep(0, client))
+    monkeypatch.setattr(Authenticator, "log_in", lambda *_: asyncio.sleep(0, WebSession("ada", "", client)))
     assert (await send_request(server, "GET", "/status/nodes")).status == 401
     database = await send_request(server, "GET", "/connect/d", LOGGED_IN)
     stolen = database.headers["set-cookie"].partition(";")[0].replace("OSESSIONID", "QUIESCE")
@@ -174,16 +176,12 @@ async def test_a_large_body_is_refused(server: WebServer) -> None:
     assert str(RequestTooLarge(method="/command/d/sql", limit=8, unit="MiB")) in answer.error
 
 
-async def test_the_memory_of_all_requests_is_limited(server: WebServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    budget = MemoryBudget("localhost:2480", 1_000)
-    monkeypatch.setattr(server, "_budget", budget)
-    budget.adjust_usage(600)
-    assert (await send_request(server, "POST", "/command/d/sql", LOGGED_IN, b"x" * 20)).status == 503
-    budget.adjust_usage(-600)
-    # Every request has released its memory.
-    budget.adjust_usage(1_000)
-    with pytest.raises(ServerOverloaded):
-        budget.adjust_usage(1)
+async def test_the_memory_of_all_requests_is_limited(server: WebServer) -> None:
+    memory = server.capacity.memory
+    with memory.acquire(SOLE_USER, memory.capacity * 3 // 4):
+        assert (await send_request(server, "POST", "/command/d/sql", LOGGED_IN, b"x" * (1 << 20))).status == 503
+        assert (await send_request(server, "POST", "/command/d/sql", LOGGED_IN, b"SELECT 1")).status == 200
+    assert (memory.used, server.capacity.requests.used, server.capacity.statements.used) == (0, 0, 0)
 
 
 async def test_a_large_response_is_refused(server: WebServer, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -226,9 +224,12 @@ def test_sessions_expire_and_their_number_is_limited(client: AsyncClient) -> Non
     now += 2
     assert sessions.find(second) is None
     assert sessions.find(first)
+    other = sessions.add(WebSession("bob", "d", client))
     for _ in range(HTTP_SESSIONS):
         sessions.add(WebSession("ada", "d", client))
     assert sessions.find(first) is None
+    # A user pushes out only its own sessions.
+    assert sessions.find(other)
 
 
 async def test_a_token_is_revoked_after_the_last_session_and_request(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -242,16 +243,16 @@ async def test_a_token_is_revoked_after_the_last_session_and_request(monkeypatch
     sessions = WebSessions(lambda: now)
     client = AsyncClient("localhost:1")
     with contextlib.ExitStack() as request:
-        sessions.add_login("secret", client)
+        sessions.add_login(login := WebSession("ada", "", client), "secret")
         sessions.retain_client(client, request)
         first, _ = (sessions.add(WebSession("ada", "d", client)) for _ in range(2))
         sessions.end_session(first)
         now = HTTP_SESSION_S + 1
         sessions.expire_sessions()
-        assert sessions.find_login("secret") is client
+        assert sessions.find_login("ada", "secret") is login
         await sessions.close(1)
         assert not revoked
-    assert sessions.find_login("secret") is None
+    assert sessions.find_login("ada", "secret") is None
     await sessions.close(1)
     assert revoked == [client.users]
 

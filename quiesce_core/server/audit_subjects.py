@@ -1,0 +1,90 @@
+"""What an entry of the audit log says about a request: every field that is set, without secrets and records.
+
+So a new method or field is in the log without further work. Bytes are never shown, because records travel as bytes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message import Message
+
+from quiesce.records.changes import format_statement_id
+
+# The log only says that these fields are set. An auditor may not read records, and a condition may have their values.
+SECRET_FIELDS = frozenset(("password", "old_password", "passphrase", "token", "where", "query"))
+# These say how a call is transported, or which part of a long read it is. Reads that differ only in them are equal.
+_IGNORED_FIELDS = frozenset(
+    (
+        *("max_response_bytes", "page_token", "request_id", "session_id", "sequence"),
+        *("after", "consistency", "ids", "limit", "min_index", "pages", "skip", "view"),
+    )
+)
+# The fields of these messages count as fields of the request.
+_UNWRAPPED_FIELDS = frozenset(("spec",))
+_MAX_VALUE_CHARACTERS, _MAX_SUBJECT_CHARACTERS = 1_000, 2_000
+# A field keeps at least this much, so that a long field cannot hide a later one.
+_MIN_VALUE_CHARACTERS = 100
+
+
+def describe_request(request: Message) -> dict[str, str]:
+    """Return the subject of an entry. Its size and the time to compute it are bounded, whatever the request has."""
+    subject, characters_left = dict[str, str](), _MAX_SUBJECT_CHARACTERS
+    for field, value in _list_fields(request):
+        limit = max(_MIN_VALUE_CHARACTERS, min(_MAX_VALUE_CHARACTERS, characters_left))
+        text, is_complete = _join_parts(_format_field(field, value), limit)
+        if not is_complete:
+            text += f"… ({len(value):,} in all)" if field.is_repeated else "…"
+        subject[field.name] = text
+        characters_left -= len(text)
+    return subject
+
+
+def _list_fields(message: Message) -> Iterator[tuple[FieldDescriptor, Any]]:
+    for field, value in message.ListFields():
+        if field.name in _UNWRAPPED_FIELDS:
+            yield from _list_fields(value)
+        elif field.name not in _IGNORED_FIELDS and field.type != FieldDescriptor.TYPE_BYTES:
+            yield field, value
+
+
+def _join_parts(parts: Iterable[str], limit: int) -> tuple[str, bool]:
+    """Return the first characters of a text, and whether these are all."""
+    text = ""
+    for part in parts:
+        text += part[: limit + 1]
+        if len(text) > limit:
+            return text[:limit], False
+    return text, True
+
+
+def _format_field(field: FieldDescriptor, value: Any) -> Iterator[str]:
+    """Yield the text of a field in parts, such as `drop_class=Person,create_class=(name=City)`."""
+    if field.name in SECRET_FIELDS:
+        yield "hidden"
+    elif field.message_type is not None and field.message_type.GetOptions().map_entry:
+        yield f"{len(value):,} entries"
+    else:
+        for index, item in enumerate(value if field.is_repeated else (value,)):
+            yield "," if index else ""
+            yield from _format_message(item) if isinstance(item, Message) else (_format_scalar(field, item),)
+
+
+def _format_message(message: Message) -> Iterator[str]:
+    for index, (field, value) in enumerate(_list_fields(message)):
+        opening, closing = ("(", ")") if field.message_type is not None else ("", "")
+        yield f"{' ' if index else ''}{field.name}={opening}"
+        yield from _format_field(field, value)
+        yield closing
+
+
+def _format_scalar(field: FieldDescriptor, value: Any) -> str:
+    if field.name == "statement_id":
+        return format_statement_id(value)
+    if field.enum_type is not None and value in field.enum_type.values_by_number:
+        # ROLE_ADMIN is `admin`.
+        prefix = field.enum_type.values[0].name.removesuffix("UNSPECIFIED")
+        return str(field.enum_type.values_by_number[value].name.removeprefix(prefix).lower())
+    return str(value).lower() if isinstance(value, bool) else str(value)
