@@ -8,13 +8,11 @@ third of a second on purpose. So a password is only checked at log-in.
 from __future__ import annotations
 
 import base64
-import contextlib
 import os
 import re
 import secrets
 import time
-from collections.abc import AsyncGenerator, Callable
-from dataclasses import dataclass
+from collections.abc import Callable
 from functools import partial
 from typing import TypeVar
 
@@ -42,7 +40,8 @@ from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_USERS, Token, TokenInf
 from quiesce.v1.peer_pb2 import Account, ChangeAccount
 from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Caller, hash_token
 from quiesce_core.server.admission import paginate
-from quiesce_core.server.calls import Context, get_peer_host
+from quiesce_core.server.calls import Context, get_forwarded_host, get_peer_host
+from quiesce_core.server.log_in_delays import LogInDelays, LogInSource
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, EvictableBlock, Pool, Principal
 
 Result = TypeVar("Result")
@@ -61,7 +60,6 @@ _MAX_CHANGE_ATTEMPTS = 5
 _MEMORY_KIB, _PASSES = 64 << 10, 3
 # Seconds for which a log-in waits until its password is hashed.
 _HASH_WAIT_S = 10.0
-_FAILURES_WITHOUT_DELAY, _MAX_DELAY_S, _MAX_TRACKED_FAILURES = 3, 60.0, 10_000
 
 
 class UsersService(access_pb2_grpc.UsersServicer):
@@ -72,7 +70,7 @@ class UsersService(access_pb2_grpc.UsersServicer):
         self._tokens = tokens
         self._proposals = proposals
         self._state = state
-        self._log_in_limiter = LogInLimiter(time.monotonic)
+        self._log_in_delays = LogInDelays(time.monotonic)
         self._hasher = PasswordHasher(calls.admission)
 
     async def LogIn(self, request: access_pb2.LogInRequest, context: Context) -> Token:
@@ -80,17 +78,16 @@ class UsersService(access_pb2_grpc.UsersServicer):
         self._calls.check_cluster_id(context)
         # Only the leader has the latest passwords. Refuse the call before the expensive part.
         self._proposals.check_accepts_writes()
-        source = get_peer_host(context)
-        async with self._log_in_limiter.admit_attempt(request.name, source) as attempt:
+        source = LogInSource(request.name, get_peer_host(context), get_forwarded_host(context))
+        with self._log_in_delays.track_attempt(source):
             account = self._state.store.state.accounts.get(request.name)
             # A user that does not exist must take the same time.
             password_hash = (account.password_hash if account is not None else "") or _generate_dummy_password_hash()
             matches = await self._hasher.verify(
-                request.password, password_hash, Principal.from_address(source), context
+                request.password, password_hash, Principal.from_address(source.host), context
             )
             if account is None or account.user.locked or not matches:
                 raise LogInFailed(user=request.name)
-            attempt.succeeded = True
         return await self._add_token(context, request.name, "log-in", LOG_IN_TTL_MS, verified_account=account)
 
     async def WhoAmI(self, request: access_pb2.WhoAmIRequest, context: Context) -> User:
@@ -147,12 +144,11 @@ class UsersService(access_pb2_grpc.UsersServicer):
                 # Otherwise, a token that has leaked could be exchanged for a password.
                 caller.require_right(RIGHT_USERS)
             else:
-                async with self._log_in_limiter.admit_attempt(request.name, "") as attempt:
+                with self._log_in_delays.track_attempt(LogInSource(request.name, "")):
                     if not await self._hasher.verify(
                         request.old_password, verified_account.password_hash, caller.principal, context
                     ):
                         raise LogInFailed(user=request.name)
-                    attempt.succeeded = True
         elif caller is not None:
             caller.require_right(RIGHT_USERS)
         password_hash = await self._hasher.validate_and_hash(request.password, context)
@@ -364,55 +360,3 @@ def _generate_dummy_password_hash() -> str:
     """Return a hash that no password has."""
     salt, digest = (base64.b64encode(os.urandom(size)).decode().rstrip("=") for size in (16, 32))
     return f"$argon2id$v=19$m={_MEMORY_KIB},t={_PASSES},p=1${salt}${digest}"
-
-
-@dataclass(slots=True)
-class LogInAttempt:
-    """An attempt to log in. The caller sets `succeeded` if the password is right."""
-
-    succeeded: bool = False
-
-
-class LogInLimiter:
-    """Slows down attempts to guess passwords.
-
-    After a few failures for the same user from the same address, each further one doubles the time until the next.
-    """
-
-    def __init__(self, monotonic: Callable[[], float]) -> None:
-        self._monotonic = monotonic
-        # The number of failures, and when the next attempt is allowed. The oldest come first.
-        self._failures: dict[tuple[str, str], tuple[int, float]] = {}
-
-    @contextlib.asynccontextmanager
-    async def admit_attempt(self, name: str, source_address: str) -> AsyncGenerator[LogInAttempt]:
-        """Count the attempt that the block makes. One that is cancelled counts as a failure.
-
-        Raises:
-            TooManyLogIns: it is too early after failures.
-        """
-        key, now = (name[:100], source_address), self._monotonic()
-        _, allowed_at = self._failures.get(key, (0, now))
-        if allowed_at > now:
-            raise TooManyLogIns(retry_ms=max(1_000, int((allowed_at - now) * 1000) + 1))
-        attempt, was_refused = LogInAttempt(), False
-        try:
-            yield attempt
-        except TooManyLogIns:
-            # Its password was not checked.
-            was_refused = True
-            raise
-        finally:
-            if attempt.succeeded:
-                self._failures.pop(key, None)
-            elif not was_refused:
-                self._count_failure(key)
-
-    def _count_failure(self, key: tuple[str, str]) -> None:
-        failure_count = self._failures.pop(key, (0, 0.0))[0] + 1
-        # The exponent is bounded, because a float overflows.
-        doublings = min(failure_count - _FAILURES_WITHOUT_DELAY, 30)
-        delay_s = min(2.0**doublings, _MAX_DELAY_S) if doublings > 0 else 0.0
-        self._failures[key] = failure_count, self._monotonic() + delay_s
-        if len(self._failures) > _MAX_TRACKED_FAILURES:
-            del self._failures[next(iter(self._failures))]

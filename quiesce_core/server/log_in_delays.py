@@ -5,7 +5,8 @@ The leader and `quiesce web` both use it: the leader before it computes a hash, 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import NamedTuple
 
 from quiesce.errors import TooManyLogIns
@@ -52,6 +53,20 @@ class LogInDelays:
         self._monotonic = monotonic
         # By name and address, and then by forwarded address. The callers whose last failure is oldest come first.
         self._failures: dict[tuple[str, str], dict[str, _Failures]] = {}
+
+    @contextmanager
+    def track_attempt(self, source: LogInSource) -> Iterator[None]:
+        """Count the block as a failure if it fails or is cancelled. Raises TooManyLogIns if it is too early."""
+        self.check(source)
+        try:
+            yield
+        except TooManyLogIns:
+            # The password was not checked.
+            raise
+        except BaseException:
+            self.count_failure(source)
+            raise
+        self.forget_failures(source)
 
     def check(self, source: LogInSource) -> None:
         """Raise TooManyLogIns if it is too early for the next attempt."""

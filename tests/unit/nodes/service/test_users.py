@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from nodes.service import requests, users
 from nodes.service.databases import filter_visible_databases
 from nodes.service.requests import ViewProvider
-from nodes.service.users import LogInLimiter, UsersService
+from nodes.service.users import UsersService
 from quiesce.errors import (
     InvalidRequest,
     LogInFailed,
@@ -328,32 +328,6 @@ def test_a_list_has_only_the_databases_of_the_caller() -> None:
         == len(filter_visible_databases(None, databases))
         == 3
     )
-
-
-async def test_each_failure_after_the_first_ones_doubles_the_wait() -> None:
-    now = 0.0
-    limit = LogInLimiter(lambda: now)
-
-    async def attempt(*, succeeds: bool) -> None:
-        async with limit.admit_attempt("ada", "a") as log_in:
-            log_in.succeeded = succeeds
-
-    for _ in range(users._FAILURES_WITHOUT_DELAY):
-        await attempt(succeeds=False)
-    waits = []
-    for _ in range(8):
-        await attempt(succeeds=False)
-        with pytest.raises(TooManyLogIns) as refused:
-            await attempt(succeeds=True)
-        waits.append(int(refused.value.fields["retry_ms"]) // 1000)
-        now += waits[-1] + 1
-    assert waits == [2, 4, 8, 16, 32, 60, 60, 60]
-    # Another address is not delayed, and a success forgets the failures.
-    async with limit.admit_attempt("ada", "b") as log_in:
-        log_in.succeeded = True
-    await attempt(succeeds=True)
-    await attempt(succeeds=False)
-    await attempt(succeeds=True)
 
 
 async def test_cancelled_log_in_keeps_its_slot_until_its_hash_ends(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from asyncio import CancelledError
 from contextlib import suppress
 
 import pytest
@@ -13,10 +14,9 @@ from quiesce_core.server.log_in_delays import FAILURES_WITHOUT_DELAY, FORWARDED_
 def count_allowed_guesses(delays: LogInDelays, sources: list[LogInSource]) -> int:
     allowed = 0
     for source in sources:
-        with suppress(TooManyLogIns):
-            delays.check(source)
-            delays.count_failure(source)
+        with suppress(TooManyLogIns, CancelledError), delays.track_attempt(source):
             allowed += 1
+            raise CancelledError
     return allowed
 
 
@@ -30,7 +30,8 @@ def test_each_failure_after_the_first_ones_doubles_the_wait() -> None:
         waits.append(int(refused.value.fields["retry_ms"]) // 1000)
         now += waits[-1] + 1
     assert waits == [2, 4, 8, 16, 32, 60, 60, 60]
-    delays.forget_failures(source)
+    with delays.track_attempt(source):
+        pass
     assert count_allowed_guesses(delays, [source] * 10) == FAILURES_WITHOUT_DELAY + 1
 
 
