@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 from quiesce.records.changes import format_statement_id
 
 # The log only says that these fields are set. An auditor may not read records, and a condition may have their values.
-SECRET_FIELDS = frozenset(("password", "old_password", "passphrase", "token", "where", "query"))
+SECRET_FIELDS = frozenset(("password", "old_password", "passphrase", "token", "where", "query", "statement"))
 # These say how a call is transported, or which part of a long read it is. Reads that differ only in them are equal.
 _IGNORED_FIELDS = frozenset(
     (

@@ -203,6 +203,9 @@ class WebServer:
                 if not started:
                     error = DeadlineExceeded(operation="The request", seconds=exchange.timeout_s)
                     await build_error_response(error)(scope, receive, send)
+            except QuiesceError as error:
+                # An export has failed after its first bytes. The server closes the connection.
+                _log.warning("%r ended early: %s", scope["path"][:200], error)
 
     async def _serve_request(self, exchange: Exchange, send: Send) -> None:
         request = exchange.request
