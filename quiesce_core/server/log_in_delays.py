@@ -74,10 +74,10 @@ class LogInDelays:
         if client in by_client and (wait_s := by_client[client].allowed_at_s - self._monotonic()) > 0:
             raise TooManyLogIns(retry_ms=max(1_000, int(wait_s * 1000) + 1))
 
-    def count_failure(self, source: LogInSource) -> None:
-        """Count a wrong password, or one whose check has begun."""
+    def count_failure(self, source: LogInSource, *, is_counted: bool = False) -> None:
+        """Count a wrong password, or one whose check has begun. If it `is_counted`, only its delay begins again."""
         by_client, client = self._find_failures(source)
-        total = by_client[client].total + 1 if client in by_client else 1
+        total = by_client[client].total + (not is_counted) if client in by_client else 1
         excess = min(total - FAILURES_WITHOUT_DELAY, 10)
         by_client[client] = _Failures(total, self._monotonic() + (min(2.0**excess, _MAX_DELAY_S) if excess > 0 else 0))
         self._failures.pop(_identify_caller(source), None)

@@ -123,8 +123,8 @@ class Authenticator:
             try:
                 token = await self._client.users.log_in(source.name, password)
             except LogInFailed:
-                if not is_counted:
-                    self._delays.count_failure(source)
+                # This delay must not end before that of the leader, or the next attempt would wait there.
+                self._delays.count_failure(source, is_counted=is_counted)
                 return None
         self._delays.forget_failures(source)
         credentials = self._client.credentials | {"token": token.token}

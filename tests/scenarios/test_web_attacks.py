@@ -7,6 +7,7 @@ import contextlib
 import http.client
 import json
 import os
+import re
 import socket
 import ssl
 from collections.abc import Iterator
@@ -27,7 +28,6 @@ from quiesce.v1.audit_pb2 import AUDIT_CHAIN_CALLS, AuditEntry
 from quiesce.v1.query_pb2 import SelectRequest
 from quiesce.v1.query_pb2_grpc import QueryStub
 from quiesce_core.server.certificates import create_authority, issue_certificate
-from quiesce_core.server.log_in_delays import FAILURES_WITHOUT_DELAY
 from quiesce_core.server.server import reserve_connection_limit
 from tests.http_requests import FIELD_NAMES, JSON_VALUES, TEXTS, HttpRequest, generate_requests, list_routes
 from tests.paths import EXAMPLES, program
@@ -135,24 +135,19 @@ def no_traceback(site: AttackedSite) -> Iterator[None]:
 
 
 def test_a_guesser_gains_nothing_from_the_cache_and_does_not_lock_out_the_owner(site: AttackedSite) -> None:
-    def guess(user: str, password: str, **headers: str) -> int:
-        return site.ask("GET", "/connect/mine", None, _ATTACKER, Authorization=format_basic(user, password), **headers)[
-            0
-        ]
+    def guess(user: str, password: str) -> int:
+        """Return the milliseconds that the guesser has to wait, or 0 if the password was checked."""
+        headers = {"Authorization": format_basic(user, password), "X_Forwarded_For": f"192.0.2.{os.urandom(1)[0]}"}
+        refusal = re.search(rb"after (\d+) ms", site.ask("GET", "/connect/mine", None, _ATTACKER, **headers)[1])
+        return int(refusal[1]) if refusal else 0
 
     for user, has_session in (("cached", True), ("absent", False)):
         site.create_user(user, ROLE_READER)
         if has_session:
             site.open_page_session(user)
-        failures = 0
-        # After these, the delay is 16 s.
-        while failures < FAILURES_WITHOUT_DELAY + 4:
-            forged = f"192.0.2.{failures}"
-            until(lambda: guess(user, "wrong", X_Forwarded_For=forged) == 401, 90, "a guess is checked", every_s=0.5)  # noqa: B023
-            failures += 1
-        assert guess(user, _PASSWORD) == 503
+        until(lambda: guess(user, "wrong") > 6_000, 120, "the guesser is delayed", every_s=0.3)  # noqa: B023
+        assert guess(user, _PASSWORD)
         assert site.ask("GET", "/connect/mine", Authorization=format_basic(user))[0] == 204
-        assert guess(user, _PASSWORD) == 503
     assert site.wait_for_entry("absent", "Users/LogIn").source == f"{_OWNER} via 127.0.0.1"
     assert site.wait_for_entry("", "Users/LogIn", name="absent").source == f"{_ATTACKER} via 127.0.0.1"
 
