@@ -113,6 +113,9 @@ class FakeLeader:
 
 
 class FakeContext:
+    def invocation_metadata(self) -> tuple[()]:
+        return ()
+
     def peer(self) -> str:
         return "ipv4:127.0.0.1:50000"
 
