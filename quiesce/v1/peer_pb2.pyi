@@ -814,8 +814,29 @@ class AuditState(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class ShareCountsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     CHAINS_FIELD_NUMBER: _builtins.int
     REQUESTS_FIELD_NUMBER: _builtins.int
+    SHARE_COUNTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def chains(self) -> _containers.MessageMap[_builtins.int, _audit_pb2.AuditChainState]:
         """By the number of the AuditChain."""
@@ -824,15 +845,20 @@ class AuditState(_message.Message):
     def requests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The ids of the latest requests."""
 
+    @_builtins.property
+    def share_counts(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """The entries that count for the share of a user in a chain. A key is the number of the chain, `/`, and the user."""
+
     def __init__(
         self,
         *,
         chains: _abc.Mapping[_builtins.int, _audit_pb2.AuditChainState] | None = ...,
         requests: _abc.Iterable[_builtins.bytes] | None = ...,
+        share_counts: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chains", b"chains", "requests", b"requests"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chains", b"chains", "requests", b"requests", "share_counts", b"share_counts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
