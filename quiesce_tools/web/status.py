@@ -26,7 +26,7 @@ from coordinator.health.report import fetch_health
 from coordinator.health.rules import check_web_certificate
 from coordinator.health.state import NODE_STATUS_TIMEOUT_S
 from quiesce.client import AsyncClient, AsyncServedDatabase, AsyncSnapshotRecords
-from quiesce.errors import InvalidDocument, InvalidRequest, NotAllowed, QuiesceError
+from quiesce.errors import InvalidDocument, InvalidRequest, NotAllowed, QuiesceError, RequestTooLarge
 from quiesce.limits import STATUS_REQUEST_S, STATUS_ROWS, STATUS_VERTICES
 from quiesce.records.recovery_target import point_to_json
 from quiesce.sql.catalog import Catalog
@@ -286,7 +286,8 @@ def _build_error_response(status: HTTPStatus, reason: str, message: str) -> Resp
 
 def build_page_error_response(error: QuiesceError) -> Response:
     """Return an error in the form that the page reads."""
-    status = HTTPStatus.FORBIDDEN if isinstance(error, NotAllowed) else HTTPStatus.BAD_REQUEST
+    statuses = {NotAllowed: HTTPStatus.FORBIDDEN, RequestTooLarge: HTTPStatus.REQUEST_ENTITY_TOO_LARGE}
+    status = next((status for kind, status in statuses.items() if isinstance(error, kind)), HTTPStatus.BAD_REQUEST)
     return _build_error_response(
         HTTPStatus.SERVICE_UNAVAILABLE if error.retryable else status, error.reason(), error.message()
     )

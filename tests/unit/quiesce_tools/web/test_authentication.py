@@ -57,7 +57,7 @@ async def test_a_guesser_who_hangs_up_is_delayed_before_the_cache_and_the_owner_
 async def test_a_stranger_gets_no_names_and_little_memory(server: WebServer) -> None:
     assert (await send_request(server, "GET", "/listDatabases")).status == 401
     answer = await send_request(server, "POST", "/status/session", body=b" " * (HTTP_STRANGER_BYTES + 1))
-    assert answer.json["reason"] == "REQUEST_TOO_LARGE"
+    assert (answer.status, answer.json["reason"]) == (413, "REQUEST_TOO_LARGE")
 
 
 async def test_an_upload_needs_its_right_first(server: WebServer) -> None:
