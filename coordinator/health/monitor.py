@@ -58,7 +58,6 @@ _DOUBTING_KINDS = frozenset(
         ConditionKind.COPY_BEHIND,
         ConditionKind.POLICY_PAUSED,
         ConditionKind.REPOSITORY_UNUSABLE,
-        ConditionKind.KIT_OUTDATED,
     )
 )
 _NOT_READ_YET = Condition(
