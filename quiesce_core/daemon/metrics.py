@@ -158,7 +158,7 @@ class _MetricsServer(ThreadingMixIn, WSGIServer):
 
 
 def _shut_down_socket(connection: socket.socket) -> None:
-    """Wake the thread of a connection, which then closes the socket."""
+    """Wake the thread that waits on a socket. The socket is closed later."""
     with contextlib.suppress(OSError):
         connection.shutdown(socket.SHUT_RDWR)
 
@@ -228,6 +228,8 @@ def serve_metrics(
     try:
         yield server.server_port
     finally:
+        # This frees the port at once. A coordinator whose cluster was replaced starts again in the same process.
+        _shut_down_socket(server.socket)
 
         def stop_server() -> None:
             server.shutdown()

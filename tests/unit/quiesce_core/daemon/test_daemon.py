@@ -166,6 +166,9 @@ async def test_probes_report_liveness_and_readiness() -> None:
         assert await asyncio.to_thread(probe, port, "/readyz") == 503
         ready = True
         assert await asyncio.to_thread(probe, port, "/readyz") == 200
+    # A coordinator starts again in the same process if its cluster is replaced.
+    with serve_metrics(f"127.0.0.1:{port}", collect, lambda: True):
+        assert await asyncio.to_thread(probe, port, "/livez") == 200
 
 
 async def test_collect_timeout_fails_scrape(monkeypatch: pytest.MonkeyPatch) -> None:
