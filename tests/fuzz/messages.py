@@ -11,6 +11,7 @@ from google.protobuf.message import DecodeError, Message
 from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Record, ScanResponse, WriteRequest
 from quiesce_core import _native
 from quiesce_core.server.admission import _build_message_shape
+from quiesce_core.snapshot.pages import PAGE_POSITIONS
 from tests.unit.nodes.raft import test_hostile_messages as raft
 from tests.unit.quiesce_core.snapshot.reference import decode_segment, encode_page
 
@@ -55,6 +56,10 @@ def _check_scan_response(data: bytes) -> None:
 def _check_segment(data: bytes) -> None:
     with suppress(ValueError):
         _native.segment_checksum(int.from_bytes(data[-8:]), data)
+    with suppress(ValueError):
+        # The input is a segment, and also the value of a changed record.
+        changes = {_PAGE * PAGE_POSITIONS + 1: data, _PAGE * PAGE_POSITIONS + 2: b""}
+        _native.merge_segments(_PAGE, [data], changes, bytes, 64, lambda _: None)
     try:
         rows = _native.segment_rows(b"", _PAGE, data)
     except ValueError:
