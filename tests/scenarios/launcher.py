@@ -52,7 +52,10 @@ class Forked:
         if self.poll() is None:
             descriptor = os.pidfd_open(self.pid)
             try:
-                ended = select.select([descriptor], [], [], timeout)[0]
+                # Not `select`, which cannot watch file descriptors above 1,023.
+                poller = select.poll()
+                poller.register(descriptor, select.POLLIN)
+                ended = poller.poll(None if timeout is None else max(0, timeout) * 1000)
             finally:
                 os.close(descriptor)
             if not ended or self.poll() is None:

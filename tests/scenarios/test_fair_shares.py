@@ -92,7 +92,8 @@ def test_idle_connections_to_the_internal_port(
         with contextlib.suppress(OSError):
             held.enter_context(socket.create_connection(split_address(to_internal_address(address)), 30))
 
-    with bystanders.unharmed():
+    # The nodes close silent connections after some seconds, so the stranger keeps opening new ones.
+    with repeated(lambda: list(map(connect, cluster.members.values())), 0.1), bystanders.unharmed():
         for node, address in cluster.members.items():
             files = Path(f"/proc/{cluster.nodes[node].pid}/fd")
             before = len(list(files.iterdir()))
@@ -100,10 +101,8 @@ def test_idle_connections_to_the_internal_port(
                 connect(address)
             wait_for_refusals(cluster, address, "127.0.0.1,stranger,internal_connections", 500)
             assert len(list(files.iterdir())) < before + PEER_CONNECTIONS
-    # A node that starts during the attack reaches the others.
-    follower = cluster.nodes[cluster.followers()[0]]
-    with repeated(lambda: list(map(connect, cluster.members.values())), 0.05):
-        follower.stop()
+        # A node that starts during the attack reaches the others.
+        cluster.nodes[cluster.followers()[0]].stop()
         cluster.start()
 
 
