@@ -544,9 +544,9 @@ class Proposer:
 
         if is_for_system or _PACED_COMMANDS.isdisjoint(command):
             return raise_on_failure(await propose_now(timeout_s))
-        alone = proposed.HasField("alter_schema")
+        # None of these has a budget of work. Even the repetition of one copies a whole definition.
         return raise_on_failure(
-            await self.pacer.propose(proposed.user, propose_now, size=size, timeout_s=timeout_s, alone=alone)
+            await self.pacer.propose(proposed.user, propose_now, size=size, timeout_s=timeout_s, alone=True)
         )
 
     async def propose_writes(

@@ -283,7 +283,8 @@ class _WriteApplier:
             return
         rows = [(ENTRY_RID.pack(cluster, position), self._read_values(read, body)) for position, body in records]
         for _, values in rows:
-            self.budget.pay_for_keys(plan.prices, values, location, stored=False)
+            # A record may have got further indexes after it was written. A recovery must still bring it back.
+            self.budget.pay_for_keys(plan.prices, values, location, stored=True)
         for index in plan.indexes:
             self.indexes.add_entries(
                 index,

@@ -111,7 +111,7 @@ class WriteBudget:
         self._pay(prices.price_constraints(values))
 
     def pay_for_keys(self, prices: ClassPrices, values: tuple[Any, ...], location: str, *, stored: bool) -> None:
-        """Pay for the keys of a record in all indexes of its class. `stored`: they are its old keys.
+        """Pay for the keys of a record in all indexes of its class. `stored`: its old keys, or those of a fill.
 
         Raises:
             InvalidDocument: the record alone has too many keys. The error names it with the text `location`.
@@ -119,6 +119,8 @@ class WriteBudget:
         limit = STORED_KEYS_WORK if stored else RECORD_KEYS_WORK
         price = prices.price_keys(values, limit)
         if price > limit and self._enforced:
+            # Counting so many keys was work, too. It must use up the credit of the user.
+            self.spent += price
             remedy = "Drop some indexes of its class" if stored else "Index fewer items, or use fewer indexes"
             raise InvalidDocument(
                 where=location, detail=f"its index keys need more than {limit} units of work. {remedy}"

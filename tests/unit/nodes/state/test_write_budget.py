@@ -129,6 +129,25 @@ def test_one_record_has_a_limit_for_its_keys_but_can_be_deleted(
     replica.apply_ok(write(entries.delete(6, 0)))
 
 
+def test_record_with_too_many_keys_uses_up_the_credit(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+    case = Case("delete", "integers", 1_000, operations=1, indexes=2, by_item=True, late_indexes=True).fit()
+    replica.apply_ok(*case.prepare())
+    monkeypatch.setattr(write_budget, "STORED_KEYS_WORK", 1_000_000)
+    deletion, limit = case.build_command(), replica.state.compute_work_limit("user")
+    deletion.user, deletion.work_limit = "user", limit
+    assert replica(deletion)[0].failure.reason == "INVALID_DOCUMENT"
+    assert replica.state.compute_work_limit("user") > limit + 1_000_000
+
+
+def test_fill_accepts_as_many_keys_as_a_stored_record_may_have(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    case = Case("fill", "integers", 1_000, operations=1, indexes=2, by_item=True).fit()
+    replica.apply_ok(*case.prepare())
+    monkeypatch.setattr(write_budget, "RECORD_KEYS_WORK", 1_000_000)
+    replica.apply_ok(case.build_command())
+
+
 def test_lower_levels_have_no_budget(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(write_budget, "WRITE_WORK", 0)
     monkeypatch.setattr(write_budget, "RECORD_KEYS_WORK", 0)
