@@ -20,7 +20,7 @@ _WRONG_AGREED_WITHIN_S = 15.0
 
 
 async def agreed_contents(nodes: Nodes, recorder: Recorder) -> Contents | None:
-    """Return the content of all nodes at one log index.
+    """Return the content that all nodes have. No client may write any more.
 
     If the nodes do not agree, record a violation and return None.
     """
@@ -40,8 +40,10 @@ async def agreed_contents(nodes: Nodes, recorder: Recorder) -> Contents | None:
                 except QuiesceError as error:
                     why = error.message()
                     continue
-                if len({index for _, indexes in held for index in indexes}) > 1:
-                    why = "the log still grows"
+                # These scans add entries to the audit log, so the indexes may differ although no record changes.
+                is_equal = all(contents == held[0][0] for contents, _ in held)
+                if not is_equal and len({index for _, indexes in held for index in indexes}) > 1:
+                    why = "their records differ, and the log still grows"
                     continue
                 _compare(nodes, [contents for contents, _ in held], recorder)
                 return held[0][0]
