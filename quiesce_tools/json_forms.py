@@ -57,7 +57,7 @@ def summary_to_json(summary: SnapshotSummary) -> dict[str, Any]:
     json_form = fields_to_json(
         summary, "id", "content_id", "cluster_id", "node_id", "started_ms", "ended_ms", "pages", "pages_uploaded",
         "records", "bytes_raw", "bytes_uploaded", "databases", "complete", "verified_ms", "policy", "pinned", "damage",
-        "cluster_name",
+        "cluster_name", "bytes_downloaded", "delta_pages",
     )  # fmt: skip
     if summary.HasField("protection"):
         json_form |= protection_to_json(summary.protection)

@@ -40,6 +40,7 @@ class SnapshotCounts:
     pages_uploaded: int = 0
     bytes_read: int = 0
     bytes_uploaded: int = 0
+    bytes_downloaded: int = 0
     records: int = 0
     checksum: str = ""
     reread_why: str = ""
@@ -108,6 +109,7 @@ def parse_snapshot_line(line: bytes | str) -> SnapshotProgress | QuiesceError | 
         pages_reused=message["pages_reused"] + message["pages_matched"],
         bytes_read=message["bytes_read"],
         bytes_uploaded=message["bytes_uploaded"],
+        bytes_downloaded=message.get("bytes_downloaded", 0),
         records=message["records"],
         manifest_draft=message.get("manifest", "").encode(),
     )

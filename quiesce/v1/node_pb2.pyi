@@ -1110,6 +1110,7 @@ class SnapshotProgress(_message.Message):
     RECORDS_FIELD_NUMBER: _builtins.int
     MANIFEST_DRAFT_FIELD_NUMBER: _builtins.int
     FULL_FIELD_NUMBER: _builtins.int
+    BYTES_DOWNLOADED_FIELD_NUMBER: _builtins.int
     phase: Global___SnapshotProgress.Phase.ValueType
     pages_total: _builtins.int
     pages_done: _builtins.int
@@ -1122,6 +1123,8 @@ class SnapshotProgress(_message.Message):
     """Only with PHASE_DONE: the draft of the manifest. The owner of the lease publishes it."""
     full: _builtins.bool
     """The worker makes a full snapshot. Nodes before version 0.3.0 ignore the request for one, and never set this."""
+    bytes_downloaded: _builtins.int
+    """Bytes of packs that the worker has fetched from the repository, mostly the bases of deltas."""
     def __init__(
         self,
         *,
@@ -1134,10 +1137,11 @@ class SnapshotProgress(_message.Message):
         records: _builtins.int = ...,
         manifest_draft: _builtins.bytes = ...,
         full: _builtins.bool = ...,
+        bytes_downloaded: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_read", b"bytes_read", "bytes_uploaded", b"bytes_uploaded", "full", b"full", "manifest_draft", b"manifest_draft", "pages_done", b"pages_done", "pages_reused", b"pages_reused", "pages_total", b"pages_total", "phase", b"phase", "records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_downloaded", b"bytes_downloaded", "bytes_read", b"bytes_read", "bytes_uploaded", b"bytes_uploaded", "full", b"full", "manifest_draft", b"manifest_draft", "pages_done", b"pages_done", "pages_reused", b"pages_reused", "pages_total", b"pages_total", "phase", b"phase", "records", b"records"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

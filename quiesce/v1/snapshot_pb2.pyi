@@ -312,6 +312,8 @@ class SnapshotSummary(_message.Message):
     RECORDS_FIELD_NUMBER: _builtins.int
     BYTES_RAW_FIELD_NUMBER: _builtins.int
     BYTES_UPLOADED_FIELD_NUMBER: _builtins.int
+    BYTES_DOWNLOADED_FIELD_NUMBER: _builtins.int
+    DELTA_PAGES_FIELD_NUMBER: _builtins.int
     DATABASES_FIELD_NUMBER: _builtins.int
     COMPLETE_FIELD_NUMBER: _builtins.int
     VERIFIED_MS_FIELD_NUMBER: _builtins.int
@@ -336,6 +338,10 @@ class SnapshotSummary(_message.Message):
     bytes_raw: _builtins.int
     """Size of all pages before compression."""
     bytes_uploaded: _builtins.int
+    bytes_downloaded: _builtins.int
+    """Bytes of packs that the backup has fetched from the repository, mostly the bases of deltas."""
+    delta_pages: _builtins.int
+    """Pages that the snapshot stores as a difference to an older version."""
     complete: _builtins.bool
     """`databases` are all databases that the cluster had."""
     verified_ms: _builtins.int
@@ -371,6 +377,8 @@ class SnapshotSummary(_message.Message):
         records: _builtins.int = ...,
         bytes_raw: _builtins.int = ...,
         bytes_uploaded: _builtins.int = ...,
+        bytes_downloaded: _builtins.int = ...,
+        delta_pages: _builtins.int = ...,
         databases: _abc.Iterable[_builtins.str] | None = ...,
         complete: _builtins.bool = ...,
         verified_ms: _builtins.int = ...,
@@ -382,7 +390,7 @@ class SnapshotSummary(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["log_position", b"log_position", "protection", b"protection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_raw", b"bytes_raw", "bytes_uploaded", b"bytes_uploaded", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "complete", b"complete", "content_id", b"content_id", "damage", b"damage", "databases", b"databases", "ended_ms", b"ended_ms", "id", b"id", "log_position", b"log_position", "node_id", b"node_id", "pages", b"pages", "pages_uploaded", b"pages_uploaded", "pinned", b"pinned", "policy", b"policy", "protection", b"protection", "records", b"records", "started_ms", b"started_ms", "verified_ms", b"verified_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_downloaded", b"bytes_downloaded", "bytes_raw", b"bytes_raw", "bytes_uploaded", b"bytes_uploaded", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "complete", b"complete", "content_id", b"content_id", "damage", b"damage", "databases", b"databases", "delta_pages", b"delta_pages", "ended_ms", b"ended_ms", "id", b"id", "log_position", b"log_position", "node_id", b"node_id", "pages", b"pages", "pages_uploaded", b"pages_uploaded", "pinned", b"pinned", "policy", b"policy", "protection", b"protection", "records", b"records", "started_ms", b"started_ms", "verified_ms", b"verified_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -142,6 +142,8 @@ def _build_summary(
         records=totals.records,
         bytes_raw=totals.bytes_raw,
         bytes_uploaded=totals.bytes_uploaded,
+        bytes_downloaded=totals.bytes_downloaded,
+        delta_pages=totals.delta_pages,
         databases=[database.name for database in manifest.databases],
         complete=manifest.complete,
         verified_ms=verified_ms,

@@ -129,6 +129,10 @@ class Totals(msgspec.Struct, frozen=True):
     bytes_stored: Count
     bytes_read: Count
     bytes_uploaded: Count
+    # Bytes of packs that the backup has fetched from the repository, mostly the bases of deltas.
+    bytes_downloaded: Count = 0
+    # Pages that are stored as deltas, whichever backup has uploaded them.
+    delta_pages: Count = 0
 
 
 class PolicyDocument(msgspec.Struct, frozen=True):

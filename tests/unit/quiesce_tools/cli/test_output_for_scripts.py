@@ -17,6 +17,7 @@ from tests.unit.quiesce_tools.cli.test_widths import JOB, POLICY, StubClient, ma
 
 SNAPSHOT = {
     "id", "content_id", "cluster_id", "cluster_name", "node_id", "started_ms", "started", "ended_ms", "ended", "pages",
+    "bytes_downloaded", "delta_pages",
     "pages_uploaded", "records", "bytes_raw", "bytes_uploaded", "databases", "complete", "verified_ms", "verified",
     "policy", "pinned", "damage", "log_position",
 }  # fmt: skip
