@@ -18,7 +18,7 @@ import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from decimal import Decimal, InvalidOperation
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec import UNSET
 
@@ -140,6 +140,8 @@ def build_index_entries(
 
 NULL = b"\x01"
 VALUE = b"\x02"
+# Greater than all that can follow a field in an entry: the next field, or a record id.
+AFTER_PREFIX = b"\xff"
 INTEGERS = {"BYTE": 8, "SHORT": 16, "INTEGER": 32, "LONG": 64, "DATE": 64, "DATETIME": 64}
 FLOATS = frozenset(("FLOAT", "DOUBLE"))
 # JSON has no numbers for these values; a body contains them as strings.
@@ -171,6 +173,13 @@ class KeyField:
 
     key_type: str
     case_insensitive: bool = False
+
+
+class KeyRange(NamedTuple):
+    """The keys from `begin` up to, but not including, `end`."""
+
+    begin: bytes
+    end: bytes
 
 
 def encode_key(fields: Sequence[KeyField], values: Sequence[Any]) -> bytes:

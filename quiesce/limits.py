@@ -30,6 +30,11 @@ WINDOW_BYTES = 4 * MEBIBYTE
 # One gRPC message: a full batch with its overhead.
 MESSAGE_BYTES = 24 * MEBIBYTE
 GET_IDS = 10_000
+# One call of `ReadRanges`: its ranges, and the entries of its answer.
+INDEX_RANGES = 1_000
+INDEX_PAGE_ENTRIES = 10_000
+# The entries of indexes that one query keeps in memory. With more, it scans the class.
+INDEX_CANDIDATES = 100_000
 # The requests in one call of `Combine`.
 BATCHED_REQUESTS = 128
 # Requests of one client that are on their way: reads, and as many changes. If a client sent more after a pause of the
@@ -133,6 +138,7 @@ REQUEST_BYTES = MEBIBYTE // 4
 REQUEST_BYTES_BY_METHOD = {
     "/quiesce.v1.Records/Write": MESSAGE_BYTES,
     "/quiesce.v1.Records/Lookup": 4 * MEBIBYTE,
+    "/quiesce.v1.Records/ReadRanges": MEBIBYTE,
     "/quiesce.v1.Databases/AlterSchema": DEFINITION_BYTES + MEBIBYTE,
     "/quiesce.v1.Databases/SetKeyOwners": DEFINITION_BYTES,
     "/quiesce.v1.Databases/PublishRecovered": DEFINITION_BYTES,

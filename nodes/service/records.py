@@ -22,6 +22,7 @@ from nodes.service.validation import (
     validate_database_name,
     validate_get_request,
     validate_lookup_request,
+    validate_ranges_request,
     validate_rid,
 )
 from nodes.service.views import OpenViews, get_online_database, send_stream_message
@@ -55,7 +56,7 @@ _INLINE_BYTES = 256 << 10
 # The tag and the length of a field in a message.
 _FIELD_BYTES = 6
 _log = structlog.get_logger("records")
-Request = TypeVar("Request", record_pb2.GetRequest, record_pb2.LookupRequest)
+Request = TypeVar("Request", record_pb2.GetRequest, record_pb2.LookupRequest, record_pb2.ReadRangesRequest)
 Response = TypeVar("Response")
 
 
@@ -94,8 +95,17 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
         """Read records by the keys of an index."""
         validate_lookup_request(request)
         async with self._views.acquire_view(request, context) as view:
-            inline = len(request.keys) == 1 and 0 < request.limit <= _INLINE_READS
+            inline = 0 < len(request.keys) * request.limit <= _INLINE_READS
             return await self._run_read(context, view, _look_up_keys, request, inline=inline)
+
+    async def ReadRanges(
+        self, request: record_pb2.ReadRangesRequest, context: Context
+    ) -> record_pb2.ReadRangesResponse:
+        """Read one page of the entries in ranges of an index."""
+        validate_ranges_request(request)
+        async with self._views.acquire_view(request, context) as view:
+            inline = 0 < request.limit <= _INLINE_READS and len(request.ranges) <= _INLINE_READS
+            return await self._run_read(context, view, StoreView.read_ranges, request, inline=inline)
 
     async def Scan(self, request: record_pb2.ScanRequest, context: Context) -> None:  # type: ignore[override]
         """Stream records from one view."""
@@ -190,7 +200,7 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
                 _release_after_call_and_thread(slot, context, future)
 
 
-def _get_response_limit(request: record_pb2.GetRequest | record_pb2.LookupRequest) -> int:
+def _get_response_limit(request: Request) -> int:
     return min(get_max_response_bytes(request), READ_RESPONSE_BYTES)
 
 

@@ -24,6 +24,7 @@ from quiesce.limits import (
     BATCH_OPERATIONS,
     GET_IDS,
     INDEX_BUILD_BATCH_RECORDS,
+    INDEX_RANGES,
     RECORD_BYTES,
 )
 from quiesce.records.temporary_ids import is_valid_temporary_id
@@ -162,6 +163,23 @@ def validate_lookup_request(request: record_pb2.LookupRequest) -> None:
         raise InvalidRequest(detail="the index name is missing")
     if len(request.keys) > GET_IDS:
         raise BatchTooLarge(size=len(request.keys), unit="keys", limit=GET_IDS)
+
+
+def validate_ranges_request(request: record_pb2.ReadRangesRequest) -> None:
+    """Check a read of ranges of an index.
+
+    Raises:
+        BatchTooLarge: it has too many ranges.
+        InvalidRequest: it names no database or no index, or its ranges are not in order.
+    """
+    validate_database_name(request.database)
+    if not request.index_name:
+        raise InvalidRequest(detail="the index name is missing")
+    if len(request.ranges) > INDEX_RANGES:
+        raise BatchTooLarge(size=len(request.ranges), unit="ranges", limit=INDEX_RANGES)
+    bounds = [bound for key_range in request.ranges for bound in (key_range.begin, key_range.end)]
+    if bounds != sorted(bounds):
+        raise InvalidRequest(detail="the ranges must ascend, and must not overlap")
 
 
 def validate_and_encode_write(request: record_pb2.WriteRequest) -> bytes:

@@ -22,12 +22,19 @@ from quiesce.v1 import change_pb2, database_pb2, record_pb2
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
 
-ReadRequest = record_pb2.GetRequest | record_pb2.LookupRequest | record_pb2.ScanRequest | record_pb2.ScanIndexRequest
+ReadRequest = (
+    record_pb2.GetRequest
+    | record_pb2.LookupRequest
+    | record_pb2.ReadRangesRequest
+    | record_pb2.ScanRequest
+    | record_pb2.ScanIndexRequest
+)
 # The part of the store that a request scans. A view can run one scan of each at a time.
 _SCANNED_FAMILIES = {
     record_pb2.ScanRequest: RECORDS,
     record_pb2.ScanIndexRequest: INDEXES,
     record_pb2.LookupRequest: INDEXES,
+    record_pb2.ReadRangesRequest: INDEXES,
 }
 _STREAMING_REQUESTS = (record_pb2.ScanRequest, record_pb2.ScanIndexRequest)
 
@@ -62,7 +69,11 @@ class OpenViews:
             try:
                 database = get_online_database(view, request.database)
                 response = record_pb2.OpenViewResponse(
-                    index=view.index, view=view_id, database=database, watch_token=self.build_watch_token(view)
+                    index=view.index,
+                    view=view_id,
+                    database=database,
+                    watch_token=self.build_watch_token(view),
+                    can_read_ranges=True,
                 )
                 if response.ByteSize() > (limit := get_max_response_bytes(request)):
                     raise MaxResponseBytesExceeded(limit=limit)

@@ -506,6 +506,23 @@ def scan_range(cursor: Cursor, begin: bytes, end: bytes, directory: Path) -> Ite
         raise translate_rocksdb_error(error, "reading", directory) from error
 
 
+def scan_range_backwards(cursor: Cursor, begin: bytes, end: bytes, directory: Path) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the same entries as `scan_range`, the last one first."""
+    try:
+        cursor.rows.seek_for_prev(end)
+        while cursor.rows.valid():
+            current_key = cursor.rows.key()
+            if current_key < begin:
+                return
+            entry = current_key, cursor.rows.value()
+            cursor.rows.prev()
+            if current_key != end:
+                yield entry
+        cursor.rows.status()
+    except Exception as error:
+        raise translate_rocksdb_error(error, "reading", directory) from error
+
+
 def get_from_snapshot(snapshot: Snapshot, key: bytes, directory: Path) -> bytes | None:
     """Return the value of a key in a snapshot, or None."""
     try:

@@ -5,7 +5,8 @@ A scan packs records directly into the wire format of ScanResponse, without a Py
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple, TypeVar
@@ -14,25 +15,43 @@ from rocksdict import RdictIter, Snapshot
 
 from nodes.store import index_entries, keys
 from nodes.store.case_folding_repair import IndexRepair, has_unicode_16_letters, list_key_variants, needs_rebuild
-from nodes.store.engine import INDEXES, META, RECORDS, Cursor, get_from_snapshot, scan_range, translate_rocksdb_error
+from nodes.store.engine import (
+    INDEXES,
+    META,
+    RECORDS,
+    Cursor,
+    get_from_snapshot,
+    scan_range,
+    scan_range_backwards,
+    translate_rocksdb_error,
+)
 from nodes.store.metadata import StoreState
 from quiesce.errors import (
     AnswerTooLarge,
     DamagedStore,
     DatabaseImporting,
+    IndexNotBuilt,
     StoreClosed,
     UnknownDatabase,
     UnknownRecordCluster,
 )
 from quiesce.indexing import IndexPlan, plan_index
-from quiesce.limits import READ_RESPONSE_BYTES
+from quiesce.limits import INDEX_PAGE_ENTRIES, READ_RESPONSE_BYTES
 from quiesce.records.changes import ChangePosition
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1.audit_pb2 import AuditChainState, AuditEntry
 from quiesce.v1.database_pb2 import Database, IndexBuild
 from quiesce.v1.node_pb2 import ReplicaLease
 from quiesce.v1.peer_pb2 import RebuildProgress
-from quiesce.v1.record_pb2 import IndexEntry, LookupMatch, Record, RecordId, ScanResponse
+from quiesce.v1.record_pb2 import (
+    IndexEntry,
+    LookupMatch,
+    ReadRangesRequest,
+    ReadRangesResponse,
+    Record,
+    RecordId,
+    ScanResponse,
+)
 from quiesce_core._native import pack_records
 from quiesce_core.schema.database_schema import DatabaseSchema
 
@@ -43,6 +62,7 @@ STEP_BYTES = 64 << 10
 _RECORD_BYTES = 32
 _MATCH_BYTES = 24
 LOOKUP_LIMIT = 1000
+_RANGE_PAGE_BYTES = 1 << 20
 Step = TypeVar("Step")
 
 
@@ -254,13 +274,7 @@ class StoreView:
                 if count == limit or (remaining_bytes <= 0 and not empty):
                     match.truncated = True
                     break
-                value = get_from_snapshot(
-                    self._get_family_snapshot(RECORDS), keys.RECORD.pack(schema.id, *rid), self._directory
-                )
-                if value is None:
-                    raise DamagedStore(
-                        path=self._directory, detail=f"index `{index_name}` names {keys.format_rid(*rid)}"
-                    )
+                value = self._read_indexed_record(schema, plan, rid)
                 remaining_bytes -= len(value) + _RECORD_BYTES
                 if remaining_bytes < 0 and not empty:
                     match.truncated = True
@@ -269,6 +283,70 @@ class StoreView:
                 empty = False
             matches.append(match)
         return matches
+
+    def read_ranges(self, request: ReadRangesRequest, max_bytes: int) -> ReadRangesResponse:
+        """Return one page of the entries in some ranges of an index.
+
+        Raises:
+            UnknownIndex, IndexNotBuilt, IndexNotMaintained: the index cannot be queried.
+            AnswerTooLarge: the first entry and its record exceed `max_bytes`.
+        """
+        schema = self._get_readable_schema(request.database)
+        plan = plan_index(schema.id, schema.get_queryable_index(request.index_name))
+        response = ReadRangesResponse(index=self.index)
+        limit = min(request.limit or INDEX_PAGE_ENTRIES, INDEX_PAGE_ENTRIES)
+        has_records, rid_bytes = not request.entries_only, keys.ENTRY_RID.size
+        size, last_key = _MATCH_BYTES, b""
+        with closing(self._scan_index_ranges(plan, request)) as rows:
+            for count, (key, entry_value) in enumerate(rows):
+                cluster, position = rid = keys.ENTRY_RID.unpack(entry_value if plan.unique else key[-rid_bytes:])
+                is_visible = count < limit and not schema.is_cluster_importing(cluster)
+                value = self._read_indexed_record(schema, plan, rid) if has_records and is_visible else b""
+                # The key may be in `continue_after` too.
+                size += 2 * len(key) + len(value) + 2 * _RECORD_BYTES
+                if count == limit or (count and size > min(max_bytes, _RANGE_PAGE_BYTES)):
+                    response.continue_after = last_key
+                    break
+                if size > max_bytes:
+                    raise AnswerTooLarge(records=1, limit=max_bytes)
+                last_key = key
+                if is_visible:
+                    entry = response.entries.add(key=key if plan.unique else key[:-rid_bytes])
+                    entry.id.cluster, entry.id.position = rid
+                    if has_records:
+                        version, kind, body = keys.split_record(value)
+                        response.records.add(cluster=cluster, position=position, version=version, kind=kind, body=body)
+        return response
+
+    def _scan_index_ranges(self, index: IndexPlan, request: ReadRangesRequest) -> Generator[tuple[bytes, bytes]]:
+        """Yield the entries that a request has not seen yet. Their keys lack the prefix of the index."""
+        is_suspect = index.ignores_case and needs_rebuild(index, self._state.level.level, self._read_meta)
+
+        def check_key(key: bytes) -> None:
+            if is_suspect and has_unicode_16_letters(index, key):
+                raise IndexNotBuilt(index=index.name, detail="its keys with letters of Unicode 16 are not rebuilt yet")
+
+        def scan_rows(rows: RdictIter) -> Iterator[tuple[bytes, bytes]]:
+            scan = scan_range_backwards if request.descending else scan_range
+            for key_range in reversed(request.ranges) if request.descending else request.ranges:
+                begin, end = index.prefix + key_range.begin, index.prefix + key_range.end
+                check_key(begin + end)
+                if request.after and request.descending:
+                    end = min(end, index.prefix + request.after)
+                elif request.after:
+                    begin = max(begin, index.prefix + request.after + b"\x00")
+                for key, value in scan(Cursor(rows), begin, end, self._directory) if begin < end else ():
+                    check_key(key)
+                    yield key[len(index.prefix) :], value
+
+        return self._scan_with_iterator(INDEXES, scan_rows)
+
+    def _read_indexed_record(self, schema: DatabaseSchema, index: IndexPlan, rid: tuple[int, int]) -> bytes:
+        key = keys.RECORD.pack(schema.id, *rid)
+        value = get_from_snapshot(self._get_family_snapshot(RECORDS), key, self._directory)
+        if value is None:
+            raise DamagedStore(path=self._directory, detail=f"index `{index.name}` names {keys.format_rid(*rid)}")
+        return value
 
     def _look_up_rids(self, schema: DatabaseSchema, index: IndexPlan, key: bytes) -> Iterator[tuple[int, int]]:
         if has_unicode_16_letters(index, key) and needs_rebuild(index, self._state.level.level, self._read_meta):
@@ -378,7 +456,7 @@ class StoreView:
     def _scan_range(self, family: str, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         return self._scan_with_iterator(family, lambda rows: scan_range(Cursor(rows), begin, end, self._directory))
 
-    def _scan_with_iterator(self, family: str, scan_rows: Callable[[RdictIter], Iterator[Step]]) -> Iterator[Step]:
+    def _scan_with_iterator(self, family: str, scan_rows: Callable[[RdictIter], Iterator[Step]]) -> Generator[Step]:
         """Call `scan_rows` with the iterator of a column family, and yield its results.
 
         Only one scan at a time may use it.

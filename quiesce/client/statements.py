@@ -20,10 +20,20 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from quiesce.client.calls import CallDispatcher, Idempotency, RetryState, is_outcome_ambiguous
 from quiesce.client.connections import Connection, Request, Response
 from quiesce.client.results import WriteResult
-from quiesce.errors import DatabaseReplaced, InvalidRequest, Overloaded, QuiesceError, ServerOverloaded, ViewClosed
-from quiesce.limits import MESSAGE_BYTES
+from quiesce.errors import (
+    DatabaseReplaced,
+    IndexNotBuilt,
+    InvalidRequest,
+    Overloaded,
+    QuiesceError,
+    ServerOverloaded,
+    ViewClosed,
+)
+from quiesce.indexing import KeyRange
+from quiesce.limits import INDEX_PAGE_ENTRIES, INDEX_RANGES, MESSAGE_BYTES
 from quiesce.records import RID, Record, arguments, encode_key
 from quiesce.sql.catalog import Catalog
+from quiesce.sql.database_access import IndexPage
 from quiesce.sql.execution import CommandResult, WriteStatement, run_command, run_query
 from quiesce.sql.parameters import Parameters
 from quiesce.sql.parser import is_script, parse_script, parse_statement
@@ -38,8 +48,9 @@ from quiesce.v1.record_pb2 import Operation
 if TYPE_CHECKING:
     from grpc.aio import UnaryStreamMultiCallable, UnaryUnaryMultiCallable
 
-# Maximum number of records for one index key. If a key has more, the query scans the class.
+# Maximum number of records for one index key. If a key has more, the query reads it as a range.
 MAX_LOOKUP_RECORDS = 10_000
+_RANGE_REQUEST_BYTES = 512 << 10
 _OPERATION = "the query"
 # The worker thread delivers rows in steps: at most this number, or those that it finds within _STEP_S seconds.
 _STEP_ROWS = 250
@@ -339,7 +350,8 @@ class ClientView:
         request = record_pb2.LookupRequest(
             index_name=index,
             keys=map(encode_key, keys),
-            limit=MAX_LOOKUP_RECORDS,
+            # With a small limit, the node needs no thread.
+            limit=1 if self.catalog.get_index(index).type.upper().startswith("UNIQUE") else MAX_LOOKUP_RECORDS,
             max_response_bytes=MESSAGE_BYTES,
         )
         response = self._loop.run(self._view.call_unary(lambda node: node.records.Lookup, request))
@@ -347,6 +359,34 @@ class ClientView:
             return None
         records = (Record.from_proto(record) for match in response.matches for record in match.records)
         return list({record.rid: record for record in records}.values())
+
+    def read_ranges(
+        self, index: str, ranges: Sequence[KeyRange], *, descending: bool = False, first_records: int = 0
+    ) -> Iterator[IndexPage]:
+        """Yield pages as described in DatabaseView.read_ranges."""
+        if not self._view.can_read_ranges:
+            raise IndexNotBuilt(index=index, detail="nodes before version 0.3.0 cannot read its ranges")
+        groups = _group_ranges(ranges)
+        limit = min(first_records, INDEX_PAGE_ENTRIES)
+        while groups:
+            request = record_pb2.ReadRangesRequest(
+                index_name=index,
+                ranges=groups.pop(-1 if descending else 0),
+                descending=descending,
+                entries_only=not first_records,
+                max_response_bytes=MESSAGE_BYTES,
+            )
+            has_more = True
+            while has_more:
+                request.limit, limit = limit, min(4 * limit, INDEX_PAGE_ENTRIES)
+                response = self._loop.run(self._view.call_unary(lambda node: node.records.ReadRanges, request))
+                request.after = response.continue_after
+                has_more = bool(request.after)
+                yield IndexPage(
+                    [(entry.key, RID.from_proto(entry.id)) for entry in response.entries],
+                    list(map(Record.from_proto, response.records)),
+                    is_last=not has_more and not groups,
+                )
 
     def scan_index(self, index: str) -> Iterator[list[tuple[bytes, RID]]]:
         """Yield entries as described in DatabaseView.entries."""
@@ -368,6 +408,19 @@ class ClientView:
                 yield response
         finally:
             self._loop.start(responses.aclose())
+
+
+def _group_ranges(ranges: Sequence[KeyRange]) -> list[list[record_pb2.IndexRange]]:
+    """Split ranges into at least one group. Each fits into a request."""
+    groups: list[list[record_pb2.IndexRange]] = [[]]
+    size_bytes = 0
+    for begin, end in ranges:
+        if len(groups[-1]) == INDEX_RANGES or size_bytes > _RANGE_REQUEST_BYTES:
+            groups.append([])
+            size_bytes = 0
+        groups[-1].append(record_pb2.IndexRange(begin=begin, end=end))
+        size_bytes += len(begin) + len(end)
+    return groups
 
 
 class NodeView:
@@ -394,6 +447,7 @@ class NodeView:
         response: record_pb2.OpenViewResponse,
     ) -> None:
         self.database = response.database
+        self.can_read_ranges = response.can_read_ranges
         self.end_error: QuiesceError | None = None
         self._calls = calls
         self._address = address

@@ -8,15 +8,26 @@ from __future__ import annotations
 import base64
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from quiesce.errors import InvalidDocument, QuiesceError
-from quiesce.indexing import InvalidKeyValue, KeyField, decode_key
+from quiesce.indexing import InvalidKeyValue, KeyField, KeyRange, decode_key
 from quiesce.records import RID, Long, Record
 from quiesce.records.encoding import EPOCH, MILLISECOND
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.v1.database_pb2 import Database, IndexField, SchemaChange
+
+# The key of an entry whose place in the order is unknown, because a transaction has changed its record.
+UNORDERED_KEY = b""
+
+
+class IndexPage(NamedTuple):
+    """Consecutive entries of an index, each with its key and its record id, and optionally their records."""
+
+    entries: list[tuple[bytes, RID]]
+    records: list[Record]
+    is_last: bool
 
 
 class DatabaseView(Protocol):
@@ -39,6 +50,18 @@ class DatabaseView(Protocol):
 
     def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> list[Record] | None:
         """Return the records of some keys without duplicates, or None if a key has too many records."""
+
+    def read_ranges(
+        self, index: str, ranges: Sequence[KeyRange], *, descending: bool = False, first_records: int = 0
+    ) -> Iterator[IndexPage]:
+        """Yield the entries in ascending ranges of an index, in at least one page. Other reads may run in between.
+
+        Entries with UNORDERED_KEY come before all others. If `first_records` is 0, the pages have no records. Otherwise
+        the first page has about so many, and later pages have more.
+
+        Raises:
+            IndexNotBuilt, AnswerTooLarge: the node cannot read these entries, but a scan finds their records.
+        """
 
     def scan_index(self, index: str) -> Iterator[list[tuple[bytes, RID]]]:
         """Yield the entries of an index in key order."""

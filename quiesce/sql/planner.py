@@ -1,22 +1,18 @@
-"""Plans queries: decides which records to read, and through which index. This module does no I/O."""
+"""Plans queries: decides which records to read. This module does no I/O. index_choice.py chooses the indexes."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Sequence
-from dataclasses import dataclass
-from itertools import product
-from typing import Any, TypeAlias
+from dataclasses import dataclass, replace
+from typing import TypeAlias
 
 from quiesce.errors import IndexNotInSnapshot
-from quiesce.indexing import InvalidKeyValue, KeyField, check_usable, encode_key
+from quiesce.indexing import check_usable
 from quiesce.records import RID
 from quiesce.sql.catalog import Catalog
-from quiesce.sql.conversion import INTEGER_TYPES, get_type
 from quiesce.sql.formatting import format_expression, format_projection
 from quiesce.sql.functions import has_aggregate
+from quiesce.sql.index_choice import explain_class_source, split_conjuncts
 from quiesce.sql.syntax import (
-    And,
     ClassTarget,
     ClusterTarget,
     Comparator,
@@ -27,6 +23,7 @@ from quiesce.sql.syntax import (
     IndexTarget,
     ListLiteral,
     Literal,
+    Ordering,
     QueryTarget,
     RecordTarget,
     Select,
@@ -36,17 +33,14 @@ from quiesce.sql.syntax import (
 )
 from quiesce.text import format_amount
 from quiesce.unicode import to_lower_case
-from quiesce.v1.database_pb2 import IndexDefinition, IndexField
 
-# Maximum number of index keys for one query. With more keys, a scan is faster.
-MAX_INDEX_KEYS = 1_000
 # Maximum number of rows that ORDER BY, GROUP BY, DISTINCT or a subquery keeps in memory.
 MAX_SORT_ROWS = 100_000
 
 
 @dataclass(frozen=True, slots=True)
 class ScanClass:
-    """All records of a class and its sub-classes."""
+    """The records of a class and its sub-classes. Indexes may narrow the scan when it runs."""
 
     name: str
 
@@ -65,20 +59,6 @@ class ReadRecords:
 
     ids: tuple[RID, ...]
     clusters: frozenset[int] | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class IndexLookup:
-    """Records by the keys of an index. Records outside `clusters` are skipped.
-
-    `fallback_scan` is the scan to use if a key has too many records.
-    """
-
-    index: str
-    keys: tuple[tuple[Any, ...], ...]
-    clusters: frozenset[int]
-    condition: str
-    fallback_scan: ScanClass
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,15 +97,7 @@ class EmptyRow:
 
 
 RowSource: TypeAlias = (
-    ScanClass
-    | ScanCluster
-    | ReadRecords
-    | IndexLookup
-    | ReadIndex
-    | CountRecords
-    | SubqueryRows
-    | FollowLinks
-    | EmptyRow
+    ScanClass | ScanCluster | ReadRecords | ReadIndex | CountRecords | SubqueryRows | FollowLinks | EmptyRow
 )
 
 
@@ -156,6 +128,29 @@ class QueryPlan:
                 return expression.arguments[0]
         return None
 
+    @property
+    def needed_row_count(self) -> int:
+        """How many matching rows of the source give the whole result: the first in `source_order`. 0: all of them."""
+        select = self.select
+        # Every other clause may merge, drop or multiply rows.
+        has_other_clauses = Select() != replace(
+            select, projections=(), target=None, where=None, order_by=(), skip=0, limit=None
+        )
+        if select.limit is None or has_other_clauses or self.is_aggregating or self.expand_argument is not None:
+            return 0
+        return select.skip + select.limit
+
+    @property
+    def source_order(self) -> list[Ordering]:
+        """ORDER BY, with each alias replaced by the expression that it names."""
+        aliases = {projection.alias: projection.expression for projection in self.select.projections}
+        return [
+            replace(ordering, expression=aliases.get(ordering.expression.name, ordering.expression))
+            if isinstance(ordering.expression, Field)
+            else ordering
+            for ordering in self.select.order_by
+        ]
+
 
 def plan_query(select: Select, catalog: Catalog) -> QueryPlan:
     """Return the plan of a query.
@@ -179,7 +174,7 @@ def _choose_source(target: Target, where: Expression | None, catalog: Catalog) -
     match target:
         case ClassTarget(name):
             name = catalog.get_class(name).name
-            return _plan_rid_lookup(name, where, catalog) or _plan_index_lookup(name, where, catalog) or ScanClass(name)
+            return _plan_rid_lookup(name, where, catalog) or ScanClass(name)
         case ClusterTarget(name):
             cluster = catalog.get_cluster(name)
             return ScanCluster(cluster.id, cluster.name)
@@ -216,164 +211,28 @@ def _plan_count(select: Select, catalog: Catalog) -> CountRecords | None:
     return None
 
 
-# --- index keys from conditions
-
-
-def split_conjuncts(condition: Expression | None) -> list[Expression]:
-    """Return the conditions that are combined with AND."""
-    if condition is None:
-        return []
-    if isinstance(condition, And):
-        return [part for operand in condition.operands for part in split_conjuncts(operand)]
-    return [condition]
-
-
-def _extract_constants(expression: Expression) -> list[Any] | None:
-    """Return the values of a literal or of a list of literals. Return None if the expression depends on the row."""
-    if isinstance(expression, Literal):
-        return [expression.value]
-    if isinstance(expression, ListLiteral) and all(isinstance(item, Literal) for item in expression.items):
-        return [item.value for item in expression.items if isinstance(item, Literal)]
-    return None
-
-
-@dataclass(frozen=True, slots=True)
-class _KeyPredicate:
-    """A condition that gives the possible values of a field, or an item or key that the field must contain."""
-
-    field: str
-    by: IndexField.By.ValueType
-    values: list[Any]
-    condition: Comparison
-
-
-# How an index must contain a field for each operator. IN takes a list of values, the others take one.
-_INDEXED_BY = {
-    Comparator.EQUAL: IndexField.BY_VALUE,
-    Comparator.IN: IndexField.BY_VALUE,
-    Comparator.CONTAINS: IndexField.BY_ITEM,
-    Comparator.CONTAINS_VALUE: IndexField.BY_ITEM,
-    Comparator.CONTAINS_KEY: IndexField.BY_MAP_KEY,
-}
-
-
-def _extract_key_predicates(where: Expression | None) -> list[_KeyPredicate]:
-    predicates = []
-    for condition in split_conjuncts(where):
-        if not isinstance(condition, Comparison) or condition.operator not in _INDEXED_BY:
-            continue
-        left, right = condition.left, condition.right
-        if condition.operator is Comparator.EQUAL and isinstance(left, Literal):
-            left, right = right, left
-        values = _extract_constants(right)
-        single = condition.operator is not Comparator.IN
-        if isinstance(left, Field) and values is not None and isinstance(right, Literal) is single:
-            predicates.append(_KeyPredicate(left.name, _INDEXED_BY[condition.operator], values, condition))
-    return predicates
-
-
 def _plan_rid_lookup(class_name: str, where: Expression | None, catalog: Catalog) -> ReadRecords | None:
-    for predicate in _extract_key_predicates(where):
-        if predicate.field == "@rid" and predicate.by == IndexField.BY_VALUE:
-            ids = [value for value in predicate.values if isinstance(value, RID)]
-            if len(ids) == len(predicate.values):
-                return ReadRecords(tuple(sorted(set(ids))), frozenset(catalog.list_cluster_ids(class_name)))
+    for condition in split_conjuncts(where):
+        match condition:
+            case Comparison(Comparator.IN, Field("@rid"), ListLiteral(items)):
+                pass
+            case Comparison(Comparator.EQUAL, Field("@rid"), item) | Comparison(Comparator.EQUAL, item, Field("@rid")):
+                items = (item,)
+            case _:
+                continue
+        ids = [item.value for item in items if isinstance(item, Literal) and isinstance(item.value, RID)]
+        if len(ids) == len(items):
+            return ReadRecords(tuple(sorted(set(ids))), frozenset(catalog.list_cluster_ids(class_name)))
     return None
-
-
-def _plan_index_lookup(class_name: str, where: Expression | None, catalog: Catalog) -> IndexLookup | None:
-    """Return a lookup in the best index for the condition: unique indexes first, then those with more fields."""
-    predicates = _extract_key_predicates(where)
-    if not predicates or not catalog.has_index_entries:
-        return None
-    lineage = {to_lower_case(definition.name) for definition in catalog.list_class_and_superclasses(class_name)}
-    best: tuple[tuple[bool, int], IndexLookup] | None = None
-    for index in catalog.database.indexes:
-        # A DICTIONARY has only the last record of each key.
-        is_complete = index.maintained and not index.type.upper().startswith("DICTIONARY")
-        if not is_complete or to_lower_case(index.class_name) not in lineage:
-            continue
-        index_keys = _build_index_keys(index, predicates, class_name, catalog)
-        if index_keys is None:
-            continue
-        keys, condition = index_keys
-        rank = index.type.upper().startswith("UNIQUE"), len(index.fields)
-        if best is None or rank > best[0]:
-            clusters = frozenset(catalog.list_cluster_ids(class_name))
-            best = rank, IndexLookup(index.name, keys, clusters, condition, ScanClass(class_name))
-    return None if best is None else best[1]
-
-
-def _build_index_keys(
-    index: IndexDefinition, predicates: Sequence[_KeyPredicate], class_name: str, catalog: Catalog
-) -> tuple[tuple[tuple[Any, ...], ...], str] | None:
-    used_predicates: list[_KeyPredicate] = []
-    for index_field in index.fields:
-        field_predicate = next(
-            (
-                predicate
-                for predicate in predicates
-                if predicate.field == index_field.name and predicate.by == index_field.by
-            ),
-            None,
-        )
-        if field_predicate is None or not all(_has_key_type(index_field, value) for value in field_predicate.values):
-            return None
-        if not _finds_all_equal_values(index_field, class_name, catalog):
-            return None
-        used_predicates.append(field_predicate)
-    if math.prod(len(predicate.values) for predicate in used_predicates) > MAX_INDEX_KEYS:
-        return None
-    keys = tuple(dict.fromkeys(product(*(predicate.values for predicate in used_predicates))))
-    if not all(_is_valid_key(index, key) for key in keys):
-        return None
-    return keys, " AND ".join(format_expression(predicate.condition) for predicate in used_predicates)
-
-
-def _finds_all_equal_values(index_field: IndexField, class_name: str, catalog: Catalog) -> bool:
-    """Return whether the keys of an index are equal whenever the values of the field are equal in a condition."""
-    # Without a property, the field can hold any type, and conditions convert between types.
-    if catalog.find_property(class_name, index_field.name) is None:
-        return False
-    return index_field.collate == "ci" or not any(
-        catalog.ignores_case(name, index_field.name) for name in catalog.get_subclass_names(class_name)
-    )
-
-
-def _is_valid_key(index: IndexDefinition, key: tuple[Any, ...]) -> bool:
-    """Return whether a node accepts a key. It refuses a very long text, for example, which a scan does not find."""
-    fields = [KeyField(field.key_type, field.collate == "ci") for field in index.fields]
-    try:
-        encode_key(fields, [str(value) if isinstance(value, RID) else value for value in key])
-    except (InvalidKeyValue, UnicodeEncodeError):
-        return False
-    return True
-
-
-def _has_key_type(index_field: IndexField, value: Any) -> bool:
-    """Return whether a key finds every value that the condition treats as equal.
-
-    That needs equal types on both sides.
-    """
-    match index_field.key_type:
-        case "STRING":
-            return isinstance(value, str)
-        case "LINK":
-            return isinstance(value, RID)
-        case "BOOLEAN":
-            return isinstance(value, bool)
-        case kind if kind in INTEGER_TYPES:
-            return get_type(value) in INTEGER_TYPES
-    return False
 
 
 # --- EXPLAIN
 
 
-def explain_plan(plan: QueryPlan, *, sort_rows: int) -> list[str]:
+def explain_plan(plan: QueryPlan, catalog: Catalog, *, sort_rows: int) -> list[str]:
     """Return the lines that EXPLAIN prints, in OrientDB's wording."""
     select = plan.select
-    lines = _explain_source(plan.source)
+    lines = _explain_source(plan, catalog)
     if isinstance(plan.source, CountRecords):
         return lines
     if select.where is not None:
@@ -401,16 +260,17 @@ def explain_plan(plan: QueryPlan, *, sort_rows: int) -> list[str]:
     return lines
 
 
-def _explain_source(source: RowSource) -> list[str]:
-    match source:
+def _explain_source(plan: QueryPlan, catalog: Catalog) -> list[str]:
+    match plan.source:
         case ScanClass(name):
-            return [f"+ FETCH FROM CLASS {name}"]
+            can_stop_early = plan.needed_row_count > 0
+            return explain_class_source(
+                name, plan.select.where, plan.source_order, catalog, can_stop_early=can_stop_early
+            )
         case ScanCluster(cluster_id, name):
             return [f"+ FETCH FROM CLUSTER {cluster_id} ({name})"]
         case ReadRecords(ids):
             return [f"+ FETCH FROM RIDs ({len(ids)})"]
-        case IndexLookup(index, keys, _, condition, _):
-            return [f"+ FETCH FROM INDEX {index}", f"  {condition} ({format_amount(len(keys), 'keys')})"]
         case ReadIndex(index):
             return [f"+ FETCH FROM INDEX {index} (all entries)"]
         case CountRecords(clusters):
@@ -418,10 +278,10 @@ def _explain_source(source: RowSource) -> list[str]:
         case SubqueryRows(subquery_plan):
             return [
                 "+ FETCH FROM SUBQUERY",
-                *(f"  {line}" for line in explain_plan(subquery_plan, sort_rows=MAX_SORT_ROWS)),
+                *(f"  {line}" for line in explain_plan(subquery_plan, catalog, sort_rows=MAX_SORT_ROWS)),
             ]
         case FollowLinks(start, target):
             steps = ", ".join(map(format_expression, target.steps))
-            return [*_explain_source(start.source), f"+ TRAVERSE {steps}, breadth first"]
+            return [*_explain_source(start, catalog), f"+ TRAVERSE {steps}, breadth first"]
         case EmptyRow():
             return ["+ EMPTY ROW"]

@@ -10,6 +10,7 @@ from collections.abc import Generator, Iterable, Iterator, Sequence
 from typing import Any, NoReturn
 
 from quiesce.errors import DatabaseImporting, IndexNotInSnapshot, QuiesceError, SnapshotReadOnly
+from quiesce.indexing import KeyRange
 from quiesce.records import RID, Record
 from quiesce.records.point_database import PageSummary, PointDatabase
 from quiesce.sql.catalog import Catalog
@@ -105,6 +106,10 @@ class PointView:
         return list(map(Record.from_proto, self._database.get_records(ids))) if ids else []
 
     def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> NoReturn:  # noqa: ARG002
+        """Raise IndexNotInSnapshot. The planner never chooses an index here."""
+        self.scan_index(index)
+
+    def read_ranges(self, index: str, ranges: Sequence[KeyRange], **_: int) -> NoReturn:  # noqa: ARG002
         """Raise IndexNotInSnapshot. The planner never chooses an index here."""
         self.scan_index(index)
 

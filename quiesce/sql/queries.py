@@ -8,14 +8,15 @@ from itertools import count, islice
 from operator import itemgetter
 from typing import Any, TypeAlias, TypeVar
 
-from quiesce.errors import AnswerTooLarge, StatementNotSupported, StatementTooLarge
+from quiesce.errors import StatementNotSupported, StatementTooLarge
 from quiesce.records import RID, Document, Long, Record
-from quiesce.records.types import MAX_CLUSTER_ID
 from quiesce.sql.conversion import is_collection, list_items, to_hashable
 from quiesce.sql.database_access import DatabaseView, decode_index_key
 from quiesce.sql.evaluation import EvaluationContext, Evaluator, compile_condition, compile_expression
 from quiesce.sql.formatting import get_column_name
 from quiesce.sql.functions import AggregateExtractor, RowGroup, group_rows
+from quiesce.sql.index_choice import choose_indexes
+from quiesce.sql.index_reads import ClassReader
 from quiesce.sql.link_cache import LinkCache
 from quiesce.sql.patterns import RegexMatcher
 from quiesce.sql.planner import (
@@ -23,7 +24,6 @@ from quiesce.sql.planner import (
     CountRecords,
     EmptyRow,
     FollowLinks,
-    IndexLookup,
     QueryPlan,
     ReadIndex,
     ReadRecords,
@@ -240,12 +240,21 @@ class QueryExecutor:
 
     def read_matching_batches(self, plan: QueryPlan, context: EvaluationContext) -> Batches:
         """Yield the records that match the condition of a plan, in batches."""
-        if plan.select.where is None:
-            yield from self._read_source(plan)
-            return
-        predicate = compile_condition(plan.select.where, context)
+        where = plan.select.where
+        predicate = compile_condition(where, context)
+
+        def filter_rows(rows: list[Row]) -> list[Row]:
+            return [row for row, matches in self.links.compute_for_each([rows], predicate) if matches]
+
+        if isinstance(plan.source, ScanClass):
+            name, row_count = plan.source.name, plan.needed_row_count
+            choice = choose_indexes(name, where, plan.source_order if row_count else (), self._catalog, context)
+            if choice.filters or choice.order:
+                reader = ClassReader(self._view, name, filter_rows, row_count)
+                yield from reader.read_batches(choice, is_sorted=bool(plan.select.order_by))
+                return
         for batch in self._read_source(plan):
-            yield [row for row, matches in self.links.compute_for_each([batch], predicate) if matches]
+            yield batch if where is None else filter_rows(batch)
 
     # --- sources
 
@@ -259,21 +268,6 @@ class QueryExecutor:
             case ReadRecords(ids, clusters):
                 rids = [rid for rid in ids if clusters is None or rid.cluster in clusters]
                 yield from self._read_records(rids)
-            case IndexLookup(index, keys, clusters, _, fallback_scan):
-                try:
-                    records = self._view.look_up(index, keys)
-                except AnswerTooLarge:
-                    records = None
-                if records is None:
-                    yield from self._read_source(replace(plan, source=fallback_scan))
-                else:
-                    # In the order of a scan, so that LIMIT and the order of equal rows do not depend on the index.
-                    records.sort(key=_get_scan_position)
-                    yield [
-                        RecordRow.from_record(record, self._catalog.time_zone)
-                        for record in records
-                        if record.rid.cluster in clusters
-                    ]
             case ReadIndex(name):
                 fields = self._catalog.get_index(name).fields
                 for entries in self._view.scan_index(name):
@@ -437,11 +431,6 @@ class QueryExecutor:
             yield self.links.compute_with_links(lambda: compute_result(no_rows))
 
 
-def _get_scan_position(record: Record) -> tuple[int, int]:
-    """Return a key that sorts records as a scan does. The new records of a transaction come last."""
-    return record.rid if record.rid.position >= 0 else (MAX_CLUSTER_ID + 1, record.rid.position)
-
-
 def _require_traversable(row: Row) -> RecordRow:
     if not isinstance(row, RecordRow):
         raise StatementNotSupported(what="TRAVERSE from rows of columns", instead=": select records, or use expand()")
@@ -479,10 +468,7 @@ def _list_expressions(select: Select) -> tuple[Any, ...]:
 
 def _compute_scan_limit(plan: QueryPlan) -> int:
     """Return how many records a scan must return. 0 means that the number is not known in advance."""
-    select = plan.select
-    if select.limit is None or select.where is not None or select.order_by or select.distinct:
-        return 0
-    return 0 if plan.is_aggregating or plan.expand_argument is not None else select.skip + select.limit
+    return plan.needed_row_count if plan.select.where is None and not plan.select.order_by else 0
 
 
 def _collect_aliases(select: Select) -> dict[str, Expression]:

@@ -419,7 +419,7 @@ def _names_temporary_id(step: ScriptStep) -> bool:
 
 def build_plan_row(select: Select, catalog: Catalog) -> Row:
     """Return the row of EXPLAIN."""
-    lines = explain_plan(plan_query(select, catalog), sort_rows=MAX_SORT_ROWS)
+    lines = explain_plan(plan_query(select, catalog), catalog, sort_rows=MAX_SORT_ROWS)
     if not catalog.has_index_entries:
         lines.append("(A snapshot has no indexes. Only conditions on @rid avoid a scan.)")
     text = "\n".join(lines)

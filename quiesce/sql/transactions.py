@@ -7,6 +7,7 @@ docs/decisions/0110-transactions.md.
 from __future__ import annotations
 
 import contextlib
+from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
@@ -27,7 +28,7 @@ from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS
 from quiesce.records import RID, Record, RecordKind, encode_key
 from quiesce.records.temporary_ids import NO_TARGET, replace_temporary_ids
 from quiesce.sql.catalog import Catalog
-from quiesce.sql.database_access import DatabaseAccess, DatabaseView
+from quiesce.sql.database_access import UNORDERED_KEY, DatabaseAccess, DatabaseView, IndexPage
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import ComputedRow, RecordRow
 from quiesce.v1.database_pb2 import Database, IndexDefinition, SchemaChange
@@ -344,6 +345,30 @@ class _OverlayView:
             if staged and not entries.isdisjoint(staged.compute_index_keys(plan))
         ]
         return [*(record for record in stored if not self._get_staged(record.rid)), *changed]
+
+    def read_ranges(
+        self, index: str, ranges: Sequence[indexing.KeyRange], *, descending: bool = False, first_records: int = 0
+    ) -> Iterator[IndexPage]:
+        staged_index = self._changes.get_or_build_index(self.catalog.get_index(index))
+        plan = staged_index.plan
+        bounds = [plan.prefix + bound for key_range in ranges for bound in key_range]
+
+        def is_in_ranges(key: bytes) -> bool:
+            return key == _ANY_KEY or bisect_right(bounds, key) % 2 == 1
+
+        candidates = {rid for rid in self._undo_log if rid.cluster in staged_index.cluster_ids}
+        candidates.update(rid for key, rids in staged_index.rids_by_key.items() if is_in_ranges(key) for rid in rids)
+        changed = [
+            staged.record
+            for staged in map(self._get_staged, candidates)
+            if staged and any(map(is_in_ranges, staged.compute_index_keys(plan)))
+        ]
+        for page in self._view.read_ranges(index, ranges, descending=descending, first_records=first_records):
+            entries = [(UNORDERED_KEY, record.rid) for record in changed]
+            entries += [entry for entry in page.entries if not self._get_staged(entry[1])]
+            records = [*changed, *(record for record in page.records if not self._get_staged(record.rid))]
+            yield IndexPage(entries, records if first_records else [], page.is_last)
+            changed = []
 
     def scan_index(self, index: str) -> Iterator[list[tuple[bytes, RID]]]:
         class_name = self.catalog.get_index(index).class_name

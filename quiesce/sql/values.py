@@ -141,7 +141,7 @@ def compare_values(left: Any, right: Any) -> int | None:
 
 
 def make_sort_key(value: Any) -> tuple[Any, ...]:
-    """Return the sort key of a value for ORDER BY: null first, then booleans, numbers, texts and other values."""
+    """Return the sort key of a value for ORDER BY: null first, then booleans, numbers and times, texts, others."""
     value_type = get_type(value)
     if value_type in _NUMBER_RANKS:
         return (2, _make_number_key(value))
@@ -153,10 +153,11 @@ def make_sort_key(value: Any) -> tuple[Any, ...]:
         case ValueType.STRING:
             return (3, make_collation_key(value))
         case ValueType.DATE | ValueType.DATETIME:
-            return (4, to_milliseconds(value))
+            # As in an index. A property for times may also hold their milliseconds, without a type.
+            return (2, _make_number_key(to_milliseconds(value)))
         case ValueType.LINK:
-            return (5, value)
-    return (6,)
+            return (4, value)
+    return (5,)
 
 
 def matches_like_pattern(value: Any, pattern: Any) -> bool:

@@ -1090,6 +1090,122 @@ class IndexEntry(_message.Message):
 Global___IndexEntry: _TypeAlias = IndexEntry  # noqa: Y015
 
 @_typing.final
+class IndexRange(_message.Message):
+    """The keys from `begin` up to, but not including, `end`, as stored bytes: see docs/formats/index-key.md."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BEGIN_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    begin: _builtins.bytes
+    end: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        begin: _builtins.bytes = ...,
+        end: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "end", b"end"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___IndexRange: _TypeAlias = IndexRange  # noqa: Y015
+
+@_typing.final
+class ReadRangesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DATABASE_FIELD_NUMBER: _builtins.int
+    INDEX_NAME_FIELD_NUMBER: _builtins.int
+    RANGES_FIELD_NUMBER: _builtins.int
+    DESCENDING_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    ENTRIES_ONLY_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
+    MIN_INDEX_FIELD_NUMBER: _builtins.int
+    MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
+    VIEW_FIELD_NUMBER: _builtins.int
+    database: _builtins.str
+    index_name: _builtins.str
+    descending: _builtins.bool
+    """Begin with the greatest key."""
+    limit: _builtins.int
+    """Maximum number of entries. 0, or more than 10,000: 10,000. A page also ends at about 1 MiB."""
+    entries_only: _builtins.bool
+    """Leave out the records."""
+    after: _builtins.bytes
+    """For the next page: `continue_after` of the last answer. Ranges and direction must stay the same."""
+    consistency: Global___ReadConsistency.ValueType
+    min_index: _builtins.int
+    """Read at this log index or a later one. The node waits for it until the call times out. 0: no minimum."""
+    max_response_bytes: _builtins.int
+    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    view: _builtins.int
+    """The id of an open view to read from. `consistency` and `min_index` have no effect then. 0: the current state."""
+    @_builtins.property
+    def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___IndexRange]:
+        """At most 1,000. They must ascend and must not overlap, also with `descending`."""
+
+    def __init__(
+        self,
+        *,
+        database: _builtins.str = ...,
+        index_name: _builtins.str = ...,
+        ranges: _abc.Iterable[Global___IndexRange] | None = ...,
+        descending: _builtins.bool = ...,
+        limit: _builtins.int = ...,
+        entries_only: _builtins.bool = ...,
+        after: _builtins.bytes = ...,
+        consistency: Global___ReadConsistency.ValueType = ...,
+        min_index: _builtins.int = ...,
+        max_response_bytes: _builtins.int = ...,
+        view: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "consistency", b"consistency", "database", b"database", "descending", b"descending", "entries_only", b"entries_only", "index_name", b"index_name", "limit", b"limit", "max_response_bytes", b"max_response_bytes", "min_index", b"min_index", "ranges", b"ranges", "view", b"view"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadRangesRequest: _TypeAlias = ReadRangesRequest  # noqa: Y015
+
+@_typing.final
+class ReadRangesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    RECORDS_FIELD_NUMBER: _builtins.int
+    CONTINUE_AFTER_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    continue_after: _builtins.bytes
+    """Not empty: there are more entries. Send the request again with this as `after`."""
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___IndexEntry]: ...
+    @_builtins.property
+    def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___Record]:
+        """The record of each entry, unless the request has `entries_only`."""
+
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+        entries: _abc.Iterable[Global___IndexEntry] | None = ...,
+        records: _abc.Iterable[Global___Record] | None = ...,
+        continue_after: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["continue_after", b"continue_after", "entries", b"entries", "index", b"index", "records", b"records"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadRangesResponse: _TypeAlias = ReadRangesResponse  # noqa: Y015
+
+@_typing.final
 class OpenViewRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1127,9 +1243,12 @@ class OpenViewResponse(_message.Message):
     VIEW_FIELD_NUMBER: _builtins.int
     DATABASE_FIELD_NUMBER: _builtins.int
     WATCH_TOKEN_FIELD_NUMBER: _builtins.int
+    CAN_READ_RANGES_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the state."""
     view: _builtins.int
+    can_read_ranges: _builtins.bool
+    """The node has the method ReadRanges."""
     @_builtins.property
     def database(self) -> _database_pb2.Database:
         """The definition of the database in this state, with the number of records of each record cluster."""
@@ -1145,10 +1264,11 @@ class OpenViewResponse(_message.Message):
         view: _builtins.int = ...,
         database: _database_pb2.Database | None = ...,
         watch_token: _change_pb2.WatchToken | None = ...,
+        can_read_ranges: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "watch_token", b"watch_token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "index", b"index", "view", b"view", "watch_token", b"watch_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_read_ranges", b"can_read_ranges", "database", b"database", "index", b"index", "view", b"view", "watch_token", b"watch_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

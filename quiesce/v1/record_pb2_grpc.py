@@ -83,6 +83,11 @@ class RecordsStub:
                 request_serializer=quiesce_dot_v1_dot_record__pb2.ScanIndexRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_record__pb2.ScanIndexResponse.FromString,
                 _registered_method=True)
+        self.ReadRanges = channel.unary_unary(
+                '/quiesce.v1.Records/ReadRanges',
+                request_serializer=quiesce_dot_v1_dot_record__pb2.ReadRangesRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_record__pb2.ReadRangesResponse.FromString,
+                _registered_method=True)
         self.OpenView = channel.unary_stream(
                 '/quiesce.v1.Records/OpenView',
                 request_serializer=quiesce_dot_v1_dot_record__pb2.OpenViewRequest.SerializeToString,
@@ -157,10 +162,18 @@ class RecordsServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReadRanges(self, request, context):
+        """Reads one page of the entries in some ranges of an index, with their records. Read all pages from one view. Nodes
+        before version 0.3.0 lack this method: see `OpenViewResponse.can_read_ranges`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def OpenView(self, request, context):
-        """Keeps one state of the store open, so that several reads see the same state: Get, Lookup, Scan and ScanIndex whose
-        `view` has the id in the answer. Send them to the same node, for the same database. Of each kind, one scan runs at a
-        time; others wait.
+        """Keeps one state of the store open, so that several reads see the same state: Get, Lookup, ReadRanges, Scan and
+        ScanIndex whose `view` has the id in the answer. Send them to the same node, for the same database. Of each kind, one
+        scan runs at a time; others wait.
 
         The view exists as long as this call: there is one answer, then the call stays open until the client cancels it. It
         fails with SCAN_STALLED if no read uses the view for a minute (setting `scan_stall` of the node), with
@@ -208,6 +221,11 @@ def add_RecordsServicer_to_server(servicer, server):
                     servicer.ScanIndex,
                     request_deserializer=quiesce_dot_v1_dot_record__pb2.ScanIndexRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_record__pb2.ScanIndexResponse.SerializeToString,
+            ),
+            'ReadRanges': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadRanges,
+                    request_deserializer=quiesce_dot_v1_dot_record__pb2.ReadRangesRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_record__pb2.ReadRangesResponse.SerializeToString,
             ),
             'OpenView': grpc.unary_stream_rpc_method_handler(
                     servicer.OpenView,
@@ -418,6 +436,33 @@ class Records:
             '/quiesce.v1.Records/ScanIndex',
             quiesce_dot_v1_dot_record__pb2.ScanIndexRequest.SerializeToString,
             quiesce_dot_v1_dot_record__pb2.ScanIndexResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadRanges(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.Records/ReadRanges',
+            quiesce_dot_v1_dot_record__pb2.ReadRangesRequest.SerializeToString,
+            quiesce_dot_v1_dot_record__pb2.ReadRangesResponse.FromString,
             options,
             channel_credentials,
             insecure,

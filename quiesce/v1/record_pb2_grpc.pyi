@@ -63,10 +63,14 @@ class RecordsStub:
     """
     ScanIndex: _grpc.UnaryStreamMultiCallable[_record_pb2.ScanIndexRequest, _record_pb2.ScanIndexResponse]
     """Streams the entries of an index in key order, all at one log index."""
+    ReadRanges: _grpc.UnaryUnaryMultiCallable[_record_pb2.ReadRangesRequest, _record_pb2.ReadRangesResponse]
+    """Reads one page of the entries in some ranges of an index, with their records. Read all pages from one view. Nodes
+    before version 0.3.0 lack this method: see `OpenViewResponse.can_read_ranges`.
+    """
     OpenView: _grpc.UnaryStreamMultiCallable[_record_pb2.OpenViewRequest, _record_pb2.OpenViewResponse]
-    """Keeps one state of the store open, so that several reads see the same state: Get, Lookup, Scan and ScanIndex whose
-    `view` has the id in the answer. Send them to the same node, for the same database. Of each kind, one scan runs at a
-    time; others wait.
+    """Keeps one state of the store open, so that several reads see the same state: Get, Lookup, ReadRanges, Scan and
+    ScanIndex whose `view` has the id in the answer. Send them to the same node, for the same database. Of each kind, one
+    scan runs at a time; others wait.
 
     The view exists as long as this call: there is one answer, then the call stays open until the client cancels it. It
     fails with SCAN_STALLED if no read uses the view for a minute (setting `scan_stall` of the node), with
@@ -109,10 +113,14 @@ class RecordsAsyncStub(RecordsStub):
     """
     ScanIndex: _aio.UnaryStreamMultiCallable[_record_pb2.ScanIndexRequest, _record_pb2.ScanIndexResponse]  # type: ignore[assignment]
     """Streams the entries of an index in key order, all at one log index."""
+    ReadRanges: _aio.UnaryUnaryMultiCallable[_record_pb2.ReadRangesRequest, _record_pb2.ReadRangesResponse]  # type: ignore[assignment]
+    """Reads one page of the entries in some ranges of an index, with their records. Read all pages from one view. Nodes
+    before version 0.3.0 lack this method: see `OpenViewResponse.can_read_ranges`.
+    """
     OpenView: _aio.UnaryStreamMultiCallable[_record_pb2.OpenViewRequest, _record_pb2.OpenViewResponse]  # type: ignore[assignment]
-    """Keeps one state of the store open, so that several reads see the same state: Get, Lookup, Scan and ScanIndex whose
-    `view` has the id in the answer. Send them to the same node, for the same database. Of each kind, one scan runs at a
-    time; others wait.
+    """Keeps one state of the store open, so that several reads see the same state: Get, Lookup, ReadRanges, Scan and
+    ScanIndex whose `view` has the id in the answer. Send them to the same node, for the same database. Of each kind, one
+    scan runs at a time; others wait.
 
     The view exists as long as this call: there is one answer, then the call stays open until the client cancels it. It
     fails with SCAN_STALLED if no read uses the view for a minute (setting `scan_stall` of the node), with
@@ -196,14 +204,24 @@ class RecordsServicer(metaclass=_abc_1.ABCMeta):
         """Streams the entries of an index in key order, all at one log index."""
 
     @_abc_1.abstractmethod
+    def ReadRanges(
+        self,
+        request: _record_pb2.ReadRangesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_record_pb2.ReadRangesResponse, _abc.Awaitable[_record_pb2.ReadRangesResponse]]:
+        """Reads one page of the entries in some ranges of an index, with their records. Read all pages from one view. Nodes
+        before version 0.3.0 lack this method: see `OpenViewResponse.can_read_ranges`.
+        """
+
+    @_abc_1.abstractmethod
     def OpenView(
         self,
         request: _record_pb2.OpenViewRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_record_pb2.OpenViewResponse], _abc.AsyncIterator[_record_pb2.OpenViewResponse]]:
-        """Keeps one state of the store open, so that several reads see the same state: Get, Lookup, Scan and ScanIndex whose
-        `view` has the id in the answer. Send them to the same node, for the same database. Of each kind, one scan runs at a
-        time; others wait.
+        """Keeps one state of the store open, so that several reads see the same state: Get, Lookup, ReadRanges, Scan and
+        ScanIndex whose `view` has the id in the answer. Send them to the same node, for the same database. Of each kind, one
+        scan runs at a time; others wait.
 
         The view exists as long as this call: there is one answer, then the call stays open until the client cancels it. It
         fails with SCAN_STALLED if no read uses the view for a minute (setting `scan_stall` of the node), with

@@ -111,7 +111,8 @@ _EXPORT_METHOD = "/quiesce.v1.Transfers/Export"
 # makes thousands of them, so equal ones share an entry.
 _BULK_READ_METHODS = {
     *(f"/quiesce.v1.SnapshotRecords/{method}" for method in ("Open", "ReadPages", "Get", "ReadSegments", "GetHistory")),
-    *(f"/quiesce.v1.{method}" for method in ("Records/Scan", "Records/ScanIndex", "Changes/Watch")),
+    *(f"/quiesce.v1.Records/{method}" for method in ("Scan", "ScanIndex", "ReadRanges")),
+    "/quiesce.v1.Changes/Watch",
     _EXPORT_METHOD,
 }
 _AUDITED_METHODS = _BULK_READ_METHODS | {

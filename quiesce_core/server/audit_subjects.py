@@ -20,6 +20,7 @@ _IGNORED_FIELDS = frozenset(
     (
         *("max_response_bytes", "page_token", "request_id", "session_id", "sequence"),
         *("after", "consistency", "ids", "limit", "min_index", "pages", "skip", "view"),
+        *("descending", "entries_only", "ranges"),
     )
 )
 # The fields of these messages count as fields of the request.

@@ -46,6 +46,9 @@ INDEXES = (
     *(f"CREATE INDEX T.{name} NOTUNIQUE" for name in FIELDS if name not in ("emb", "items", "x")),
     "CREATE INDEX map_values ON T (map BY VALUE) NOTUNIQUE",
     "CREATE INDEX i_s ON T (i, s) NOTUNIQUE",
+    "CREATE INDEX b_h_t ON T (b, h, t) NOTUNIQUE",
+    "CREATE INDEX y_d ON T (y, d) NOTUNIQUE",
+    "CREATE INDEX tags_l ON T (tags, l) NOTUNIQUE",
 )
 
 _SMALL_INTEGERS = ("0", "1", "1", "2", "2", "3", "5", "12", "-1", "-7", "100")

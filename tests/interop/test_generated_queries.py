@@ -22,12 +22,13 @@ from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.execution import run_query
 from quiesce.sql.parser import parse_statement
-from quiesce.sql.planner import plan_query
+from quiesce.sql.scripts import build_plan_row
 from quiesce.sql.syntax import Select
 from quiesce.sql.variables import walk_syntax_tree
 from tests.interop.engine import EngineFailed, OrientDbEngine
+from tests.interop.index_generator import IndexQueryGenerator
 from tests.interop.sql_differences import RunSelect, find_known_differences
-from tests.interop.sql_generator import INDEXES, SqlGenerator
+from tests.interop.sql_generator import INDEXES
 from tests.interop.sql_pair import load_databases
 from tests.interop.sql_rows import format_engine_row, format_row
 from tests.scenarios.cluster import Cluster
@@ -38,6 +39,8 @@ FIRST_SEED = int(os.environ.get("SEED") or 1)
 QUERIES_PER_SEED = 1_000
 # Of the queries that use no index, one of so many runs on the node.
 NODE_SAMPLE_STEP = 10
+# One query of so many has a form that indexes answer.
+INDEX_QUERY_STEP = 3
 MAX_REFUSED_SHARE = 0.05
 # More would mean that the documented differences hide too much. The share is about 5 %, but it depends on the records,
 # so a sample of one seed can reach 10 %.
@@ -52,10 +55,10 @@ def run_or_refuse(text: str, run_select: RunSelect) -> list[str] | None:
         return None
 
 
-def uses_index(text: str, plain: Catalog, indexed: Catalog) -> bool:
-    """Return whether indexes change the plan of a query, or of one of its subqueries."""
+def uses_index(text: str, catalog: Catalog) -> bool:
+    """Return whether a query, or one of its subqueries, reads an index."""
     selects = [node for node in walk_syntax_tree(parse_statement(text)) if isinstance(node, Select)]
-    return any(plan_query(select, plain) != plan_query(select, indexed) for select in selects)
+    return any("FROM INDEX" in build_plan_row(select, catalog)["executionPlanAsString"] for select in selects)
 
 
 def judge_query(text: str, engine_rows: list[dict[str, Any]] | None, rows: list[str] | None, run: RunSelect) -> str:
@@ -74,23 +77,23 @@ def compare_queries(
 ) -> Iterator[tuple[str, str]]:
     """Yield the verdict on each query of a seed, with the details."""
     with engine.database(f"queries{seed}", storage="MEMORY") as name, cluster.client(timeout_s=60) as client:
-        generator = SqlGenerator(Random(seed), load_databases(engine, cluster, directory, name, seed))
+        generator = IndexQueryGenerator(Random(seed), load_databases(engine, cluster, directory, name, seed))
         memory = MemoryDatabase()
         memory.message = client.database(name)
         memory.load_records({record.rid: record for record in client.scan(name)})
         for statement in INDEXES:
             client.command(name, statement)
         run_select, run_indexed = partial(run_query, memory), partial(client.query, name)
-        catalogs = Catalog(memory.message), Catalog(client.database(name))
+        catalog = Catalog(client.database(name))
         for number in range(count):
-            text = generator.query()
+            text = generator.query() if number % INDEX_QUERY_STEP else generator.index_query()
             try:
                 engine_rows = engine.sql(name, text)
             except EngineFailed:
                 engine_rows = None
             rows = run_or_refuse(text, run_select)
             # A refused query is not repeated: an index may skip the record whose value makes a scan fail.
-            runs_on_node = rows is not None and (number % NODE_SAMPLE_STEP == 0 or uses_index(text, *catalogs))
+            runs_on_node = rows is not None and (number % NODE_SAMPLE_STEP == 0 or uses_index(text, catalog))
             if runs_on_node and (indexed_rows := run_or_refuse(text, run_indexed)) != rows:
                 yield "different", f"seed {seed}: {text}\n  scan:  {rows}\n  index: {indexed_rows}"
                 continue

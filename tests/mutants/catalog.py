@@ -781,7 +781,7 @@ self._working.sessions._sessions = sessions._sessions
         "dictionary-index-answers-queries",
         breaks="P18: an index hides records",
         kill="pytest tests/unit/quiesce/sql/test_values.py",
-        where="quiesce.sql.planner:_plan_index_lookup",
+        where="quiesce.sql.index_choice:_find_index_problem",
         changes={'"DICTIONARY"': '"NOTHING"'},
     ),
     Mutant(

@@ -39,7 +39,7 @@ class Bank:
     def __init__(self, replica: Replica, threads: ThreadPoolExecutor) -> None:
         self._replica = replica
         self._amount = 0
-        replica.apply_ok(new_database(), alter(new_class("Account")))
+        replica.apply_ok(new_database(), alter(new_class("Account", properties=[{"name": "branch", "type": "STRING"}])))
         branch = IndexField(name="branch", key_type="STRING")
         replica.apply_ok(alter(new_index("Account", "branch", kind="NOTUNIQUE", fields=[branch])))
         replica.apply_ok(write(create("Account"), create("Account")))
@@ -63,7 +63,7 @@ class BetweenReads(record_pb2_grpc.RecordsServicer):
     """Transfers an amount before each read."""
 
     def __init__(self, bank: Bank) -> None:
-        for name in ("OpenView", "Scan", "ScanIndex", "Get", "Lookup"):
+        for name in ("OpenView", "Scan", "ScanIndex", "Get", "Lookup", "ReadRanges"):
             setattr(self, name, self._after_transfer(bank, getattr(bank.service, name)))
 
     @staticmethod
@@ -100,6 +100,7 @@ async def client(tmp_path: Path) -> AsyncIterator[AsyncClient]:
         "SELECT amount + other.amount AS total FROM Account",
         "SELECT amount + other.other.other.amount AS total FROM [#6:0, #6:1]",
         "SELECT amount + other.amount AS total FROM Account WHERE branch IN ['0#6:1', '0#6:0', '1#6:1', '1#6:0']",
+        "SELECT sum(amount) AS total FROM Account WHERE branch >= '0'",
         "SELECT sum(rid.amount) AS total FROM index:Account.branch",
         "SELECT sum(mine) + sum(others) AS total FROM (SELECT amount AS mine, other.amount AS others FROM #6:0)",
         "SELECT amount + (SELECT amount FROM #6:1)[0].amount AS total FROM #6:0",

@@ -5,10 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any
+from typing import Any, NoReturn
 
 from quiesce.client import WriteResult, WrittenRecord
-from quiesce.errors import DuplicateKey, LevelTooLow, PositionTaken, QuiesceError, StaleVersion, UnknownRecord
+from quiesce.errors import (
+    DuplicateKey,
+    IndexNotBuilt,
+    LevelTooLow,
+    PositionTaken,
+    QuiesceError,
+    StaleVersion,
+    UnknownRecord,
+)
 from quiesce.records import RID, Record, RecordKind, encode_key
 from quiesce.records.temporary_ids import replace_temporary_ids
 from quiesce.sql.catalog import Catalog
@@ -167,6 +175,10 @@ class MemoryView:
         return [
             self._records[rid] for rid, key in build_index_entries(index, self._records, self.catalog) if key in wanted
         ]
+
+    def read_ranges(self, index: str, *_: object, **__: object) -> NoReturn:
+        """As a node of version 0.2.0. test_indexes.py reads ranges from a real store."""
+        raise IndexNotBuilt(index=index, detail="it has no ranges")
 
     def scan_index(self, index: str) -> Iterator[list[tuple[bytes, RID]]]:
         yield []

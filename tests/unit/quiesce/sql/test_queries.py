@@ -18,7 +18,7 @@ from quiesce.errors import (
 from quiesce.records import RID, Float, Long, create
 from quiesce.sql.link_cache import LinkCache
 from quiesce.sql.parser import parse_statement
-from quiesce.sql.planner import CountRecords, IndexLookup, ReadRecords, ScanClass, explain_plan, plan_query
+from quiesce.sql.planner import CountRecords, ReadRecords, plan_query
 from quiesce.sql.queries import MemoryLimits, QueryExecutor
 from quiesce.sql.rows import SizeMeter
 from tests.unit.quiesce.sql.memory_database import MemoryDatabase, MemoryView
@@ -165,31 +165,13 @@ def test_row_whose_links_exceed_the_cache_is_refused() -> None:
         links.compute_with_links(lambda: (links.get(first), links.get(second), links.get(RID(6, 2))))
 
 
-def test_planner_uses_a_matching_index(people: MemoryDatabase) -> None:
-    catalog = people.catalog()
-
+def test_planner_reads_counts_and_ids_without_a_scan(people: MemoryDatabase) -> None:
     def source(text: str) -> Any:
-        return plan_query(parse_statement(text), catalog).source  # type: ignore[arg-type]
+        return plan_query(parse_statement(text), people.catalog()).source  # type: ignore[arg-type]
 
-    assert isinstance(source("select from Person where name = 'Ada' and age > 3"), IndexLookup)
-    assert source("select from Person where team = 'x' and age in [7, 50]").keys == ((7, "x"), (50, "x"))
-    assert isinstance(source("select from Boss where name = 'Eve'"), IndexLookup)
-    # A value that would have to be converted, half a key, another operator, and a choice: the index would not find all.
-    for where in ("name = 5", "age = 7", "name > 'A'", "name = 'Ada' or age = 7", "name = null", "not name = 'Ada'"):
-        assert isinstance(source(f"select from Person where {where}"), ScanClass), where
-    # An index by which capitals are others would not find all that the property calls equal.
-    people.run("create index exact on Person (nick collate default) notunique")
-    assert isinstance(
-        plan_query(parse_statement("select from Person where nick = 'ada'"), people.catalog()).source, ScanClass
-    )  # type: ignore[arg-type]
-    people.run("create index any on Person (nick) notunique")
-    assert isinstance(
-        plan_query(parse_statement("select from Person where nick = 'ada'"), people.catalog()).source, IndexLookup
-    )  # type: ignore[arg-type]
     assert source("select count(*) from Person") == CountRecords((6, 7), "count(*)")
-    assert isinstance(source("select from Person where @rid = #6:0"), ReadRecords)
-    lines = explain_plan(plan_query(parse_statement("select from Person where name = 'Ada'"), catalog), sort_rows=10)  # type: ignore[arg-type]
-    assert lines[0] == "+ FETCH FROM INDEX Person.name"
+    for where in ("@rid = #6:0", "#6:0 = @rid", "age > 1 and @rid in [#6:0, #6:1]"):
+        assert isinstance(source(f"select from Person where {where}"), ReadRecords)
 
 
 def test_index_lookup_and_scan_return_the_same_rows(people: MemoryDatabase) -> None:

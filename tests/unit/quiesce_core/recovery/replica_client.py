@@ -14,7 +14,7 @@ from typing import Any
 from nodes.service.requests import raise_on_failure
 from nodes.service.validation import validate_and_encode_write
 from quiesce.client.results import GetResult, LookupResult
-from quiesce.errors import CheckFailed
+from quiesce.errors import CheckFailed, IndexNotBuilt
 from quiesce.limits import GET_IDS
 from quiesce.records import RID, Record, encode_key
 from quiesce.sql.catalog import Catalog
@@ -167,6 +167,9 @@ class Site:
 
     def look_up(self, *_: object) -> None:
         return None
+
+    def read_ranges(self, index: str, *_: object, **__: object) -> None:
+        raise IndexNotBuilt(index=index, detail="it has no ranges")
 
     def write_records(self, writes: Sequence[RecordWrite], statement_id: int) -> Sequence[tuple[RID, int]]:
         return send_record_writes(lambda operations: self.write(operations, statement_id), writes, self.catalog)

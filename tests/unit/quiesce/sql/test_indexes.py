@@ -1,0 +1,263 @@
+"""Indexes answer queries with few reads, and never change an answer.
+
+`EXHAUSTIVE=1` generates a hundred times as many statements. `SEED=7` gives others.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from datetime import UTC, date, datetime
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from nodes.service.validation import validate_ranges_request
+from quiesce.client import statements as client_statements
+from quiesce.errors import (
+    AnswerTooLarge,
+    BatchTooLarge,
+    InvalidDocument,
+    InvalidRequest,
+    StatementNotSupported,
+    UnfitValue,
+)
+from quiesce.records import RID, Float, encode_document
+from quiesce.sql import index_reads
+from quiesce.sql.database_access import DatabaseAccess
+from quiesce.sql.execution import run_command, run_query
+from quiesce.sql.parameters import Parameters
+from quiesce.sql.parser import parse_statement
+from quiesce.sql.scripts import build_plan_row
+from quiesce.sql.times import TIME_ZONE_SECTION
+from quiesce.sql.transactions import StagedTransaction
+from quiesce.v1.database_pb2 import IndexDefinition, IndexField, PreserveSection, SchemaChange
+from quiesce.v1.record_pb2 import IndexRange, ReadRangesRequest
+from tests.interop.index_generator import IndexQueryGenerator
+from tests.interop.sql_generator import INDEXES, SCHEMA
+from tests.sampling import EXHAUSTIVE
+from tests.unit.nodes.state import entries
+from tests.unit.quiesce.sql.store_database import NAME, StoreDatabase
+
+FIRST_SEED = int(os.environ.get("SEED") or 0)
+SEEDS = range(FIRST_SEED, FIRST_SEED + (40 if EXHAUSTIVE else 2))
+QUERY_COUNT = 400 if EXHAUSTIVE else 80
+# Values that SQL would convert, but that other clients may store in these properties.
+UNCONVERTED_VALUES: dict[str, list[Any]] = {
+    "f": [0.1, 0.1000000001, 1, 19.99],
+    "d": [Float(0.1), 0.1000000001, 0.1, 1, 12, 16777217],
+    "m": [0.1, Float(19.99), 1],
+    "t": [1577941200000, 5, date(2020, 1, 2)],
+    "day": [date(2020, 1, 2), date(2020, 1, 1), datetime(2020, 1, 2, 5, tzinfo=UTC)],
+    "l": [16777217, 16777216, datetime(2020, 1, 2, 5, tzinfo=UTC)],
+    "s": ["\uffff", "😀", "😀b", "a\0"],
+    "ci": ["ẞ", "SS", "st"],
+    "lk": ["#6:1", "#6:10"],
+}
+
+
+def run_or_refuse(database: DatabaseAccess, text: str, *values: Any) -> str | None:
+    try:
+        return repr([dict(row) for row in run_query(database, parse_statement(text, parameters=Parameters(values)))])
+    except (StatementNotSupported, UnfitValue):
+        return None
+
+
+def load_generated_records(database: StoreDatabase, seed: int) -> IndexQueryGenerator:
+    """Even seeds have indexes with nulls, in UTC. Odd seeds have some indexes without nulls, and another time zone."""
+    random = Random(seed)
+    generator = IndexQueryGenerator(random, [RID(6, position) for position in (0, 1, 2, 9, 10)])
+    database.run(*SCHEMA)
+    if seed % 2:
+        zone = random.choice((b'"Asia/Tokyo"', b'"America/Denver"'))
+        database.alter_schema([SchemaChange(preserve=PreserveSection(section=TIME_ZONE_SECTION, json=zone))])
+    without_nulls = ' METADATA {"ignoreNullValues": true}'
+    database.run(*(text + without_nulls * (seed % 2 * random.randrange(2)) for text in INDEXES))
+    for k in random.sample(range(24), 24):
+        with suppress(UnfitValue, InvalidDocument):
+            database.run(f"CREATE VERTEX {random.choice('TTU')} SET k = {k}, {generator.assignments()}")
+    for k in range(24, 34):
+        fields = {name: random.choice(values) for name, values in UNCONVERTED_VALUES.items()}
+        database.apply(entries.write(entries.create_in(6, encode_document({"@class": "T", "k": k, **fields}))))
+    return generator
+
+
+@pytest.fixture
+def database(tmp_path: Path) -> Iterator[StoreDatabase]:
+    database = StoreDatabase(tmp_path)
+    with closing(database.replica.state):
+        yield database
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_generated_statements_give_equal_rows_with_and_without_indexes(
+    database: StoreDatabase, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    generator, random = load_generated_records(database, seed), Random(seed)
+    monkeypatch.setattr(client_statements, "INDEX_RANGES", 2)
+    monkeypatch.setattr(client_statements, "INDEX_PAGE_ENTRIES", 5)
+    monkeypatch.setattr(index_reads, "_FIRST_PAGE_ENTRIES", 4)
+    monkeypatch.setattr(index_reads, "_MAX_CANDIDATES_TO_SORT", 8)
+    monkeypatch.setattr(index_reads, "INDEX_CANDIDATES", 30)
+
+    def compare_queries(plain: DatabaseAccess, indexed: DatabaseAccess, count: int) -> None:
+        for _ in range(count):
+            text = generator.index_query(has_ties=True)
+            database.uses_indexes, database.can_read_ranges = False, random.random() < 0.95
+            expected = run_or_refuse(plain, text)
+            database.uses_indexes = True
+            # An index may skip the record whose value makes a scan fail.
+            assert expected is None or run_or_refuse(indexed, text) == expected, text
+
+    compare_queries(database, database, QUERY_COUNT)
+    assert database.reads["ReadRanges"] > QUERY_COUNT / 3
+
+    # Two transactions make the same changes, also of the keys that they are reading.
+    database.uses_indexes, database.can_read_ranges = False, True
+    with closing(StagedTransaction(database)) as plain:
+        database.uses_indexes = True
+        with closing(StagedTransaction(database)) as indexed:
+            for k in range(40, 40 + QUERY_COUNT // 16):
+                condition, assignments = generator.index_condition(), generator.assignments()
+                text = random.choice(
+                    (
+                        f"CREATE VERTEX T SET k = {k}, {assignments}",
+                        f"UPDATE T SET {assignments} WHERE {condition} LIMIT 3",
+                        f"UPDATE T SET i = i + 1, k = k + 100, t = day WHERE {condition}",
+                        f"DELETE FROM T WHERE {condition} LIMIT 1 UNSAFE",
+                    )
+                )
+                with suppress(StatementNotSupported, UnfitValue), plain.savepoint():
+                    expected = run_command(plain, parse_statement(text)).count
+                    assert run_command(indexed, parse_statement(text)).count == expected, text
+                compare_queries(plain, indexed, 4)
+
+
+def test_values_at_the_edges_of_the_rules_give_equal_rows(database: StoreDatabase) -> None:
+    """Each case needs one rule for wide ranges, which generated queries seldom meet."""
+    database.run("CREATE CLASS T", *(f"CREATE PROPERTY T.{name}" for name in ("d DOUBLE", "l LONG", "t DATETIME")))
+    database.run("CREATE PROPERTY T.s STRING", "CREATE PROPERTY T.tags EMBEDDEDLIST STRING")
+    database.run(*(f"CREATE INDEX T.{name} NOTUNIQUE" for name in ("d", "l", "t", "s", "tags")))
+    database.alter_schema([SchemaChange(preserve=PreserveSection(section=TIME_ZONE_SECTION, json=b'"Asia/Tokyo"'))])
+    for fields in (
+        {"d": Float(0.1), "l": 16777217, "t": date(2020, 1, 2), "s": "😀", "tags": [None]},
+        {"d": 0.1000000001, "l": 1, "t": 1 << 41, "s": "05"},
+        {"d": 1, "l": (1 << 63) - 1, "t": datetime(2020, 1, 5, tzinfo=UTC), "s": "\uffff"},
+    ):
+        database.apply(entries.write(entries.create_in(6, encode_document({"@class": "T", **fields}))))
+    for clause, *values in (
+        ["ORDER BY d LIMIT 1"], ["ORDER BY t LIMIT 1"], ["WHERE d BETWEEN 1.5 AND 2"], ["WHERE l BETWEEN 1.5 AND 2"],
+        ["WHERE l = 16777216f"], ["WHERE l < ?", 1 << 70], ["WHERE l > ?", -1 << 70], ["WHERE t = '2020-01-02'"],
+        ["WHERE s < '\uffff'"], ["WHERE 5 = s"], ["WHERE tags CONTAINS null"], ["WHERE d < ?", float("nan")],
+        ["WHERE s < ?", "z" * 20_000], ["WHERE s > ?", "\ud800"],
+    ):  # fmt: skip
+        answers = []
+        for database.uses_indexes in (False, True):
+            answers.append(run_or_refuse(database, f"SELECT FROM T {clause}", *values))
+        assert answers[0] == answers[1], clause
+        assert answers[0] not in (None, "[]"), clause
+
+
+@pytest.fixture(scope="module")
+def people(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StoreDatabase]:
+    database = StoreDatabase(tmp_path_factory.mktemp("people"))
+    properties = ("id INTEGER", "a INTEGER", "b INTEGER", "t DATETIME", "name STRING", "rank INTEGER", "new INTEGER")
+    database.run("CREATE CLASS P", *(f"CREATE PROPERTY P.{declaration}" for declaration in properties))
+    database.run(*(f"CREATE INDEX P.{name} UNIQUE" for name in ("id", "t", "name")))
+    database.run(
+        "CREATE INDEX ab ON P (a, b) NOTUNIQUE", 'CREATE INDEX P.rank UNIQUE METADATA {"ignoreNullValues": true}'
+    )
+    fields = (
+        {"id": n, "a": n % 100, "b": n // 100, "t": datetime.fromtimestamp(n, UTC), "name": f"p{n:03}", "rank": n}
+        for n in range(600)
+    )
+    database.apply(entries.write(*(entries.create_in(6, encode_document({"@class": "P", **one})) for one in fields)))
+    unbuilt = IndexDefinition(name="P.new", type="NOTUNIQUE", class_name="P", fields=[IndexField(name="new")])
+    database.apply(entries.alter_in_steps(SchemaChange(create_index=unbuilt)))
+    with closing(database.replica.state):
+        yield database
+
+
+def explain(database: StoreDatabase, clauses: str) -> str:
+    select: Any = parse_statement(f"SELECT FROM P {clauses}")
+    with database.open_view() as view:
+        return str(build_plan_row(select, view.catalog)["executionPlanAsString"])
+
+
+@pytest.mark.parametrize(
+    ("clauses", "ids", "record_count", "plan"),
+    [
+        ("WHERE id > 597", [598, 599], 2, "P.id\n  1 range of id"),
+        ("WHERE id BETWEEN -1 AND 1", [0, 1], 2, "P.id\n  1 range of id"),
+        ("WHERE a = 7", range(7, 600, 100), 6, "ab\n  1 range of a\n"),
+        ("WHERE a IN [7, 8] AND b > 4", [507, 508], 2, "ab\n  2 ranges of a, b"),
+        ("WHERE id = 7 OR id = 1", [1, 7], 2, "P.id\n  2 keys of id"),
+        ("WHERE id = 7 OR name >= 'p599'", [7, 599], 2, "+ AND FETCH FROM INDEX P.name"),
+        ("WHERE id IN (SELECT b FROM P WHERE a = 1)", range(6), 12, "P.id\n  keys of id"),
+        ("WHERE t < '1970-01-01 00:00:02'", [0, 1], 2, "P.t\n  1 range of t"),
+        ("WHERE t > sysdate() - 1000", [], 0, "P.t\n  1 range of t"),
+        ("ORDER BY t LIMIT 2", [0, 1], 3, "P.t\n  all keys, ascending"),
+        ("ORDER BY rank DESC LIMIT 2", [599, 598], 3, "P.rank\n  1 range of rank, descending"),
+        ("WHERE a = 7 ORDER BY b DESC SKIP 1 LIMIT 1", [407], 3, "ab\n  1 range of a, descending"),
+        ("WHERE a = 7 ORDER BY id DESC LIMIT 1", [507], 6, "MANY RECORDS, FETCH FROM INDEX P.id"),
+    ],
+)
+def test_an_index_reads_only_the_records_that_a_query_needs(
+    people: StoreDatabase, clauses: str, ids: list[int], record_count: int, plan: str
+) -> None:
+    people.reads.clear()
+    assert [row["id"] for row in people.query(f"SELECT id FROM P {clauses}")] == list(ids)
+    assert (people.reads["Scan"], people.reads["records"]) == (0, record_count)
+    assert plan in explain(people, clauses)
+
+
+def test_a_wide_range_with_a_limit_stops_like_a_scan(people: StoreDatabase) -> None:
+    people.reads.clear()
+    assert people.query("SELECT id FROM P WHERE id > 5 LIMIT 1") == [{"id": 6}]
+    assert (people.reads["ReadRanges"], people.reads["Get"]) == (1, 0)
+
+
+@pytest.mark.parametrize(
+    ("clauses", "reason"),
+    [
+        ("ORDER BY name LIMIT 1", "P.name is not used: its keys sort by code point"),
+        ("ORDER BY id", "P.id is not used: its order is used only"),
+        ("ORDER BY rank LIMIT 1", "P.rank is not used: it omits records whose rank is null"),
+        ("WHERE b = 1", "ab is not used: the condition does not limit its first field, a,"),
+        ("WHERE id = 1 OR other = 2", "P.id is not used: no index answers `other = 2`"),
+        ("WHERE id = 'one'", "P.id is not used: `one` is not a key of type INTEGER"),
+        ("WHERE id = a", "P.id is not used: the value may differ"),
+        ("WHERE new = 1", "P.new is not used: it is still being built"),
+    ],
+)
+def test_explain_says_why_a_query_scans(people: StoreDatabase, clauses: str, reason: str) -> None:
+    plan = explain(people, clauses)
+    assert plan.startswith("+ FETCH FROM CLASS P\n")
+    assert reason in plan
+
+
+def test_a_node_without_ranges_is_scanned_but_still_looks_up_keys(
+    people: StoreDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(people, "can_read_ranges", False)
+    people.reads.clear()
+    for condition in ("id = 599", "id > 598"):
+        assert people.query(f"SELECT id FROM P WHERE {condition}") == [{"id": 599}]
+    assert [people.reads[method] for method in ("Lookup", "Scan", "ReadRanges")] == [1, 1, 0]
+
+
+def test_a_request_for_ranges_is_bounded(people: StoreDatabase) -> None:
+    everything = IndexRange(end=b"\xff")
+    request = ReadRangesRequest(database=NAME, index_name="ab", ranges=[everything], descending=True)
+    with people.replica.state.store.open_view() as view:
+        page = view.read_ranges(request, 2_000)
+        assert page.continue_after
+        assert 0 < page.ByteSize() <= 2_000
+        with pytest.raises(AnswerTooLarge):
+            view.read_ranges(request, 100)
+    for count, error in ((2, InvalidRequest), (1_001, BatchTooLarge)):
+        with pytest.raises(error):
+            validate_ranges_request(ReadRangesRequest(database=NAME, index_name="ab", ranges=[everything] * count))
