@@ -120,7 +120,7 @@ class ClassReader:
             raise _IndexUnsuitable from None
 
     def _count_affordable_entries(self) -> int:
-        """Return after how many entries a scan is cheaper. The index of a super-class may be far larger than a class."""
+        """Return after how many entries a scan is cheaper. The index of a super-class may be far larger."""
         return 2 * self._view.catalog.count_records(list(self._cluster_ids)) + _BATCH_RECORDS
 
     # --- records by a condition

@@ -3,48 +3,24 @@
 from __future__ import annotations
 
 import base64
-import contextlib
 import http.client
 import json
 import os
 import re
-import subprocess
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import pytest
 
 from tests.interop.http_requests import DIFFERENT, SAME, SQL, render_page
+from tests.interop.http_servers import run_orientdb_server, run_web_server
 from tests.interop.jars import EngineUnavailable, fetch_jars
 from tests.paths import ROOT, skip_for_missing_tool
-from tests.scenarios.cluster import Cluster, free_ports
-from tests.scenarios.daemon import Daemon, until
+from tests.scenarios.cluster import Cluster
 
 pytestmark = pytest.mark.interop
-PASSWORD = "correct horse"  # noqa: S105
 PAGE = ROOT / "docs" / "http.md"
 
-_CONFIGURATION = """<?xml version="1.0" encoding="UTF-8" standalone="yes"?>
-<orient-server>
-  <handlers/>
-  <network>
-    <protocols>
-      <protocol name="http"
-        implementation="com.orientechnologies.orient.server.network.protocol.http.ONetworkProtocolHttpDb"/>
-    </protocols>
-    <listeners>
-      <listener ip-address="127.0.0.1" port-range="{port}" protocol="http">
-        <commands/>
-        <parameters><parameter name="network.http.jsonResponseError" value="true"/></parameters>
-      </listener>
-    </listeners>
-  </network>
-  <storages/>
-  <users/>
-  <properties><entry name="server.database.path" value="{databases}"/></properties>
-</orient-server>
-"""
-_START_S = 90
 _RID = re.compile(r'"#(\d+:\d+)"')
 _RUN = ("dbStats", "executionPlan", "elapsedMs")
 
@@ -120,48 +96,20 @@ def resolve_record_names(port: int, text: Any) -> Any:
 @pytest.fixture(scope="module")
 def orientdb(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
     """OrientDB's server, by its port."""
-    directory = tmp_path_factory.mktemp("server")
     try:
-        found = fetch_jars()
+        fetch_jars()
     except EngineUnavailable as error:
         skip_for_missing_tool(str(error))
-    (port,) = free_ports(1)
-    configuration = directory / "server.xml"
-    configuration.write_text(_CONFIGURATION.format(port=port, databases=directory / "databases"))
-    command = [found.java, "-Xmx512m", f"-Dorientdb.config.file={configuration}", f"-DORIENTDB_HOME={directory}"]
-    environment = os.environ | {"ORIENTDB_ROOT_PASSWORD": PASSWORD}
-    with (directory / "log").open("wb") as log:
-        server = subprocess.Popen(
-            [*command, "-cp", found.class_path, "com.orientechnologies.orient.server.OServerMain"],
-            stdout=log, stderr=log, env=environment, cwd=directory,
-        )  # fmt: skip
-    try:
-        until(lambda: is_responding(port), _START_S, f"OrientDB's server listens: {directory / 'log'}")
+    with run_orientdb_server(tmp_path_factory.mktemp("server")) as (port, _):
         yield port
-    finally:
-        server.kill()
-        server.wait()
 
 
 @pytest.fixture(scope="module")
 def quiesce(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
     """`quiesce web`, by its port. Its cluster has no TLS and no users, so it accepts every password."""
     directory = tmp_path_factory.mktemp("cluster")
-    with Cluster(directory, size=1) as cluster:
-        (port,) = free_ports(1)
-        web = Daemon(["web", "--cluster", cluster.addresses, "--listen", f"127.0.0.1:{port}"], directory / "web.log")
-        web.start()
-        try:
-            until(lambda: is_responding(port), _START_S, "`quiesce web` listens")
-            yield port
-        finally:
-            web.stop()
-
-
-def is_responding(port: int) -> bool:
-    with contextlib.suppress(OSError):
-        return send_request(port, "GET", "/ping").status == 200
-    return False
+    with Cluster(directory, size=1) as cluster, run_web_server(cluster, directory) as (port, _):
+        yield port
 
 
 @pytest.mark.timeout(300)

@@ -1,4 +1,4 @@
-"""A database in a real store, which SQL reads through the client's own view. Only the network and the log are missing."""
+"""A database in a real store, which SQL reads through the client's own view. It lacks only network and log."""
 
 from __future__ import annotations
 
