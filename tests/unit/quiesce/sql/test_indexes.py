@@ -70,7 +70,7 @@ def load_generated_records(database: StoreDatabase, seed: int) -> IndexQueryGene
     """Even seeds have indexes with nulls, in UTC. Odd seeds have some indexes without nulls, and another time zone."""
     random = Random(seed)
     generator = IndexQueryGenerator(random, [RID(6, position) for position in (0, 1, 2, 9, 10)])
-    database.run(*SCHEMA)
+    database.run(*(statement.partition(" CLUSTERS")[0] for statement in SCHEMA))
     if seed % 2:
         zone = random.choice((b'"Asia/Tokyo"', b'"America/Denver"'))
         database.alter_schema([SchemaChange(preserve=PreserveSection(section=TIME_ZONE_SECTION, json=zone))])
