@@ -191,7 +191,7 @@ class _IndexChooser:
     def _match_order(
         self, index: IndexDefinition, where: Expression | None, order_by: Sequence[Ordering]
     ) -> IndexOrder | None:
-        fields = [Field(index_field.name) for index_field in index.fields]
+        fields: list[Expression] = [Field(index_field.name) for index_field in index.fields]
         if order_by[0].expression not in fields:
             return None
         first, descending = fields.index(order_by[0].expression), order_by[0].descending
@@ -289,7 +289,7 @@ def explain_class_source(
     choice = choose_indexes(class_name, where, order_by if can_stop_early else (), catalog, None)
     condition_parts = [] if where is None else list(walk_expression(where))
     has_subquery = any(isinstance(part, Subquery) for part in condition_parts)
-    lines = []
+    lines: list[str] = []
     for index_ranges in choice.filters:
         lines += _explain_ranges(index_ranges, "+ AND" if lines else "+", has_subquery=has_subquery)
     if choice.order is not None:

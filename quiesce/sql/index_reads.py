@@ -25,10 +25,11 @@ RowFilter: TypeAlias = Callable[[list[Row]], list[Row]]
 # A node reads a page of this size without a thread.
 _FIRST_PAGE_ENTRIES = 256
 _BATCH_RECORDS = 1_000
-# With more entries than this, an index for the order of a query is preferred to an index for its condition.
+# With more entries than this, an index for the order of a query is preferred to an index for its condition. With more
+# ties than this, a scan is preferred, because it keeps only the best rows.
 _MAX_CANDIDATES_TO_SORT = 10_000
-# The rows that are kept to find the first ones in an order. A scan needs less memory if there are many ties.
-_MAX_ORDERED_BYTES = 64 << 20
+# The records that are kept to put them into the order of a scan.
+_MAX_BUFFERED_BYTES = 16 << 20
 
 
 class _IndexUnsuitable(Exception):
@@ -134,7 +135,7 @@ class ClassReader:
             with suppress(_IndexUnsuitable, AnswerTooLarge):
                 records = self._look_up_keys(source) if source.has_whole_keys else self._read_only_page(source)
             size_bytes += sum(len(record.body) for record in records or ())
-            if records is None or size_bytes > _MAX_ORDERED_BYTES:
+            if records is None or size_bytes > _MAX_BUFFERED_BYTES:
                 return None
             records_by_rid.update((record.rid, record) for record in records)
         return records_by_rid.values()
@@ -206,7 +207,11 @@ class ClassReader:
                 missing_count -= key != UNORDERED_KEY
                 if missing_count == 0 and ties is None:
                     ties = _build_tie_range(order, key)
-            if len(rows) > INDEX_CANDIDATES or size_bytes > _MAX_ORDERED_BYTES:
+            if (
+                -missing_count > _MAX_CANDIDATES_TO_SORT
+                or len(rows) > INDEX_CANDIDATES
+                or size_bytes > _MAX_BUFFERED_BYTES
+            ):
                 raise _IndexUnsuitable
         if ties is None and order.omits_last_rows:
             raise _IndexUnsuitable

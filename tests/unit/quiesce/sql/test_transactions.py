@@ -270,7 +270,8 @@ def test_batches_of_delete_vertex_do_not_scan_again(bank: FailingDatabase, monke
     """The view of a transaction runs one scan at a time, so a second scan would wait for the statement's own."""
     monkeypatch.setattr(changes, "BATCH_RECORDS", 1)
     with mock.patch.object(MemoryView, "scan", autospec=True, side_effect=MemoryView.scan) as scan:
-        assert run(bank, "begin; delete vertex Account where name in (select name from Account); commit").count == 2
+        script = "begin; delete vertex Account where name.trim() in (select name from Account); commit"
+        assert run(bank, script).count == 2
     assert scan.call_count == 2
 
 
