@@ -175,7 +175,7 @@ class KeyField:
     case_insensitive: bool = False
 
 
-class KeyRange(NamedTuple):
+class KeyInterval(NamedTuple):
     """The keys from `begin` up to, but not including, `end`."""
 
     begin: bytes

@@ -29,7 +29,7 @@ from quiesce.errors import (
     ServerOverloaded,
     ViewClosed,
 )
-from quiesce.indexing import KeyRange
+from quiesce.indexing import KeyInterval
 from quiesce.limits import INDEX_PAGE_ENTRIES, INDEX_RANGES, MESSAGE_BYTES
 from quiesce.records import RID, Record, arguments, encode_key
 from quiesce.sql.catalog import Catalog
@@ -361,7 +361,7 @@ class ClientView:
         return list({record.rid: record for record in records}.values())
 
     def read_ranges(
-        self, index: str, ranges: Sequence[KeyRange], *, descending: bool = False, first_records: int = 0
+        self, index: str, ranges: Sequence[KeyInterval], *, descending: bool = False, first_records: int = 0
     ) -> Iterator[IndexPage]:
         """Yield pages as described in DatabaseView.read_ranges."""
         if not self._view.can_read_ranges:
@@ -410,7 +410,7 @@ class ClientView:
             self._loop.start(responses.aclose())
 
 
-def _group_ranges(ranges: Sequence[KeyRange]) -> list[list[record_pb2.IndexRange]]:
+def _group_ranges(ranges: Sequence[KeyInterval]) -> list[list[record_pb2.IndexRange]]:
     """Split ranges into at least one group. Each fits into a request."""
     groups: list[list[record_pb2.IndexRange]] = [[]]
     size_bytes = 0

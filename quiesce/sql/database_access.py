@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager
 from typing import Any, NamedTuple, Protocol
 
 from quiesce.errors import InvalidDocument, QuiesceError
-from quiesce.indexing import InvalidKeyValue, KeyField, KeyRange, decode_key
+from quiesce.indexing import InvalidKeyValue, KeyField, KeyInterval, decode_key
 from quiesce.records import RID, Long, Record
 from quiesce.records.encoding import EPOCH, MILLISECOND
 from quiesce.sql.catalog import Catalog
@@ -52,7 +52,7 @@ class DatabaseView(Protocol):
         """Return the records of some keys without duplicates, or None if a key has too many records."""
 
     def read_ranges(
-        self, index: str, ranges: Sequence[KeyRange], *, descending: bool = False, first_records: int = 0
+        self, index: str, ranges: Sequence[KeyInterval], *, descending: bool = False, first_records: int = 0
     ) -> Iterator[IndexPage]:
         """Yield the entries in ascending ranges of an index, in at least one page. Other reads may run in between.
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from itertools import takewhile
 from typing import NamedTuple
 
-from quiesce.indexing import MAX_KEY_BYTES, NULL, KeyRange
+from quiesce.indexing import MAX_KEY_BYTES, NULL, KeyInterval
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.evaluation import EvaluationContext
 from quiesce.sql.formatting import format_expression
@@ -47,7 +47,7 @@ class IndexRanges:
     """Ascending ranges of one index. `has_whole_keys`: each range is one value for all fields."""
 
     index: IndexDefinition
-    ranges: Sequence[KeyRange]
+    ranges: Sequence[KeyInterval]
     selectivity: Selectivity
     has_whole_keys: bool
 
@@ -228,7 +228,7 @@ class _IndexChooser:
             return "a link that is stored without its type sorts as a text"
         return find_type_problem(index_field, self._class_name, self._catalog)
 
-    def _build_columns(self, index: IndexDefinition, condition: Expression | None) -> list[list[KeyRange] | None]:
+    def _build_columns(self, index: IndexDefinition, condition: Expression | None) -> list[list[KeyInterval] | None]:
         """Return the ranges of each field of an index. None: the condition allows any value."""
         self._builder.problems.clear()
         columns = [self._builder.build_ranges(condition, index_field) for index_field in index.fields]
@@ -236,7 +236,7 @@ class _IndexChooser:
             self.problems[index.name] = self._builder.problems[0]
         return columns
 
-    def _omits_records(self, index: IndexDefinition, columns: Sequence[list[KeyRange] | None]) -> bool:
+    def _omits_records(self, index: IndexDefinition, columns: Sequence[list[KeyInterval] | None]) -> bool:
         """Return whether a record that matches may have no entry."""
         for index_field, column in zip(index.fields, columns, strict=True):
             if column is None and index_field.by != IndexField.BY_VALUE:
@@ -247,13 +247,15 @@ class _IndexChooser:
                 return True
         return False
 
-    def _combine_columns(self, index: IndexDefinition, columns: Sequence[list[KeyRange] | None]) -> IndexRanges | None:
+    def _combine_columns(
+        self, index: IndexDefinition, columns: Sequence[list[KeyInterval] | None]
+    ) -> IndexRanges | None:
         """Return ranges of whole keys: the values of the first fields, followed by the ranges of one more field."""
         ranges, equal_fields, bounds = [build_prefix_range(b"")], 0, 0
         for column in (column or [] for column in takewhile(lambda column: column is not None, columns)):
             if equal_fields and _are_too_many_to_combine(ranges, column):
                 break
-            ranges = [KeyRange(prefix + begin, prefix + end) for prefix, _ in ranges for begin, end in column]
+            ranges = [KeyInterval(prefix + begin, prefix + end) for prefix, _ in ranges for begin, end in column]
             if not all(map(is_single_value, column)):
                 bounds = (column[0].begin > ALL_VALUES.begin) + (column[-1].end < ALL_VALUES.end)
                 break
@@ -266,7 +268,7 @@ class _IndexChooser:
         return IndexRanges(index, ranges, Selectivity(has_few_records, equal_fields, bounds), has_whole_keys)
 
 
-def _are_too_many_to_combine(prefixes: Sequence[KeyRange], column: Sequence[KeyRange]) -> bool:
+def _are_too_many_to_combine(prefixes: Sequence[KeyInterval], column: Sequence[KeyInterval]) -> bool:
     size_bytes = len(column) * sum(len(end) for _, end in prefixes) + len(prefixes) * sum(len(end) for _, end in column)
     count = len(prefixes) * len(column)
     return count > max(_MAX_COMBINED_RANGES, len(prefixes), len(column)) or size_bytes > _MAX_COMBINED_BYTES

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import TypeAlias
 
 from quiesce.errors import AnswerTooLarge, IndexNotBuilt
-from quiesce.indexing import AFTER_PREFIX, KeyField, KeyRange, decode_key, encode_key
+from quiesce.indexing import AFTER_PREFIX, KeyField, KeyInterval, decode_key, encode_key
 from quiesce.limits import INDEX_CANDIDATES
 from quiesce.records import RID, Record
 from quiesce.records.types import MAX_CLUSTER_ID
@@ -188,7 +188,7 @@ class ClassReader:
         """Return the first `row_count` rows that match, and all that tie with the last of them."""
         rows: dict[RID, Row] = {}
         missing_count, size_bytes = self._row_count, 0
-        ties: KeyRange | None = None
+        ties: KeyInterval | None = None
         for page in self._read_pages(
             order.source,
             self._count_affordable_entries(),
@@ -218,7 +218,7 @@ class ClassReader:
         return rows
 
 
-def _build_tie_range(order: IndexOrder, key: bytes) -> KeyRange:
+def _build_tie_range(order: IndexOrder, key: bytes) -> KeyInterval:
     """Return the keys of the records that ORDER BY may put on either side of the record with this key."""
     fields = [KeyField(index_field.key_type) for index_field in order.source.index.fields[: order.field_count]]
     values, length = decode_key(fields, key)
@@ -227,7 +227,7 @@ def _build_tie_range(order: IndexOrder, key: bytes) -> KeyRange:
         with suppress(OverflowError):
             prefix = key[: decode_key(fields[:-1], key)[1]]
             low, high = (prefix + encode_key(fields[-1:], [bound]) for bound in widen_number(values[-1]))
-            return KeyRange(low, high + AFTER_PREFIX)
+            return KeyInterval(low, high + AFTER_PREFIX)
     return build_prefix_range(key[:length])
 
 

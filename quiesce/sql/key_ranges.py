@@ -20,7 +20,7 @@ from quiesce.indexing import (
     VALUE,
     InvalidKeyValue,
     KeyField,
-    KeyRange,
+    KeyInterval,
     encode_key,
 )
 from quiesce.sql.catalog import Catalog
@@ -60,7 +60,7 @@ from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import IndexField
 
 FRACTION_KEY_TYPES = frozenset((*FLOATS, "DECIMAL"))
-ALL_VALUES = KeyRange(VALUE, b"\x03")
+ALL_VALUES = KeyInterval(VALUE, b"\x03")
 # A value of each group of types has the same order and equality under each key type of its group.
 _TYPE_GROUPS: dict[str, Sequence[ValueType]] = {
     value_type: group
@@ -108,37 +108,37 @@ class _Bounds(NamedTuple):
     from `above_begin`. Values with one of the `exceptions` as their key may compare in any way.
     """
 
-    equal: KeyRange
+    equal: KeyInterval
     below_end: bytes
     above_begin: bytes
-    exceptions: Sequence[KeyRange] = ()
+    exceptions: Sequence[KeyInterval] = ()
 
 
-def build_prefix_range(prefix: bytes) -> KeyRange:
+def build_prefix_range(prefix: bytes) -> KeyInterval:
     """Return the range of all keys that begin with some complete fields."""
-    return KeyRange(prefix, prefix + AFTER_PREFIX)
+    return KeyInterval(prefix, prefix + AFTER_PREFIX)
 
 
-def is_single_value(key_range: KeyRange) -> bool:
+def is_single_value(key_range: KeyInterval) -> bool:
     """Return whether all keys of a range have the same value."""
     return key_range.end == key_range.begin + AFTER_PREFIX
 
 
-def merge_ranges(ranges: Iterable[KeyRange]) -> list[KeyRange]:
+def merge_ranges(ranges: Iterable[KeyInterval]) -> list[KeyInterval]:
     """Return the union of ranges: ascending, without overlaps and empty ranges."""
-    merged: list[KeyRange] = []
+    merged: list[KeyInterval] = []
     for key_range in sorted(ranges):
         if merged and key_range.begin < merged[-1].end:
-            merged[-1] = KeyRange(merged[-1].begin, max(merged[-1].end, key_range.end))
+            merged[-1] = KeyInterval(merged[-1].begin, max(merged[-1].end, key_range.end))
         elif key_range.begin < key_range.end:
             merged.append(key_range)
     return merged
 
 
-def _intersect_ranges(left: Sequence[KeyRange], right: Sequence[KeyRange]) -> list[KeyRange]:
+def _intersect_ranges(left: Sequence[KeyInterval], right: Sequence[KeyInterval]) -> list[KeyInterval]:
     common, i, j = [], 0, 0
     while i < len(left) and j < len(right):
-        common.append(KeyRange(max(left[i].begin, right[j].begin), min(left[i].end, right[j].end)))
+        common.append(KeyInterval(max(left[i].begin, right[j].begin), min(left[i].end, right[j].end)))
         i, j = (i + 1, j) if left[i].end < right[j].end else (i, j + 1)
     return merge_ranges(common)
 
@@ -190,7 +190,7 @@ class KeyRangeBuilder:
         # Why conditions gave no ranges.
         self.problems: list[str] = []
 
-    def build_ranges(self, condition: Expression | None, index_field: IndexField) -> list[KeyRange] | None:
+    def build_ranges(self, condition: Expression | None, index_field: IndexField) -> list[KeyInterval] | None:
         """Return ascending ranges with a key of each record that matches. None: the condition allows any key."""
         match condition:
             case And(operands):
@@ -201,7 +201,7 @@ class KeyRangeBuilder:
                     common = _intersect_ranges(common or (), part)
                 return common
             case Or(operands):
-                union: list[KeyRange] = []
+                union: list[KeyInterval] = []
                 for operand in operands:
                     if (alternative := self.build_ranges(operand, index_field)) is None:
                         return None
@@ -214,7 +214,9 @@ class KeyRangeBuilder:
             return None
         return None if ranges is None else merge_ranges(ranges)
 
-    def _build_predicate_ranges(self, condition: Expression | None, index_field: IndexField) -> list[KeyRange] | None:
+    def _build_predicate_ranges(
+        self, condition: Expression | None, index_field: IndexField
+    ) -> list[KeyInterval] | None:
         name, by_value = index_field.name, index_field.by == IndexField.BY_VALUE
         match condition:
             case IsNull(Field(field), negated) if field == name and by_value:
@@ -241,7 +243,7 @@ class KeyRangeBuilder:
                 return self._build_comparison_ranges(index_field, _MIRRORED[operator], value)
         return None
 
-    def _build_comparison_ranges(self, index_field: IndexField, operator: Comparator, value: Any) -> list[KeyRange]:
+    def _build_comparison_ranges(self, index_field: IndexField, operator: Comparator, value: Any) -> list[KeyInterval]:
         needs_order = operator in _MIRRORED and operator is not Comparator.EQUAL
         self._check_field(index_field, needs_order=needs_order)
         if value is None and operator is not Comparator.EQUAL:
@@ -250,23 +252,23 @@ class KeyRangeBuilder:
             return self._build_equal_ranges(index_field, value)
         bounds = self._locate_constant(index_field, value, needs_order=True)
         key_range = {
-            Comparator.LESS: KeyRange(ALL_VALUES.begin, bounds.below_end),
-            Comparator.LESS_OR_EQUAL: KeyRange(ALL_VALUES.begin, bounds.equal.end),
-            Comparator.GREATER: KeyRange(bounds.above_begin, ALL_VALUES.end),
-            Comparator.GREATER_OR_EQUAL: KeyRange(bounds.equal.begin, ALL_VALUES.end),
+            Comparator.LESS: KeyInterval(ALL_VALUES.begin, bounds.below_end),
+            Comparator.LESS_OR_EQUAL: KeyInterval(ALL_VALUES.begin, bounds.equal.end),
+            Comparator.GREATER: KeyInterval(bounds.above_begin, ALL_VALUES.end),
+            Comparator.GREATER_OR_EQUAL: KeyInterval(bounds.equal.begin, ALL_VALUES.end),
         }[operator]
         return [key_range, *bounds.exceptions]
 
-    def _build_equal_ranges(self, index_field: IndexField, value: Any) -> list[KeyRange]:
+    def _build_equal_ranges(self, index_field: IndexField, value: Any) -> list[KeyInterval]:
         if value is None:
             return []
         bounds = self._locate_constant(index_field, value, needs_order=False)
         return [bounds.equal, *bounds.exceptions]
 
-    def _build_between_ranges(self, index_field: IndexField, low: Any, high: Any) -> list[KeyRange]:
+    def _build_between_ranges(self, index_field: IndexField, low: Any, high: Any) -> list[KeyInterval]:
         self._check_field(index_field, needs_order=True)
         first, last = (self._locate_constant(index_field, bound, needs_order=True) for bound in (low, high))
-        ranges = [KeyRange(first.equal.begin, last.equal.end), *first.exceptions, *last.exceptions]
+        ranges = [KeyInterval(first.equal.begin, last.equal.end), *first.exceptions, *last.exceptions]
         for bound in (low, high) if index_field.key_type in NUMBER_TYPES else ():
             # For a value that is an integer, BETWEEN drops the fraction of its bounds.
             if bound is not _UNKNOWN and get_type(bound) in FRACTION_KEY_TYPES:
@@ -343,7 +345,7 @@ def _build_exact_bounds(key: bytes) -> _Bounds:
 
 
 def _build_wide_bounds(begin: bytes, end: bytes) -> _Bounds:
-    return _Bounds(KeyRange(begin, end), end, begin)
+    return _Bounds(KeyInterval(begin, end), end, begin)
 
 
 def _encode_integer_bound(key_field: KeyField, number: int) -> bytes:

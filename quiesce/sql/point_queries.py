@@ -10,7 +10,7 @@ from collections.abc import Generator, Iterable, Iterator, Sequence
 from typing import Any, NoReturn
 
 from quiesce.errors import DatabaseImporting, IndexNotInSnapshot, QuiesceError, SnapshotReadOnly
-from quiesce.indexing import KeyRange
+from quiesce.indexing import KeyInterval
 from quiesce.records import RID, Record
 from quiesce.records.point_database import PageSummary, PointDatabase
 from quiesce.sql.catalog import Catalog
@@ -109,7 +109,7 @@ class PointView:
         """Raise IndexNotInSnapshot. The planner never chooses an index here."""
         self.scan_index(index)
 
-    def read_ranges(self, index: str, ranges: Sequence[KeyRange], **_: int) -> NoReturn:  # noqa: ARG002
+    def read_ranges(self, index: str, ranges: Sequence[KeyInterval], **_: int) -> NoReturn:  # noqa: ARG002
         """Raise IndexNotInSnapshot. The planner never chooses an index here."""
         self.scan_index(index)
 

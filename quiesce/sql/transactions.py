@@ -347,7 +347,7 @@ class _OverlayView:
         return [*(record for record in stored if not self._get_staged(record.rid)), *changed]
 
     def read_ranges(
-        self, index: str, ranges: Sequence[indexing.KeyRange], *, descending: bool = False, first_records: int = 0
+        self, index: str, ranges: Sequence[indexing.KeyInterval], *, descending: bool = False, first_records: int = 0
     ) -> Iterator[IndexPage]:
         staged_index = self._changes.get_or_build_index(self.catalog.get_index(index))
         plan = staged_index.plan
