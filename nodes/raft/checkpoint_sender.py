@@ -19,6 +19,7 @@ import structlog
 
 from nodes.raft.applier import CheckpointMetadata, StateMachine
 from nodes.raft.options import ConsensusOptions
+from nodes.raft.transfer_pacing import TransferPacer
 from nodes.raft.transport import call_peer, open_peer_call
 from quiesce.errors import DamagedStore, DiskFull, QuiesceError
 from quiesce.v1.peer_pb2 import PeerHello, ReceivedState, StateChunk, StateInstalled, StateOffer
@@ -49,6 +50,7 @@ class CheckpointSender:
     Args:
         hello: how this node introduces itself.
         get_address: returns where a node receives calls of other nodes. Raises ConnectionError if it is unknown.
+        on_delivered: called with a node that has got all files, and installs them now.
     """
 
     def __init__(
@@ -61,6 +63,7 @@ class CheckpointSender:
         options: ConsensusOptions,
         on_created: Callable[[CheckpointMetadata], None],
         on_removed: Callable[[int | None], None],
+        on_delivered: Callable[[int], None],
         on_sent: Callable[[int, bool], None],
     ) -> None:
         self._hello = hello
@@ -68,7 +71,9 @@ class CheckpointSender:
         self._options = options
         self._on_created = on_created
         self._on_removed = on_removed
+        self._on_delivered = on_delivered
         self._on_sent = on_sent
+        self.pacer = TransferPacer(options)
         self._directory = directory
         self._state = state
         # Shared by all transfers.
@@ -106,6 +111,18 @@ class CheckpointSender:
         for transfer in self._transfers.values():
             if transfer.checkpoint_index == index:
                 transfer.task.cancel()
+
+    async def release_checkpoint(self, checkpoint_id: str) -> bool:
+        """Free the old tables of a checkpoint, and return whether it exists. Its followers keep their files."""
+        for checkpoint in [*self._checkpoints.values(), self._superseded]:
+            if checkpoint is not None and checkpoint.checkpoint_id == checkpoint_id:
+                if checkpoint.active_transfers and checkpoint is not self._superseded:
+                    self._on_removed(checkpoint.index)
+                    self.supersede_checkpoint(checkpoint.index)
+                else:
+                    await self._remove_checkpoint(checkpoint)
+                return True
+        return False
 
     async def remove_checkpoint(self, checkpoint_id: str) -> None:
         """Remove a checkpoint, if it exists, and cancel its transfers. The followers then get a newer one."""
@@ -199,6 +216,8 @@ class CheckpointSender:
                 ReceivedState,
                 timeout_s=stall_s,
             )
+            missing_bytes = await asyncio.to_thread(count_missing_bytes, checkpoint.directory, received)
+            self.pacer.begin_attempt(peer_id, checkpoint.checkpoint_id, missing_bytes)
             async with open_peer_call(peer_id, address, PeerHello.METHOD_TRANSFER_STATE, self._hello) as call:
                 header = StateChunk.Header(
                     message=message, total_bytes=checkpoint.total_bytes, checkpoint_id=checkpoint.checkpoint_id
@@ -209,7 +228,13 @@ class CheckpointSender:
                     await asyncio.sleep(self._throttle.reserve_bytes(len(chunk.data)))
                     await call.send(chunk, timeout_s=stall_s)
                     sent_bytes += len(chunk.data)
-                await call.receive_response(StateInstalled, timeout_s=self._options.checkpoint_install_s)
+                    self.pacer.record_sent(peer_id, len(chunk.data))
+                self._on_delivered(peer_id)
+                self.pacer.extend_round(peer_id, self._options.checkpoint_install_s)
+                try:
+                    await call.receive_response(StateInstalled, timeout_s=self._options.checkpoint_install_s)
+                finally:
+                    self.pacer.extend_round(peer_id, stall_s)
         except (QuiesceError, OSError) as error:
             _log.warning("checkpoint not sent", to=peer_id, **checkpoint.log_fields, sent=sent_bytes, error=str(error))
             if isinstance(error, DiskFull):
@@ -217,6 +242,7 @@ class CheckpointSender:
                 await self._remove_checkpoint(checkpoint)
                 await asyncio.sleep(_PAUSE_AFTER_DISK_FULL_S)
             return False
+        self.pacer.record_installed(peer_id)
         _log.info("checkpoint sent", to=peer_id, **checkpoint.log_fields, sent=sent_bytes)
         return True
 
@@ -345,6 +371,13 @@ def compute_file_crc(path: Path, size_bytes: int) -> int:
             crc = zlib.crc32(data, crc)
             size_bytes -= len(data)
     return crc
+
+
+def count_missing_bytes(directory: Path, received: ReceivedState) -> int:
+    """Return how many bytes `read_missing_chunks` yields."""
+    complete_files = frozenset(received.files)
+    size_bytes = sum(path.stat().st_size for name, path in list_files(directory) if name not in complete_files)
+    return max(0, size_bytes - received.offset)
 
 
 def read_missing_chunks(directory: Path, chunk_bytes: int, received: ReceivedState) -> Iterator[StateChunk]:

@@ -41,13 +41,13 @@ from quiesce.errors import (
     QuiesceError,
     UnknownNode,
 )
-from quiesce.limits import MEBIBYTE, MESSAGE_BYTES
+from quiesce.limits import APPLY_DELAY_S, MEBIBYTE, MESSAGE_BYTES
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, NodeRole
 from quiesce.v1.peer_pb2 import Command, LogEntry, Membership, Outcome
 
 _log = structlog.get_logger(__name__)
 _PROPOSAL_ID_MODULUS = 1 << 64
-_RETRY_MS = 100
+_RETRY_MS, _PACED_RETRY_MS = 100, 500
 # An entry that is too large for a message would block every follower forever.
 _MAX_COMMAND_BYTES = MESSAGE_BYTES - 2 * MEBIBYTE
 _READ_CONTEXT = struct.Struct("<QQQ")
@@ -129,6 +129,7 @@ class Consensus:
             options=self._options,
             on_created=lambda metadata: self._post(lambda: self._node.on_checkpoint_created(metadata)),
             on_removed=lambda index: self._post(lambda: self._node.on_checkpoint_removed(index)),
+            on_delivered=lambda peer: self._post(lambda: self._node.on_checkpoint_delivered(peer)),
             on_sent=lambda peer, installed: self._post(lambda: self._node.on_checkpoint_sent(peer, installed)),
         )
         self._service = PeerService(
@@ -329,6 +330,26 @@ class Consensus:
         size = max(self._pending_bytes, self._enqueued_bytes - self._node.processed_bytes)
         if waiting >= self._options.waiting_proposals or (waiting and size >= self._options.waiting_bytes):
             raise Overloaded(node_id=self._node_id, detail=f"{waiting} proposals are waiting", retry_ms=_RETRY_MS)
+
+    async def pace_write(self, size_bytes: int, *, timeout_s: float) -> float:
+        """Delay a client's write while a state transfer needs that. Return the rest of `timeout_s`.
+
+        Raises:
+            Overloaded: the delay would be too long.
+        """
+        if not self.is_leader:
+            return timeout_s
+        delay_s = self._checkpoints.pacer.reserve_write(size_bytes, min(timeout_s / 2, APPLY_DELAY_S))
+        if delay_s is None:
+            detail = "it slows writes until another node has received the store"
+            raise Overloaded(node_id=self._node_id, detail=detail, retry_ms=_PACED_RETRY_MS)
+        if delay_s:
+            await asyncio.sleep(delay_s)
+        return timeout_s - delay_s
+
+    def get_write_limit(self) -> float:
+        """Return the bytes per second that `pace_write` lets pass. Infinity: all."""
+        return self._checkpoints.pacer.write_limit
 
     def _build_membership_event(self, proposal: Proposal, command: Command) -> Callable[[], None]:
         """Return the event that proposes a change of the members."""
@@ -534,6 +555,10 @@ class Consensus:
     async def remove_outgoing_checkpoint(self, checkpoint_id: str) -> None:
         """Remove a checkpoint that was made for other nodes, and cancel its transfers."""
         await self._checkpoints.remove_checkpoint(checkpoint_id)
+
+    async def release_outgoing_checkpoint(self, checkpoint_id: str) -> bool:
+        """Free the old tables of such a checkpoint, and return whether it exists. Its transfers continue."""
+        return await self._checkpoints.release_checkpoint(checkpoint_id)
 
     def get_supported_levels(self) -> Mapping[int, int]:
         """Return the highest level that each connected node supports, and this one. 0: the node does not report it."""

@@ -401,8 +401,8 @@ class LogRetention:
         self._options = options
         # The existing checkpoints, by index.
         self._checkpoints: set[int] = set()
-        # The index of the checkpoint that each follower is being sent. `_installed` has those that were installed,
-        # until the follower reports a log position at or after them.
+        # The index of the checkpoint that each follower is being sent. `_installed` has those that are being installed
+        # or were installed, until the follower reports a log position at or after them.
         self._sent: dict[int, int] = {}
         self._installed: dict[int, int] = {}
 
@@ -419,8 +419,8 @@ class LogRetention:
         self._sent[peer] = index
 
     def record_checkpoint_installed(self, peer: int) -> None:
-        """Record that a follower has installed the checkpoint that it was sent."""
-        if (index := self._sent.pop(peer, None)) is not None:
+        """Record that a follower installs the checkpoint that it was sent, or has installed it."""
+        if (index := self._sent.get(peer)) is not None:
             self._installed[peer] = index
 
     def compute_compaction_limits(
@@ -434,7 +434,9 @@ class LogRetention:
             match_indexes: the last index of each follower that is heard from.
         """
         self._installed = {
-            peer: index for peer, index in self._installed.items() if match_indexes.get(peer, index) < index
+            peer: index
+            for peer, index in self._installed.items()
+            if match_indexes.get(peer, index) < index and index >= first_index - 1
         }
         # A follower that needs entries before the first one cannot catch up from the log, so the log is not kept for
         # it.

@@ -374,6 +374,10 @@ class RaftNode:
             return
         self._appended.add(*appended, [proposal_id])
 
+    def on_checkpoint_delivered(self, peer: int) -> None:
+        """Keep the whole log for a follower that begins to install a checkpoint. A later one could reuse no files."""
+        self._retention.record_checkpoint_installed(peer)
+
     def on_checkpoint_sent(self, peer: int, installed: bool) -> None:
         """Process the result of sending a checkpoint."""
         if installed:

@@ -11,6 +11,8 @@ from nodes.raft.disk import Disk, exit_with_error
 from quiesce.limits import MEBIBYTE
 
 SEGMENT_BYTES = 16 * MEBIBYTE
+DEFAULT_CHECKPOINT_RATE = 32 * MEBIBYTE
+HOLD_BYTES = 256 * MEBIBYTE
 
 SaltGenerator = Callable[[], int]
 
@@ -55,10 +57,10 @@ class ConsensusOptions:
     compact_bytes: int = 64 * MEBIBYTE
     keep_bytes: int = 16 * MEBIBYTE
     # Up to this size, the log keeps all entries that live followers still need.
-    hold_bytes: int = 256 * MEBIBYTE
+    hold_bytes: int = HOLD_BYTES
 
     # Bytes per second for all checkpoint transfers together. 0: no limit.
-    checkpoint_rate: int = 32 * MEBIBYTE
+    checkpoint_rate: int = DEFAULT_CHECKPOINT_RATE
     # Number of concurrent checkpoint transfers. Other followers wait.
     checkpoint_transfers: int = 2
     # Returns the free space that an incoming checkpoint must leave, in bytes.
@@ -87,14 +89,16 @@ class ConsensusOptions:
     # Called on any thread after an error that makes it unsafe to continue.
     on_fatal: Callable[[BaseException], None] = exit_with_error
 
-    def scale_log(self, factor: float) -> ConsensusOptions:
-        """Return these options with a log that is smaller by `factor`, for a small disk."""
+    def resize_log(self, hold_bytes: int) -> ConsensusOptions:
+        """Return these options with another `hold_bytes`. A shorter log shrinks in all its parts."""
+        factor = min(1.0, hold_bytes / self.hold_bytes)
         return replace(
             self,
             segment_bytes=int(self.segment_bytes * factor),
             compact_bytes=int(self.compact_bytes * factor),
             keep_bytes=int(self.keep_bytes * factor),
-            hold_bytes=int(self.hold_bytes * factor),
+            hold_bytes=hold_bytes,
+            memory_bytes=self.memory_bytes + max(0, hold_bytes - self.hold_bytes),
         )
 
     @property

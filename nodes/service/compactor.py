@@ -163,6 +163,16 @@ class Compactor:
             and (self.dropped_bytes or path in self._checkpoints_at_reclaim or self._watermark.full)
         }
 
+    def list_blocking_transfers(self) -> list[str]:
+        """Return the ids of the outgoing checkpoints, if the disk is full only because of their old tables."""
+        watermark = self._watermark
+        sizes = {
+            path.name: size
+            for path, size in self._checkpoint_bytes.items()
+            if path.parent != self._data.checkpoints and size >= _MIN_BYTES
+        }
+        return list(sizes) if watermark.free + max(sizes.values(), default=0) >= watermark.resume_threshold else []
+
     def _collect_dropped_ranges(self, engine: Engine) -> None:
         if engine is not self._engine:
             # The tables tell what an earlier process, or the sender of this store, has not compacted.

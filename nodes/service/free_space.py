@@ -130,10 +130,20 @@ class FreeSpaceMonitor:
 
     async def _step_back_while_full(self) -> None:
         while True:
-            if self._watermark.full:
+            if self._watermark.full and not await self._release_transfers():
                 await self._transfer_leadership()
                 await self._stop_serving_if_behind()
             await asyncio.sleep(_SLOW_INTERVAL_S)
+
+    async def _release_transfers(self) -> bool:
+        """Free the old tables of state transfers, if that ends a full disk. Return whether there were any.
+
+        A new leader would begin the transfer again, until its own disk is full.
+        """
+        released = False
+        for checkpoint_id in self._compactor.list_blocking_transfers():
+            released |= await self._consensus.release_outgoing_checkpoint(checkpoint_id)
+        return released
 
     def _describe_full_majority(self, full_peers: Collection[int]) -> str:
         """Name the full disks, if the voters that answer and have free space are no majority. Otherwise return "".

@@ -571,6 +571,7 @@ class Proposer:
 
         if may_use_reserve:
             return await propose_now(timeout_s)
+        timeout_s = await self._consensus.pace_write(size, timeout_s=timeout_s)
         return await self.pacer.propose(header.user, propose_now, size=size, timeout_s=timeout_s, alone=False)
 
     def _build_command(self, **fields: Any) -> peer_pb2.Command:

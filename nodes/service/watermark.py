@@ -67,6 +67,11 @@ class Watermark:
         return self.reserve and needed_bytes + self.missing_ballast_bytes
 
     @property
+    def resume_threshold(self) -> float:
+        """The free bytes above which a full disk accepts writes again."""
+        return self.write_threshold * _HYSTERESIS_FACTOR
+
+    @property
     def append_threshold(self) -> int:
         """The free bytes below which a follower stops following the log."""
         return max(self.reserve // 2, self.compaction_threshold)
@@ -103,7 +108,7 @@ class Watermark:
             self._written_bytes -= written_bytes
         if self.free >= self.append_threshold + self._refused_bytes:
             self._refused_bytes = 0
-        self.full = self.free < self.write_threshold * (_HYSTERESIS_FACTOR if self.full else 1)
+        self.full = self.free < (self.resume_threshold if self.full else self.write_threshold)
 
     def count_written_bytes(self, size_bytes: int) -> None:
         """Count a command of `size_bytes` bytes that the last measurement may have missed."""

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 import os
 import random
 import threading
@@ -96,6 +97,7 @@ async def write_continuously(cluster: InProcessCluster, pause_s: float, padding:
 
     async def write() -> None:
         while not ended.is_set():
+            await leader.consensus.pace_write(padding, timeout_s=20)
             await cluster.nodes[leader.id].consensus.propose(command(f"k{len(sizes) % 20}", padding), timeout_s=20)
             sizes.append(leader.consensus.get_status().log_bytes)
             await asyncio.sleep(pause_s)
@@ -176,6 +178,45 @@ async def test_follower_catches_up_during_writes_despite_superseded_checkpoints(
         # It went on each time with the tables that it had.
         offers = logged.of("checkpoint offered")
         assert [offer["files"] >= minimum for offer, minimum in zip(offers, (0, 4, 9), strict=False)] == [True] * 3
+
+
+class RewritingStateMachine(TableStateMachine):
+    """The worst store: no table of a checkpoint is in the next one."""
+
+    def create_checkpoint(self, directory: Path) -> CheckpointMetadata:
+        made = DictStateMachine.create_checkpoint(self, directory)
+        for name, data in self.tables().items():
+            (directory / name).write_bytes(data)
+        return made
+
+
+async def test_transfer_ends_although_writes_are_faster(tmp_path, logged):
+    options = {**OPTIONS, "hold_bytes": 192 * KIB, "memory_bytes": 1024 * KIB, "checkpoint_chunk_bytes": 50 * KIB}
+    async with InProcessCluster(tmp_path, state=RewritingStateMachine, late=[LATE], **options) as cluster:
+        leader = cluster.nodes[await fill_and_compact_leader(cluster)]
+        async with write_continuously(cluster, 0.01, 20 * KIB) as sizes:
+            node = await cluster.start(LATE)
+            await until(lambda: node.state.applied[0] or len(logged.of("checkpoint superseded")) > 30, 120)
+            assert node.state.applied[0]
+            await until(lambda: leader.consensus.get_write_limit() == math.inf)
+            assert max(sizes) < options["memory_bytes"]
+        await cluster.wait_until_settled()
+        assert node.state.values == leader.state.values
+
+
+async def test_released_checkpoint_is_replaced_and_follower_keeps_its_files(tmp_path, logged):
+    async with InProcessCluster(tmp_path, state=TableStateMachine, late=[LATE], **OPTIONS) as cluster:
+        leader = cluster.nodes[await fill_and_compact_leader(cluster)]
+        leader.consensus._checkpoints._throttle = StallingThrottle(logged)
+        node = await cluster.start(LATE)
+        for number, tables in enumerate((4, 9)):
+            await until(lambda tables=tables: count_complete_tables(cluster, LATE) >= tables)
+            checkpoint_id = logged.of("checkpoint made")[number]["checkpoint"]
+            assert await leader.consensus.release_outgoing_checkpoint(checkpoint_id)
+            await until(lambda name=checkpoint_id: not list(tmp_path.glob(f"*/raft/outgoing/{name}")))
+        await cluster.wait_until_settled()
+        assert node.state.tables() == leader.state.tables()
+        assert logged.of("checkpoint offered")[-1]["files"] >= 9
 
 
 async def test_log_stays_small_while_follower_is_down(tmp_path):

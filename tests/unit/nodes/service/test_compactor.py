@@ -125,6 +125,15 @@ def test_older_checkpoint_is_named_until_it_is_removed(node: Node) -> None:
     assert not node.compactor.find_holding_checkpoints()
 
 
+def test_state_transfer_is_named_if_its_old_tables_alone_fill_the_disk(node: Node) -> None:
+    node.store.create_checkpoint(node.data.raft / "outgoing" / "c1")
+    node.replica.apply_ok(DROP_DATABASE)
+    assert node.has_junk()
+    for lacking_mib, expected in ((2, ["c1"]), (4, [])):
+        node.watermark.free = int(node.watermark.resume_threshold) - lacking_mib * MEBIBYTE
+        assert node.compactor.list_blocking_transfers() == expected
+
+
 def test_failed_compaction_is_repeated(node: Node) -> None:
     node.replica.apply_ok(DROP_DATABASE)
     with pytest.MonkeyPatch.context() as patch:

@@ -47,6 +47,7 @@ class FakeNode:
         self.down: set[int] = set()
         self.leader_disk_state = DiskState()
         self.exhausted: set[int] = set()
+        self.transfers: list[str] = []
         self.drained_node_id: int | None = None
 
     def check_can_propose(self) -> None:
@@ -89,6 +90,13 @@ class FakeNode:
         self.proposed.append(command.WhichOneof("command"))
         return Outcome()
 
+    async def release_outgoing_checkpoint(self, checkpoint_id: str) -> bool:
+        self.transfers.remove(checkpoint_id)
+        return True
+
+    async def pace_write(self, size_bytes: int, *, timeout_s: float) -> float:
+        return timeout_s
+
     async def propose_writes(self, writes, **_: object) -> list[Outcome]:
         self.proposed.append("write")
         return [Outcome()] * len(writes)
@@ -109,7 +117,7 @@ def make_monitor(
         path=Path("/data"),
         watermark=mark,
         consensus=node,  # type: ignore[arg-type]
-        compactor=Mock(),
+        compactor=Mock(list_blocking_transfers=lambda: list(node.transfers)),
         count_dropped_databases=lambda: 1,
         serving_control=node,  # type: ignore[arg-type]
     )
@@ -153,6 +161,14 @@ async def test_full_leader_transfers_leadership_to_node_with_free_space() -> Non
     assert node.transferred == [2]
     assert node.avoids_leadership
     assert node.fallen == []
+
+
+@in_virtual_time
+async def test_leader_that_is_full_of_a_state_transfer_releases_it_and_stays() -> None:
+    node, _, watch = make_monitor(900)
+    node.transfers = ["c1"]
+    await run_monitor_once(watch)
+    assert (node.transfers, node.transferred) == ([], [])
 
 
 @in_virtual_time

@@ -143,6 +143,9 @@ async def test_control_commands_and_coordinators_never_wait() -> None:
             await apply.apply("", 60 if command.HasField("alter_schema") else 0)
             return Outcome()
 
+        async def pace_write(self, _: int, *, timeout_s: float) -> float:
+            return timeout_s
+
         async def propose_writes(self, _: object, header: Command, **__: object) -> list[Outcome]:
             headers.append(header)
             return [Outcome()]
