@@ -24,7 +24,7 @@ from quiesce_core.repository.garbage import WriterLease
 from quiesce_core.repository.keys import create_repository, generate_key
 from quiesce_core.snapshot import ManifestPosition
 from tests.s3_server import running_s3
-from tests.unit.nodes.store.rows import encode_rows
+from tests.unit.nodes.store.rows import encode_segments
 
 RECORDS = 200_000
 ROUNDS = 3
@@ -66,7 +66,7 @@ def _checkpoint(root: Path) -> Path:
     clusters = [RecordCluster(id=3, name="default", next_position=RECORDS)]
     loader.add_database(Database(name="world", id=4, state=DATABASE_STATE_ONLINE, clusters=clusters))
     bodies = ((n, 1, 1, b'{"n":%d,"text":"%s"}' % (n, rng.randbytes(140).hex().encode())) for n in range(RECORDS))
-    loader.load_records(4, 3, encode_rows(4, 3, bodies))
+    loader.load_records(4, 3, encode_segments(bodies))
     loader.finish(AT.index, AT.term)
     store = Store(root / "store")
     store.create_checkpoint(root / "checkpoint")

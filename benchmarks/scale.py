@@ -1,240 +1,339 @@
-"""A cluster with many records, step by step: `python -m benchmarks scale`, with RECORDS=10000000 in the environment.
+"""Load, backup, restore and an index build with 10 and 100 million records: `python -m benchmarks scale`.
 
-Each step starts the cluster, measures one operation, and stops the cluster. The results are in `scale.json`. If the
-program is interrupted, the same command continues with the first step that has no result.
+`RECORDS=300000,1500000` in the environment sets other sizes. Each step starts a cluster, measures one operation, and
+stops the cluster. After an interruption, the same command continues: the load and the index build where they were, any
+other step from its beginning. The results so far are always printed, and are in `scale-RECORDS/scale.json`.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 import os
+import random
 import signal
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import asdict, dataclass, field
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import click
 
-from benchmarks import graph_export
-from benchmarks.graph_export import EDGES
 from benchmarks.measure import machine_noise
-from benchmarks.memory_use import list_descendants, resident_bytes
-from benchmarks.report import rows_table, write_json
-from quiesce import RID, Client
+from benchmarks.memory_use import list_descendants, read_peak_bytes
+from benchmarks.records import CLASS, DATABASE, body
+from benchmarks.report import machine, rows_table
+from quiesce import RID, AsyncClient, Backups, Client
 from quiesce.errors import QuiesceError
-from quiesce.records import create, update
+from quiesce.records import update
+from quiesce.v1.backup_pb2 import JOB_STATE_RUNNING
+from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, ClassDefinition, RecordCluster, SchemaChange
 from quiesce.v1.node_pb2 import SERVING_STATE_SERVING
-from quiesce_core.base.durable_files import remove_tree
+from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Fill, Operation
+from quiesce_core.base import parent_death
+from quiesce_core.base.durable_files import remove_tree, write_durably
+from quiesce_core.daemon.child_process import QUIESCE_COMMAND
 
-RECORDS = int(os.environ.get("RECORDS", "1000000"))
-DATABASE = "graph"
-FIRST_PORT = 17_100
-START_TIMEOUT_S = 1_800.0
-_BATCH = 500
-Row = dict[str, object]
+SIZES = [int(size) for size in os.environ.get("RECORDS", "10000000,100000000").split(",")]
+RECORD_BYTES = 100
+CONDITIONS = (
+    f"Records of {RECORD_BYTES} bytes. One node and a coordinator with TLS and default settings; a repository on the "
+    "same disk. More nodes would repeat the same work on the same processors, so replication is not measured. The load "
+    "sends the operations of an import, without a file. The index is unique, and its keys are in random order. Memory "
+    "is the highest resident set of one process, with its program files."
+)
+_PORT = 17_100
+_COORDINATOR, _NODE = f"127.0.0.1:{_PORT}", f"127.0.0.1:{_PORT + 1}"
+_TIMEOUT_S = 600.0
+_CLUSTER = 20
+_BATCH_RECORDS, _BATCHES_IN_FLIGHT = 10_000, 3
+_CHANGED_SHARE, _CHANGE_BATCH_RECORDS = 0.001, 1_000
+_SAMPLE_INTERVAL_S, _SAVE_INTERVAL_S = 0.2, 2.0
+# Each process has the first role whose text is in its command line.
+_ROLES = {" node ": "node", " coordinator ": "coordinator", "nodes.worker": "worker", "restore_workers": "worker"}
+_TEMPLATE = b'{"@class":"%s","key":1%%012d,"text":"%%s"}' % CLASS.encode()
+_TEXT_BYTES = RECORD_BYTES - len(_TEMPLATE % (0, b""))
+_TEXTS = [body(number)[-2 - _TEXT_BYTES : -2] for number in range(8191)]
+# Odd and no multiple of 5, so that no two records get the same key.
+_KEY_FACTOR, _KEY_MODULUS = 618_033_988_749, 10**12
 
 
-class Scale:
-    """The data and the results in one directory."""
+def encode_record(number: int, salt: int = 0) -> bytes:
+    """Return the body of a record. Another salt gives another text."""
+    return _TEMPLATE % (number * _KEY_FACTOR % _KEY_MODULUS, _TEXTS[(number + salt) % len(_TEXTS)])
+
+
+@dataclass(slots=True)
+class StepResult:
+    """The measurement of a step so far. `records` is the number of records that its seconds belong to."""
+
+    done: bool = False
+    records: int = 0
+    seconds: float = 0.0
+    # Of all processes but the benchmark itself.
+    processor_seconds: float = 0.0
+    peak_bytes: dict[str, int] = field(default_factory=dict)
+    note: str = ""
+    noise: dict[str, float] = field(default_factory=dict)
+
+
+class ScaleRun:
+    """The data and the results of one size, in one directory."""
 
     def __init__(self, directory: Path, records: int) -> None:
+        self.records = records
         self._directory = directory / f"scale-{records}"
-        self._records = records
-        self._results = self._directory / "scale.json"
+        self._path = self._directory / "scale.json"
         self._cluster = self._directory / "cluster"
-        self._restored = self._directory / "restored"
-        self._file = self._directory / "graph.json.gz"
+        stored = json.loads(self._path.read_text())["steps"] if self._path.exists() else {}
+        self.results = {name: StepResult(**fields) for name, fields in stored.items()}
 
     def run(self) -> None:
-        """Make all steps that have no result yet, and print the table."""
+        """Run all steps that are not done."""
         self._directory.mkdir(parents=True, exist_ok=True)
-        rows: dict[str, Row] = json.loads(self._results.read_text())["steps"] if self._results.exists() else {}
-        steps: dict[str, Callable[[], Row]] = {
-            "write the file": self._write_file,
-            "import": self._import,
-            "start of three nodes": self._start,
-            "full snapshot": self._snapshot,
-            "snapshot after 1 % changed, one after another": lambda: self._snapshot(range(self._records // 100)),
-            "snapshot after 1 % changed, in most pages": lambda: self._snapshot(range(0, self._edges, 70)),
-            "export": self._export,
+        steps: dict[str, Callable[[StepResult], None]] = {
+            "load": partial(self._run_with_client, self._load),
+            "full backup": partial(self._back_up, options=["--full"]),
+            "backup after 0.1 % changed, scattered": partial(self._back_up, change=True),
             "restore": self._restore,
-            "start of the restored nodes": lambda: self._start(self._restored),
-            "create an index on 7 of 10 records": self._create_index,
-            "drop it": self._drop_index,
+            "index build": partial(self._run_with_client, self._build_index),
+            "backup of the index definition": self._back_up,
+            "restore with the index": self._restore,
         }
         for name, step in steps.items():
-            if name in rows:
-                continue
-            noise = machine_noise(self._directory)
-            rows[name] = {"step": name, **step(), "loop ms": noise.spin_ms, "fsync ms": noise.fsync_ms}
-            write_json(self._results, {"records": self._records, "steps": rows})
-            click.echo(f"{name}: {rows[name]['seconds']:.1f} s", err=True)
-        columns = ("step", "seconds", "node MiB", "others MiB", "note")
-        click.echo(
-            rows_table(
-                f"{self._records:,} records", [{key: row.get(key, "") for key in columns} for row in rows.values()]
-            )
-        )
+            result = self.results.setdefault(name, StepResult())
+            if not result.done:
+                click.echo(f"{self.records:,} records, {name}: ", err=True, nl=False)
+                result.noise = asdict(machine_noise(self._directory))
+                step(result)
+                result.done, result.records = True, self.records
+                self._save()
+                click.echo(f"{result.seconds:.1f} s", err=True)
 
-    @property
-    def _edges(self) -> int:
-        return self._records * 7 // 10
+    def _save(self) -> None:
+        steps = {name: asdict(result) for name, result in self.results.items()}
+        write_durably(self._path, json.dumps({"machine": machine(), "steps": steps}, indent=1).encode())
 
-    # --- steps: each can be repeated after it was interrupted
+    # --- steps that continue after an interruption
 
-    def _write_file(self) -> Row:
-        with measured() as row:
-            graph_export.write(self._file, self._records)
-        return row | {"note": f"{self._file.stat().st_size / 1e6:,.0f} MB"}
+    def _run_with_client(
+        self, step: Callable[[AsyncClient, StepResult], Coroutine[None, None, None]], result: StepResult
+    ) -> None:
+        async def run_and_save() -> None:
+            async with AsyncClient(_NODE, timeout_s=_TIMEOUT_S) as client:
+                task = asyncio.create_task(step(client, result))
+                try:
+                    while not (await asyncio.wait([task], timeout=_SAVE_INTERVAL_S))[0]:
+                        self._save()
+                    task.result()
+                finally:
+                    task.cancel()
 
-    def _import(self) -> Row:
-        with running(self._cluster), measured() as row:
-            quiesce("import", str(self._file), "--database", DATABASE, "--discard-unfinished", "--cluster", nodes())
-        return row
+        with run_cluster(self._cluster), measure_processes(result):
+            asyncio.run(run_and_save())
+        result.note = f"the store has {sum_bytes(self._cluster / 'node-1' / 'store') / 1e6:,.0f} MB"
 
-    def _start(self, directory: Path | None = None) -> Row:
-        with contextlib.ExitStack() as stack:
-            with measured() as row:
-                stack.enter_context(running(directory or self._cluster))
-            return row
+    async def _load(self, client: AsyncClient, result: StepResult) -> None:
+        database = await client.create_database(DATABASE, importing=True, request_id="scale")
+        if database.state == DATABASE_STATE_ONLINE:
+            return
+        if all(cluster.id != _CLUSTER for cluster in database.clusters):
+            definition = ClassDefinition(name=CLASS, cluster_ids=[_CLUSTER], default_cluster_id=_CLUSTER)
+            record_cluster = RecordCluster(id=_CLUSTER, name="item")
+            changes = [SchemaChange(create_cluster=record_cluster), SchemaChange(create_class=definition)]
+            await client.alter_schema(DATABASE, changes)
+        # The number of records after each write. A repeated write changes nothing.
+        writes: dict[int, asyncio.Task[Any]] = {}
+        for start in range(result.records, self.records, _BATCH_RECORDS):
+            numbers = range(start, min(start + _BATCH_RECORDS, self.records))
+            fill = Fill(cluster=_CLUSTER, kind=RECORD_KIND_DOCUMENT, positions=numbers, versions=[1] * len(numbers))
+            fill.bodies.extend(map(encode_record, numbers))
+            writes[numbers.stop] = asyncio.create_task(client.write(DATABASE, [Operation(fill=fill)]))
+            while len(writes) >= (1 if numbers.stop == self.records else _BATCHES_IN_FLIGHT):
+                await writes.pop(oldest := min(writes))
+                result.records = oldest
+        await client.publish_database(DATABASE)
 
-    def _snapshot(self, changed: Sequence[int] = ()) -> Row:
-        with running(self._cluster):
-            with Client(nodes(), timeout_s=60) as client:
-                for start in range(0, len(changed), _BATCH):
-                    found = client.get(DATABASE, [RID(EDGES, edge) for edge in changed[start : start + _BATCH]])
-                    client.write(
-                        DATABASE, [update(one.rid, {**one, "since": 1 + one["since"]}) for one in found.values()]
-                    )
-            with measured() as row:
-                said = quiesce("backup", "--coordinator", f"127.0.0.1:{FIRST_PORT}", "--output", "json")
-        return row | {"note": _uploaded(said)}
+    async def _build_index(self, client: AsyncClient, result: StepResult) -> None:
+        await client.create_property(DATABASE, CLASS, "key", "LONG")
+        creation = asyncio.create_task(client.create_index(DATABASE, CLASS, ["key"], unique=True))
+        while True:
+            await asyncio.sleep(_SAMPLE_INTERVAL_S)
+            is_created = creation.done() and creation.result()
+            builds = [index.build for index in (await client.database(DATABASE)).indexes if index.HasField("build")]
+            if builds:
+                result.records = builds[0].records
+            elif is_created:
+                return
 
-    def _export(self) -> Row:
-        with running(self._cluster), measured() as row:
-            quiesce("export", DATABASE, str(self._directory / "export.json.gz"), "--overwrite", "--cluster", nodes())
-        return row
+    # --- steps that begin again
 
-    def _create_index(self) -> Row:
-        return self._while_writing("CREATE INDEX Knows.since IF NOT EXISTS NOTUNIQUE")
+    def _back_up(self, result: StepResult, *, options: Sequence[str] = (), change: bool = False) -> None:
+        with run_cluster(self._cluster):
+            finish_interrupted_backup()
+            if change:
+                self._change_records()
+            result.seconds = result.processor_seconds = 0.0
+            with measure_processes(result):
+                snapshot = run_command("backup", "--coordinator", _COORDINATOR, *options)["snapshot"]
+        if snapshot["records"] != self.records:
+            raise click.ClickException(f"the snapshot has {snapshot['records']:,} records, not {self.records:,}")
+        pages = f"{snapshot['pages_uploaded']:,} of {snapshot['pages']:,} pages"
+        result.note = f"{pages}, {snapshot['bytes_uploaded'] / 1e6:,.1f} MB uploaded"
 
-    def _drop_index(self) -> Row:
-        return self._while_writing("DROP INDEX Knows.since")
+    def _change_records(self) -> None:
+        """Change the same records each time. After an interruption they get yet another text."""
+        numbers = random.Random(1).sample(range(self.records), round(self.records * _CHANGED_SHARE))
+        salt = random.randrange(1, len(_TEXTS))
+        with Client(_NODE, timeout_s=_TIMEOUT_S) as client:
+            for start in range(0, len(numbers), _CHANGE_BATCH_RECORDS):
+                batch = numbers[start : start + _CHANGE_BATCH_RECORDS]
+                client.write(DATABASE, [update(RID(_CLUSTER, number), encode_record(number, salt)) for number in batch])
 
-    def _while_writing(self, statement: str) -> Row:
-        """Execute a statement while a client writes one record after the other."""
-        with running(self._cluster), Client(nodes(), timeout_s=60) as client:
-            before = _writes(client, lambda: time.sleep(5))
-            with measured() as row:
-                during = _writes(client, lambda: client.command(DATABASE, statement))
-        return row | {
-            "note": f"longest write {max(during):,.0f} ms, p99 {_p99(during):.0f} ms; before {_p99(before):.0f}"
-        }
-
-    def _restore(self) -> Row:
-        remove_tree(self._restored)
-        repository = self._cluster / "repository"
-        with measured() as row:
-            quiesce(
-                "restore", "latest", "--repository", str(repository), "--data", str(self._restored),
-                "--first-port", str(FIRST_PORT),
-            )  # fmt: skip
-        return row
+    def _restore(self, result: StepResult) -> None:
+        """Restore one node. The command reads the store back, and compares it with the snapshot."""
+        restored, repository = self._directory / "restored", self._cluster / "repository"
+        remove_tree(restored)
+        result.seconds = result.processor_seconds = 0.0
+        with measure_processes(result):
+            run_command("restore", "latest", "--repository", str(repository), "--data", str(restored), "--nodes", "1")
+        result.note = f"the store has {sum_bytes(restored) / 1e6:,.0f} MB"
+        remove_tree(restored)
 
 
 def run(directory: Path) -> None:
-    """Make the steps that are missing."""
-    Scale(directory.absolute(), RECORDS).run()
+    """Run the steps that are missing, and print all results."""
+    runs = [ScaleRun(directory.absolute(), records) for records in SIZES]
+    # `timeout` sends this signal. The cluster is stopped in order then, as after Ctrl-C.
+    signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
+    try:
+        for scale_run in runs:
+            scale_run.run()
+    finally:
+        click.echo(f"\n{CONDITIONS}")
+        for scale_run in runs:
+            if rows := [_format_row(name, scale_run.results, runs[0].results) for name in _list_measured(scale_run)]:
+                click.echo("\n" + rows_table(f"{scale_run.records:,} records", rows))
 
 
-def nodes() -> str:
-    """Return the addresses of the nodes."""
-    return ",".join(f"127.0.0.1:{FIRST_PORT + node}" for node in (1, 2, 3))
+def _list_measured(scale_run: ScaleRun) -> list[str]:
+    return [name for name, result in scale_run.results.items() if result.records]
 
 
-def quiesce(*arguments: str) -> str:
-    """Run a command, and return its output."""
-    command = [sys.executable, "-m", "quiesce_tools", *arguments]
-    return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
+def _format_row(name: str, results: Mapping[str, StepResult], first: Mapping[str, StepResult]) -> dict[str, object]:
+    """Return the row of a step. Its growth compares its time for each record with that in the first size."""
+    result, base = results[name], first.get(name)
+    record_s = result.seconds / result.records
+    return {
+        "step": name,
+        "seconds": result.seconds,
+        "µs per record": record_s * 1e6,
+        "growth": record_s * base.records / base.seconds if base and base.done else "",
+        "processor µs per record": result.processor_seconds / result.records * 1e6,
+        **{
+            f"{role} MiB": result.peak_bytes.get(role, 0) >> 20 or ""
+            for role in ("node", "coordinator", "worker", "command")
+        },
+        "note": result.note if result.done else f"interrupted after {result.records:,} records",
+    }
+
+
+def sum_bytes(directory: Path) -> int:
+    """Return the size of all files below a directory."""
+    return sum(path.stat().st_size for path in directory.rglob("*") if path.is_file())
+
+
+def _build_command_line(*arguments: str) -> list[str]:
+    """Return the command line of a `quiesce` that does not outlive this process."""
+    return [sys.executable, "-I", "-S", parent_death.__file__, str(os.getpid()), *QUIESCE_COMMAND, *arguments]
+
+
+def run_command(*arguments: str) -> dict[str, Any]:
+    """Run a command, and return its result."""
+    command = _build_command_line(*arguments, "--output", "json")
+    output = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
+    return next(line for line in map(json.loads, output.splitlines()) if line["type"] == "result")
 
 
 @contextmanager
-def running(directory: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """Start the cluster in a directory, and wait until all nodes serve. Stop it at the end."""
-    port = [] if (directory / "cluster.json").exists() else ["--first-port", str(FIRST_PORT)]
-    command = [sys.executable, "-m", "quiesce_tools", "up", "--data", str(directory), *port]
-    process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+def run_cluster(directory: Path) -> Iterator[None]:
+    """Start the cluster in a directory, and wait until it serves. Stop it at the end."""
+    options = [] if (directory / "cluster.json").exists() else ["--first-port", str(_PORT), "--nodes", "1"]
+    command = _build_command_line("up", "--data", str(directory), *options)
+    process = subprocess.Popen(command, stdout=subprocess.DEVNULL, start_new_session=True)
     try:
         _wait_until_serving(process)
-        yield process
+        yield
     finally:
         process.send_signal(signal.SIGINT)
-        process.wait(300)
+        process.wait(_TIMEOUT_S)
 
 
 def _wait_until_serving(process: subprocess.Popen[bytes]) -> None:
-    ends = time.monotonic() + START_TIMEOUT_S
-    while time.monotonic() < ends:
-        if process.poll() is not None:
-            raise click.ClickException("the cluster ended; see the directory `logs` in its directory")
+    deadline_s = time.monotonic() + _TIMEOUT_S
+    while time.monotonic() < deadline_s and process.poll() is None:
         # The first start creates the certificates. Only a new client uses them.
-        with contextlib.suppress(QuiesceError), Client(nodes(), timeout_s=2) as client:
-            states = {client.admin.status(address).serving for address in nodes().split(",")}
-            if states == {SERVING_STATE_SERVING}:
+        with contextlib.suppress(QuiesceError), Client(_NODE, timeout_s=2) as client:
+            if client.admin.status(_NODE).serving == SERVING_STATE_SERVING:
                 return
-        time.sleep(0.1)
-    raise click.ClickException(f"the cluster does not serve after {START_TIMEOUT_S:g} s")
+        time.sleep(_SAMPLE_INTERVAL_S)
+    raise click.ClickException("the cluster does not serve; see the directory `logs` in its directory")
+
+
+def finish_interrupted_backup() -> None:
+    """Wait until the coordinator answers, and has no running job. It continues the job of an interrupted run."""
+    deadline_s = time.monotonic() + _TIMEOUT_S
+    while time.monotonic() < deadline_s:
+        with contextlib.suppress(QuiesceError), Backups(_COORDINATOR) as backups:
+            running_jobs = [job for job in backups.list() if job.state == JOB_STATE_RUNNING]
+            if not running_jobs:
+                return
+            backups.cancel(running_jobs[0].id)
+        time.sleep(_SAMPLE_INTERVAL_S)
+    raise click.ClickException("the coordinator does not answer, or an earlier backup does not end")
 
 
 @contextmanager
-def measured() -> Iterator[Row]:
-    """Yield a row that gets the seconds of the block, and the most memory of a node and of all other processes."""
-    row: Row = {}
-    most = {"node": 0, "others": 0}
-    over = threading.Event()
+def measure_processes(result: StepResult) -> Iterator[None]:
+    """Add the time of the block to a result while it runs, and the processor time and memory of all child processes."""
+    processor_s = {pid: _read_processor_s(pid) for pid, _ in list_descendants(os.getpid())}
+    sampled_at_s, ended = time.perf_counter(), threading.Event()
 
-    def look() -> None:
-        while not over.wait(0.5):
-            sizes = {"node": [0], "others": [0]}
+    def sample_until_ended() -> None:
+        nonlocal sampled_at_s
+        is_last = False
+        while not is_last:
+            is_last, now_s = ended.wait(_SAMPLE_INTERVAL_S), time.perf_counter()
+            result.seconds, sampled_at_s = result.seconds + now_s - sampled_at_s, now_s
             for pid, command in list_descendants(os.getpid()):
-                sizes["node" if " node " in command else "others"].append(resident_bytes(pid))
-            most["node"] = max(most["node"], *sizes["node"])
-            most["others"] = max(most["others"], sum(sizes["others"]))
+                role = next((role for text, role in _ROLES.items() if text in command), "command")
+                # Another thread may save the result, so the dictionary is replaced.
+                peak_bytes = max(result.peak_bytes.get(role, 0), read_peak_bytes(pid))
+                result.peak_bytes = result.peak_bytes | {role: peak_bytes}
+                added_s = max(0.0, _read_processor_s(pid) - processor_s.get(pid, 0.0))
+                processor_s[pid] = processor_s.get(pid, 0.0) + added_s
+                result.processor_seconds += added_s
 
-    watch = threading.Thread(target=look)
-    watch.start()
-    began = time.perf_counter()
+    sampler = threading.Thread(target=sample_until_ended)
+    sampler.start()
     try:
-        yield row
+        yield
     finally:
-        row["seconds"] = time.perf_counter() - began
-        over.set()
-        watch.join()
-        row["node MiB"], row["others MiB"] = most["node"] >> 20, most["others"] >> 20
+        ended.set()
+        sampler.join()
 
 
-def _writes(client: Client, work: Callable[[], object]) -> list[float]:
-    """Return the milliseconds of each write while `work` runs."""
-    thread = threading.Thread(target=work)
-    thread.start()
-    taken = []
-    while thread.is_alive():
-        began = time.perf_counter()
-        client.write(DATABASE, [create({"since": 2000}, class_name="Knows")])
-        taken.append((time.perf_counter() - began) * 1e3)
-        time.sleep(0.005)
-    return taken
-
-
-def _p99(values: list[float]) -> float:
-    return sorted(values)[len(values) * 99 // 100]
-
-
-def _uploaded(said: str) -> str:
-    taken = next(one for one in map(json.loads, said.splitlines()) if one["type"] == "result")["snapshot"]
-    return f"{taken['pages_uploaded']:,} of {taken['pages']:,} pages, {taken['bytes_uploaded'] / 1e6:,.1f} MB uploaded"
+def _read_processor_s(pid: int) -> float:
+    """Return the processor time of a process so far. 0: it has ended."""
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    except OSError:
+        return 0.0
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")

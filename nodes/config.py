@@ -38,6 +38,7 @@ from quiesce_core.daemon.configuration import (
 DEFAULT_BASE_PORT = 7100
 # A slower sender would look like one that hangs.
 _MIN_RATE = 1 << 18
+_MIN_MEMORY_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +82,11 @@ class NodeConfig:
     scan_stall: float
     max_lag_entries: int
     checkpoint_rate: int
+    # Bytes. None: the default, which depends on the size of the disk.
+    log_retention: int | None
+    cache_size: int
+    # 0: the default, which depends on the number of processors.
+    restore_workers: int
     # Bytes. None: the default, which depends on the size of the disk.
     disk_reserve: int | None
     # Bytes. None: half of the reserve, 512 MiB at most.
@@ -132,6 +138,17 @@ def _parse_change_log_limit(key: str, value: object) -> int | None:
     if limit_bytes == 0:
         raise InvalidConfiguration(detail=f"{key}: it must be more than 0")
     return limit_bytes
+
+
+def _parse_memory_size(key: str, value: object) -> int:
+    size_bytes: int = parse_size_setting(key, value)
+    if size_bytes < _MIN_MEMORY_BYTES:
+        raise InvalidConfiguration(detail=f"{key}: {value} is less than {format_size(_MIN_MEMORY_BYTES)}")
+    return size_bytes
+
+
+def _parse_log_retention(key: str, value: object) -> int | None:
+    return None if value == "" else _parse_memory_size(key, value)
 
 
 def _parse_optional_size(key: str, value: object) -> int | None:
@@ -191,6 +208,14 @@ KEYS = (
         "checkpoint_rate", _parse_rate, "32MiB",
         "Maximum bytes per second that this node sends to nodes that need the whole store.", SIZE, rare=True,
     ),
+    ConfigKey(
+        "log_retention", _parse_log_retention, "",
+        "Size of the log that is kept for nodes that are behind.  [default: 256MiB, or less on a small disk]",
+        SIZE, rare=True,
+    ),
+    ConfigKey("cache_size", _parse_memory_size, "64MiB", "Memory for blocks of the store.", SIZE, rare=True),
+    ConfigKey("restore_workers", make_integer_parser(0, 64), 0,
+        "Processes that load a snapshot. 0: one for each processor, at most 4.", rare=True),
     ConfigKey(
         "disk_reserve", _parse_optional_size, "",
         "Free space that the node keeps on its disk.  [default: 1GiB, or 5 % of a small disk]", SIZE,

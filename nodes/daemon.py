@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import shutil
 import signal
@@ -18,6 +19,7 @@ from typing import Any
 
 import structlog
 from prometheus_client import Metric
+from prometheus_client.core import GaugeMetricFamily
 
 from nodes.config import NodeConfig
 from nodes.data_directory import DataDirectory, NodeIdentity, read_bootstrap_record, read_identity
@@ -32,6 +34,7 @@ from nodes.membership.bootstrap import (
 from nodes.membership.join import become_voter, check_join_config, is_voter, join_cluster
 from nodes.raft import Consensus, ConsensusOptions
 from nodes.raft.disk import mark_rollback_and_exit
+from nodes.raft.options import HOLD_BYTES
 from nodes.raft.transport import PeerServer, check_own_certificate
 from nodes.restore_mode import needs_restore, serve_until_restored
 from nodes.service.audit import AuditService
@@ -248,7 +251,9 @@ class RunningNode:
         watermark = Watermark(lambda: read_free_bytes(data.path), _get_reserve_bytes(config))
         workspace_bytes = _compute_workspace_bytes(config)
         # On a nearly full disk, no compaction may begin before the compactor has seen the tables.
-        files = StoreFileSystem(workspace_bytes, compactions_paused=watermark.free < 2 * watermark.reserve)
+        files = StoreFileSystem(
+            workspace_bytes, compactions_paused=watermark.free < 2 * watermark.reserve, cache_bytes=config.cache_size
+        )
         self._state = ReplicatedState(data.path, identity.node_id, files)
         self._state.on_checkpoint = lambda _, log_position: data.record_log_position(log_position)
         self._removed: asyncio.Future[NodeRemoved] = asyncio.get_running_loop().create_future()
@@ -272,7 +277,7 @@ class RunningNode:
                 checkpoint_rate=config.checkpoint_rate,
                 level=LEVEL,
                 on_fatal=partial(mark_rollback_and_exit, data.path),
-            ).scale_log(workspace_bytes / FULL_WORKSPACE_BYTES),
+            ).resize_log(config.log_retention or HOLD_BYTES * workspace_bytes // FULL_WORKSPACE_BYTES),
         )
         gate = ServingGate(clock_ms=clock_ms, monotonic=time.monotonic, grace_s=config.drain_grace)
         self._calls = ClientCalls(
@@ -458,6 +463,11 @@ class RunningNode:
             *build_node_metrics(self._node_service.get_status()),
             *build_request_metrics(self._server.requests),
             *self._proposals.pacer.build_metrics(),
+            GaugeMetricFamily(
+                "quiesce_transfer_write_limit_bytes",
+                "Bytes of writes that the leader accepts in a second, so that a state transfer ends. 0: no limit.",
+                0 if math.isinf(write_limit := self._consensus.get_write_limit()) else write_limit,
+            ),
         ]
 
     def list_pools(self) -> list[Pool]:

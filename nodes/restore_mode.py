@@ -166,6 +166,7 @@ def _build_snapshot_loader(config: NodeConfig, data: DataDirectory) -> LoadSnaps
             cluster_name=config.cluster_name,
             with_users=request.with_users,
             until=ChangePosition.from_until(request),
+            workers=config.restore_workers,
         )
 
     return load_snapshot

@@ -820,6 +820,10 @@ class SnapshotWorkerFailed(QuiesceError, status=Status.ABORTED):
     """The snapshot worker on node {node_id} ended with code {code}: {detail}."""
 
 
+class RestoreWorkerFailed(QuiesceError, status=Status.ABORTED):
+    """A worker process of the restore {detail}. Check the free memory, and repeat the restore with fewer workers."""
+
+
 class FullBackupUnsupported(QuiesceError, status=Status.FAILED_PRECONDITION):
     """This backup is not a full one, because {process} runs a version before 0.3.0. Upgrade it, or omit `--full`."""
 

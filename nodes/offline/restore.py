@@ -14,7 +14,7 @@ import os
 import shlex
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from itertools import groupby, islice
 from pathlib import Path
@@ -25,11 +25,11 @@ import structlog
 
 from nodes.data_directory import DataDirectory, NodeIdentity, require_identity, write_identity
 from nodes.offline.cluster_layout import CLUSTER_FILE, LOCK_FILE, ClusterLayout, lock_cluster_directory, write_layout
+from nodes.offline.read_back import read_back_store
 from nodes.raft import INDEX_STEP, initialise_log
 from nodes.store import CheckpointReader, StoreLoader, keys
-from nodes.store.loader import StoredRecords, UnfitIndex
-from nodes.worker.messages import SnapshotCounts
-from nodes.worker.walk import compute_store_table
+from nodes.store.loader import UnfitIndex
+from nodes.store.restore_workers import PageSegment, RestoreWorkers
 from quiesce.errors import (
     ChangesDoNotFit,
     DamagedObject,
@@ -44,6 +44,7 @@ from quiesce.records import create
 from quiesce.records.changes import END_OF_ENTRY, ChangePosition
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.node_pb2 import RestoreExclusions, RestoreProgress, RestoreStep
+from quiesce_core._native import merge_segments
 from quiesce_core.base.durable_files import sync_directory, sync_path
 from quiesce_core.repository import Repository, open_repository, storage
 from quiesce_core.repository.recovery_point import RecoveryPoint, Segment, SnapshotDatabase
@@ -69,12 +70,16 @@ from quiesce_core.snapshot import (
 )
 from quiesce_core.snapshot.history import Lineage, generate_cluster_id
 from quiesce_core.snapshot.manifest import encode_manifest
-from quiesce_core.snapshot.pages import OWNER_PAGE_BITS, KeyOwner
+from quiesce_core.snapshot.pages import OWNER_PAGE_BITS, PAGE_POSITIONS, SEGMENT_BYTES, KeyOwner, get_position_range
 
 _log = structlog.get_logger("restore")
 # Exists until the cluster file is written. While it exists, the node directories beside it are incomplete.
 _UNFINISHED_MARKER = "restore.unfinished"
 _IGNORED_FILES = frozenset(("lost+found", LOCK_FILE))
+# For less data, the start of another worker takes longer than it saves.
+_BYTES_PER_WORKER = 64 << 20
+# One process reads the snapshot for all. It cannot keep more of them busy.
+_MAX_DEFAULT_WORKERS = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +110,7 @@ def restore_node(
     cluster_name: str = "",
     with_users: bool = False,
     until: ChangePosition | None = None,
+    workers: int = 0,
 ) -> RestoreReport:
     """Create node `node_id` of a new cluster in `data_directory`. It contains the snapshot, without `exclusions`.
 
@@ -112,7 +118,8 @@ def restore_node(
     and may raise an error to stop the restore. After a crash no daemon accepts the unfinished directory as a node.
     After an error the directory is empty. Without `cluster_name`, the cluster gets the name of the snapshot's cluster.
     Without `with_users`, the users of the snapshot are checked, but not loaded. With `until`, from `resolve_target`,
-    the node also contains the archived changes up to this position.
+    the node also contains the archived changes up to this position. Up to `workers` processes share the work; 0: one
+    for each processor, at most 4.
 
     Raises:
         DirectoryNotEmpty: the directory has other files.
@@ -123,6 +130,7 @@ def restore_node(
         InvalidRequest: an exclusion is not in the snapshot.
         DatabaseNotRestored, DamagedStore: the restored store differs from the snapshot.
         DiskFailed: the node's disk reported an error.
+        RestoreWorkerFailed: another process has ended.
     """
     opened_repository = repository if isinstance(repository, Repository) else open_repository(repository)
     manifest = opened_repository.find_snapshot(snapshot_id)
@@ -139,7 +147,7 @@ def restore_node(
                 opened_repository, manifest.snapshot_id, f"node {node_id} loads it", on_pin_failure=_warn_unpinned
             ):
                 load = SnapshotLoad(opened_repository, manifest, progress, exclusions, until, data_directory)
-                report = load_store(data, load, node_id, with_users=with_users)
+                report = load_store(data, load, node_id, with_users=with_users, workers=workers)
             write_log_and_identity(data, report.manifest, NodeIdentity.from_lineage(node_id, lineage, members, members))
         except BaseException:
             # Leave the directory empty, without the marker of an unfinished attempt.
@@ -155,7 +163,9 @@ def _warn_unpinned(error: QuiesceError) -> None:
     _log.warning("the snapshot is read without a pin", error=error.message())
 
 
-def load_store(data: DataDirectory, load: SnapshotLoad, node_id: int, *, with_users: bool) -> RestoreReport:
+def load_store(
+    data: DataDirectory, load: SnapshotLoad, node_id: int, *, with_users: bool, workers: int
+) -> RestoreReport:
     """Build the store in a new directory, read it back, and compare its content id.
 
     Raises what `restore_node` raises.
@@ -166,28 +176,17 @@ def load_store(data: DataDirectory, load: SnapshotLoad, node_id: int, *, with_us
     # A drill loads no users, but must notice if a restore could not.
     snapshot_accounts = read_restored_accounts(load.point.repository, snapshot, load.progress.exclusions)
     accounts = snapshot_accounts if with_users else []
-    loader = StoreLoader(data.store, manifest.source.next_database if manifest.source else 1)
-    try:
-        loader.add_accounts(accounts)
-        load.run(loader)
-        if snapshot.policies is not None or snapshot.repositories:
-            # The old cluster has used an id for `system`, too. A new id would change the ids of later databases.
-            used_ids = {database.id for database in manifest.databases}
-            load_system_database(loader, snapshot, min(set(range(1, len(used_ids) + 2)) - used_ids))
-        load.report_index_progress(0)
-        entries = loader.finish(index, term, load.report_index_progress, load.read_key_owners)
-        # The report is about the snapshot's databases. Each document of `system` has one entry.
-        load.report_index_progress(entries - len(snapshot.policies or ()) - len(snapshot.repositories or ()))
-    except UnfitIndex as error:
-        option = shlex.join(("--without-index", f"{error.database}/{error.index}"))
-        raise IndexNotRestored(index=error.index, database=error.database, detail=error.detail, option=option) from None
-    finally:
-        loader.close()
-    # Read the store in the same way as for a backup.
-    with CheckpointReader(loader.directory) as reader:
-        if reader.list_accounts() != accounts:
-            raise DamagedStore(path=data.store, detail="its users differ from those of the snapshot")
-        table = compute_store_table(reader, load.report_check_progress)
+    max_workers = workers or min(len(os.sched_getaffinity(0)), _MAX_DEFAULT_WORKERS)
+    worker_count = min(max_workers, 1 + snapshot.totals.bytes_raw // _BYTES_PER_WORKER)
+    with closing(RestoreWorkers(worker_count, load.report_progress)) as pool:
+        loader = StoreLoader(data.store, manifest.source.next_database if manifest.source else 1, pool)
+        with closing(loader):
+            loader.add_accounts(accounts)
+            _fill_store(loader, load, index, term)
+        with CheckpointReader(loader.directory) as reader:
+            if reader.list_accounts() != accounts:
+                raise DamagedStore(path=data.store, detail="its users differ from those of the snapshot")
+            table = read_back_store(reader, loader.directory, pool, load.report_check_progress)
     load.compare_store(data.store, table)
     if load.point.has_changes:
         manifest = msgspec.structs.replace(manifest, content_id=compute_table_content_id(table))
@@ -198,6 +197,24 @@ def load_store(data: DataDirectory, load: SnapshotLoad, node_id: int, *, with_us
     return RestoreReport(
         manifest, index, term, final_progress.records, final_progress.index_entries, final_progress.bytes_read
     )
+
+
+def _fill_store(loader: StoreLoader, load: SnapshotLoad, index: int, term: int) -> None:
+    """Load the databases, build their indexes, and finish the store at a log position."""
+    snapshot = load.point.snapshot
+    load.run(loader)
+    if snapshot.policies is not None or snapshot.repositories:
+        # The old cluster has used an id for `system`, too. A new id would change the ids of later databases.
+        used_ids = {database.id for database in load.point.manifest.databases}
+        load_system_database(loader, snapshot, min(set(range(1, len(used_ids) + 2)) - used_ids))
+    load.report_index_progress(0)
+    try:
+        entries = loader.finish(index, term, load.report_index_progress, load.read_key_owners)
+    except UnfitIndex as error:
+        option = shlex.join(("--without-index", f"{error.database}/{error.index}"))
+        raise IndexNotRestored(index=error.index, database=error.database, detail=error.detail, option=option) from None
+    # The report is about the snapshot's databases. Each document of `system` has one entry.
+    load.report_index_progress(entries - len(snapshot.policies or ()) - len(snapshot.repositories or ()))
 
 
 def _format_exclusion_options(databases: Sequence[str]) -> str:
@@ -307,9 +324,9 @@ class SnapshotLoad:
         self.progress.step, self.progress.index_entries = RestoreStep.RESTORE_STEP_INDEX, entry_count
         self.report_progress()
 
-    def report_check_progress(self, counts: SnapshotCounts) -> None:
+    def report_check_progress(self, record_count: int) -> None:
         """Report how many records were read back."""
-        self.progress.step, self.progress.records_checked = RestoreStep.RESTORE_STEP_CHECK, counts.records
+        self.progress.step, self.progress.records_checked = RestoreStep.RESTORE_STEP_CHECK, record_count
         self.report_progress()
 
     def _load_database(self, loader: RecordLoader, database: SnapshotDatabase, segments: Iterator[Segment]) -> None:
@@ -324,7 +341,7 @@ class SnapshotLoad:
             if cluster == DATABASE_PAGE:
                 self._report_loaded_segments(count)
             else:
-                loader.load_records(database_id, cluster, self._decode_records(database_id, islice(segments, count)))
+                loader.load_records(database_id, cluster, self._check_order(islice(segments, count)))
 
     def _exclude_indexes(self, database: Database) -> None:
         """Remove the excluded indexes from a definition, and from the rows that the restored store must have."""
@@ -372,16 +389,20 @@ class SnapshotLoad:
             return True
         return False
 
-    def _decode_records(self, database_id: int, segments: Iterable[Segment]) -> Iterator[StoredRecords]:
-        last_key = b""
+    def _check_order(self, segments: Iterable[Segment]) -> Iterator[PageSegment]:
+        """Yield the segments of a record cluster if they are well-formed, and in the order of their records."""
+        next_position = 0
         for segment in segments:
-            records = self.point.decode_records(segment, keys.CLUSTER.pack(database_id, segment.row.cluster))
-            if records[0][0] <= last_key:
+            if not segment.row.checksum:
+                # The reader has not looked at the records of this old segment.
+                self.point.decode_records(segment)
+            positions = get_position_range(segment.row.page, segment.raw)
+            if positions.start < next_position:
                 detail = "its records belong before those of an earlier segment"
                 raise self.point.build_segment_error(segment.row, detail)
-            last_key = records[-1][0]
-            yield records
-            self.progress.records += len(records)
+            next_position = positions.stop
+            yield segment.row.page, segment.raw
+            self.progress.records += segment.row.records
             self._report_loaded_segments(1)
 
     def _report_loaded_segments(self, segment_count: int) -> None:
@@ -396,7 +417,7 @@ class RecordLoader(Protocol):
     def add_database(self, database: Database) -> int:
         """Create a database with its original id, and return the id."""
 
-    def load_records(self, database_id: int, cluster: int, parts: Iterable[StoredRecords]) -> object:
+    def load_records(self, database_id: int, cluster: int, segments: Iterable[PageSegment]) -> None:
         """Store records, sorted by position."""
 
 
@@ -423,14 +444,17 @@ def load_system_database(loader: StoreLoader, manifest: Manifest, database_id: i
     for name, _, values in classes:
         [cluster] = next(definition.cluster_ids for definition in database.classes if definition.name == name)
         documents = [create(msgspec.structs.asdict(value), class_name=name).create for value in values]
-        records = [
-            (
-                keys.RECORD.pack(database_id, cluster, position),
-                keys.RECORD_HEADER.pack(1, document.kind) + document.body,
-            )
-            for position, document in enumerate(documents)
-        ]
-        loader.load_records(database_id, cluster, [records] if records else [])
+        records = [keys.RECORD_HEADER.pack(1, document.kind) + document.body for document in documents]
+        loader.load_records(database_id, cluster, _encode_segments(records))
+
+
+def _encode_segments(records: list[bytes]) -> Iterator[PageSegment]:
+    """Yield the segments that have these stored records, from position 0 on."""
+    for page, start in enumerate(range(0, len(records), PAGE_POSITIONS)):
+        segments: list[bytes] = []
+        page_records = dict(enumerate(records[start : start + PAGE_POSITIONS], start))
+        merge_segments(page, (), page_records, bytes, SEGMENT_BYTES, segments.append)
+        yield from ((page, raw) for raw in segments)
 
 
 def restore_cluster(
@@ -442,6 +466,7 @@ def restore_cluster(
     *,
     exclusions: RestoreExclusions | None = None,
     until: ChangePosition | None = None,
+    workers: int = 0,
 ) -> RestoreReport:
     """Create a new cluster in `directory`: `node-<id>` for each member, and last the file that `quiesce up` reads.
 
@@ -458,7 +483,22 @@ def restore_cluster(
     with lock_cluster_directory(directory):
         _prepare_directory(directory)
         try:
-            report = _restore_nodes(directory, repository, snapshot_id, new_cluster, progress, exclusions, until)
+            first = min(new_cluster.members)
+            report = restore_node(
+                directory / f"node-{first}",
+                repository,
+                snapshot_id,
+                first,
+                generate_cluster_id(),
+                new_cluster.members,
+                progress,
+                exclusions=exclusions,
+                cluster_name=new_cluster.cluster_name,
+                with_users=True,
+                until=until,
+                workers=workers,
+            )
+            _copy_first_node(directory, sorted(new_cluster.members), report.manifest, progress or (lambda _: None))
             write_layout(directory, new_cluster)
             (directory / _UNFINISHED_MARKER).unlink()
             sync_directory(directory)
@@ -472,41 +512,20 @@ def restore_cluster(
     return report
 
 
-def _restore_nodes(
-    directory: Path,
-    repository: Repository,
-    snapshot_id: str,
-    new_cluster: ClusterLayout,
-    progress: Callable[[RestoreProgress], None] | None,
-    exclusions: RestoreExclusions | None,
-    until: ChangePosition | None,
-) -> RestoreReport:
-    members, (first, *others) = new_cluster.members, sorted(new_cluster.members)
+def _copy_first_node(
+    directory: Path, node_ids: list[int], manifest: Manifest, report_progress: Callable[[RestoreProgress], None]
+) -> None:
+    first, *others = node_ids
     first_node_data = DataDirectory(directory / f"node-{first}")
-    report = restore_node(
-        first_node_data.path,
-        repository,
-        snapshot_id,
-        first,
-        generate_cluster_id(),
-        members,
-        progress,
-        exclusions=exclusions,
-        cluster_name=new_cluster.cluster_name,
-        with_users=True,
-        until=until,
-    )
     identity = require_identity(first_node_data.path)
-    report_progress = progress or (lambda _: None)
     report_progress(RestoreProgress(step=RestoreStep.RESTORE_STEP_COPY, node_id=first))
     for node_id in others:
         data = DataDirectory(directory / f"node-{node_id}")
         data.path.mkdir()
         data.begin_initialization()
         copy_directory_durably(first_node_data.store, data.store)
-        write_log_and_identity(data, report.manifest, replace(identity, node_id=node_id))
+        write_log_and_identity(data, manifest, replace(identity, node_id=node_id))
         report_progress(RestoreProgress(step=RestoreStep.RESTORE_STEP_COPY, node_id=node_id))
-    return report
 
 
 def check_restore_directory(directory: Path) -> None:

@@ -8,7 +8,7 @@ import re
 import shutil
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -115,6 +115,7 @@ class Engine:
             is read up to the first invalid record, and the Raft log has the rest.
         workspace_bytes: the free space for flushes and compactions. With less of it, they are smaller.
         compactions_paused: begin without automatic compactions.
+        cache_bytes: the memory for blocks of tables, with their indexes and filters.
 
     Raises:
         DirectoryInUse: the directory is open in another process or in another object.
@@ -130,6 +131,7 @@ class Engine:
         strict_wal: bool = False,
         workspace_bytes: int = FULL_WORKSPACE_BYTES,
         compactions_paused: bool = False,
+        cache_bytes: int = CACHE_BYTES,
     ) -> None:
         self.directory = directory
         self.closed = False
@@ -142,7 +144,7 @@ class Engine:
         # The tables of each column family, and the number of RocksDB's version that they belong to.
         self._tables: dict[str, tuple[int, Sequence[Table]]] = {}
         self._cursors: weakref.WeakSet[Cursor] = weakref.WeakSet()
-        self._cache, self._workspace_bytes = Cache(CACHE_BYTES), workspace_bytes
+        self._cache, self._workspace_bytes = Cache(cache_bytes), workspace_bytes
         access = AccessType.read_only(False) if read_only else AccessType.read_write()
         if read_only and not (directory / "CURRENT").exists():
             raise DamagedStore(path=directory, detail="it does not contain a store")
@@ -428,13 +430,6 @@ class Engine:
                     os.link(self.directory / name, directory / name)
         return find_manifest(self.directory) == manifest and manifest.stat().st_size == manifest_bytes
 
-    def open_table_writer(self, path: Path) -> SstFileWriter:
-        """Return a writer for a table file. Keys must be written in ascending order."""
-        with self.translate_errors("writing"):
-            writer = SstFileWriter(_build_options(None, FULL_WORKSPACE_BYTES, large_memtable=False))
-            writer.open(str(path))
-        return writer
-
     def ingest_tables(self, family: str, paths: list[Path]) -> None:
         """Move table files into a column family."""
         options = IngestExternalFileOptions()
@@ -467,6 +462,26 @@ def close_on_error(close: Callable[[], None]) -> Iterator[None]:
     except BaseException:
         close()
         raise
+
+
+def write_table(path: Path, parts: Iterable[Iterable[tuple[bytes, bytes]]]) -> None:
+    """Write a table file for `Engine.ingest_tables`. The parts have keys and values: at least one, in ascending order.
+
+    Raises:
+        DamagedStore: the keys are not in order.
+        DiskFailed: a disk operation failed, or the disk is full.
+    """
+    try:
+        writer = SstFileWriter(_build_options(None, FULL_WORKSPACE_BYTES, large_memtable=False))
+        writer.open(str(path))
+        for part in parts:
+            for key, value in part:
+                writer[key] = value
+        writer.finish()
+    except Exception as error:
+        if type(error) is not Exception:
+            raise
+        raise translate_rocksdb_error(error, "writing", path) from error
 
 
 def _replace_wal_link_with_copy(directory: Path) -> None:

@@ -83,28 +83,19 @@ def plan_index_changes(
     return attach_plans(additions), attach_plans(removals)
 
 
-def fill_new_index(
-    engine: Engine,
-    database: int,
-    index: IndexPlan,
-    clusters: list[int],
-    *,
-    wal: bool = True,
-    on_written: Callable[[int], None] = lambda _: None,
-) -> None:
-    """Add the records of record clusters to a new index. `on_written` gets the number of entries of each batch.
+def fill_new_index(engine: Engine, database: int, index: IndexPlan, clusters: list[int]) -> None:
+    """Add the records of record clusters to a new index.
 
     Raises:
         DuplicateKey: two records have the same key in a unique index.
         InvalidDocument: a value in a record does not fit the type of the key.
     """
-    for computed in _compute_entries(engine, database, index, clusters):
+    for computed in compute_entries(engine, database, index, clusters):
         entries = _select_entries_to_write(engine, index, computed, {})
         if entries:
             batch = engine.create_batch()
             engine.add_changes(batch, {INDEXES: entries})
-            engine.write(batch, wal=wal)
-            on_written(len(entries))
+            engine.write(batch)
 
 
 def is_fill_larger(engine: Engine, database: int, indexes: IndexClusters, max_bytes: int) -> bool:
@@ -118,7 +109,7 @@ def is_fill_larger(engine: Engine, database: int, indexes: IndexClusters, max_by
 
     try:
         for index, clusters in indexes:
-            deque(_compute_entries(engine, database, index, clusters, count_bytes), maxlen=0)
+            deque(compute_entries(engine, database, index, clusters, count_bytes), maxlen=0)
     except (OverflowError, InvalidDocument):
         # After an invalid record, the fill stops as well, and names it.
         return max_bytes < 0
@@ -132,7 +123,7 @@ def add_clusters_to_index(engine: Engine, batch: Batch, database: int, index: In
         DuplicateKey, InvalidDocument: as `fill_new_index`. The caller must discard the batch.
     """
     claimed: dict[bytes, bytes] = {}
-    for computed in _compute_entries(engine, database, index, clusters):
+    for computed in compute_entries(engine, database, index, clusters):
         engine.add_changes(batch, {INDEXES: _select_entries_to_write(engine, index, computed, claimed)})
 
 
@@ -140,7 +131,7 @@ def remove_clusters_from_index(
     engine: Engine, batch: Batch, database: int, index: IndexPlan, clusters: list[int]
 ) -> None:
     """Remove the records of record clusters from an index, as part of a batch."""
-    for computed in _compute_entries(engine, database, index, clusters):
+    for computed in compute_entries(engine, database, index, clusters):
         # In a DICTIONARY index, another record can have the key.
         stored = _read_stored_values(engine, dict(computed)) if index.unique else dict(computed)
         engine.add_changes(batch, {INDEXES: {key: None for key, value in computed if stored[key] == value}})
@@ -282,7 +273,7 @@ def build_duplicate_key_error(index: IndexPlan, key: bytes, holder: bytes, other
     return DuplicateKey(key=index.format_entry_key(key), index=index.name, rid=rid, other=other_rid)
 
 
-def _compute_entries(
+def compute_entries(
     engine: Engine,
     database: int,
     index: IndexPlan,
@@ -317,16 +308,16 @@ def find_irregular_key_owners(
     on_read: Callable[[int], None],
     find_corrections: Callable[[Iterable[bytes]], dict[bytes, bytes | None]],
 ) -> Iterator[tuple[tuple[int, int], KeyOwner]]:
-    """Yield the keys of a DICTIONARY index that `fill_new_index` would give to another record, with their owners.
+    """Yield the keys of a DICTIONARY index that a restore would give to another record, with their owners.
 
-    `fill_new_index` gives a key to the highest record id, but writes give it to the last writer. There is one item for
+    A restore gives a key to the highest record id, but writes give it to the last writer. There is one item for
     each key of a record whose owner is a lower id, or none. It begins with the record cluster and the page of that
     record. The order is that of the records, and then of the keys. `on_read` gets the number of bytes of each batch.
     `find_corrections` returns the changes that a rebuild would make for some keys: replicas may differ until then.
     """
     # A record that does not fit the index must not stop the backup of all databases. The restore names it.
     with contextlib.suppress(InvalidDocument):
-        for entries in _compute_entries(engine, database, index, clusters, on_read):
+        for entries in compute_entries(engine, database, index, clusters, on_read):
             owners = _read_stored_values(engine, dict(entries))
             owners |= find_corrections(owners)
             for rid, key in sorted((rid, key) for key, rid in entries if (owners[key] or b"") < rid):

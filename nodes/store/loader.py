@@ -1,21 +1,31 @@
 """Builds a store from the records of a snapshot.
 
-The records arrive in key order. So they are written to table files that RocksDB imports directly, without its WAL and
-its memtables. Until `finish`, the store has no format mark, so an unfinished store cannot be mistaken for a complete
-one.
+The records arrive in key order, and the entries of indexes are sorted. So both are written to table files that RocksDB
+imports directly, without its WAL and its memtables. Until `finish`, the store has no format mark, so an unfinished
+store cannot be mistaken for a complete one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
+from itertools import chain
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from nodes.store import keys
-from nodes.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA, close_on_error
-from nodes.store.index_entries import fill_new_index
+from nodes.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA, close_on_error, write_table
+from nodes.store.index_entries import IndexEntries, compute_entries
+from nodes.store.index_sort import sort_entries
 from nodes.store.metadata import STORE_FORMAT, encode_database
+from nodes.store.restore_workers import (
+    PageSegment,
+    RestoreWorkers,
+    spool_segments,
+    write_record_table,
+    write_spooled_table,
+)
 from nodes.store.store import Store
 from quiesce.errors import DirectoryNotEmpty, DuplicateKey, InvalidDocument, InvalidRequest
 from quiesce.indexing import plan_index
@@ -23,12 +33,10 @@ from quiesce.v1.database_pb2 import Database, IndexDefinition
 from quiesce.v1.peer_pb2 import Account
 from quiesce_core.base import durable_files
 from quiesce_core.schema.database_schema import DatabaseSchema
-from quiesce_core.snapshot.pages import KeyOwner, get_id_allocation
+from quiesce_core.snapshot.pages import KeyOwner, get_id_allocation, get_position_range, parse_record_count
 
-# After this many bytes, a new table file is started.
-TABLE_BYTES = 64 << 20
-
-StoredRecords = list[tuple[bytes, bytes]]
+# The data for one table file, before compression.
+MIN_TABLE_BYTES, MAX_TABLE_BYTES = 8 << 20, 128 << 20
 
 
 class UnfitIndex(Exception):
@@ -46,10 +54,10 @@ class StoreLoader:
 
     Raises:
         DirectoryNotEmpty: the directory is not empty.
-        DiskFailed: a disk operation failed, or the disk is full.
+        DiskFailed, OSError: a disk operation failed, or the disk is full.
     """
 
-    def __init__(self, directory: Path, next_database: int = 1) -> None:
+    def __init__(self, directory: Path, next_database: int = 1, workers: RestoreWorkers | None = None) -> None:
         if directory.exists() and any(directory.iterdir()):
             raise DirectoryNotEmpty(path=directory)
         self._store = Store(directory)
@@ -67,7 +75,9 @@ class StoreLoader:
         self._next_database = next_database
         self._accounts: list[Account] = []
         self._pages: set[bytes] = set()
-        self._table_number = 0
+        self._workers = workers or RestoreWorkers()
+        self._record_tables: list[Path] = []
+        self._table_number = self._loaded_bytes = 0
 
     def add_database(self, database: Database) -> int:
         """Add a database with its schema. Return its id, which does not change.
@@ -95,41 +105,42 @@ class StoreLoader:
         """Add users with their passwords and tokens."""
         self._accounts += accounts
 
-    def load_records(self, database_id: int, cluster: int, parts: Iterable[StoredRecords]) -> int:
-        """Load records, as keys and values of the store, in the order of their keys. Return their number.
+    def load_records(self, database_id: int, cluster: int, segments: Iterable[PageSegment]) -> None:
+        """Load well-formed segments, in the order of their records. Other workers may finish this later.
 
-        All records of a part are in the same page. A record cluster may be loaded in several calls. Each call continues
-        after the previous one.
+        A record cluster may be loaded in several calls. Each call continues after the previous one.
 
         Raises:
             UnknownRecordCluster: the database has no such record cluster.
             DamagedStore: the records are not in order.
         """
         self._databases[database_id].get_cluster(cluster)
-        tables: list[Path] = []
-        writer = None
-        loaded = position = 0
-        for records in parts:
-            if writer is None:
-                tables.append(self._allocate_table_path())
-                writer = self._engine.open_table_writer(tables[-1])
-            with self._engine.translate_errors("writing"):
-                for key, value in records:
-                    writer[key] = value
-                loaded += len(records)
-                position = keys.RECORD.unpack(records[-1][0])[2]
-                self._pages.add(keys.RECORD.pack(database_id, cluster, position >> keys.PAGE_SHIFT))
-                if writer.file_size() >= TABLE_BYTES:
-                    writer.finish()
-                    writer = None
-        with self._engine.translate_errors("writing"):
-            if writer is not None:
-                writer.finish()
-        if tables:
-            self._engine.ingest_tables(RECORDS, tables)
+        key_prefix, remaining = keys.CLUSTER.pack(database_id, cluster), iter(segments)
+        for first in remaining:
+            table_segments = self._take_table_segments(database_id, cluster, chain([first], remaining))
+            path = self._allocate_table_path()
+            self._record_tables.append(path)
+            if self._workers.has_capacity():
+                spool_segments(spool_path := path.with_suffix(".segments"), table_segments)
+                self._workers.submit(lambda _: None, write_spooled_table, path, key_prefix, spool_path)
+            else:
+                write_record_table(path, key_prefix, table_segments)
+
+    def _take_table_segments(
+        self, database_id: int, cluster: int, segments: Iterable[PageSegment]
+    ) -> Iterator[PageSegment]:
+        """Yield the segments for one table, and count their records."""
+        # At the end, all wait for the last table. So a table is a small part of all.
+        end_bytes = self._loaded_bytes + min(max(self._loaded_bytes // 16, MIN_TABLE_BYTES), MAX_TABLE_BYTES)
+        for page, raw in segments:
             next_position, count = self._counters[database_id, cluster]
-            self._counters[database_id, cluster] = (max(next_position, position + 1), count + loaded)
-        return loaded
+            next_position = max(next_position, get_position_range(page, raw).stop)
+            self._counters[database_id, cluster] = (next_position, count + parse_record_count(raw))
+            self._pages.add(keys.RECORD.pack(database_id, cluster, page))
+            self._loaded_bytes += len(raw)
+            yield page, raw
+            if self._loaded_bytes >= end_bytes:
+                return
 
     def finish(
         self,
@@ -146,6 +157,9 @@ class StoreLoader:
         Raises:
             UnfitIndex: the records do not fit an index.
         """
+        self._workers.wait_for_results()
+        if self._record_tables:
+            self._engine.ingest_tables(RECORDS, self._record_tables)
         entry_count = 0
 
         def count_written_entries(count: int) -> None:
@@ -195,8 +209,10 @@ class StoreLoader:
         on_written: Callable[[int], None],
     ) -> None:
         plan, clusters = plan_index(schema.id, definition), schema.list_class_clusters(definition.class_name)
+        batches = compute_entries(self._engine, schema.id, plan, clusters, lambda _: on_written(0))
         try:
-            fill_new_index(self._engine, schema.id, plan, clusters, wal=False, on_written=on_written)
+            with closing(sort_entries(plan, batches, self._table_directory)) as parts:
+                self._write_index_tables(filter(None, parts), on_written)
         except DuplicateKey as error:
             detail = "records {rid} and {other} have the same key {key}".format_map(error.fields)
             raise UnfitIndex(schema.name, definition.name, detail) from None
@@ -210,16 +226,29 @@ class StoreLoader:
             self._engine.write(batch, wal=False)
             on_written(0)
 
+    def _write_index_tables(self, parts: Iterator[IndexEntries], on_written: Callable[[int], None]) -> None:
+        def take_table_parts(first: IndexEntries) -> Iterator[IndexEntries]:
+            size_bytes = 0
+            for part in chain([first], parts):
+                yield part
+                on_written(len(part))
+                size_bytes += len(part) * sum(map(len, part[0]))
+                if size_bytes >= MAX_TABLE_BYTES:
+                    return
+
+        tables = []
+        for first in parts:
+            tables.append(self._allocate_table_path())
+            write_table(tables[-1], take_table_parts(first))
+        if tables:
+            self._engine.ingest_tables(INDEXES, tables)
+
     def _write_page_stamps(self, log_index: int) -> None:
         stamp = keys.STAMP.pack(log_index)
         if not self._pages:
             return
         table = self._allocate_table_path()
-        writer = self._engine.open_table_writer(table)
-        with self._engine.translate_errors("writing"):
-            for key in sorted(self._pages):
-                writer[key] = stamp
-            writer.finish()
+        write_table(table, [((key, stamp) for key in sorted(self._pages))])
         self._engine.ingest_tables(PAGES, [table])
 
     def _allocate_table_path(self) -> Path:

@@ -22,7 +22,7 @@ from pathlib import Path
 from rocksdict import RdictIter, Snapshot
 
 from nodes.store.change_log import KEYS_END, ChangeLogView
-from nodes.store.engine import CHANGES, FULL_WORKSPACE_BYTES, Batch, Cursor, Engine, close_on_error
+from nodes.store.engine import CACHE_BYTES, CHANGES, FULL_WORKSPACE_BYTES, Batch, Cursor, Engine, close_on_error
 from nodes.store.metadata import StoreState, load_state
 from nodes.store.view import StoreView
 from quiesce.errors import ChangeLogOff, DamagedStore, StoreClosed, build_disk_error
@@ -271,7 +271,14 @@ class _UnpinCallback:
 class StoreFileSystem:
     """The real file system, and RocksDB on it. Disk errors raise DiskFailed. For the arguments see `Engine`."""
 
-    def __init__(self, workspace_bytes: int = FULL_WORKSPACE_BYTES, *, compactions_paused: bool = False) -> None:
+    def __init__(
+        self,
+        workspace_bytes: int = FULL_WORKSPACE_BYTES,
+        *,
+        compactions_paused: bool = False,
+        cache_bytes: int = CACHE_BYTES,
+    ) -> None:
+        self._cache_bytes = cache_bytes
         self._workspace_bytes = workspace_bytes
         self._compactions_paused = compactions_paused
 
@@ -282,6 +289,7 @@ class StoreFileSystem:
             strict_wal=strict_wal,
             workspace_bytes=self._workspace_bytes,
             compactions_paused=self._compactions_paused,
+            cache_bytes=self._cache_bytes,
         )
 
     def make_directory(self, directory: Path) -> None:

@@ -35,6 +35,13 @@ _HEADER = struct.Struct(">4sI")
 STORED_HEADER = struct.Struct(">IB")
 
 
+def get_position_range(page: int, raw: bytes) -> range:
+    """Return the positions from the first to the last record of a well-formed segment."""
+    # The magic and the count come first. Then each record has two bytes for its position in the page.
+    first, last = (int.from_bytes(raw[offset : offset + 2]) for offset in (8, 6 + 2 * parse_record_count(raw)))
+    return range(page * PAGE_POSITIONS + first, page * PAGE_POSITIONS + last + 1)
+
+
 def parse_record_count(raw: bytes) -> int:
     """Return the number of records that the header of a segment states.
 

@@ -5,18 +5,22 @@ from __future__ import annotations
 import base64
 import json
 import os
+import random
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from quiesce import Client
-from quiesce.records import create
-from tests.scenarios.cluster import Cluster
+from quiesce import RID, Client
+from quiesce.records import create, update
+from tests.scenarios.cluster import STABLE_LEADER, Cluster
 from tests.scenarios.daemon import until
 from tests.scenarios.people import check_all, contents, hammer, make_database
 
 RATE = 1 << 20
+MAX_ROUNDS = 40
 
 
 def fill(client: Client, megabytes: int) -> None:
@@ -80,3 +84,67 @@ def test_state_transfer_resumes_after_two_interruptions(tmp_path: Path) -> None:
         # The pair that is left is the leader and the new one: it holds what was written.
         client.admin.remove_node(lost)
         check_all(writers, contents(client))
+
+
+def create_items(client: Client, count: int) -> list[RID]:
+    """Create records of about 100 bytes that hardly compress."""
+    client.create_database("items")
+    batches = ([create(make_item(), class_name="V") for _ in range(5_000)] for _ in range(count // 5_000))
+    return [written.rid for batch in batches for written in client.write("items", batch)]
+
+
+def make_item() -> bytes:
+    return b'{"@class":"V","text":"%s"}' % base64.b64encode(os.urandom(57))
+
+
+@pytest.mark.timeout(3600)
+@pytest.mark.long
+@pytest.mark.parametrize("records", [50_000, 1_000_000])
+def test_node_is_replaced_although_writes_are_faster_than_the_transfer(tmp_path: Path, records: int) -> None:
+    # The store alone takes 15 to 40 s. Scattered updates make RocksDB rewrite all of it after a few checkpoints.
+    log_bytes = max(1 << 20, 4 * records)
+    options = {"checkpoint-rate": str(max(1 << 18, 2 * records)), "log-retention": str(log_bytes), "log-format": "json"}
+    with (
+        Cluster(tmp_path, spare=1, node_options=options | STABLE_LEADER) as cluster,
+        cluster.client(timeout_s=120) as client,
+        ThreadPoolExecutor(1) as executor,
+    ):
+        rids, bodies, ended = create_items(client, records), {}, threading.Event()
+        lost, successor = cluster.followers()
+
+        def write_until_ended() -> None:
+            while not ended.is_set():
+                batch = {rid: make_item() for rid in random.sample(rids, log_bytes // 2_000)}
+                client.write("items", [update(rid, body) for rid, body in batch.items()])
+                bodies.update(batch)
+
+        def count_rounds() -> int:
+            if writer.done():
+                writer.result()
+            sizes = [client.admin.status(cluster.members[node]).log_bytes for node in (first_leader, successor)]
+            assert max(sizes) < 4 * log_bytes
+            return len(logged(cluster, "checkpoint superseded"))
+
+        first_leader = cluster.leader()
+        cluster.nodes[lost].kill()
+        joiner = cluster.joiner(4)
+        client.admin.add_node(4, cluster.members[4])
+        writer = executor.submit(write_until_ended)
+        try:
+            joiner.start()
+            until(lambda: count_rounds() >= 2, 600, "the log has overtaken two checkpoints")
+            client.admin.transfer_leadership(successor)
+            until(lambda: count_rounds() > MAX_ROUNDS or logged(cluster, "checkpoint sent"), 1800, "the transfer ends")
+            assert logged(cluster, "checkpoint sent"), "the transfer repeats for ever"
+            cluster.promote(4, client, timeout_s=600)
+        finally:
+            ended.set()
+        writer.result()
+        # Only the new node makes a majority with the leader now.
+        client.admin.remove_node(lost)
+        cluster.nodes[first_leader].kill()
+        client.admin.transfer_leadership(4)
+        sample = random.sample(list(bodies), 1_000)
+        assert {rid: record.body for rid, record in client.get("items", sample).items()} == {
+            rid: bodies[rid] for rid in sample
+        }

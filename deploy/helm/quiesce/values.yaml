@@ -33,6 +33,7 @@ serviceAccount:
   # For example, eks.amazonaws.com/role-arn.
   annotations: {}
 # More variables for nodes and coordinators, such as QUIESCE_COORDINATOR_LEASE or HTTPS_PROXY. They are no secrets.
+# For a large store, set QUIESCE_NODE_CACHE_SIZE and QUIESCE_NODE_CHECKPOINT_RATE: see docs/guide/sizing.md.
 settings: {}
 
 bootstrap:

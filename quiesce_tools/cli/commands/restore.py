@@ -106,6 +106,14 @@ _LOGIN_CHECK_HINT = (
     help="With --data: port of the coordinator. The nodes use the next ports, and 10,000 more for each other.",
 )
 @click.option(
+    "--workers",
+    cls=AdvancedOption,
+    type=click.IntRange(0, 64),
+    metavar="COUNT",
+    default=0,
+    help="With --data: processes that load the snapshot (default: one for each processor, at most 4).",
+)
+@click.option(
     "--member",
     "members",
     multiple=True,
@@ -145,6 +153,7 @@ def restore_snapshot(
     count: int,
     host: str,
     first_port: int,
+    workers: int,
     cluster: str,
     coordinator: str,
     members: tuple[str, ...],
@@ -190,7 +199,7 @@ def restore_snapshot(
                 "an empty cluster, and recover each database into it: see `quiesce recover --help`."
             )
         _restore_into_directories(
-            output, point.repository, point.manifest, None, data, count, host, first_port, options
+            output, point.repository, point.manifest, None, data, count, host, first_port, workers, options
         )
     elif data is not None and repository is not None:
         from quiesce_core.repository import open_repository
@@ -202,7 +211,9 @@ def restore_snapshot(
         if target is None and snapshot_id == LATEST:
             check_no_later_changes(manifest, resolve_target(opened_repository, _END, snapshot_id=manifest.snapshot_id))
         print_point(output, resolved)
-        _restore_into_directories(output, opened_repository, manifest, resolved, data, count, host, first_port, options)
+        _restore_into_directories(
+            output, opened_repository, manifest, resolved, data, count, host, first_port, workers, options
+        )
     else:
         _restore_into_waiting_nodes(
             output,
@@ -253,6 +264,7 @@ def _restore_into_directories(
     node_count: int,
     host: str,
     first_port: int,
+    workers: int,
     options: RestoreOptions,
 ) -> None:
     from nodes.data_directory import require_identity
@@ -302,6 +314,7 @@ def _restore_into_directories(
                 lambda progress: show_restore_progress(bars, progress, node_count=node_count),
                 exclusions=exclusions,
                 until=until,
+                workers=workers,
             )
         summary = RestoreSummary(manifest, report.manifest, point, options, plan)
         new_id = require_identity(data / "node-1").cluster_id

@@ -27,7 +27,7 @@ from quiesce_core.orientdb.sections import sort_super_classes_first
 from quiesce_core.snapshot import MalformedObject
 from tests.unit.nodes.offline.directories import KilledNode, make_killed_node, start_state
 from tests.unit.nodes.state.entries import dump_store
-from tests.unit.nodes.store.rows import encode_rows
+from tests.unit.nodes.store.rows import encode_segments
 
 
 @pytest.fixture(scope="module")
@@ -282,7 +282,7 @@ def load_documents(path: Path, bodies: list[bytes]) -> Path:
     database_id = loader.add_database(database)
     rows = [(position, 1, DOCUMENT, body) for position, body in enumerate(bodies)]
     rows.append((len(bodies), 1, BLOB, b'"#900:1"'))
-    loader.load_records(database_id, 7, encode_rows(database_id, 7, rows))
+    loader.load_records(database_id, 7, encode_segments(rows))
     loader.finish(5, 1, lambda _count: None)
     return path
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import subprocess
@@ -17,7 +18,7 @@ from nodes.data_directory import DataDirectory, read_identity
 from nodes.offline import restore as node_module
 from nodes.offline.cluster_layout import build_layout, read_layout
 from nodes.offline.restore import SnapshotLoad, restore_cluster, restore_node
-from nodes.store import Store
+from nodes.store import Store, restore_workers
 from nodes.worker.walk import compute_store_content_id
 from quiesce.errors import (
     DamagedObject,
@@ -26,10 +27,11 @@ from quiesce.errors import (
     DirectoryNotEmpty,
     DiskFailed,
     RepositoryMissing,
+    RestoreWorkerFailed,
     Unavailable,
     UnknownSnapshot,
 )
-from quiesce.v1.node_pb2 import RestoreProgress
+from quiesce.v1.node_pb2 import RestoreProgress, RestoreStep
 from quiesce_core.repository import Repository, open_repository, verify_snapshot
 from quiesce_core.snapshot.manifest import PolicyDocument, ProtectionDocument
 from quiesce_tools.cli.commands.restore import restore_snapshot
@@ -133,7 +135,7 @@ class Killed(BaseException):
     pass
 
 
-@pytest.mark.parametrize("step", ["StoreLoader", "compute_store_table", "initialise_log", "write_identity"])
+@pytest.mark.parametrize("step", ["StoreLoader", "read_back_store", "initialise_log", "write_identity"])
 def test_crash_at_any_step_leaves_no_node_and_restore_can_be_repeated(
     repository: Repository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
@@ -174,6 +176,44 @@ def test_a_store_that_does_not_read_back_as_the_snapshot_is_refused(
     with pytest.raises(DamagedStore, match="content id"):
         restore_node(tmp_path / "n1", repository, "s1", 1, "new", MEMBERS)
     assert names(tmp_path / "n1") == []
+
+
+@pytest.mark.parametrize(
+    "killed_in",
+    [None, RestoreStep.RESTORE_STEP_LOAD, pytest.param(RestoreStep.RESTORE_STEP_CHECK, marks=pytest.mark.long)],
+)
+def test_workers_give_the_same_store_or_an_error(
+    repository: Repository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, killed_in: int | None
+) -> None:
+    monkeypatch.setattr(node_module, "_BYTES_PER_WORKER", 1)
+    monkeypatch.setattr("nodes.store.loader.MIN_TABLE_BYTES", 1)
+    start_process, processes = restore_workers._start_process, []
+
+    def record_process() -> object:
+        processes.append((worker := start_process()).process)
+        return worker
+
+    def kill_worker(progress: RestoreProgress) -> None:
+        if progress.step == killed_in:
+            for process in processes:
+                process.kill()
+
+    monkeypatch.setattr(restore_workers, "_start_process", record_process)
+    with contextlib.nullcontext() if killed_in is None else pytest.raises(RestoreWorkerFailed, match="code -9"):
+        restore_node(tmp_path / "n1", repository, "s1", 1, "new", MEMBERS, kill_worker, workers=2)
+    assert [process.poll() for process in processes] == [-9]
+    if killed_in is None:
+        assert contents(tmp_path / "n1") == expected(build_sample_store())
+    else:
+        assert names(tmp_path / "n1") == []
+
+
+@pytest.mark.long
+def test_error_of_a_worker_keeps_its_type(tmp_path: Path) -> None:
+    with contextlib.closing(restore_workers.RestoreWorkers(2)) as workers:
+        workers.submit(print, restore_workers.write_spooled_table, tmp_path / "1.sst", b"", tmp_path / "missing")
+        with pytest.raises(DiskFailed, match="missing"):
+            workers.wait_for_results()
 
 
 def test_segments_in_the_wrong_order_are_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby
 
 from nodes.store import SnapshotReader, keys
-from tests.unit.quiesce_core.snapshot.reference import SnapshotRecord, decode_segment
+from tests.unit.quiesce_core.snapshot.reference import SnapshotRecord, decode_segment, encode_page
 
 Record = tuple[int, int, int, bytes]
 
@@ -18,6 +18,12 @@ def encode_rows(database: int, cluster: int, records: Iterable[Record]) -> Itera
             (keys.RECORD.pack(database, cluster, position), keys.RECORD_HEADER.pack(version, kind) + body)
             for position, version, kind, body in page
         ]
+
+
+def encode_segments(records: Iterable[Record]) -> Iterator[tuple[int, bytes]]:
+    """Yield the segments of records, each with the number of its page."""
+    for page, page_records in groupby(records, key=lambda record: record[0] >> keys.PAGE_SHIFT):
+        yield from ((page, raw) for raw, _ in encode_page(page, page_records))
 
 
 def decode_row(key: bytes, value: bytes) -> SnapshotRecord:

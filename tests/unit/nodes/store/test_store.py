@@ -53,7 +53,7 @@ from tests.unit.nodes.state.entries import (
     update,
     write,
 )
-from tests.unit.nodes.store.rows import encode_rows, read_page_records
+from tests.unit.nodes.store.rows import encode_segments, read_page_records
 
 
 @pytest.fixture
@@ -340,7 +340,7 @@ def test_checkpoints_do_not_need_hard_links(people: Replica, tmp_path: Path, mon
 def test_a_page_with_large_records_has_several_segments(tmp_path: Path) -> None:
     loader = StoreLoader(tmp_path)
     loader.add_database(db.Database(id=3, name="d", state=db.DATABASE_STATE_ONLINE, clusters=[db.RecordCluster(id=1)]))
-    loader.load_records(3, 1, encode_rows(3, 1, ((position, 1, 2, bytes(1 << 20)) for position in range(5))))
+    loader.load_records(3, 1, encode_segments((position, 1, 2, bytes(1 << 20)) for position in range(5)))
     loader.finish(1, 1)
     with CheckpointReader(loader.directory) as reader:
         assert [records for _, records in reader.iter_page_segments(3, 1, 0)] == [3, 2]
@@ -369,7 +369,7 @@ def test_loaded_store_equals_applied_store(people: Replica, tmp_path: Path) -> N
             for cluster in database.clusters:
                 for page in range(3):
                     records = read_page_records(reader, database.id, cluster.id, page)
-                    loader.load_records(database.id, cluster.id, encode_rows(database.id, cluster.id, records))
+                    loader.load_records(database.id, cluster.id, encode_segments(records))
         entries = loader.finish(index, term, told.append)
     assert entries == told[-1] == 2 * (2500 - 1024 + 1)
     loaded = Replica(tmp_path / "new")
@@ -392,7 +392,7 @@ def test_loader_refuses_unordered_records(tmp_path: Path) -> None:
     loader = StoreLoader(tmp_path)
     loader.add_database(db.Database(id=3, name="d", state=db.DATABASE_STATE_ONLINE, clusters=[db.RecordCluster(id=1)]))
     with pytest.raises(DamagedStore, match="ascending order"):
-        loader.load_records(3, 1, encode_rows(3, 1, [(5, 1, 2, b""), (4, 1, 2, b"")]))
+        loader.load_records(3, 1, encode_segments([(5000, 1, 2, b""), (4, 1, 2, b"")]))
     with pytest.raises(UnknownRecordCluster):
         loader.load_records(3, 2, [])
     with pytest.raises(InvalidRequest):
@@ -404,7 +404,7 @@ def test_loader_refuses_unordered_records(tmp_path: Path) -> None:
 def test_unfinished_load_cannot_be_opened(tmp_path: Path) -> None:
     loader = StoreLoader(tmp_path)
     loader.add_database(db.Database(id=3, name="d", state=db.DATABASE_STATE_ONLINE, clusters=[db.RecordCluster(id=1)]))
-    loader.load_records(3, 1, encode_rows(3, 1, [(5, 1, 2, b"")]))
+    loader.load_records(3, 1, encode_segments([(5, 1, 2, b"")]))
     del loader
     with pytest.raises(DamagedStore, match="not finished"):
         Store(tmp_path)

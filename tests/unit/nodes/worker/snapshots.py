@@ -14,7 +14,7 @@ from nodes.state.checksums import compute_checksums_step
 from nodes.state.working import WorkingState
 from nodes.store import Store, StoreLoader
 from nodes.store.keys import RECORD_HEADER
-from nodes.store.loader import StoredRecords
+from nodes.store.restore_workers import PageSegment
 from nodes.worker.messages import SnapshotCounts
 from nodes.worker.reuse import find_reusable_content
 from nodes.worker.snapshot import SnapshotBuilder, SnapshotRequest
@@ -31,8 +31,8 @@ from quiesce_core.repository.garbage import WriterLease
 from quiesce_core.snapshot import Manifest, ManifestPosition
 from quiesce_core.snapshot.checksums import RecordTally, add_to_checksum
 from tests.sampling import sample
-from tests.unit.nodes.store.rows import decode_row, encode_rows
-from tests.unit.quiesce_core.snapshot.reference import PAGE_POSITIONS, encode_page
+from tests.unit.nodes.store.rows import encode_segments
+from tests.unit.quiesce_core.snapshot.reference import PAGE_POSITIONS, decode_segment, encode_page
 
 
 def make_checkpoint(root: Path, records: int) -> Path:
@@ -41,7 +41,7 @@ def make_checkpoint(root: Path, records: int) -> Path:
     clusters = [RecordCluster(id=3, name="default", next_position=records)]
     loader.add_database(Database(name="world", id=4, state=DATABASE_STATE_ONLINE, clusters=clusters))
     loaded = ((n, 1, 1, b'{"n":%d,"text":"%s"}' % (n, b"x" * 200)) for n in range(records))
-    loader.load_records(4, 3, encode_rows(4, 3, loaded))
+    loader.load_records(4, 3, encode_segments(loaded))
     loader.finish(1000, 3)
     store = Store(root / "store")
     working = WorkingState(store)
@@ -88,11 +88,10 @@ class MemoryStore:
         else:
             self.records[database_id, cluster, position] = (version, 1, body)
 
-    def load_records(self, database_id: int, cluster: int, parts: Iterable[StoredRecords]) -> int:
-        for position, *fields in (decode_row(*row) for part in parts for row in part):
+    def load_records(self, database_id: int, cluster: int, segments: Iterable[PageSegment]) -> None:
+        for position, *fields in (record for segment in segments for record in decode_segment(*segment)):
             self.records[database_id, cluster, position] = tuple(fields)
             self.stamps[database_id, cluster, position // PAGE_POSITIONS] = 1
-        return 0
 
     def list_databases(self) -> list[Database]:
         return list(self.definitions)
