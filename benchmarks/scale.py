@@ -267,7 +267,8 @@ def run_cluster(directory: Path) -> Iterator[None]:
     """Start the cluster in a directory, and wait until it serves. Stop it at the end."""
     options = [] if (directory / "cluster.json").exists() else ["--first-port", str(_PORT), "--nodes", "1"]
     command = _build_command_line("up", "--data", str(directory), *options)
-    process = subprocess.Popen(command, stdout=subprocess.DEVNULL, start_new_session=True)
+    with directory.with_suffix(".log").open("ab") as log:
+        process = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
     try:
         _wait_until_serving(process)
         yield
@@ -284,7 +285,7 @@ def _wait_until_serving(process: subprocess.Popen[bytes]) -> None:
             if client.admin.status(_NODE).serving == SERVING_STATE_SERVING:
                 return
         time.sleep(_SAMPLE_INTERVAL_S)
-    raise click.ClickException("the cluster does not serve; see the directory `logs` in its directory")
+    raise click.ClickException("the cluster does not serve; see cluster.log, and cluster/logs")
 
 
 def finish_interrupted_backup() -> None:

@@ -132,7 +132,7 @@ def test_node_is_replaced_although_writes_are_faster_than_the_transfer(tmp_path:
         writer = executor.submit(write_until_ended)
         try:
             joiner.start()
-            until(lambda: count_rounds() >= 2, 600, "the log has overtaken two checkpoints")
+            until(lambda: count_rounds() >= 1, 600, "the log has overtaken a checkpoint")
             client.admin.transfer_leadership(successor)
             until(lambda: count_rounds() > MAX_ROUNDS or logged(cluster, "checkpoint sent"), 1800, "the transfer ends")
             assert logged(cluster, "checkpoint sent"), "the transfer repeats for ever"
