@@ -67,6 +67,10 @@ class StoreLoader:
         self._table_directory = directory / "store-loading"
         with close_on_error(self.close):
             self._table_directory.mkdir()
+            # The tables are imported at the end. Until then, the store must not look like a new one.
+            batch = self._engine.create_batch()
+            self._engine.add_changes(batch, {META: {keys.CLOCK: bytes(8)}})
+            self._engine.write(batch)
         self._databases: dict[int, DatabaseSchema] = {}
         # (next position, number of records) by (database, record cluster).
         self._counters: dict[tuple[int, int], tuple[int, int]] = {}
@@ -188,7 +192,6 @@ class StoreLoader:
         for account in self._accounts:
             batch[keys.ACCOUNT_PREFIX + account.user.name.encode()] = account.SerializeToString(deterministic=True)
         batch[keys.APPLIED] = keys.APPLIED_VALUE.pack(index, term, 0)
-        batch[keys.CLOCK] = bytes(8)
         batch[keys.NEXT_DATABASE] = max(max(self._databases, default=0) + 1, self._next_database).to_bytes(4, "big")
         batch[keys.FORMAT] = STORE_FORMAT
         self._store.commit(batch, replace(self._store.state, applied=(index, term)))
