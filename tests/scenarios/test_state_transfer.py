@@ -20,7 +20,7 @@ from tests.scenarios.daemon import until
 from tests.scenarios.people import check_all, contents, hammer, make_database
 
 RATE = 1 << 20
-MAX_ROUNDS = 40
+MAX_ROUNDS = 30
 
 
 def fill(client: Client, megabytes: int) -> None:
@@ -110,12 +110,14 @@ def test_node_is_replaced_although_writes_are_faster_than_the_transfer(tmp_path:
         ThreadPoolExecutor(1) as executor,
     ):
         rids, bodies, ended = create_items(client, records), {}, threading.Event()
+        # It fills the log quickly even on a slow machine, and does not make the store larger.
+        padding = update(rids[0], {"@class": "V", "text": "x" * (log_bytes // 16)})
         lost, successor = cluster.followers()
 
         def write_until_ended() -> None:
             while not ended.is_set():
-                batch = {rid: make_item() for rid in random.sample(rids, log_bytes // 2_000)}
-                client.write("items", [update(rid, body) for rid, body in batch.items()])
+                batch = {rid: make_item() for rid in random.sample(rids[1:], 200)}
+                client.write("items", [padding, *(update(rid, body) for rid, body in batch.items())])
                 bodies.update(batch)
 
         def count_rounds() -> int:
