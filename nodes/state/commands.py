@@ -81,7 +81,8 @@ INDEX_BUILDS_LEVEL = 1
 _MAX_SEARCHED_MESSAGES = 10_000
 
 
-@dataclass(frozen=True, slots=True)
+# Each command gets one, and a frozen class takes four times as long to create.
+@dataclass(slots=True)
 class CommandPosition:
     """The place of a command in the log."""
 

@@ -163,26 +163,28 @@ class Sessions:
 
         `encoded` is the request from `encode_canonical`.
         """
-        session = self._sessions[request.session_id]
-        self._sessions.move_to_end(request.session_id)
+        # Each read of a message's field creates an object.
+        session_id, sequence = request.session_id, request.sequence
+        session = self._sessions[session_id]
+        self._sessions.move_to_end(session_id)
         session.last_used_ms = now_ms
-        key = keys.outcome_key(request.session_id, request.sequence)
+        key = keys.outcome_key(session_id, sequence)
         outcome.request_digest = compute_request_digest(encoded)
         value = outcome.SerializeToString(deterministic=True)
         outcome.ClearField("request_digest")
         self._changes[key] = value
-        session.outcome_sizes[request.sequence] = len(value)
+        session.outcome_sizes[sequence] = len(value)
         self._outcome_count += 1
         self._outcome_bytes += len(value)
         # The client cannot have received the answer to this request yet.
-        acknowledged = min(request.acknowledged_through, request.sequence - 1)
+        acknowledged = min(request.acknowledged_through, sequence - 1)
         if acknowledged > session.discarded_through:
-            self._discard_outcomes_through(request.session_id, session, acknowledged)
+            self._discard_outcomes_through(session_id, session, acknowledged)
         if len(session.outcome_sizes) > MAX_OUTCOMES:
-            self._discard_outcomes_through(request.session_id, session, min(session.outcome_sizes))
-        self._store_session(request.session_id, session)
+            self._discard_outcomes_through(session_id, session, min(session.outcome_sizes))
+        self._store_session(session_id, session)
         while self._outcome_count > OUTCOMES or self._outcome_bytes > OUTCOMES_BYTES:
-            self._evict_outcomes(request.session_id)
+            self._evict_outcomes(session_id)
 
     def _evict_outcomes(self, writing_session_id: int) -> None:
         """Close the least recently used other session. If there is none, delete the oldest outcome of this one."""

@@ -262,6 +262,7 @@ class WriteSet:
         families = pending.families
         families[META].update(self.meta)
         families[RECORDS].update(self.records)
-        families[INDEXES].update(self.indexes)
         families[PAGES].update(self.pages)
-        pending.index_bytes += sum(map(len, self.indexes))
+        if self.indexes:
+            families[INDEXES].update(self.indexes)
+            pending.index_bytes += sum(map(len, self.indexes))

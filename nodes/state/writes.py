@@ -85,8 +85,9 @@ def apply_write_request(
     """
     check_database_id(request, schema)
     budget.pay_for_request(len(request.operations), len(encoded))
-    writer = _WriteApplier(write_set, schema, log_index, response, level, budget)
-    if not writer.try_native_creates(request, encoded):
+    response.index = log_index
+    if not _try_native_creates(write_set, schema, request, encoded, log_index, response, budget):
+        writer = _WriteApplier(write_set, schema, log_index, response, level, budget)
         writer.assign_final_ids(request)
         for operation in request.operations:
             writer.apply(operation)
@@ -108,6 +109,43 @@ def check_database_id(request: WriteRequest, schema: DatabaseSchema) -> None:
         raise DatabaseReplaced(database=schema.name)
 
 
+def _try_native_creates(
+    write_set: WriteSet,
+    schema: DatabaseSchema,
+    request: WriteRequest,
+    encoded: bytes,
+    log_index: int,
+    response: WriteResponse,
+    budget: WriteBudget,
+) -> bool:
+    """Apply a request that only creates documents of one class without indexes and constraints.
+
+    Return False if the request, or one of its documents, needs a `_WriteApplier`. Then nothing has changed. The result
+    is the same as that of the applier, but no Python code runs for each record.
+    """
+    operations, database_id = request.operations, schema.id
+    class_name = operations[0].create.class_name if operations else ""
+    plan = schema.plans.get(class_name)
+    if plan is None or plan.read_fields is not None or plan.default_cluster is None or schema.importing:
+        return False
+    cluster = plan.default_cluster
+    position, count = write_set.get_counter(database_id, cluster)
+    next_position = position + len(operations)
+    if cluster in schema.engine_clusters or next_position > MAX_POSITION:
+        return False
+    created = created_records(encoded, class_name, keys.CLUSTER.pack(database_id, cluster), position)
+    if created is None:
+        return False
+    budget.pay_for_class(plan.prices)
+    write_set.records, encoded_response = created
+    response.MergeFromString(encoded_response)
+    write_set.counters[database_id, cluster] = (next_position, count + next_position - position)
+    stamp = keys.STAMP.pack(log_index)
+    for page in range(position >> PAGE_SHIFT, (next_position - 1 >> PAGE_SHIFT) + 1):
+        write_set.pages[RECORD.pack(database_id, cluster, page)] = stamp
+    return True
+
+
 class _WriteApplier:
     def __init__(
         self,
@@ -122,7 +160,6 @@ class _WriteApplier:
         self.schema = schema
         self.stamp = keys.STAMP.pack(log_index)
         self.response = response
-        self.response.index = log_index
         self.indexes = IndexChanges(limits_key_bytes=level < BUDGET_LEVEL)
         self.budget = budget
         self.level = level
@@ -131,33 +168,6 @@ class _WriteApplier:
         # The highest version that this request has written or deleted, by record cluster.
         self.highest_versions: dict[int, int] = {}
         self.check_body = validate_strictly_and_read_class if level >= RESERVED_KEYS_LEVEL else validate_and_read_class
-
-    def try_native_creates(self, request: WriteRequest, encoded: bytes) -> bool:
-        """Apply a request that only creates documents of one class without indexes and constraints.
-
-        Return False if the request, or one of its documents, needs `apply`. Then nothing has changed. The result is the
-        same as that of `apply`, but no Python code runs for each record.
-        """
-        schema, write_set = self.schema, self.write_set
-        class_name = request.operations[0].create.class_name if request.operations else ""
-        plan = schema.plans.get(class_name)
-        if plan is None or plan.read_fields is not None or plan.default_cluster is None or schema.importing:
-            return False
-        cluster = plan.default_cluster
-        position, count = write_set.get_counter(schema.id, cluster)
-        if cluster in schema.engine_clusters or position + len(request.operations) > MAX_POSITION:
-            return False
-        created = created_records(encoded, class_name, keys.CLUSTER.pack(schema.id, cluster), position)
-        if created is None:
-            return False
-        self.budget.pay_for_class(plan.prices)
-        write_set.records, encoded_response = created
-        self.response.MergeFromString(encoded_response)
-        next_position = position + len(write_set.records)
-        write_set.counters[schema.id, cluster] = (next_position, count + len(write_set.records))
-        for page in range(position >> PAGE_SHIFT, (next_position - 1 >> PAGE_SHIFT) + 1):
-            self._mark_page_changed(cluster, page << PAGE_SHIFT)
-        return True
 
     def assign_final_ids(self, request: WriteRequest) -> None:
         """Compute the id of each new record that has a temporary id. An operation may link to a later one."""

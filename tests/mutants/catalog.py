@@ -316,7 +316,7 @@ self._effects.send(ready.persisted_messages) or ready.commit_first or new_term
         "new-records-stamp-their-first-page-only",
         breaks="incremental snapshots: a large batch is missing in the next snapshot",
         kill="pytest tests/unit/nodes/state/test_plain_writes.py",
-        where="nodes.state.writes:_WriteApplier.try_native_creates",
+        where="nodes.state.writes:_try_native_creates",
         changes={"(next_position - 1 >> PAGE_SHIFT) + 1": "(position >> PAGE_SHIFT) + 1"},
     ),
     Mutant(
