@@ -16,7 +16,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -35,7 +35,9 @@ class Nothing:
         self.membership = None
         self.entries = 0
 
-    def apply(self, entries: Sequence[CommittedEntry]) -> list[tuple[int, Outcome]]:
+    def apply(
+        self, entries: Sequence[CommittedEntry], _awaited_ids: Container[int] | None, /
+    ) -> list[tuple[int, Outcome]]:
         outcomes = []
         for entry in entries:
             outcomes += [(command.proposal_id, Outcome()) for command in LogEntry.FromString(entry.data).commands]

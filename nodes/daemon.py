@@ -461,8 +461,8 @@ class RunningNode:
         ]
 
     def list_pools(self) -> list[Pool]:
-        """Return the pools of both ports."""
-        return [*self._server.admission, self._peer_server.connections]
+        """Return the pools of both ports, and of the log."""
+        return [*self._server.admission, self._peer_server.connections, self._consensus.proposal_bytes]
 
     async def _run_background_tasks(self, stop: asyncio.Event) -> None:
         await run_until_first_completes(

@@ -112,7 +112,7 @@ def _replay_log(data: DataDirectory, survivor: Survivor, index: int, term: int, 
     state = ReplicatedState(data.path, _UNUSED_NODE_ID)
     try:
         for first in range(0, len(survivor.entries), _BATCH_ENTRIES):
-            state.apply(survivor.entries[first : first + _BATCH_ENTRIES])
+            state.apply(survivor.entries[first : first + _BATCH_ENTRIES], awaited_ids=())
         state.start_new_cluster(index, term, members)
     finally:
         state.close()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import queue
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple, Protocol
@@ -55,8 +55,13 @@ class StateMachine(Protocol):
         """
         ...
 
-    def apply(self, entries: Sequence[CommittedEntry]) -> list[tuple[int, Outcome]]:
-        """Apply entries in order. Return (proposal_id, outcome) for each of their commands, in order."""
+    def apply(
+        self, entries: Sequence[CommittedEntry], awaited_ids: Container[int] | None, /
+    ) -> list[tuple[int, Outcome]]:
+        """Apply entries in order. Return (proposal_id, outcome) for their commands, in order.
+
+        Only the outcomes of the proposals in `awaited_ids` are needed. None: all are.
+        """
         ...
 
     def create_checkpoint(self, directory: Path) -> CheckpointMetadata:
@@ -94,6 +99,7 @@ class Applier:
     """Applies entries in order, reports their outcomes, and wakes the Raft thread when it asked for that.
 
     The queue has a bound in bytes. Callers must check `can_accept_entries` before they submit.
+    `awaited_ids` has the proposals whose callers wait. Another thread may change it. None: all outcomes are reported.
     """
 
     def __init__(
@@ -106,8 +112,10 @@ class Applier:
         on_membership: OnMembership,
         wake: Callable[[], None],
         on_fatal: Callable[[BaseException], None],
+        awaited_ids: Container[int] | None = None,
     ) -> None:
         self._state = state
+        self._awaited_ids = awaited_ids
         # The last applied index. Only the applier's thread writes it.
         self.applied = applied
         self._max_bytes = max_bytes
@@ -225,7 +233,7 @@ class Applier:
             self._wake()
 
     def _apply_entries(self, entries: Sequence[CommittedEntry]) -> None:
-        outcomes = self._state.apply(entries)
+        outcomes = self._state.apply(entries, self._awaited_ids)
         self.applied = entries[-1].index
         if entries[0].changes_members or self._state.membership is not self._membership:
             self._report_membership(outcomes)

@@ -12,6 +12,7 @@ import itertools
 import secrets
 import shutil
 import struct
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -44,6 +45,7 @@ from quiesce.errors import (
 from quiesce.limits import MEBIBYTE, MESSAGE_BYTES
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, NodeRole
 from quiesce.v1.peer_pb2 import Command, LogEntry, Membership, Outcome
+from quiesce_core.server.shares import PRINCIPAL, SOLE_USER, CallerClass, Pool, Principal, Slot
 
 _log = structlog.get_logger(__name__)
 _PROPOSAL_ID_MODULUS = 1 << 64
@@ -59,6 +61,8 @@ _MAX_BARRIERS = 2
 _BATCHING_THRESHOLD, _BATCHING_PERIOD_S = 8, 1.0
 _BATCH_DELAY_S = 0.01
 _MAX_BATCHED_BYTES = 8 << 10
+# Without certificates, all callers are one user. Its writes must not keep out the commands of a backup.
+_SOLE_ADMINISTRATOR = Principal(CallerClass.ADMINISTRATOR, SOLE_USER.name)
 
 
 class Consensus:
@@ -94,14 +98,22 @@ class Consensus:
         self._post = self._thread.inbox.put
         # A random start: an entry from another node, or from before a restart, must not match a waiting caller.
         self._proposal_ids = itertools.count(secrets.randbits(64))
-        # The callers that wait for the outcomes of a proposal, by its id, and number and size of their commands.
+        # The callers that wait for the outcomes of a proposal, by its id.
         self._outcome_futures: dict[int, asyncio.Future[Sequence[Outcome]]] = {}
-        self._pending_commands = self._pending_bytes = 0
+        # One pool limits both the size and the number of the commands, because each has a minimum size.
+        self.proposal_bytes = Pool(
+            "proposal_bytes",
+            self._options.waiting_bytes,
+            lambda _, detail: Overloaded(node_id=node_id, detail=detail, retry_ms=_RETRY_MS),
+        )
+        self._min_command_bytes = self._options.waiting_bytes // self._options.waiting_proposals
+        # The slots of callers who have left, each with the value of `_enqueued_commands` at that time.
+        self._abandoned_slots: deque[tuple[int, Slot]] = deque()
         # The small proposals that wait for each other, and until when further ones do so.
         self._batched_proposals: list[Proposal] = []
         self._batching_until_s = 0.0
-        # Number and size of the commands that were put into the inbox, or wait for that.
-        self._enqueued_commands = self._enqueued_bytes = 0
+        # The number of commands that were put into the inbox, or wait for that.
+        self._enqueued_commands = 0
         # All readers that wait, those of them whose barrier has not begun, and the number of barriers that have begun.
         self._readers: set[asyncio.Future[int]] = set()
         self._next_readers: set[asyncio.Future[int]] = set()
@@ -186,6 +198,7 @@ class Consensus:
             on_membership=self._on_membership_applied,
             wake=self._thread.wake,
             on_fatal=self._options.on_fatal,
+            awaited_ids=self._outcome_futures,
         )
         incarnation, counter = secrets.randbits(64), itertools.count()
         self._node = RaftNode(
@@ -253,7 +266,8 @@ class Consensus:
             command.time_ms = self.get_quorum_time_ms()
         proposal = Proposal(proposal_id, LogEntry(commands=[command]).SerializeToString())
         change = self._build_membership_event(proposal, command) if command.HasField("change_membership") else None
-        return (await self._submit_and_await_outcomes(proposal, timeout_s, change))[0]
+        principal = _SOLE_ADMINISTRATOR if PRINCIPAL.get() == SOLE_USER else PRINCIPAL.get()
+        return (await self._submit_and_await_outcomes(proposal, principal, timeout_s, change))[0]
 
     async def propose_writes(self, writes: Sequence[bytes], header: Command, *, timeout_s: float) -> Sequence[Outcome]:
         """Apply independent writes, given as encoded WriteRequests. Return their outcomes in the same order.
@@ -270,24 +284,31 @@ class Consensus:
             )
             for write in writes
         ]
-        return await self._submit_and_await_outcomes(Proposal(proposal_id, b"".join(commands), len(writes)), timeout_s)
+        proposal = Proposal(proposal_id, b"".join(commands), len(writes))
+        return await self._submit_and_await_outcomes(proposal, PRINCIPAL.get(), timeout_s)
 
     async def _submit_and_await_outcomes(
-        self, proposal: Proposal, timeout_s: float, membership_event: Callable[[], None] | None = None
+        self,
+        proposal: Proposal,
+        principal: Principal,
+        timeout_s: float,
+        membership_event: Callable[[], None] | None = None,
     ) -> Sequence[Outcome]:
         """Pass a proposal to the Raft thread, or the event that changes the members, and wait for the outcomes."""
-        self.check_can_propose()
+        if not self._running or self._node.status.role != NODE_ROLE_LEADER:
+            raise self._build_not_leader_error()
         proposal_id, data, commands = proposal
         size = len(data)
         if size > _MAX_COMMAND_BYTES:
             raise BatchTooLarge(size=size, unit="bytes", limit=_MAX_COMMAND_BYTES)
+        if self._abandoned_slots:
+            self._release_abandoned_slots()
+        amount = max(size, commands * self._min_command_bytes)
+        slot = self.proposal_bytes.acquire(principal, amount)
         if membership_event is None:
             self._enqueued_commands += commands
-            self._enqueued_bytes += size
         outcomes: asyncio.Future[Sequence[Outcome]] = self._loop.create_future()
         self._outcome_futures[proposal_id] = outcomes
-        self._pending_commands += commands
-        self._pending_bytes += size
         now_s = self._loop.time()
         if len(self._outcome_futures) > _BATCHING_THRESHOLD:
             self._batching_until_s = now_s + _BATCHING_PERIOD_S
@@ -304,8 +325,15 @@ class Consensus:
             raise DeadlineExceeded(operation="The proposal", seconds=f"{timeout_s:g}") from error
         finally:
             del self._outcome_futures[proposal_id]
-            self._pending_commands -= commands
-            self._pending_bytes -= size
+            if outcomes.cancelled():
+                self._abandoned_slots.append((self._enqueued_commands, slot))
+            else:
+                slot.release()
+
+    def _release_abandoned_slots(self) -> None:
+        """A proposal counts until the Raft thread has processed it, even if its caller has left: it needs the disk."""
+        while self._abandoned_slots and self._abandoned_slots[0][0] <= self._node.processed_commands:
+            self._abandoned_slots.popleft()[1].release()
 
     def _post_batched_proposals(self) -> None:
         proposals, self._batched_proposals = self._batched_proposals, []
@@ -316,19 +344,19 @@ class Consensus:
             self._post(proposal)
 
     def check_can_propose(self) -> None:
-        """Check that this node would accept a proposal now.
+        """Check that this node would accept a small write of the current caller now.
 
         Raises:
             NotLeader, NoLeader, Overloaded: it would not.
         """
         if not self._running or self._node.status.role != NODE_ROLE_LEADER:
             raise self._build_not_leader_error()
-        # A proposal counts until the Raft thread has processed it, even if its caller has given up: it still needs the
-        # disk.
-        waiting = max(self._pending_commands, self._enqueued_commands - self._node.processed_commands)
-        size = max(self._pending_bytes, self._enqueued_bytes - self._node.processed_bytes)
-        if waiting >= self._options.waiting_proposals or (waiting and size >= self._options.waiting_bytes):
-            raise Overloaded(node_id=self._node_id, detail=f"{waiting} proposals are waiting", retry_ms=_RETRY_MS)
+        pool = self.proposal_bytes
+        # In a pool that is half empty, each user has a share. This saves the exact check for nearly all writes.
+        if pool.used > pool.capacity // 2:
+            self._release_abandoned_slots()
+            if not pool.has_share(PRINCIPAL.get(), self._min_command_bytes):
+                raise pool.refuse(PRINCIPAL.get())
 
     def _build_membership_event(self, proposal: Proposal, command: Command) -> Callable[[], None]:
         """Return the event that proposes a change of the members."""

@@ -150,9 +150,8 @@ class RaftNode:
         # Proposals that are not in the log yet. They gather while earlier ones are replicated.
         self._waiting: list[Proposal] = []
         self._waiting_commands = self._waiting_bytes = 0
-        # Number and size of all commands that `_append_waiting_proposals` has processed. `Consensus` subtracts them
-        # from those that it has put into the inbox, and limits the difference.
-        self.processed_commands = self.processed_bytes = 0
+        # The number of commands that `_append_waiting_proposals` has processed. `Consensus` then releases their slots.
+        self.processed_commands = 0
         # The tick of the last change of leader. None: this node leads, or there was no change.
         self._leadership_lost_tick: int | None = None
         self._barriers = ReadBarriers(new_read_context, retry_ticks=2 * options.heartbeat_ticks)
@@ -254,7 +253,6 @@ class RaftNode:
             else:
                 self._effects.refuse_proposals([proposal.proposal_id for proposal in proposals])
         self.processed_commands += self._waiting_commands
-        self.processed_bytes += self._waiting_bytes
         self._waiting, self._waiting_commands, self._waiting_bytes = [], 0, 0
 
     def _advance_core(self) -> None:

@@ -35,9 +35,9 @@ class ConsensusOptions:
     # Maximum number and size of the unacknowledged appends to one follower. A larger entry is sent alone.
     inflight_messages: int = 128
     message_bytes: int = MEBIBYTE
-    # Limits of the proposals that wait for their outcome, and of the readers that wait for a barrier.
+    # Limits of the commands that wait for their outcome, and of the readers that wait for a barrier.
     waiting_proposals: int = 16_384
-    waiting_bytes: int = 32 * MEBIBYTE
+    waiting_bytes: int = 64 * MEBIBYTE
     waiting_readers: int = 65_536
     # After losing leadership, a node waits this long for the outcome of its proposals.
     orphan_grace_s: float = 1.0

@@ -15,7 +15,7 @@ import structlog
 
 from nodes.service.requests import ClientCalls, Proposer, ViewProvider, build_outcome_error, get_remaining_timeout_s
 from nodes.service.validation import validate_get_request
-from nodes.service.writes import WriteHandler, has_put, may_use_reserve
+from nodes.service.writes import WriteHandler, has_put, is_control_write, may_use_reserve
 from nodes.store import StoreView
 from nodes.store.view import LOOKUP_LIMIT
 from quiesce.errors import (
@@ -192,6 +192,7 @@ class BatchExecutor:
         outcomes = await self._proposals.propose_writes(
             list(encoded_writes.values()),
             may_use_reserve=all(map(may_use_reserve, writes.values())),
+            is_control=all(map(is_control_write, writes.values())),
             timeout_s=get_remaining_timeout_s(context),
         )
         for part_index, outcome in zip(encoded_writes, outcomes, strict=True):

@@ -550,11 +550,11 @@ class Proposer:
         )
 
     async def propose_writes(
-        self, writes: Sequence[bytes], *, timeout_s: float, may_use_reserve: bool = False
+        self, writes: Sequence[bytes], *, timeout_s: float, may_use_reserve: bool = False, is_control: bool = False
     ) -> Sequence[peer_pb2.Outcome]:
         """Propose independent writes, given as encoded WriteRequests. Return the outcome of each.
 
-        `may_use_reserve`: the cluster itself needs them. So a full disk accepts them, and they never wait for a turn.
+        `may_use_reserve`: a full disk accepts them. `is_control`: the cluster needs them, so they count for no user.
 
         Raises:
             NotLeader, NoLeader, Overloaded, DiskFull: nothing was proposed.
@@ -564,12 +564,12 @@ class Proposer:
 
         async def propose_now(remaining_s: float) -> Sequence[peer_pb2.Outcome]:
             header.time_ms = self._clock.now_ms()
-            if not may_use_reserve and self.has_level(BUDGET_LEVEL):
+            if not is_control and self.has_level(BUDGET_LEVEL):
                 header.work_limit = self.compute_work_limit(header.user)
             with self.admit_command(size, may_use_reserve):
                 return await self._consensus.propose_writes(writes, header, timeout_s=remaining_s)
 
-        if may_use_reserve:
+        if is_control:
             return await propose_now(timeout_s)
         return await self.pacer.propose(header.user, propose_now, size=size, timeout_s=timeout_s, alone=False)
 

@@ -30,7 +30,12 @@ def may_use_reserve(request: WriteRequest) -> bool:
 
     The latter only settles a sequence number, and its client waits for that.
     """
-    return not request.operations or (request.database == SYSTEM and request.ByteSize() <= _MAX_RESERVE_WRITE_BYTES)
+    return not request.operations or is_control_write(request)
+
+
+def is_control_write(request: WriteRequest) -> bool:
+    """Return whether a write is a small one of a coordinator. All others count against their user."""
+    return request.database == SYSTEM and request.ByteSize() <= _MAX_RESERVE_WRITE_BYTES
 
 
 class WriteHandler:
@@ -87,6 +92,9 @@ class WriteHandler:
 
     async def _propose_write(self, encoded: bytes, request: WriteRequest, context: Context) -> WriteResponse:
         (outcome,) = await self._proposals.propose_writes(
-            [encoded], may_use_reserve=may_use_reserve(request), timeout_s=get_remaining_timeout_s(context)
+            [encoded],
+            may_use_reserve=may_use_reserve(request),
+            is_control=is_control_write(request),
+            timeout_s=get_remaining_timeout_s(context),
         )
         return raise_on_failure(outcome).write

@@ -18,7 +18,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 
 from nodes import levels
 from nodes.state import audit, change_log, checksums, databases, divergence, leases, membership, rebuilds, recovery
-from nodes.state.sessions import encode_canonical
+from nodes.state.sessions import check_same_request, encode_canonical
 from nodes.state.working import WorkingState, WriteSet
 from nodes.state.writes import apply_write_request
 from nodes.store.engine import INDEXES
@@ -45,7 +45,7 @@ from quiesce.v1.peer_pb2 import (
     Membership,
     Outcome,
 )
-from quiesce_core.schema.write_budget import WriteBudget
+from quiesce_core.schema.write_budget import WriteBudget, price_repeated_outcome
 
 _MAX_LOG_TIME_MS = (1 << 63) - 1
 # Longer fields of an error are cut: requests may contain names of any length, and sessions store the outcomes.
@@ -164,12 +164,13 @@ def _apply_atomically(working: WorkingState, command: Command, kind: str | None,
 
 def _apply_write_command(working: WorkingState, command: Command, position: CommandPosition) -> Outcome:
     request = command.write
-    if request.session_id:
-        earlier_outcome = working.sessions.find_earlier_outcome(request)
-        if earlier_outcome is not None:
-            return earlier_outcome
     # The session does not keep this refusal, so the client can send the same write again.
     working.user_work.check_limit(command)
+    if request.session_id and (earlier_outcome := working.sessions.find_earlier_outcome(request)) is not None:
+        working.user_work.add_work(command, price_repeated_outcome(len(earlier_outcome.write.written)))
+        check_same_request(request, earlier_outcome.request_digest)
+        earlier_outcome.ClearField("request_digest")
+        return earlier_outcome
     encoded, outcome, level = encode_canonical(request), Outcome(), working.state.level.level
     budget = WriteBudget(enforced=level >= levels.BUDGET_LEVEL)
     try:

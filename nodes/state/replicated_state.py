@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from pathlib import Path
 
 from google.protobuf.message import DecodeError
@@ -93,8 +93,10 @@ class ReplicatedState:
         """Return the `work_limit` for a write of a user that is proposed now."""
         return self._working.user_work.compute_limit(user)
 
-    def apply(self, entries: Sequence[CommittedEntry]) -> list[tuple[int, Outcome]]:
-        """Apply entries in order. Return (proposal_id, outcome) of each command.
+    def apply(
+        self, entries: Sequence[CommittedEntry], awaited_ids: Container[int] | None = None
+    ) -> list[tuple[int, Outcome]]:
+        """Apply entries in order. Return (proposal_id, outcome) of each command, or of those in `awaited_ids`.
 
         Entries that were applied already are skipped. After any of these errors the state must be opened again.
 
@@ -109,7 +111,7 @@ class ReplicatedState:
             for entry in entries:
                 if entry.index <= self._working.state.applied[0]:
                     continue
-                self._apply_entry(entry, outcomes)
+                self._apply_entry(entry, awaited_ids, outcomes)
                 unflushed_bytes += len(entry.data)
                 self._unsynced_entries += 1
                 self._unsynced_bytes += len(entry.data)
@@ -185,7 +187,9 @@ class ReplicatedState:
         with self._lock:
             self.store.close()
 
-    def _apply_entry(self, entry: CommittedEntry, outcomes: list[tuple[int, Outcome]]) -> None:
+    def _apply_entry(
+        self, entry: CommittedEntry, awaited_ids: Container[int] | None, outcomes: list[tuple[int, Outcome]]
+    ) -> None:
         working = self._working
         commands_done = working.state.commands_applied
         last_index = working.state.applied[0]
@@ -207,7 +211,9 @@ class ReplicatedState:
             if command.user != self.stopwatch.user:
                 self.stopwatch.switch_user(command.user)
             outcome = apply_command(working, command, position)
-            outcomes.append((command.proposal_id, outcome))
+            # A node that catches up applies thousands of commands at once, and each outcome may have megabytes.
+            if awaited_ids is None or command.proposal_id in awaited_ids:
+                outcomes.append((command.proposal_id, outcome))
             if outcome.HasField("log_position") and (
                 self._has_lease() or (command.checkpoint.verify and self._should_checkpoint_for_verification())
             ):

@@ -78,6 +78,13 @@ def compute_request_digest(encoded: bytes) -> bytes:
     return blake3(encoded).digest(_DIGEST_BYTES)
 
 
+def check_same_request(request: WriteRequest, digest: bytes) -> None:
+    """Raise SequenceReused if the kept outcome with this digest belongs to a different request."""
+    # Outcomes of older versions have no digest. A request without operations asks for the outcome itself.
+    if request.operations and digest not in (b"", compute_request_digest(encode_canonical(request))):
+        raise SequenceReused(session_id=request.session_id, sequence=request.sequence)
+
+
 class Sessions:
     """All open sessions, the least recently used first."""
 
@@ -132,10 +139,11 @@ class Sessions:
     def find_earlier_outcome(self, request: WriteRequest) -> Outcome | None:
         """Return the outcome that is kept for the request's sequence number, or None if the number is unused.
 
+        The outcome still has its digest, for `check_same_request`.
+
         Raises:
             SessionExpired: the session is not known.
             OutcomeForgotten: the number is closed and its outcome is deleted.
-            SequenceReused: the number was used for a different request.
             InvalidRequest: the request has no sequence number.
         """
         session = self._sessions.get(request.session_id)
@@ -145,15 +153,7 @@ class Sessions:
             raise InvalidRequest(detail="a write in a session needs a sequence, counted from 1")
         if request.sequence in session.outcome_sizes:
             encoded = self._pending.get(META, keys.outcome_key(request.session_id, request.sequence))
-            outcome = Outcome.FromString(encoded or b"")
-            # Outcomes of older versions have no digest. A request without operations asks for the outcome itself.
-            if request.operations and outcome.request_digest not in (
-                b"",
-                compute_request_digest(encode_canonical(request)),
-            ):
-                raise SequenceReused(session_id=request.session_id, sequence=request.sequence)
-            outcome.ClearField("request_digest")
-            return outcome
+            return Outcome.FromString(encoded or b"")
         if request.sequence <= session.discarded_through:
             raise OutcomeForgotten(session_id=request.session_id, sequence=request.sequence)
         return None

@@ -23,6 +23,8 @@ _OPERATION = 15_000
 _REQUEST_BYTE = 10
 _STORED_BYTE = 8
 _TEMPORARY_LINK = 800
+# This price bounds memory, not time: the leader holds each outcome until it has sent the answer.
+_REPEATED_RECORD = 2_000
 # A class is prepared once for each version of the schema. Each write pays, because a replica may have restarted.
 _CLASS = 150_000
 _DEFINITION_BYTE = 400
@@ -201,6 +203,11 @@ class ClassPrices:
         for column, field in zip(columns, index.fields, strict=True):
             price += key_count // len(column) * sum(_price_key_value(item, field.case_insensitive) for item in column)
         return price + key_count * _price_key(index)
+
+
+def price_repeated_outcome(records: int) -> int:
+    """Return the price of the outcome that a session has kept. Twenty bytes can ask for one with 10,000 records."""
+    return records * _REPEATED_RECORD
 
 
 def _price_key(index: IndexPlan) -> int:

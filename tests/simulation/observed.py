@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -32,10 +32,10 @@ class ObservedState:
     def applied(self) -> tuple[int, int]:
         return self._state.applied
 
-    def apply(self, entries: Sequence[CommittedEntry]) -> list[tuple[int, Outcome]]:
+    def apply(self, entries: Sequence[CommittedEntry], awaited_ids: Container[int] | None) -> list[tuple[int, Outcome]]:
         for entry in entries:
             self._all.entry(self._node.id, entry)
-        outcomes = self._state.apply(entries)
+        outcomes = self._state.apply(entries, awaited_ids)
         for proposal_id, outcome in outcomes:
             self._all.outcome(self._node.id, proposal_id, outcome)
         require(self._state.applied[0] == entries[-1].index, "the state does not say that the last entry is applied")

@@ -7,7 +7,7 @@ import json
 import os
 import socket
 import threading
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Container, Sequence
 from pathlib import Path
 
 from nodes.raft import CheckpointMetadata, CommittedEntry, Consensus, ConsensusOptions, initialise_log
@@ -39,7 +39,7 @@ class DictStateMachine:
     def applied(self) -> tuple[int, int]:
         return self.position
 
-    def apply(self, entries: Sequence[CommittedEntry]) -> list[tuple[int, Outcome]]:
+    def apply(self, entries: Sequence[CommittedEntry], awaited_ids: Container[int] | None) -> list[tuple[int, Outcome]]:
         self.gate()
         outcomes = []
         with self._lock:
@@ -49,7 +49,8 @@ class DictStateMachine:
                 commands = LogEntry.FromString(entry.data).commands
                 outcomes += [(command.proposal_id, self._apply(command, entry.index)) for command in commands]
                 self.position = (entry.index, entry.term)
-        return outcomes
+        assert awaited_ids is not None
+        return [(proposal_id, outcome) for proposal_id, outcome in outcomes if proposal_id in awaited_ids]
 
     def _apply(self, command: Command, index: int) -> Outcome:
         try:

@@ -25,6 +25,7 @@ from quiesce.errors import (
 )
 from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER
 from quiesce.v1.peer_pb2 import Command, LogEntry
+from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, CallerClass, Principal
 from tests.unit.nodes.raft.cluster import CLUSTER_ID, InProcessCluster, command, send
 
 SMALL = {"segment_bytes": 4096, "compact_bytes": 16384, "keep_bytes": 4096}
@@ -255,15 +256,32 @@ async def test_a_node_whose_state_machine_hangs_makes_no_progress(tmp_path):
         await write
 
 
-async def test_proposals_over_the_limit_are_refused(tmp_path):
-    async with InProcessCluster(tmp_path, size=1, waiting_proposals=3) as cluster:
-        node = await cluster.leader()
-        answers = await asyncio.gather(
-            *(node.consensus.propose(command("a"), timeout_s=5) for _ in range(5)), return_exceptions=True
-        )
-        assert [type(answer) for answer in answers[3:]] == [Overloaded, Overloaded]
-        await cluster.wait_until_settled()
-        assert node.state.values == {"a": 3}
+async def test_user_who_floods_the_proposals_leaves_capacity_for_others(tmp_path):
+    async with InProcessCluster(tmp_path, size=1, waiting_proposals=64, waiting_bytes=64_000) as cluster:
+        consensus = (await cluster.leader()).consensus
+
+        async def propose_as(principal: Principal, key: str, padding: int) -> None:
+            PRINCIPAL.set(principal)
+            await consensus.propose(command(key, padding), timeout_s=30)
+
+        async def check_as(principal: Principal) -> None:
+            PRINCIPAL.set(principal)
+            consensus.check_can_propose()
+
+        flooder, other = (Principal(CallerClass.USER, name) for name in ("flooder", "other"))
+        for padding, accepted in ((0, 49), (9_000, 5)):
+            # All tasks run before the first outcome can arrive.
+            *flood, refused_early, other_check, other_answer, daemon_answer = await asyncio.gather(
+                *(propose_as(flooder, "a", padding) for _ in range(70)),
+                check_as(flooder),
+                check_as(other),
+                propose_as(other, "b", 0),
+                propose_as(OWN_WORK, "c", 0),
+                return_exceptions=True,
+            )
+            assert [type(answer) for answer in flood] == [type(None)] * accepted + [Overloaded] * (70 - accepted)
+            assert isinstance(refused_early, Overloaded) == (not padding)
+            assert (other_check, other_answer, daemon_answer, consensus.proposal_bytes.used) == (None, None, None, 0)
 
 
 async def test_node_of_another_cluster_is_refused(tmp_path):

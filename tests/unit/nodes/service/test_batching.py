@@ -8,10 +8,12 @@ from collections.abc import AsyncIterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from nodes.levels import LEVEL, set_and_check_level
+from nodes.service import batching
 from nodes.service.records import RecordsService
 from nodes.store import StoreView
 from quiesce.errors import DamagedStore, InvalidRequest, NotLeader, Overloaded, SessionExpired
@@ -32,6 +34,7 @@ from quiesce.v1.record_pb2 import (
     WriteRequest,
 )
 from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Authorizer, Caller
 from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import ClientLatencies
@@ -235,6 +238,19 @@ async def execute_batch(log: FakeLog, *parts: Part, limit: int = 0) -> list[Comb
         parts_ = [part async for answer in found for part in answer.parts]
     assert sorted(part.place for part in parts_) == list(range(len(parts)))
     return sorted(parts_, key=lambda part: part.place)
+
+
+@pytest.mark.parametrize("small_bytes", [100, 0], ids=["together", "alone"])
+async def test_writes_without_operations_count_against_their_user(log: FakeLog, small_bytes: int) -> None:
+    with (
+        mock.patch.object(log, "check_session_owner"),
+        mock.patch.object(log, "propose_writes", side_effect=log.propose_writes) as propose,
+        mock.patch.object(batching, "_SMALL_WRITE_BYTES", small_bytes),
+    ):
+        for database in ("people", SYSTEM):
+            await execute_batch(log, Part(write=WriteRequest(database=database, session_id=1, sequence=1)))
+    flags = [(call.kwargs["may_use_reserve"], call.kwargs["is_control"]) for call in propose.call_args_list]
+    assert flags == [(True, False), (True, True)]
 
 
 async def test_small_writes_of_one_call_share_an_entry_and_have_their_own_outcomes(log: FakeLog) -> None:

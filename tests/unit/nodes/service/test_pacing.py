@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import defaultdict
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -157,9 +158,30 @@ async def test_control_commands_and_coordinators_never_wait() -> None:
     await proposals.propose(timeout_s=100, alter_schema={"database": "people"})
     with pytest.raises(UserThrottled):
         await proposals.propose_writes([b""], timeout_s=1)
+    with pytest.raises(UserThrottled):
+        await proposals.propose_writes([b""], timeout_s=1, may_use_reserve=True)
     await proposals.propose(timeout_s=1, drain={})
-    await proposals.propose_writes([b""], timeout_s=1, may_use_reserve=True)
+    await proposals.propose_writes([b""], timeout_s=1, is_control=True)
     assert [header.work_limit for header in headers] == [7, 0]
+
+
+@pytest.mark.parametrize(
+    "kind",
+    ["create_database", "alter_schema", "drop_database", "publish_database", "set_key_owners", "publish_recovered"],
+)
+@in_virtual_time
+async def test_commands_without_a_budget_go_one_at_a_time(kind: str) -> None:
+    started_s: list[float] = []
+
+    async def propose(*_: object, **__: object) -> Outcome:
+        started_s.append(asyncio.get_running_loop().time())
+        await asyncio.sleep(1)
+        return Outcome()
+
+    log: Any = SimpleNamespace(propose=propose, now_ms=lambda: 1)
+    proposals, command = Proposer(log, log, lambda: ClusterLevel(level=3)), dict[str, Any]({kind: {}})
+    await asyncio.gather(*(proposals.propose(timeout_s=10, **command) for _ in range(3)))
+    assert started_s == [0, 1, 2]
 
 
 def test_apply_is_stalled_only_while_entries_wait_at_one_index() -> None:

@@ -213,6 +213,26 @@ def test_throttled_write_can_be_sent_again_and_is_applied_once(
     session_id = replica.apply_ok(command(open_session={}))[0].open_session.session_id
     late = propose_as(replica, "user", create("A"), session_id=session_id, sequence=1)
     assert list_reasons(replica(propose_as(replica, "user", EXPECT), late)) == ["", "USER_THROTTLED"]
-    first, copy = replica.apply_ok(propose_as(replica, "user", create("A"), session_id=session_id, sequence=1), late)
+    first, copy = replica.apply_ok(*[propose_as(replica, "user", create("A"), session_id=session_id, sequence=1)] * 2)
     assert first == copy
     assert len(replica.read_bodies(6)) == 2
+
+
+@pytest.mark.parametrize(("operations", "reason"), [([], ""), ([EXPECT], "SEQUENCE_REUSED")])
+def test_repeated_requests_for_a_large_outcome_use_up_the_credit(
+    replica: Replica, operations: list[Operation], reason: str
+) -> None:
+    store_record(replica, 1)
+    session = {"session_id": replica.apply_ok(command(open_session={}))[0].open_session.session_id, "sequence": 1}
+    [first] = replica.apply_ok(write(*[create("A")] * 10_000, **session))
+    reasons = list_reasons(replica(*[propose_as(replica, "user", *operations, **session)] * 60))
+    assert reasons == [reason] * 45 + ["USER_THROTTLED"] * 15
+    assert replica(propose_as(replica, "user", **session)) == [first]
+
+
+def test_only_awaited_outcomes_are_kept(replica: Replica) -> None:
+    repeated = [new_database(request_id="same") for _ in range(3)]
+    for proposal_id, creation in enumerate(repeated):
+        creation.proposal_id = proposal_id
+    [(proposal_id, outcome)] = replica.state.apply([entries.entry(replica.state.applied[0] + 1, *repeated)], {1})
+    assert (proposal_id, outcome.database.name) == (1, "people")
