@@ -25,6 +25,8 @@ UNAPPLIED_WORK = WRITE_WORK
 APPLY_DELAY_S = 5
 # A node is not ready if it has committed entries, and has applied none for this many seconds.
 APPLY_STALL_S = 10
+# Seconds for which a user's running stream continues while the cluster cannot confirm its token.
+STREAM_GRACE_S = 600
 # The bytes of a file that a client may send before the coordinator confirms them.
 WINDOW_BYTES = 4 * MEBIBYTE
 # One gRPC message: a full batch with its overhead.

@@ -96,6 +96,40 @@ RIGHT_PROTECTION: Right.ValueType  # 15
 """Accept another repository, or weaker encryption or locks, at an address that the cluster knows."""
 Global___Right: _TypeAlias = Right  # noqa: Y015
 
+class _AuditRule:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _AuditRuleEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_AuditRule.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    AUDIT_RULE_UNSPECIFIED: _AuditRule.ValueType  # 0
+    """The right of the method decides. Calls that only read, and writes of records, get no entry."""
+    AUDIT_RULE_NEVER: _AuditRule.ValueType  # 1
+    AUDIT_RULE_EACH_CALL: _AuditRule.ValueType  # 2
+    """Each call, when it ends."""
+    AUDIT_RULE_BULK_READ: _AuditRule.ValueType  # 3
+    """The method copies many records. A call gets its entry when it begins, because the caller may leave before the end.
+    A query makes thousands of such calls, so equal ones share an entry.
+    """
+    AUDIT_RULE_EXPORT: _AuditRule.ValueType  # 4
+    """Like a bulk read, but each call gets its own entry."""
+
+class AuditRule(_AuditRule, metaclass=_AuditRuleEnumTypeWrapper):
+    """Which calls of a method get an entry in the audit log. Refused calls are counted in any case."""
+
+AUDIT_RULE_UNSPECIFIED: AuditRule.ValueType  # 0
+"""The right of the method decides. Calls that only read, and writes of records, get no entry."""
+AUDIT_RULE_NEVER: AuditRule.ValueType  # 1
+AUDIT_RULE_EACH_CALL: AuditRule.ValueType  # 2
+"""Each call, when it ends."""
+AUDIT_RULE_BULK_READ: AuditRule.ValueType  # 3
+"""The method copies many records. A call gets its entry when it begins, because the caller may leave before the end.
+A query makes thousands of such calls, so equal ones share an entry.
+"""
+AUDIT_RULE_EXPORT: AuditRule.ValueType  # 4
+"""Like a bulk read, but each call gets its own entry."""
+Global___AuditRule: _TypeAlias = AuditRule  # noqa: Y015
+
 class _Role:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -524,5 +558,10 @@ class RevokeTokensResponse(_message.Message):
 Global___RevokeTokensResponse: _TypeAlias = RevokeTokensResponse  # noqa: Y015
 
 RIGHT_FIELD_NUMBER: _builtins.int
+AUDIT_RULE_FIELD_NUMBER: _builtins.int
+REPAIRS_CLUSTER_FIELD_NUMBER: _builtins.int
 right: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.MethodOptions, Global___Right.ValueType]
 """The right that a caller of the method needs."""
+audit_rule: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.MethodOptions, Global___AuditRule.ValueType]
+repairs_cluster: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.MethodOptions, _builtins.bool]
+"""An operator needs the method to repair a cluster without a majority. So no majority must confirm the token."""

@@ -23,6 +23,7 @@ from typing import Any, cast
 import structlog
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor import Descriptor
+from google.protobuf.descriptor_pb2 import MethodOptions
 from google.protobuf.message import Message
 
 from quiesce.errors import (
@@ -34,9 +35,14 @@ from quiesce.errors import (
     denies_change,
     wrap_errors_after_change,
 )
+from quiesce.limits import STREAM_GRACE_S
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.text import clock_ms
 from quiesce.v1.access_pb2 import (
+    AUDIT_RULE_BULK_READ,
+    AUDIT_RULE_EACH_CALL,
+    AUDIT_RULE_EXPORT,
+    AUDIT_RULE_NEVER,
     RIGHT_AUDIT,
     RIGHT_BACKUP,
     RIGHT_CONNECT,
@@ -65,6 +71,8 @@ from quiesce.v1.access_pb2 import (
     Right,
     Role,
     User,
+    audit_rule,
+    repairs_cluster,
     right,
 )
 from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AUDIT_CHAIN_CALLS, AuditChain, AuditEntry
@@ -102,27 +110,13 @@ _OTHER_SERVICES = {
 }
 # Calls with these rights are too many for the audit log, or change nothing.
 _UNAUDITED_RIGHTS = {RIGHT_PUBLIC, RIGHT_CONNECT, RIGHT_READ, RIGHT_WRITE, RIGHT_MONITOR, RIGHT_COORDINATE, RIGHT_AUDIT}
-# A backup makes this call every few seconds.
-_RENEW_METHOD = "/quiesce.v1.Node/RenewDrain"
 # Its right is `read`, but its parts may be writes.
 _COMBINE_METHOD = "/quiesce.v1.Records/Combine"
-_EXPORT_METHOD = "/quiesce.v1.Transfers/Export"
-# These copy many records. They get their entries when they begin, because a caller may leave before the end. A query
-# makes thousands of them, so equal ones share an entry.
-_BULK_READ_METHODS = {
-    *(f"/quiesce.v1.SnapshotRecords/{method}" for method in ("Open", "ReadPages", "Get", "ReadSegments", "GetHistory")),
-    *(f"/quiesce.v1.{method}" for method in ("Records/Scan", "Records/ScanIndex", "Changes/Watch")),
-    _EXPORT_METHOD,
-}
-_AUDITED_METHODS = _BULK_READ_METHODS | {
-    f"/quiesce.v1.Users/{method}" for method in ("LogIn", "SetPassword", "RevokeTokens")
-}
 # The rights of strangers and applications. Their calls must not push the calls of administrators out of the audit log.
 _UNPRIVILEGED_RIGHTS = {RIGHT_PUBLIC, RIGHT_CONNECT, RIGHT_READ, RIGHT_WRITE}
 # An operator needs these to examine and repair a cluster without a majority. For all other calls, a majority must have
 # confirmed the token recently. See docs/decisions/0134-a-majority-confirms-tokens.md.
 _REPAIR_RIGHTS = {RIGHT_CONNECT, RIGHT_MONITOR, RIGHT_MEMBERS}
-_REPAIR_METHODS = {"/quiesce.v1.Snapshots/PlanRestore", "/quiesce.v1.Snapshots/Restore"}
 _TOKEN_CACHE_SIZE = 1_000
 # A signed token works for up to this time after its authority was removed. That of `quiesce init` lasts for a year.
 _TOKEN_CACHE_TTL_S = 10.0
@@ -222,14 +216,16 @@ def format_right(required_right: Right.ValueType) -> str:
 
 def get_required_right(method: str) -> Right.ValueType:
     """Return the right for a method, given as `/package.Service/Method`. RIGHT_UNSPECIFIED: the method is refused."""
-    service, _, name = method.strip("/").partition("/")
-    if service in _OTHER_SERVICES:
-        return _OTHER_SERVICES[service]
+    service = method.strip("/").partition("/")[0]
+    return _OTHER_SERVICES.get(service) or _get_method_options(method).Extensions[right]
+
+
+def _get_method_options(method: str) -> MethodOptions:
+    """Return the options of a method in its proto file. An unknown method has none."""
     try:
-        descriptor = descriptor_pool.Default().FindMethodByName(f"{service}.{name}")
+        return descriptor_pool.Default().FindMethodByName(method.strip("/").replace("/", ".", 1)).GetOptions()
     except KeyError:
-        return RIGHT_UNSPECIFIED
-    return descriptor.GetOptions().Extensions[right]
+        return MethodOptions()
 
 
 def format_roles_with_right(required_right: Right.ValueType) -> str:
@@ -358,6 +354,7 @@ class UserStream:
         self._streams = streams
         self._task = cast("asyncio.Task[Any]", asyncio.current_task())
         self._auth_error: QuiesceError | None = None
+        self._authorized_at_s = self._task.get_loop().time()
 
     def __enter__(self) -> None:
         self._streams.add(self)
@@ -372,14 +369,18 @@ class UserStream:
                 raise self._auth_error from None
 
     async def reauthorize(self) -> None:
-        """End the stream if its user could not begin it now."""
+        """End the stream if its user has lost the right to it, or if that was unknown for STREAM_GRACE_S."""
+        clock = self._task.get_loop().time
         try:
             await self._access.authorize_call(self._context)
         except QuiesceError as error:
-            # Other errors mean that the cluster does not answer now. It may have revoked the token.
-            if isinstance(error, NotAuthenticated | NotAllowed) or self._access.needs_confirmed_token:
+            # Other errors mean that the cluster does not answer now. It may have revoked the token, but more often it
+            # applies a long schema change.
+            is_overdue = self._access.needs_confirmed_token and clock() - self._authorized_at_s > STREAM_GRACE_S
+            if isinstance(error, NotAuthenticated | NotAllowed) or is_overdue:
                 self._abort_stream(error)
         else:
+            self._authorized_at_s = clock()
             caller, previous_databases = CALLER.get(), self._caller.databases
             # An empty set stands for all databases.
             if (
@@ -410,7 +411,11 @@ class MethodAccess:
         self._method = method
         self._required_right = required_right or get_required_right(method)
         self.is_public = self._required_right == RIGHT_PUBLIC
-        self.needs_confirmed_token = self._required_right not in _REPAIR_RIGHTS and method not in _REPAIR_METHODS
+        options = _get_method_options(method).Extensions
+        self.needs_confirmed_token = self._required_right not in _REPAIR_RIGHTS and not options[repairs_cluster]
+        self._audit_rule = options[audit_rule] or (
+            AUDIT_RULE_NEVER if self._required_right in _UNAUDITED_RIGHTS else AUDIT_RULE_EACH_CALL
+        )
 
     @property
     def exists(self) -> bool:
@@ -469,10 +474,7 @@ class MethodAccess:
 
     def wrap_with_audit(self, handler: Callable[..., Any]) -> Callable[..., Any]:
         """Return a handler that also writes each call to the audit log, if such calls belong there."""
-        is_audited = self._method in _AUDITED_METHODS or (
-            self._required_right not in _UNAUDITED_RIGHTS and self._method != _RENEW_METHOD
-        )
-        if self._authorizer is None or not is_audited:
+        if self._authorizer is None or self._audit_rule == AUDIT_RULE_NEVER:
             return handler
         audit = self._authorizer.audit
         if inspect.isasyncgenfunction(handler):
@@ -498,9 +500,9 @@ class MethodAccess:
         entry = self._build_audit_entry(
             context, "" if caller is None else caller.name, None if is_stream else describe_request(request)
         )
-        if self._method in _BULK_READ_METHODS:
+        if self._audit_rule in (AUDIT_RULE_BULK_READ, AUDIT_RULE_EXPORT):
             # The coordinators read their own state all the time. Each export gets an entry.
-            is_export = "whole_database" in entry.subject or self._method == _EXPORT_METHOD
+            is_export = "whole_database" in entry.subject or self._audit_rule == AUDIT_RULE_EXPORT
             if entry.subject.get("database") != SYSTEM and (is_export or audit.note_first_of_its_kind(entry)):
                 entry.result = "STARTED"
                 self._record_call(audit, entry, AUDIT_CHAIN_ACCESS)

@@ -10,7 +10,7 @@ import asyncio
 import os
 import time
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -53,12 +53,15 @@ class AuditTrail:
 
     A call never waits for the cluster: it leaves its entry here. The memory is bounded. If the cluster has no leader
     for long, or if the daemon is killed, entries are lost. They are still in the daemon's own log.
+
+    Only one request is on its way. So a flood of audited calls makes the requests larger, not more frequent.
     """
 
     def __init__(self, now_ms: Callable[[], int] = clock_ms) -> None:
         self._log = structlog.get_logger("audit log")
         self._now_ms = now_ms
         self._entries: deque[AuditEntry] = deque()
+        self._entry_counts: Counter[str] = Counter()
         self._refusals: dict[tuple[object, ...], _Refusals] = {}
         # The number of keys in `_refusals`, by user.
         self._refusal_kinds: Counter[str] = Counter()
@@ -70,13 +73,19 @@ class AuditTrail:
 
     def add(self, entry: AuditEntry) -> None:
         """Add an entry. If too many wait, the user with the most entries loses its newest one."""
-        self._entries.append(entry)
+        self._enqueue((entry,))
         self._added.set()
         if len(self._entries) > AUDIT_PENDING_ENTRIES:
-            [(user, _)] = Counter(waiting.user for waiting in self._entries).most_common(1)
+            [(user, _)] = self._entry_counts.most_common(1)
             offset = next(offset for offset, waiting in enumerate(reversed(self._entries), 1) if waiting.user == user)
             self.count_refusal(AuditEntry(user=user, result=NOT_RECORDED, count=self._entries[-offset].count))
             del self._entries[-offset]
+            self._entry_counts[user] -= 1
+
+    def _enqueue(self, entries: Iterable[AuditEntry]) -> None:
+        for entry in entries:
+            self._entries.append(entry)
+            self._entry_counts[entry.user] += 1
 
     def note_first_of_its_kind(self, entry: AuditEntry) -> bool:
         """Return whether a call needs an entry, because no equal call has got one within AUDIT_REPEAT_S."""
@@ -109,11 +118,12 @@ class AuditTrail:
 
     def pop_batch(self) -> list[AuditEntry]:
         """Remove and return the next entries to send."""
-        self._entries.extend(self._pop_due_refusals(self._now_ms() // _MINUTE_MS))
+        self._enqueue(self._pop_due_refusals(self._now_ms() // _MINUTE_MS))
         batch, batch_bytes = list[AuditEntry](), 0
         while self._entries and batch_bytes < _REQUEST_BYTES:
             batch.append(self._entries.popleft())
             batch_bytes += batch[-1].ByteSize()
+        self._entry_counts -= Counter(entry.user for entry in batch)
         return batch
 
     def _pop_due_refusals(self, minute: int) -> Iterator[AuditEntry]:
@@ -138,7 +148,7 @@ class AuditTrail:
                         await self._added.wait()
         finally:
             # Also the refusals of this minute.
-            self._entries.extend(self._pop_due_refusals(-1))
+            self._enqueue(self._pop_due_refusals(-1))
             with suppress(TimeoutError):
                 async with asyncio.timeout(_SHUTDOWN_FLUSH_S):
                     await self._flush_entries(send)

@@ -96,9 +96,9 @@ class WebSessions:
     def drop_login(self, client: AsyncClient) -> None:
         """Drop a log-in whose token is refused, with all its sessions. The next request has to log in again."""
         self._logins = {
-            user: kept
+            user: remaining_logins
             for user, logins in self._logins.items()
-            if (kept := {secret: login for secret, login in logins.items() if login.client is not client})
+            if (remaining_logins := {secret: login for secret, login in logins.items() if login.client is not client})
         }
         for cookie in [cookie for cookie, session in self._sessions.items() if session.client is client]:
             self.end_session(cookie)

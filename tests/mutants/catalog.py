@@ -1871,6 +1871,13 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         changes={"self._abort_stream(error)": "pass"},
     ),
     Mutant(
+        "streams-have-no-grace",
+        breaks="a long schema change aborts the imports and exports of all users",
+        kill="pytest tests/unit/quiesce_core/server/test_access.py -k survives_long",
+        where="quiesce_core.server.access:UserStream.reauthorize",
+        changes={"clock() - self._authorized_at_s > STREAM_GRACE_S": "True"},
+    ),
+    Mutant(
         "a-refused-settling-request-is-the-outcome",
         breaks="a write is applied, and the client says that nothing was changed, because its token has expired since",
         kill="pytest tests/unit/quiesce/client/test_not_applied.py -k batched_writes_with",

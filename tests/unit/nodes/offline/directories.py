@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,6 +18,7 @@ from tests.unit.nodes.state.entries import (
     Entry,
     alter,
     command,
+    copy_open_store,
     create,
     delete,
     entry,
@@ -156,7 +156,7 @@ def make_killed_node(directory: Path) -> KilledNode:
     state.sync_applied_entries()
     # As after a SIGKILL: the data was written, and no file was closed.
     killed = directory / "killed"
-    shutil.copytree(live, killed, symlinks=True)
+    copy_open_store(live, killed)
     state.close()
     log.close()
     return KilledNode(killed, entries, epoch)

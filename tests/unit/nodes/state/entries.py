@@ -1,7 +1,10 @@
 """Log entries and a replica, for tests of the store and of the replicated state."""
 
 import json
+import shutil
+import time
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -215,6 +218,19 @@ class Replica:
     def reopen(self) -> None:
         self.state.close()
         self.state = ReplicatedState(self.directory, self.node_id)
+
+
+def copy_open_store(source: Path, target: Path) -> None:
+    """Copy a directory with an open store as a kill leaves it. Repeat that if a compaction changes it meanwhile."""
+    deadline_s = time.monotonic() + 60
+    while time.monotonic() < deadline_s:
+        shutil.rmtree(target, ignore_errors=True)
+        files = set(source.rglob("*"))
+        with suppress(shutil.Error):
+            shutil.copytree(source, target, symlinks=True)
+            if files == set(source.rglob("*")):
+                return
+    raise TimeoutError(f"the files in {source} keep changing")
 
 
 def dump_store(store: Store, *, progress: bool = False) -> dict[str, list[tuple[bytes, bytes]]]:

@@ -1,7 +1,6 @@
 """The change log: what each command records, and that its replay gives the store."""
 
 import contextlib
-import shutil
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -25,7 +24,6 @@ from quiesce.records.changes import (
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.peer_pb2 import Command, Membership
 from quiesce.v1.record_pb2 import OpenSessionRequest
-from tests.scenarios.daemon import until
 from tests.unit.nodes.state.changes import ChangeReplay, LoggingReplica, read_changes, set_change_log, trim
 from tests.unit.nodes.state.entries import (
     BLOB,
@@ -35,6 +33,7 @@ from tests.unit.nodes.state.entries import (
     body,
     build_index_step,
     command,
+    copy_open_store,
     create,
     delete,
     dump_store,
@@ -244,17 +243,6 @@ def test_lost_change_is_damage(replica: LoggingReplica) -> None:
                 replica.read_changes()
 
 
-def try_copy_open_store(source: Path, target: Path) -> bool:
-    """Copy the files as a kill leaves them. Return False if a compaction has changed them meanwhile."""
-    shutil.rmtree(target, ignore_errors=True)
-    files = set(source.rglob("*"))
-    try:
-        shutil.copytree(source, target)
-    except shutil.Error:
-        return False
-    return files == set(source.rglob("*"))
-
-
 def test_column_family_exists_only_after_the_log_was_on(tmp_path: Path) -> None:
     """An older version must be able to open the store. And copies of the store have the changes."""
     replica = Replica(tmp_path / "1")
@@ -264,7 +252,7 @@ def test_column_family_exists_only_after_the_log_was_on(tmp_path: Path) -> None:
     assert CHANGES not in Rdict.list_cf(str(store.engine.directory))
     replica.apply_ok(set_change_log(), write(create("Person")))
     store.create_checkpoint(tmp_path / "backup", durable=False)
-    until(lambda: try_copy_open_store(store.directory, tmp_path / "killed" / "store"), 60, "the store is copied")
+    copy_open_store(store.directory, tmp_path / "killed" / "store")
     replica.state.create_checkpoint(tmp_path / "transfer")
     with contextlib.closing(Engine(tmp_path / "backup", read_only=True, strict_wal=True)) as engine:
         assert len(list(engine.scan(CHANGES, b"", b"\xff"))) == 1

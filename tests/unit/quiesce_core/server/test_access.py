@@ -6,6 +6,7 @@ import asyncio
 import time
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import jwt
@@ -14,9 +15,12 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from google.protobuf.message import Message
 
 from quiesce.errors import LogInFailed, NoLeader, NotAllowed, NotAuthenticated, OutcomeUnknown, QuiesceError
+from quiesce.limits import STREAM_GRACE_S
+from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.v1.access_pb2 import (
     RIGHT_PURGE,
     RIGHT_READ,
+    RIGHT_RESTORE,
     RIGHT_RETENTION,
     RIGHT_SCHEMA,
     RIGHT_UNSPECIFIED,
@@ -51,6 +55,7 @@ from quiesce_core.server.access import (
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_core.server.daemon_certificate import ON_BEHALF_OF_VARIABLE, DaemonCertificate
 from scripts.generate_docs import list_methods
+from tests.virtual_time import in_virtual_time
 from tests.waiting import until
 
 
@@ -251,3 +256,33 @@ async def test_token_expiry_in_mutating_stream_is_not_reported_as_not_applied(
     await next(iter(guard.streams)).reauthorize()
     with pytest.raises(expected):
         await serving
+
+
+@in_virtual_time
+async def test_running_export_survives_long_applies_but_not_a_lasting_partition() -> None:
+    clock, ada = asyncio.get_running_loop().time, Caller("ada", ROLE_RIGHTS[ROLE_READER])
+
+    async def confirm_token(*_: object) -> Caller:
+        # The cluster answers once, shortly before the grace ends.
+        if clock() != STREAM_GRACE_S:
+            raise NoLeader
+        return ada
+
+    guard = Authorizer(lambda: b"")
+    guard.authenticate_user = confirm_token
+    context: Any = SimpleNamespace(invocation_metadata=lambda: ((AUTHORIZATION, f"{BEARER}token"),))
+    CALLER.set(ada)
+    checks = asyncio.create_task(guard.reauthorize_streams())
+    with pytest.raises(NoLeader), MethodAccess(guard, "/quiesce.v1.Transfers/Export").track_stream(context):
+        await asyncio.sleep(3 * STREAM_GRACE_S)
+    checks.cancel()
+    assert 2 * STREAM_GRACE_S < clock() < 2 * STREAM_GRACE_S + 10
+
+
+def test_only_restores_need_no_majority_among_the_methods_with_their_right() -> None:
+    unconfirmed = {
+        method
+        for method in list_methods()
+        if get_required_right(method) == RIGHT_RESTORE and not MethodAccess(None, method).needs_confirmed_token
+    }
+    assert unconfirmed == {"/quiesce.v1.Snapshots/PlanRestore", "/quiesce.v1.Snapshots/Restore"}

@@ -501,6 +501,7 @@ async def test_a_stream_ends_if_its_caller_reads_nothing(monkeypatch: pytest.Mon
 @pytest.mark.parametrize("change", ["nothing", "revoked", "cut off", "role", "databases", "more databases"])
 async def test_a_stream_ends_if_its_user_loses_the_right_to_it(monkeypatch: pytest.MonkeyPatch, change: str) -> None:
     monkeypatch.setattr(access, "_REAUTHORIZE_INTERVAL_S", 0.01)
+    monkeypatch.setattr(access, "STREAM_GRACE_S", 0)
     user, checks = User(name="ada", roles=[ROLE_READER]), 0
     if change == "more databases":
         user.databases[:] = ["shop"]

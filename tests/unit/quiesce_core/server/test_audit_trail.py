@@ -64,6 +64,16 @@ def test_a_flood_of_one_user_hides_no_entry_of_another() -> None:
     assert sum(entry.count for entry in taken) == 2 * (AUDIT_PENDING_ENTRIES + 6)
 
 
+def test_entries_that_were_sent_no_longer_count_against_their_user() -> None:
+    trail = AuditTrail(lambda: 60_000)
+    for user, count in (("ada", 2 * AUDIT_PENDING_ENTRIES), ("eve", AUDIT_PENDING_ENTRIES)):
+        everything(trail)
+        for _ in range(count):
+            trail.add(AuditEntry(user=user, result="OK", count=1))
+    trail.add(AuditEntry(user="ada", result="OK", count=1))
+    assert [entry.result for entry in everything(trail) if entry.user == "ada"] == ["OK"]
+
+
 async def test_a_request_is_repeated_until_the_cluster_has_a_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(audit_trail, "_PAUSE_S", 0)
     monkeypatch.setattr(audit_trail, "_MAX_REFUSED_S", 0)
