@@ -6,6 +6,9 @@ once. `commands.py` does both.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from itertools import islice
+
 from nodes.levels import BUDGET_LEVEL, PATTERN_STEPS_LEVEL
 from nodes.state.used_ids import remember_used_ids
 from nodes.state.working import WorkingState
@@ -18,8 +21,8 @@ from quiesce.errors import (
     DatabaseNotImporting,
     DefinitionTooLarge,
 )
-from quiesce.indexing import plan_index
-from quiesce.limits import DATABASES, DEFINITIONS_BYTES, MEBIBYTE
+from quiesce.indexing import IndexPlan, plan_index
+from quiesce.limits import DATABASES, DEFINITIONS_BYTES, MEBIBYTE, WRITE_WORK
 from quiesce.v1.database_pb2 import (
     AlterSchemaRequest,
     CreateDatabaseRequest,
@@ -30,6 +33,7 @@ from quiesce.v1.database_pb2 import (
     PublishDatabaseRequest,
 )
 from quiesce.v1.peer_pb2 import BuildIndex, Failure
+from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT
 from quiesce_core.schema.changes import (
     SchemaResult,
     build_new_database,
@@ -39,6 +43,7 @@ from quiesce_core.schema.changes import (
 )
 from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.schema.patterns import check_pattern_steps, list_class_patterns, list_new_patterns
+from quiesce_core.schema.write_budget import WriteBudget
 
 # The records and keys of the new indexes that one command fills at once. It is a rule of level 3.
 _MAX_FILL_BYTES = 4 * MEBIBYTE
@@ -166,7 +171,44 @@ def _has_costly_fill(
         return False
     additions, _ = index_entries.plan_index_changes(old_schema, new_schema, filled_clusters)
     fills = [(index, clusters) for index, clusters in additions if index.id in created_indexes]
-    return index_entries.is_fill_larger(working.store.engine, old_schema.id, fills, _MAX_FILL_BYTES)
+    engine = working.store.engine
+    rows = (
+        row
+        for index, clusters in fills
+        if _needs_key_check(working, new_schema, index)
+        for row in index_entries.scan_unbuilt_records(engine, old_schema.id, index, clusters)
+    )
+    return _check_record_keys(new_schema, rows, _MAX_FILL_BYTES) is not None or index_entries.is_fill_larger(
+        engine, old_schema.id, fills, _MAX_FILL_BYTES
+    )
+
+
+def _needs_key_check(working: WorkingState, schema: DatabaseSchema, index: IndexPlan) -> bool:
+    """Other indexes add one key to a record. And an import or a recovery must bring back all that has existed."""
+    return bool(index.list_fields) and not schema.importing and working.state.level.level >= BUDGET_LEVEL
+
+
+def _check_record_keys(schema: DatabaseSchema, rows: Iterable[tuple[bytes, bytes]], max_bytes: int) -> int | None:
+    """Check that a write would accept the keys of stored records. Otherwise a new index would prevent their updates.
+
+    Stop at `max_bytes` of records or at the budget of a write, and return the number of records. None: all are checked.
+
+    Raises:
+        InvalidDocument: a record has too many keys in the indexes of its class.
+    """
+    budget = WriteBudget(enforced=True)
+    for count, (key, value) in enumerate(rows, 1):
+        _, cluster, position = keys.RECORD.unpack(key)
+        _, kind, body = keys.split_record(value)
+        plan = schema.get_cluster_plan(cluster)
+        if kind == RECORD_KIND_DOCUMENT and plan is not None and plan.read_fields is not None:
+            budget.pay_for_keys(
+                plan.prices, plan.read_fields(body)[1], keys.format_rid(cluster, position), stored=False
+            )
+        max_bytes -= len(value)
+        if max_bytes <= 0 or budget.spent > WRITE_WORK:
+            return count
+    return None
 
 
 def build_index_step(working: WorkingState, request: BuildIndex, log_index: int) -> None:
@@ -180,13 +222,13 @@ def build_index_step(working: WorkingState, request: BuildIndex, log_index: int)
         return
     schema, definition = build
     plan = plan_index(schema.id, definition)
+    engine, clusters = working.store.engine, schema.list_class_clusters(definition.class_name)
+    max_records = request.records
+    if _needs_key_check(working, schema, plan):
+        rows = islice(index_entries.scan_unbuilt_records(engine, schema.id, plan, clusters), max_records)
+        max_records = _check_record_keys(schema, rows, request.bytes) or max_records
     step = index_entries.compute_build_step(
-        working.store.engine,
-        schema.id,
-        plan,
-        schema.list_class_clusters(definition.class_name),
-        max_records=request.records,
-        max_bytes=request.bytes,
+        engine, schema.id, plan, clusters, max_records=max_records, max_bytes=request.bytes
     )
     if step.cursor is None:
         _finish_index_build(working, schema, definition.id, log_index, None)

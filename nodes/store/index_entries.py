@@ -174,15 +174,11 @@ def compute_build_step(
     Raises:
         DuplicateKey, InvalidDocument: as `fill_new_index`.
     """
-    value = engine.get(INDEXES, index.prefix)
-    cluster, position, count = (MAX_CLUSTER_ID + 1, 0, 0) if value is None else keys.unpack_value(BUILD_VALUE, value)
+    count, ranges = _read_build_progress(engine, database, index, clusters)
     compute_keys = build_key_extractor(index)
     entries: dict[bytes, bytes] = {}
-    for cluster_id in sorted((cluster_id for cluster_id in clusters if cluster_id <= cluster), reverse=True):
-        begin, end = keys.get_cluster_range(database, cluster_id)
-        scan = engine.open_cursor_at_end(
-            RECORDS, RECORD.pack(database, cluster_id, position) if cluster_id == cluster else end
-        )
+    for begin, end in ranges:
+        scan = engine.open_cursor_at_end(RECORDS, end)
         last_rid: bytes | None = begin
         while last_rid is not None:
             computed: IndexEntries = []
@@ -199,6 +195,32 @@ def compute_build_step(
                 cursor = BUILD_VALUE.pack(*ENTRY_RID.unpack(last_rid), count)
                 return IndexBuildStep(_select_missing_entries(engine, index, entries), cursor)
     return IndexBuildStep(_select_missing_entries(engine, index, entries), None)
+
+
+def _read_build_progress(
+    engine: Engine, database: int, index: IndexPlan, clusters: list[int]
+) -> tuple[int, list[tuple[bytes, bytes]]]:
+    """Return the number of records that a build has added, and the key ranges of the others, the last one first."""
+    value = engine.get(INDEXES, index.prefix)
+    cluster, position, count = (MAX_CLUSTER_ID + 1, 0, 0) if value is None else keys.unpack_value(BUILD_VALUE, value)
+    ranges = []
+    for cluster_id in sorted((cluster_id for cluster_id in clusters if cluster_id <= cluster), reverse=True):
+        begin, end = keys.get_cluster_range(database, cluster_id)
+        ranges.append((begin, RECORD.pack(database, cluster_id, position) if cluster_id == cluster else end))
+    return count, ranges
+
+
+def scan_unbuilt_records(
+    engine: Engine, database: int, index: IndexPlan, clusters: list[int]
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the keys and values of the records that a new index does not have yet, in the order of its build."""
+    for begin, end in _read_build_progress(engine, database, index, clusters)[1]:
+        scan = engine.open_cursor_at_end(RECORDS, end)
+        with engine.translate_errors("reading"):
+            while scan.rows.valid() and (key := scan.rows.key()) >= begin:
+                yield key, scan.rows.value()
+                scan.rows.prev()
+            scan.rows.status()
 
 
 def _select_entries_to_write(

@@ -113,7 +113,7 @@ class WriteBudget:
         self._pay(prices.price_constraints(values))
 
     def pay_for_keys(self, prices: ClassPrices, values: tuple[Any, ...], location: str, *, stored: bool) -> None:
-        """Pay for the keys of a record in all indexes of its class. `stored`: its old keys, or those of a fill.
+        """Pay for the keys of a record in all indexes of its class. `stored`: the record exists, or has existed.
 
         Raises:
             InvalidDocument: the record alone has too many keys. The error names it with the text `location`.

@@ -873,6 +873,20 @@ self._working.sessions._sessions = sessions._sessions
         changes={"working.user_work.check_limit(command)": "pass"},
     ),
     Mutant(
+        "put-has-the-limit-of-a-new-record",
+        breaks="P16: a record with many keys cannot be recovered",
+        kill="pytest tests/unit/nodes/state/test_write_budget.py -k put_brings_back",
+        where="nodes.state.writes:_WriteApplier._update_index_entries",
+        changes={"restores": "False"},
+    ),
+    Mutant(
+        "new-index-ignores-the-limit-of-keys",
+        breaks="a new index makes a record unwritable",
+        kill="pytest tests/unit/nodes/state/test_write_budget.py -k each_record_writable",
+        where="nodes.state.databases:_needs_key_check",
+        changes={"bool(index.list_fields)": "False"},
+    ),
+    Mutant(
         "repeated-outcomes-are-free",
         breaks="P13: small requests for a large outcome exhaust the memory of the leader",
         kill="pytest tests/unit/nodes/state/test_write_budget.py -k repeated",

@@ -13,6 +13,7 @@ import pytest
 from nodes.state import commands, databases, user_work, writes
 from nodes.state.pending import PendingChanges
 from quiesce.limits import RECORD_BYTES, WRITE_WORK
+from quiesce.v1.database_pb2 import IndexField
 from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce.v1.record_pb2 import Expect, Operation
 from quiesce_core.schema import write_budget
@@ -146,6 +147,41 @@ def test_fill_accepts_as_many_keys_as_a_stored_record_may_have(
     replica.apply_ok(*case.prepare())
     monkeypatch.setattr(write_budget, "RECORD_KEYS_WORK", 1_000_000)
     replica.apply_ok(case.build_command())
+
+
+def test_put_brings_back_a_record_with_as_many_keys_as_it_had(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    case = Case("put", "integers", 1_000, operations=1, indexes=2, by_item=True).fit()
+    replica.apply_ok(*case.prepare())
+    monkeypatch.setattr(write_budget, "RECORD_KEYS_WORK", 1_000_000)
+    [outcome] = replica.apply_ok(case.build_command())
+    replica.apply_ok(write(entries.put(6, 0, case.build_body(1, 0), outcome.write.written[0].version)))
+    assert replica.apply_refused(write(entries.update(6, 0, case.build_body(2, 0))))[0] == "INVALID_DOCUMENT"
+
+
+@pytest.mark.parametrize("in_steps", [False, True])
+def test_new_index_must_leave_each_record_writable(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch, in_steps: bool
+) -> None:
+    by_item = [IndexField(name="items", key_type="LONG", by=IndexField.BY_ITEM)]
+    first, second = (new_index("A", name, kind="NOTUNIQUE", fields=by_item) for name in "ab")
+    records = [create("A", items=list(range(count))) for count in (1, 150, 1, 1, 1)]
+    monkeypatch.setattr(write_budget, "RECORD_KEYS_WORK", 1_000_000)
+    replica.apply_ok(new_database(), alter(new_class("A")), write(*records), alter(first))
+    if in_steps:
+        # The checks of a step end at the budget, and so does the step.
+        monkeypatch.setattr(databases, "WRITE_WORK", 0)
+        replica.apply_ok(entries.alter_in_steps(second))
+        for _ in range(4):
+            assert replica.state.store.state.databases["people"].building_indexes
+            replica.apply_ok(entries.build_index_step(2, records=100))
+        failure = replica.state.store.state.databases["people"].indexes["A.b"].build
+        reason, fields = failure.failure, dict(failure.fields)
+    else:
+        reason, fields = replica.apply_refused(alter(second))
+    assert (reason, fields["where"]) == ("INVALID_DOCUMENT", "#6:1")
+    replica.apply_ok(write(entries.update(6, 1, entries.body("A", items=list(range(150))))))
 
 
 def test_lower_levels_have_no_budget(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
