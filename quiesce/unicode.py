@@ -9,6 +9,7 @@ ASCII is the same in all versions. Only other texts need the tables, which are d
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from functools import cache
 
 from quiesce import unicode_tables as tables
@@ -75,8 +76,18 @@ def build_space_regex() -> str:
 
 def format_short_repr(value: object, max_length: int) -> str:
     """Return the `repr` of a text, list or map. More than `max_length` characters are cut, and end with `…`."""
-    text = _ESCAPE.sub(_unescape_printable, ascii(value)[: (max_length + 1) * _LONGEST_ESCAPE])
+    beginning = _keep_first_items(value, iter(range(max_length + 1)))
+    text = _ESCAPE.sub(_unescape_printable, ascii(beginning)[: (max_length + 1) * _LONGEST_ESCAPE])
     return text if len(text) <= max_length else text[: max_length - 1] + "…"
+
+
+def _keep_first_items(value: object, allowance: Iterator[int]) -> object:
+    """Return a value with one item for each number in `allowance`, at any depth. To show millions takes seconds."""
+    if type(value) is list:
+        return [_keep_first_items(item, allowance) for item, _ in zip(value, allowance, strict=False)]
+    if type(value) is dict:
+        return {name: _keep_first_items(value[name], allowance) for name, _ in zip(value, allowance, strict=False)}
+    return value
 
 
 def _unescape_printable(escape: re.Match[str]) -> str:

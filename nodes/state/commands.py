@@ -7,6 +7,7 @@ upgrade. For the same reason, no request with an unknown field gets into the log
 
 from __future__ import annotations
 
+import gc
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -173,6 +174,9 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
         return earlier_outcome
     encoded, outcome, level = encode_canonical(request), Outcome(), working.state.level.level
     budget = WriteBudget(enforced=level >= levels.BUDGET_LEVEL)
+    # The garbage collector would take half the time of a large write, and find nothing.
+    was_collecting = gc.isenabled()
+    gc.disable()
     try:
         schema = working.get_schema(request.database)
         write_set = WriteSet(working.pending, working.state.checksummed_from)
@@ -189,6 +193,9 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
     except _DETERMINISTIC_EXCEPTIONS as error:
         # The draft is discarded, so nothing has changed.
         outcome = to_failure_outcome(_log_unexpected_fault(position, error))
+    finally:
+        if was_collecting:
+            gc.enable()
     working.user_work.add_work(command, budget.recurring_work)
     if request.session_id:
         working.sessions.store_outcome(request, encoded, outcome, working.state.log_time_ms)

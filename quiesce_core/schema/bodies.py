@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from decimal import Decimal, InvalidOperation
 from itertools import accumulate
 from typing import Any
 
 import msgspec
-from msgspec import UNSET
+from msgspec import UNSET, Raw
 
 from quiesce.errors import InvalidDocument
 from quiesce.unicode import split_at_spaces
@@ -26,6 +26,9 @@ _BRACKET_STEPS = bytes.maketrans(b"{[}]", b"\x01\x01\xff\xff")
 _OTHER_BYTES = bytes(byte for byte in range(256) if byte not in b"{[}]")
 # Characters that JSON allows in a field name, but msgspec does not.
 _NEEDS_ESCAPE = re.compile(r'["\\\x00-\x1f]')
+# A struct is the fastest decoder. But it compares each name in a body with all its fields, and it decodes all values of
+# a name that is repeated. So it gets only few fields, and only bodies with few further values.
+_MAX_STRUCT_FIELDS, _MAX_FURTHER_VALUES = 200, 32
 
 
 class _ClassHeader(msgspec.Struct):
@@ -33,7 +36,9 @@ class _ClassHeader(msgspec.Struct):
 
 
 _decode_header = msgspec.json.Decoder(_ClassHeader).decode
-_decode_document = msgspec.json.Decoder(dict[str, Any], float_hook=Decimal).decode
+_decode_value = msgspec.json.Decoder(float_hook=Decimal).decode
+_split_document = msgspec.json.Decoder(dict[str, Raw]).decode
+_split_container = msgspec.json.Decoder(list[Raw] | dict[str, Raw]).decode
 
 # Takes a body. Returns its class (None if it has none) and the values of the wanted fields (UNSET if absent).
 FieldReader = Callable[[bytes], tuple[str | None, tuple[Any, ...]]]
@@ -75,24 +80,34 @@ def validate_strictly_and_read_class(body: bytes, where: str) -> str | None:
     return class_name
 
 
-def make_field_reader(fields: Sequence[str]) -> FieldReader:
+def make_field_reader(fields: Sequence[str], opaque_fields: Container[str] = ()) -> FieldReader:
     """Return a function that reads these top-level fields of a body that `validate_and_read_class` has accepted.
 
-    Numbers with a fraction or an exponent are returned as Decimal, with all their digits. The function raises
-    InvalidDocument.
+    Numbers with a fraction or an exponent are returned as Decimal, with all their digits. A list or map in one of the
+    `opaque_fields` may be returned as Raw, because its items take long to decode. The function raises InvalidDocument.
     """
-    decode_values = (
-        _make_generic_decoder(fields) if any(map(_needs_generic_decoder, fields)) else _make_struct_decoder(fields)
-    )
+    fits_struct = len(fields) <= _MAX_STRUCT_FIELDS and not any(map(_needs_generic_decoder, fields))
+    decode_struct = _make_struct_decoder(fields) if fits_struct else None
+    decode_generic, max_commas = _make_generic_decoder(fields, opaque_fields), len(fields) + _MAX_FURTHER_VALUES
 
     def read_fields(body: bytes) -> tuple[str | None, tuple[Any, ...]]:
         try:
-            values = decode_values(body)
+            values = decode_struct(body) if decode_struct and body.count(b",") <= max_commas else decode_generic(body)
         except (ValueError, msgspec.MsgspecError, InvalidOperation, RecursionError) as error:
             raise InvalidDocument(where="an index or a constraint", detail=_describe_decode_error(error)) from None
         return values[0], values[1:]
 
     return read_fields
+
+
+def decode_fully(value: Any) -> Any:
+    """Return a value from a field reader with all its items."""
+    return _decode_value(value) if type(value) is Raw else value
+
+
+def decode_outline(container: Raw) -> list[Raw] | dict[str, Raw]:
+    """Return a list or map from a field reader without decoding its items."""
+    return _split_container(container)  # type: ignore[no-any-return]
 
 
 def _needs_generic_decoder(field: str) -> bool:
@@ -109,12 +124,18 @@ def _make_struct_decoder(fields: Sequence[str]) -> Callable[[bytes], tuple[Any, 
     return lambda body: msgspec.structs.astuple(decode(body))
 
 
-def _make_generic_decoder(fields: Sequence[str]) -> Callable[[bytes], tuple[Any, ...]]:
-    """Do the same as `_make_struct_decoder` for names that a struct cannot have. Slower: it decodes the whole body."""
+def _make_generic_decoder(fields: Sequence[str], opaque_fields: Container[str]) -> Callable[[bytes], tuple[Any, ...]]:
+    """Do the same as `_make_struct_decoder` for any names and bodies."""
+    positions = {field: position for position, field in enumerate(fields, 1)}
 
     def decode_values(body: bytes) -> tuple[Any, ...]:
-        document = _decode_document(body)
-        return (document.get("@class"), *(document.get(field, UNSET) for field in fields))
+        document = _split_document(body)
+        values = [decode_fully(document.get("@class")), *[UNSET] * len(fields)]
+        for field, raw in document.items():
+            if field in positions:
+                stays_raw = field in opaque_fields and memoryview(raw)[0] in b"[{"
+                values[positions[field]] = raw if stays_raw else _decode_value(raw)
+        return tuple(values)
 
     return decode_values
 

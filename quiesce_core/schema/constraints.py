@@ -5,11 +5,12 @@ from __future__ import annotations
 import datetime as dt
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal, InvalidOperation
 from typing import Any
 
-from msgspec import UNSET
+from msgspec import UNSET, Raw
 
 from quiesce.errors import ConstraintViolated
 from quiesce.indexing import FLOATS, NOT_FINITE
@@ -23,6 +24,7 @@ from quiesce.unicode import (
 )
 from quiesce.v1.database_pb2 import ClassDefinition, PropertyDefinition
 from quiesce_core._native import Pattern
+from quiesce_core.schema.bodies import decode_fully, decode_outline
 from quiesce_core.schema.patterns import compile_pattern
 
 _RID = re.compile(r"#-?[0-9]+:-?[0-9]+")
@@ -143,14 +145,20 @@ def check_read_only_unchanged(
         ConstraintViolated: it does.
     """
     for constraint in constraints:
-        if (
-            constraint.read_only
-            and old_values[index_by_name[constraint.name]] != new_values[index_by_name[constraint.name]]
-        ):
-            raise constraint.build_violation_error("it is read-only")
+        if constraint.read_only:
+            old, new = old_values[index_by_name[constraint.name]], new_values[index_by_name[constraint.name]]
+            # Different texts can have equal values, such as `[1.0]` and `[ 1.00 ]`.
+            if old != new and decode_fully(old) != decode_fully(new):
+                raise constraint.build_violation_error("it is read-only")
 
 
 def _check_value(constraint: Constraint, value: Any) -> None:
+    if type(value) is Raw:
+        # Only the text of an error needs the items.
+        with suppress(ConstraintViolated):
+            _check_value(constraint, decode_outline(value))
+            return
+        value = decode_fully(value)
     problem = _find_type_problem(constraint.type, value)
     if problem:
         raise constraint.build_violation_error(f"{_format_value(value)} {problem}")

@@ -32,7 +32,7 @@ class ClassPlan:
     clusters: frozenset[int]
     indexes: tuple[IndexPlan, ...]
     constraints: tuple[Constraint, ...]
-    # Reads the fields that indexes and constraints need. None: they need no fields.
+    # Reads the fields that indexes and constraints need. None: they need no fields. Only indexes need all items.
     read_fields: FieldReader | None
     prices: ClassPrices
     # The place of each field in the result of `read_fields`.
@@ -257,10 +257,10 @@ class DatabaseSchema:
         indexes = tuple(plan_index(self.id, index) for index in sorted(index_definitions, key=lambda index: index.id))
         definition_bytes = sum(part.ByteSize() for part in (*lineage, *index_definitions))
         constraints = () if self.importing else compile_constraints(lineage)
-        field_names = [name for index in indexes for name in index.names] + [
-            constraint.name for constraint in constraints
-        ]
+        indexed_names = [name for index in indexes for name in index.names]
+        field_names = indexed_names + [constraint.name for constraint in constraints]
         field_positions = {name: position for position, name in enumerate(dict.fromkeys(field_names))}
+        opaque_names = field_positions.keys() - indexed_names
         return ClassPlan(
             name=definition.name,
             abstract=definition.abstract,
@@ -268,7 +268,7 @@ class DatabaseSchema:
             clusters=frozenset(definition.cluster_ids),
             indexes=indexes,
             constraints=constraints,
-            read_fields=make_field_reader(list(field_positions)) if field_positions else None,
+            read_fields=make_field_reader(list(field_positions), opaque_names) if field_positions else None,
             prices=ClassPrices(definition_bytes, indexes, constraints, field_positions),
             field_positions=field_positions,
         )

@@ -27,7 +27,7 @@ _TEMPORARY_LINK = 800
 _REPEATED_RECORD = 2_000
 # A class is prepared once for each version of the schema. Each write pays, because a replica may have restarted.
 _CLASS = 150_000
-_DEFINITION_BYTE = 400
+_DEFINITION_BYTE = 600
 _ORDINARY_PREPARATION = 10_000_000
 _CONSTRAINT = 500
 _DATE_BOUNDS = 6_000

@@ -60,7 +60,7 @@ _CHOICES: dict[str, tuple[Any, ...]] = {
     "ignores_case": (False, True),
     "ignores_nulls": (False, True),
     "properties": (0, 1, 20, 5_000),
-    "constraint": ("none", "type", "pattern", "bounds", "read only", "escaped name"),
+    "constraint": ("none", "type", "pattern", "bounds", "read only", "respelled", "escaped name"),
     "late_indexes": (False, False, True),
 }
 
@@ -203,8 +203,10 @@ class Case:
             key = f"[{','.join([self.build_value(number)] + ['null'] * (self.index_fields - 1))}]"
             return Operation(expect=Expect(free_key={"index_name": "i0", "key": key.encode()}))
         # An update changes the keys, unless it must not.
-        content = record if self.constraint == "read only" else BATCH_OPERATIONS - number
+        content = record if self.constraint in ("read only", "respelled") else BATCH_OPERATIONS - number
         body = self.build_body(content, record % self.classes)
+        if self.constraint == "respelled":
+            body = body.replace(b":[", b":[ ", 1)
         if self.command != "create":
             return (entries.update if self.command == "update" else entries.put)(cluster, position, body)
         create = {"class_name": f"C{record % self.classes}", "kind": 1, "body": body}
@@ -239,6 +241,7 @@ class Case:
             "pattern": {"name": "k", "type": "STRING", "regexp": r"(?s)\p{L}?.*"},
             "bounds": {"name": "k", "type": bounded_type, "max": "1e5000"},
             "read only": {"name": "k", "type": "ANY", "read_only": True},
+            "respelled": {"name": "k", "type": "ANY", "read_only": True},
             "escaped name": {"name": "a\\b", "type": "STRING"},
         }
         own = [db.PropertyDefinition(**rules[self.constraint])] if self.constraint in rules else []
@@ -252,6 +255,9 @@ _INDEX_PARAMETERS = (
 KNOWN_CASES = (
     Case("update", "text", 980, "other", indexes=3, key_type="LONG", index_type="UNIQUE", properties=20),
     Case("update", "fractions", 980, "repeated", indexes=3),
+    Case("update", "fractions", 980, constraint="bounds"),
+    Case("update", "fractions", 980, constraint="respelled"),
+    Case("update", "fractions", RECORD_BYTES - 200, operations=1, constraint="respelled"),
     Case("create", "text", 1_600),
     Case("expect", "text", RECORD_BYTES - 200, records=5),
     Case("update", "fractions", RECORD_BYTES - 200, operations=1, constraint="read only"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -182,6 +183,14 @@ def test_new_index_must_leave_each_record_writable(
         reason, fields = replica.apply_refused(alter(second))
     assert (reason, fields["where"]) == ("INVALID_DOCUMENT", "#6:1")
     replica.apply_ok(write(entries.update(6, 1, entries.body("A", items=list(range(150))))))
+
+
+def test_garbage_collector_pauses_only_during_a_write(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+    store_record(replica, 1)
+    during_write = []
+    monkeypatch.setattr(WriteBudget, "pay_for_request", lambda *_: during_write.append(gc.isenabled()))
+    assert list_reasons(replica(write(EXPECT), write(create("Unknown")))) == ["", "UNKNOWN_CLASS"]
+    assert (during_write, gc.isenabled()) == ([False, False], True)
 
 
 def test_lower_levels_have_no_budget(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
