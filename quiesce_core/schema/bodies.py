@@ -107,7 +107,7 @@ def decode_fully(value: Any) -> Any:
 
 def decode_outline(container: Raw) -> list[Raw] | dict[str, Raw]:
     """Return a list or map from a field reader without decoding its items."""
-    return _split_container(container)  # type: ignore[no-any-return]
+    return _split_container(container)
 
 
 def _needs_generic_decoder(field: str) -> bool:
