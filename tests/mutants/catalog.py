@@ -678,7 +678,7 @@ self._working.sessions._sessions = sessions._sessions
         "a-build-skips-a-record-after-each-step",
         breaks="a lookup does not find a record that exists",
         kill=_SIMULATION,
-        where="nodes.store.index_entries:compute_build_step",
+        where="nodes.store.index_entries:_read_build_progress",
         changes={
             "RECORD.pack(database, cluster_id, position)": "RECORD.pack(database, cluster_id, max(0, position - 1))"
         },
