@@ -7,37 +7,42 @@ import threading
 import urllib.error
 import urllib.request
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
+import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from quiesce import Client, create, update
 from quiesce.errors import BatchTooLarge, QuiesceError
-from quiesce.limits import BATCH_OPERATIONS
+from quiesce.limits import BATCH_OPERATIONS, BATCHED_REQUESTS
 from quiesce.records import expect
 from quiesce.v1.access_pb2 import ROLE_WRITER
-from quiesce.v1.record_pb2 import Operation
+from quiesce.v1.record_pb2 import CombineRequest, OpenSessionRequest, WriteRequest
+from quiesce.v1.record_pb2_grpc import RecordsStub
 from quiesce_core.base.failpoints import ENVIRONMENT
 from tests.scenarios.bystanders import Bystanders
 from tests.scenarios.cluster import STABLE_LEADER, Cluster, open_blocking_channel
 from tests.scenarios.daemon import until
 from tests.scenarios.metrics import value
+from tests.scenarios.test_security import channel_to
+from tests.unit.nodes.state import entries
 
 pytestmark = [pytest.mark.scenario, pytest.mark.long, pytest.mark.timeout(600)]
 
 
 @contextlib.contextmanager
-def flood(client: Client, operations: Sequence[Operation], callers: int) -> Iterator[Counter[str]]:
-    """Send a write from many threads during the block. Yield the numbers of the results."""
+def flood(send: Callable[[], object], callers: int) -> Iterator[Counter[str]]:
+    """Send a request from many threads during the block. Yield the numbers of the results."""
     results, stop = Counter[str](), threading.Event()
 
     def write_until_stopped() -> None:
         while not stop.is_set():
             try:
-                client.write("mine", operations, timeout_s=15)
+                send()
                 results["ok"] += 1
             except QuiesceError as error:
                 results[type(error).__name__] += 1
@@ -77,14 +82,16 @@ def test_expectations_on_a_large_record_harm_no_other_user(bystanders: Bystander
     with pytest.raises(BatchTooLarge, match="units of work"):
         flooder.write("mine", [expect(large)] * BATCH_OPERATIONS)
     # These are small enough to share a call, and a log entry.
-    with flood(flooder, [expect(large)] * 100, callers=64) as results, bystanders.unharmed():
+    send = partial(flooder.write, "mine", [expect(large)] * 100, timeout_s=15)
+    with flood(send, callers=64) as results, bystanders.unharmed():
         until(lambda: results["BatchTooLarge"] >= 3, 120, "the flood has begun")
 
 
 def test_flood_of_costly_writes_harms_no_other_user(bystanders: Bystanders, flooder: Client) -> None:
     document = {"@class": "Tagged", "tags": [str(number) for number in range(100_000)]}
     [(tagged, _)] = flooder.write("mine", [create(document)])
-    with flood(flooder, [update(tagged, document)], callers=16) as results, bystanders.unharmed():
+    send = partial(flooder.write, "mine", [update(tagged, document)], timeout_s=15)
+    with flood(send, callers=16) as results, bystanders.unharmed():
         until(lambda: results["ok"] >= 3, 120, "the flood has begun")
 
     def sum_metric(name: str, user: str) -> float:
@@ -94,6 +101,27 @@ def test_flood_of_costly_writes_harms_no_other_user(bystanders: Bystanders, floo
 
     for name in ("apply_seconds_total", "apply_delay_seconds_total"):
         assert sum_metric(name, "flooder") > sum_metric(name, "bystander")
+
+
+def test_repeated_requests_for_a_large_outcome_harm_no_other_user(bystanders: Bystanders) -> None:
+    token, cluster = bystanders.create_user("repeater", [ROLE_WRITER], database="mine"), bystanders.cluster
+    metadata, reasons = (("authorization", f"Bearer {token}"),), Counter[str]()
+    with channel_to(cluster.members[cluster.leader()]) as channel:
+        records = RecordsStub(channel)
+        session_id = records.OpenSession(OpenSessionRequest(), metadata=metadata, timeout=60).session_id
+        empty = WriteRequest(database="mine", session_id=session_id, sequence=1)
+        large = WriteRequest(operations=[entries.create("V")] * BATCH_OPERATIONS)
+        large.MergeFrom(empty)
+        records.Write(large, metadata=metadata, timeout=60)
+        repetitions = CombineRequest(parts=[CombineRequest.Part(write=empty)] * BATCHED_REQUESTS)
+
+        def send() -> None:
+            with contextlib.suppress(grpc.RpcError):
+                for response in records.Combine(repetitions, metadata=metadata, timeout=15):
+                    reasons.update(part.error.reason for part in response.parts)
+
+        with flood(send, callers=32), bystanders.unharmed():
+            until(lambda: reasons["USER_THROTTLED"], 120, "the repetitions are throttled")
 
 
 def probe(address: str, path: str) -> int:

@@ -17,7 +17,7 @@ from quiesce.rpc.credentials import build_auth_metadata
 from quiesce.v1.access_pb2 import ROLE_DEVELOPER, ROLE_READER, WhoAmIRequest
 from quiesce.v1.access_pb2_grpc import UsersStub
 from quiesce.v1.database_pb2 import CreateProperty, PropertyDefinition, SchemaChange
-from quiesce.v1.record_pb2 import READ_CONSISTENCY_STALE, OpenViewRequest
+from quiesce.v1.record_pb2 import READ_CONSISTENCY_STALE, GetRequest, OpenViewRequest
 from quiesce.v1.record_pb2_grpc import RecordsStub
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from tests.scenarios.bystanders import Bystanders
@@ -84,12 +84,19 @@ def test_node_that_is_cut_off_ends_the_reads_of_users(cluster: Cluster, bystande
     with channel_to(cluster.members[node_id]) as channel:
         who_am_i: Any = partial(UsersStub(channel).WhoAmI, metadata=build_auth_metadata(get_daemon_credentials()))
         view: Any = RecordsStub(channel).OpenView(request, metadata=metadata, timeout=120)
-        next(view)
+        read_in_view = GetRequest(database="secrets", view=next(view).view)
         for node in others:
             node.pause()
         try:
+            until(
+                lambda: refusal(channel, "/quiesce.v1.Records/Get", token) is grpc.StatusCode.UNAVAILABLE,
+                60,
+                "the node distrusts the token",
+            )
+            # The stream has its grace, but it gives no records.
+            assert view.is_active()
             with pytest.raises(grpc.RpcError, match="no leader"):
-                list(view)
+                RecordsStub(channel).Get(read_in_view, metadata=metadata, timeout=60)
             with pytest.raises(grpc.RpcError, match="no leader"):
                 next(RecordsStub(channel).OpenView(request, metadata=metadata, timeout=60))
             # A coordinator asks in this way.
