@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Container, Sequence
 from decimal import Decimal, InvalidOperation
-from itertools import accumulate
+from functools import cache
+from itertools import accumulate, repeat
 from typing import Any
 
 import msgspec
@@ -26,9 +27,10 @@ _BRACKET_STEPS = bytes.maketrans(b"{[}]", b"\x01\x01\xff\xff")
 _OTHER_BYTES = bytes(byte for byte in range(256) if byte not in b"{[}]")
 # Characters that JSON allows in a field name, but msgspec does not.
 _NEEDS_ESCAPE = re.compile(r'["\\\x00-\x1f]')
-# A struct is the fastest decoder. But it compares each name in a body with all its fields, and it decodes all values of
-# a name that is repeated. So it gets only few fields, and only bodies with few further values.
-_MAX_STRUCT_FIELDS, _MAX_FURTHER_VALUES = 200, 32
+# A struct is the fastest decoder, but it compares each name in a body with all its fields.
+_MAX_STRUCT_FIELDS = 200
+# A body with more values besides the wanted ones is split first. It may have long lists, or repeat a name many times.
+_MAX_FURTHER_VALUES = 32
 
 
 class _ClassHeader(msgspec.Struct):
@@ -87,12 +89,21 @@ def make_field_reader(fields: Sequence[str], opaque_fields: Container[str] = ())
     `opaque_fields` may be returned as Raw, because its items take long to decode. The function raises InvalidDocument.
     """
     fits_struct = len(fields) <= _MAX_STRUCT_FIELDS and not any(map(_needs_generic_decoder, fields))
-    decode_struct = _make_struct_decoder(fields) if fits_struct else None
-    decode_generic, max_commas = _make_generic_decoder(fields, opaque_fields), len(fields) + _MAX_FURTHER_VALUES
+    decode_values = _make_struct_decoder(fields, Any) if fits_struct else None
+    max_commas, names = len(fields) + _MAX_FURTHER_VALUES, ("@class", *fields)
+    # Most classes never need it.
+    get_splitter = cache(lambda: _make_struct_decoder(fields, Raw) if fits_struct else _make_generic_splitter(fields))
+
+    def decode_field(name: str, raw: Any) -> Any:
+        is_final = type(raw) is not Raw or (name in opaque_fields and memoryview(raw)[0] in b"[{")
+        return raw if is_final else _decode_value(raw)
 
     def read_fields(body: bytes) -> tuple[str | None, tuple[Any, ...]]:
         try:
-            values = decode_struct(body) if decode_struct and body.count(b",") <= max_commas else decode_generic(body)
+            if decode_values is not None and body.count(b",") <= max_commas:
+                values = decode_values(body)
+            else:
+                values = tuple(map(decode_field, names, get_splitter()(body)))
         except (ValueError, msgspec.MsgspecError, InvalidOperation, RecursionError) as error:
             raise InvalidDocument(where="an index or a constraint", detail=_describe_decode_error(error)) from None
         return values[0], values[1:]
@@ -114,30 +125,26 @@ def _needs_generic_decoder(field: str) -> bool:
     return field == "@class" or _NEEDS_ESCAPE.search(field) is not None
 
 
-def _make_struct_decoder(fields: Sequence[str]) -> Callable[[bytes], tuple[Any, ...]]:
+def _make_struct_decoder(fields: Sequence[str], value_type: Any) -> Callable[[bytes], tuple[Any, ...]]:
     names = [f"f{i}" for i in range(len(fields))]
     struct_fields = [
-        (name, Any, msgspec.field(name=field, default=UNSET)) for name, field in zip(names, fields, strict=True)
+        (name, value_type, msgspec.field(name=field, default=UNSET)) for name, field in zip(names, fields, strict=True)
     ]
-    struct = msgspec.defstruct("Fields", [("c", Any, msgspec.field(name="@class", default=None)), *struct_fields])
+    struct = msgspec.defstruct(
+        "Fields", [("c", value_type, msgspec.field(name="@class", default=None)), *struct_fields]
+    )
     decode = msgspec.json.Decoder(struct, float_hook=Decimal).decode
     return lambda body: msgspec.structs.astuple(decode(body))
 
 
-def _make_generic_decoder(fields: Sequence[str], opaque_fields: Container[str]) -> Callable[[bytes], tuple[Any, ...]]:
-    """Do the same as `_make_struct_decoder` for any names and bodies."""
-    positions = {field: position for position, field in enumerate(fields, 1)}
+def _make_generic_splitter(fields: Sequence[str]) -> Callable[[bytes], tuple[Any, ...]]:
+    """Do the same as `_make_struct_decoder` with Raw, for names that a struct cannot have. It is slower."""
 
-    def decode_values(body: bytes) -> tuple[Any, ...]:
+    def split_values(body: bytes) -> tuple[Any, ...]:
         document = _split_document(body)
-        values = [decode_fully(document.get("@class")), *[UNSET] * len(fields)]
-        for field, raw in document.items():
-            if field in positions:
-                stays_raw = field in opaque_fields and memoryview(raw)[0] in b"[{"
-                values[positions[field]] = raw if stays_raw else _decode_value(raw)
-        return tuple(values)
+        return (document.get("@class"), *map(document.get, fields, repeat(UNSET)))
 
-    return decode_values
+    return split_values
 
 
 def _describe_decode_error(error: Exception) -> str:

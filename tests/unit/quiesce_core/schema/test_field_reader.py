@@ -7,6 +7,7 @@ from decimal import Decimal
 from typing import Any
 from unittest import mock
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import UNSET, Raw
@@ -49,7 +50,8 @@ def test_both_decoders_find_the_same_violations(old: Any, other: Any, is_changed
     assert find_violation(definition, old_body, new_body, -2) == find_violation(definition, old_body, new_body, 1_000)
 
 
-def test_long_list_is_decoded_only_for_an_index() -> None:
+@pytest.mark.parametrize("absent_name", ["plain", "needs\\escape"])
+def test_long_list_is_decoded_only_for_an_index(absent_name: str) -> None:
     body = json.dumps({"checked": [0.5] * 100, "indexed": [0.5] * 100}).encode()
-    _, (checked, indexed) = make_field_reader(["checked", "indexed"], {"checked"})(body)
-    assert (type(checked), indexed) == (Raw, [Decimal("0.5")] * 100)
+    class_name, (checked, indexed, absent) = make_field_reader(["checked", "indexed", absent_name], {"checked"})(body)
+    assert (class_name, type(checked), indexed, absent) == (None, Raw, [Decimal("0.5")] * 100, UNSET)
