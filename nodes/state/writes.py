@@ -85,8 +85,9 @@ def apply_write_request(
     """
     check_database_id(request, schema)
     budget.pay_for_request(len(request.operations), len(encoded))
-    writer = _WriteApplier(write_set, schema, log_index, response, level, budget)
-    if not writer.try_native_creates(request, encoded):
+    response.index = log_index
+    if not _try_native_creates(write_set, schema, request, encoded, log_index, response, budget):
+        writer = _WriteApplier(write_set, schema, log_index, response, level, budget)
         writer.assign_final_ids(request)
         for operation in request.operations:
             writer.apply(operation)
@@ -108,6 +109,43 @@ def check_database_id(request: WriteRequest, schema: DatabaseSchema) -> None:
         raise DatabaseReplaced(database=schema.name)
 
 
+def _try_native_creates(
+    write_set: WriteSet,
+    schema: DatabaseSchema,
+    request: WriteRequest,
+    encoded: bytes,
+    log_index: int,
+    response: WriteResponse,
+    budget: WriteBudget,
+) -> bool:
+    """Apply a request that only creates documents of one class without indexes and constraints.
+
+    Return False if the request, or one of its documents, needs a `_WriteApplier`. Then nothing has changed. The result
+    is the same as that of the applier, but no Python code runs for each record.
+    """
+    operations, database_id = request.operations, schema.id
+    class_name = operations[0].create.class_name if operations else ""
+    plan = schema.plans.get(class_name)
+    if plan is None or plan.read_fields is not None or plan.default_cluster is None or schema.importing:
+        return False
+    cluster = plan.default_cluster
+    position, count = write_set.get_counter(database_id, cluster)
+    next_position = position + len(operations)
+    if cluster in schema.engine_clusters or next_position > MAX_POSITION:
+        return False
+    created = created_records(encoded, class_name, keys.CLUSTER.pack(database_id, cluster), position)
+    if created is None:
+        return False
+    budget.pay_for_class(plan.prices)
+    write_set.records, encoded_response = created
+    response.MergeFromString(encoded_response)
+    write_set.counters[database_id, cluster] = (next_position, count + next_position - position)
+    stamp = keys.STAMP.pack(log_index)
+    for page in range(position >> PAGE_SHIFT, (next_position - 1 >> PAGE_SHIFT) + 1):
+        write_set.pages[RECORD.pack(database_id, cluster, page)] = stamp
+    return True
+
+
 class _WriteApplier:
     def __init__(
         self,
@@ -122,7 +160,6 @@ class _WriteApplier:
         self.schema = schema
         self.stamp = keys.STAMP.pack(log_index)
         self.response = response
-        self.response.index = log_index
         self.indexes = IndexChanges(limits_key_bytes=level < BUDGET_LEVEL)
         self.budget = budget
         self.level = level
@@ -131,33 +168,6 @@ class _WriteApplier:
         # The highest version that this request has written or deleted, by record cluster.
         self.highest_versions: dict[int, int] = {}
         self.check_body = validate_strictly_and_read_class if level >= RESERVED_KEYS_LEVEL else validate_and_read_class
-
-    def try_native_creates(self, request: WriteRequest, encoded: bytes) -> bool:
-        """Apply a request that only creates documents of one class without indexes and constraints.
-
-        Return False if the request, or one of its documents, needs `apply`. Then nothing has changed. The result is the
-        same as that of `apply`, but no Python code runs for each record.
-        """
-        schema, write_set = self.schema, self.write_set
-        class_name = request.operations[0].create.class_name if request.operations else ""
-        plan = schema.plans.get(class_name)
-        if plan is None or plan.read_fields is not None or plan.default_cluster is None or schema.importing:
-            return False
-        cluster = plan.default_cluster
-        position, count = write_set.get_counter(schema.id, cluster)
-        if cluster in schema.engine_clusters or position + len(request.operations) > MAX_POSITION:
-            return False
-        created = created_records(encoded, class_name, keys.CLUSTER.pack(schema.id, cluster), position)
-        if created is None:
-            return False
-        self.budget.pay_for_class(plan.prices)
-        write_set.records, encoded_response = created
-        self.response.MergeFromString(encoded_response)
-        next_position = position + len(write_set.records)
-        write_set.counters[schema.id, cluster] = (next_position, count + len(write_set.records))
-        for page in range(position >> PAGE_SHIFT, (next_position - 1 >> PAGE_SHIFT) + 1):
-            self._mark_page_changed(cluster, page << PAGE_SHIFT)
-        return True
 
     def assign_final_ids(self, request: WriteRequest) -> None:
         """Compute the id of each new record that has a temporary id. An operation may link to a later one."""
@@ -212,16 +222,15 @@ class _WriteApplier:
             raise PositionTaken(cluster=cluster, expected=create.position, actual=position)
         if position > MAX_POSITION:
             raise InvalidRequest(detail=f"position {position} is over the limit of {MAX_POSITION}")
-        self._insert_record(plan, cluster, position, 1, create.kind, body)
+        self._insert_record(plan, cluster, position, 1, create.kind, body, restores=False)
         self.write_set.counters[self.schema.id, cluster] = (position + 1, count + 1)
 
     def put_record(self, put: Put) -> None:
         """Put a record back under its old id. If it is absent, its version rises above all that it ever had."""
         schema, write_set, cluster, position = self.schema, self.write_set, put.cluster, put.position
         if put.expected_version:
-            self.update_record(
-                Update(cluster=cluster, position=position, body=put.body, expected_version=put.expected_version)
-            )
+            update = Update(cluster=cluster, position=position, body=put.body, expected_version=put.expected_version)
+            self.update_record(update, restores=True)
             return
         _, plan = self._select_record_cluster(Create(cluster=cluster, kind=put.kind, body=put.body))
         rid = format_rid(cluster, position)
@@ -233,12 +242,20 @@ class _WriteApplier:
         version = max(put.min_version, write_set.pending.get_highest_version(schema.id, cluster) + 1)
         if version > keys.MAX_VERSION:
             raise InvalidRequest(detail=f"record {rid} has reached the highest version number")
-        self._insert_record(plan, cluster, position, version, put.kind, put.body)
+        self._insert_record(plan, cluster, position, version, put.kind, put.body, restores=True)
         write_set.counters[schema.id, cluster] = (next_position, count + 1)
         self._note_version(cluster, version)
 
     def _insert_record(
-        self, plan: ClassPlan | None, cluster: int, position: int, version: int, kind: RecordKind.ValueType, body: bytes
+        self,
+        plan: ClassPlan | None,
+        cluster: int,
+        position: int,
+        version: int,
+        kind: RecordKind.ValueType,
+        body: bytes,
+        *,
+        restores: bool,
     ) -> None:
         """Check and store a record whose position is free. The caller counts it."""
         self.response.written.add(cluster=cluster, position=position, version=version, kind=kind)
@@ -247,7 +264,7 @@ class _WriteApplier:
             values = self._read_values(plan.read_fields, body)
             self._check_constraints(plan, values)
             if plan.indexes:
-                self._update_index_entries(plan, cluster, position, None, values, location)
+                self._update_index_entries(plan, cluster, position, None, values, location, restores=restores)
         key = RECORD.pack(self.schema.id, cluster, position)
         self.write_set.records[key] = RECORD_HEADER.pack(version, kind) + body
         self._mark_page_changed(cluster, position)
@@ -312,7 +329,7 @@ class _WriteApplier:
             existing_keys.add(key)
         return existing_keys
 
-    def update_record(self, update: Update) -> None:
+    def update_record(self, update: Update, *, restores: bool = False) -> None:
         cluster, position = update.cluster, update.position
         expected_version = update.expected_version if update.HasField("expected_version") else None
         key, version, kind, old_body = self._read_existing_record(cluster, position, expected_version)
@@ -331,7 +348,7 @@ class _WriteApplier:
                 self._check_constraints(plan, values)
                 check_read_only_unchanged(plan.constraints, old_values, values, plan.field_positions)
                 if plan.indexes:
-                    self._update_index_entries(plan, cluster, position, old_values, values, location)
+                    self._update_index_entries(plan, cluster, position, old_values, values, location, restores=restores)
         if version >= keys.MAX_VERSION:
             raise InvalidRequest(
                 detail=f"record {format_rid(cluster, position)} has reached the highest version number"
@@ -502,14 +519,19 @@ class _WriteApplier:
         old_values: tuple[Any, ...] | None,
         new_values: tuple[Any, ...] | None,
         location: str,
+        *,
+        restores: bool = False,
     ) -> None:
-        """Compute the index entries of a record from its values before and after. None: the record does not exist."""
+        """Compute the index entries of a record from its values before and after. None: the record does not exist.
+
+        `restores`: the record had the new values before. So it may have as many keys as a stored record.
+        """
         rid = ENTRY_RID.pack(cluster, position)
         field_positions = plan.field_positions
         if old_values is not None:
             self.budget.pay_for_keys(plan.prices, old_values, location, stored=True)
         if new_values is not None:
-            self.budget.pay_for_keys(plan.prices, new_values, location, stored=False)
+            self.budget.pay_for_keys(plan.prices, new_values, location, stored=restores)
         key_lists: list[list[bytes]] = []
         for index in plan.indexes:
             old_keys = (

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from decimal import Decimal, InvalidOperation
-from itertools import accumulate
+from functools import cache
+from itertools import accumulate, repeat
 from typing import Any
 
 import msgspec
-from msgspec import UNSET
+from msgspec import UNSET, Raw
 
 from quiesce.errors import InvalidDocument
 from quiesce.unicode import split_at_spaces
@@ -26,6 +27,10 @@ _BRACKET_STEPS = bytes.maketrans(b"{[}]", b"\x01\x01\xff\xff")
 _OTHER_BYTES = bytes(byte for byte in range(256) if byte not in b"{[}]")
 # Characters that JSON allows in a field name, but msgspec does not.
 _NEEDS_ESCAPE = re.compile(r'["\\\x00-\x1f]')
+# A struct is the fastest decoder, but it compares each name in a body with all its fields.
+_MAX_STRUCT_FIELDS = 200
+# A body with more values besides the wanted ones is split first. It may have long lists, or repeat a name many times.
+_MAX_FURTHER_VALUES = 32
 
 
 class _ClassHeader(msgspec.Struct):
@@ -33,7 +38,9 @@ class _ClassHeader(msgspec.Struct):
 
 
 _decode_header = msgspec.json.Decoder(_ClassHeader).decode
-_decode_document = msgspec.json.Decoder(dict[str, Any], float_hook=Decimal).decode
+_decode_value = msgspec.json.Decoder(float_hook=Decimal).decode
+_split_document = msgspec.json.Decoder(dict[str, Raw]).decode
+_split_container = msgspec.json.Decoder(list[Raw] | dict[str, Raw]).decode
 
 # Takes a body. Returns its class (None if it has none) and the values of the wanted fields (UNSET if absent).
 FieldReader = Callable[[bytes], tuple[str | None, tuple[Any, ...]]]
@@ -75,19 +82,28 @@ def validate_strictly_and_read_class(body: bytes, where: str) -> str | None:
     return class_name
 
 
-def make_field_reader(fields: Sequence[str]) -> FieldReader:
+def make_field_reader(fields: Sequence[str], opaque_fields: Container[str] = ()) -> FieldReader:
     """Return a function that reads these top-level fields of a body that `validate_and_read_class` has accepted.
 
-    Numbers with a fraction or an exponent are returned as Decimal, with all their digits. The function raises
-    InvalidDocument.
+    Numbers with a fraction or an exponent are returned as Decimal, with all their digits. A list or map in one of the
+    `opaque_fields` may be returned as Raw, because its items take long to decode. The function raises InvalidDocument.
     """
-    decode_values = (
-        _make_generic_decoder(fields) if any(map(_needs_generic_decoder, fields)) else _make_struct_decoder(fields)
-    )
+    fits_struct = len(fields) <= _MAX_STRUCT_FIELDS and not any(map(_needs_generic_decoder, fields))
+    decode_values = _make_struct_decoder(fields, Any) if fits_struct else None
+    max_commas, names = len(fields) + _MAX_FURTHER_VALUES, ("@class", *fields)
+    # Most classes never need it.
+    get_splitter = cache(lambda: _make_struct_decoder(fields, Raw) if fits_struct else _make_generic_splitter(fields))
+
+    def decode_field(name: str, raw: Any) -> Any:
+        is_final = type(raw) is not Raw or (name in opaque_fields and memoryview(raw)[0] in b"[{")
+        return raw if is_final else _decode_value(raw)
 
     def read_fields(body: bytes) -> tuple[str | None, tuple[Any, ...]]:
         try:
-            values = decode_values(body)
+            if decode_values is not None and body.count(b",") <= max_commas:
+                values = decode_values(body)
+            else:
+                values = tuple(map(decode_field, names, get_splitter()(body)))
         except (ValueError, msgspec.MsgspecError, InvalidOperation, RecursionError) as error:
             raise InvalidDocument(where="an index or a constraint", detail=_describe_decode_error(error)) from None
         return values[0], values[1:]
@@ -95,28 +111,40 @@ def make_field_reader(fields: Sequence[str]) -> FieldReader:
     return read_fields
 
 
+def decode_fully(value: Any) -> Any:
+    """Return a value from a field reader with all its items."""
+    return _decode_value(value) if type(value) is Raw else value
+
+
+def decode_outline(container: Raw) -> list[Raw] | dict[str, Raw]:
+    """Return a list or map from a field reader without decoding its items."""
+    return _split_container(container)
+
+
 def _needs_generic_decoder(field: str) -> bool:
     return field == "@class" or _NEEDS_ESCAPE.search(field) is not None
 
 
-def _make_struct_decoder(fields: Sequence[str]) -> Callable[[bytes], tuple[Any, ...]]:
+def _make_struct_decoder(fields: Sequence[str], value_type: Any) -> Callable[[bytes], tuple[Any, ...]]:
     names = [f"f{i}" for i in range(len(fields))]
     struct_fields = [
-        (name, Any, msgspec.field(name=field, default=UNSET)) for name, field in zip(names, fields, strict=True)
+        (name, value_type, msgspec.field(name=field, default=UNSET)) for name, field in zip(names, fields, strict=True)
     ]
-    struct = msgspec.defstruct("Fields", [("c", Any, msgspec.field(name="@class", default=None)), *struct_fields])
+    struct = msgspec.defstruct(
+        "Fields", [("c", value_type, msgspec.field(name="@class", default=None)), *struct_fields]
+    )
     decode = msgspec.json.Decoder(struct, float_hook=Decimal).decode
     return lambda body: msgspec.structs.astuple(decode(body))
 
 
-def _make_generic_decoder(fields: Sequence[str]) -> Callable[[bytes], tuple[Any, ...]]:
-    """Do the same as `_make_struct_decoder` for names that a struct cannot have. Slower: it decodes the whole body."""
+def _make_generic_splitter(fields: Sequence[str]) -> Callable[[bytes], tuple[Any, ...]]:
+    """Do the same as `_make_struct_decoder` with Raw, for names that a struct cannot have. It is slower."""
 
-    def decode_values(body: bytes) -> tuple[Any, ...]:
-        document = _decode_document(body)
-        return (document.get("@class"), *(document.get(field, UNSET) for field in fields))
+    def split_values(body: bytes) -> tuple[Any, ...]:
+        document = _split_document(body)
+        return (document.get("@class"), *map(document.get, fields, repeat(UNSET)))
 
-    return decode_values
+    return split_values
 
 
 def _describe_decode_error(error: Exception) -> str:

@@ -23,9 +23,11 @@ _OPERATION = 15_000
 _REQUEST_BYTE = 10
 _STORED_BYTE = 8
 _TEMPORARY_LINK = 800
+# This price bounds memory, not time: the leader holds each outcome until it has sent the answer.
+_REPEATED_RECORD = 2_000
 # A class is prepared once for each version of the schema. Each write pays, because a replica may have restarted.
 _CLASS = 150_000
-_DEFINITION_BYTE = 400
+_DEFINITION_BYTE = 600
 _ORDINARY_PREPARATION = 10_000_000
 _CONSTRAINT = 500
 _DATE_BOUNDS = 6_000
@@ -111,7 +113,7 @@ class WriteBudget:
         self._pay(prices.price_constraints(values))
 
     def pay_for_keys(self, prices: ClassPrices, values: tuple[Any, ...], location: str, *, stored: bool) -> None:
-        """Pay for the keys of a record in all indexes of its class. `stored`: its old keys, or those of a fill.
+        """Pay for the keys of a record in all indexes of its class. `stored`: the record exists, or has existed.
 
         Raises:
             InvalidDocument: the record alone has too many keys. The error names it with the text `location`.
@@ -201,6 +203,11 @@ class ClassPrices:
         for column, field in zip(columns, index.fields, strict=True):
             price += key_count // len(column) * sum(_price_key_value(item, field.case_insensitive) for item in column)
         return price + key_count * _price_key(index)
+
+
+def price_repeated_outcome(records: int) -> int:
+    """Return the price of the outcome that a session has kept. Twenty bytes can ask for one with 10,000 records."""
+    return records * _REPEATED_RECORD
 
 
 def _price_key(index: IndexPlan) -> int:

@@ -316,7 +316,7 @@ self._effects.send(ready.persisted_messages) or ready.commit_first or new_term
         "new-records-stamp-their-first-page-only",
         breaks="incremental snapshots: a large batch is missing in the next snapshot",
         kill="pytest tests/unit/nodes/state/test_plain_writes.py",
-        where="nodes.state.writes:_WriteApplier.try_native_creates",
+        where="nodes.state.writes:_try_native_creates",
         changes={"(next_position - 1 >> PAGE_SHIFT) + 1": "(position >> PAGE_SHIFT) + 1"},
     ),
     Mutant(
@@ -678,7 +678,7 @@ self._working.sessions._sessions = sessions._sessions
         "a-build-skips-a-record-after-each-step",
         breaks="a lookup does not find a record that exists",
         kill=_SIMULATION,
-        where="nodes.store.index_entries:compute_build_step",
+        where="nodes.store.index_entries:_read_build_progress",
         changes={
             "RECORD.pack(database, cluster_id, position)": "RECORD.pack(database, cluster_id, max(0, position - 1))"
         },
@@ -711,7 +711,7 @@ self._working.sessions._sessions = sessions._sessions
         "used-number-takes-another-request",
         breaks="P12: a different request under a used sequence number gets the old answer and is never applied",
         kill="pytest tests/unit/nodes/state/test_sessions.py",
-        where="nodes.state.sessions:Sessions.find_earlier_outcome",
+        where="nodes.state.sessions:check_same_request",
         changes={"request.operations": "False"},
     ),
     Mutant(
@@ -899,6 +899,55 @@ self._working.sessions._sessions = sessions._sessions
         kill="pytest tests/unit/nodes/state/test_write_budget.py -k burst",
         where="nodes.state.commands:_apply_write_command",
         changes={"working.user_work.check_limit(command)": "pass"},
+    ),
+    Mutant(
+        "put-has-the-limit-of-a-new-record",
+        breaks="P16: a record with many keys cannot be recovered",
+        kill="pytest tests/unit/nodes/state/test_write_budget.py -k put_brings_back",
+        where="nodes.state.writes:_WriteApplier._update_index_entries",
+        changes={"restores": "False"},
+    ),
+    Mutant(
+        "new-index-ignores-the-limit-of-keys",
+        breaks="a new index makes a record unwritable",
+        kill="pytest tests/unit/nodes/state/test_write_budget.py -k each_record_writable",
+        where="nodes.state.databases:_needs_key_check",
+        changes={"bool(index.list_fields)": "False"},
+    ),
+    Mutant(
+        "repeated-outcomes-are-free",
+        breaks="P13: small requests for a large outcome exhaust the memory of the leader",
+        kill="pytest tests/unit/nodes/state/test_write_budget.py -k repeated",
+        where="nodes.state.commands:_apply_write_command",
+        changes={"len(earlier_outcome.write.written)": "0"},
+    ),
+    Mutant(
+        "followers-keep-outcomes",
+        breaks="P13: a node that catches up holds the outcomes of thousands of commands",
+        kill="pytest tests/unit/nodes/state/test_write_budget.py -k awaited",
+        where="nodes.state.replicated_state:ReplicatedState._apply_entry",
+        changes={"awaited_ids is None": "True"},
+    ),
+    Mutant(
+        "settling-writes-skip-the-share",
+        breaks="P13: writes without operations are neither delayed nor counted",
+        kill="pytest tests/unit/nodes/service/test_batching.py -k count_against",
+        where="nodes.service.writes:is_control_write",
+        changes={"request.database == SYSTEM": "(not request.operations or request.database == SYSTEM)"},
+    ),
+    Mutant(
+        "proposals-have-no-shares",
+        breaks="P13: one user fills the queue of proposals",
+        kill="pytest tests/unit/nodes/raft/test_cluster.py -k leaves_capacity",
+        where="nodes.raft.consensus:Consensus._submit_and_await_outcomes",
+        changes={"self.proposal_bytes.acquire(principal, amount)": "self.proposal_bytes.acquire(SOLE_USER, amount)"},
+    ),
+    Mutant(
+        "schema-changes-go-together",
+        breaks="P13: one user puts many schema changes into the log, and none has a budget",
+        kill="pytest tests/unit/nodes/service/test_pacing.py -k one_at_a_time",
+        where="nodes.service.requests:Proposer.propose",
+        changes={"_PACED_COMMANDS.isdisjoint(command)": "True"},
     ),
     Mutant(
         "lone-user-is-delayed",
@@ -1883,6 +1932,13 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         kill="pytest tests/unit/quiesce_core/server/test_admission.py -k loses_the_right",
         where="quiesce_core.server.access:UserStream.reauthorize",
         changes={"self._abort_stream(error)": "pass"},
+    ),
+    Mutant(
+        "streams-have-no-grace",
+        breaks="a long schema change aborts the imports and exports of all users",
+        kill="pytest tests/unit/quiesce_core/server/test_access.py -k survives_long",
+        where="quiesce_core.server.access:UserStream.reauthorize",
+        changes={"clock() - self._authorized_at_s > STREAM_GRACE_S": "True"},
     ),
     Mutant(
         "a-refused-settling-request-is-the-outcome",
