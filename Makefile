@@ -121,6 +121,11 @@ interop: $(BUILT) ## Carry exports through Quiesce and the real OrientDB (Java, 
 	$(call say,interoperability with OrientDB$(,) Go and Java)
 	@LARGE=$(LARGE) $(BIN)/python -m pytest tests/interop -n 2 --dist loadgroup $(if $(QUERIES)$(CHANGES),-o faulthandler_timeout=0)
 
+.PHONY: spark
+spark: tools ## Let Spark read Parquet exports, and run its part of the guide; downloads pyspark, and needs Java
+	@test -d build/spark || $(BIN)/python -m pip install --quiet --target build/spark pyspark==4.3.0
+	@SPARK=1 PYTHONPATH=$(CURDIR)/build/spark $(BIN)/python -m pytest tests/interop/test_parquet.py tests/scenarios/test_docs.py -k parquet
+
 .PHONY: interop-table
 interop-table: $(BUILT) ## The same for every file, and write docs/interop.md and docs/http.md
 	@$(BIN)/python -m tests.interop

@@ -1268,6 +1268,12 @@ class InvalidOption(InvalidRequest, status=Status.INVALID_ARGUMENT):
     """`{option}` is not a valid option of an import or export: {detail}."""
 
 
+class ExtraMissing(QuiesceError, status=Status.FAILED_PRECONDITION):
+    """{what} needs the Python package {package}, which cannot be imported: {detail}. Install quiesce-server with its
+    extra `{extra}`, or run `pip install {package}` in the same environment.
+    """
+
+
 # --- comparing exports
 
 

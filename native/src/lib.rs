@@ -5,12 +5,14 @@
 //! * Loops over many records: `export` reads and writes OrientDB exports, `index_keys` computes the
 //!   keys of indexes, `record` prepares records for the store, `scan` packs records of the store into
 //!   the answers of a scan, and `segment` converts them to and from the format of snapshots.
-//!   `checksum` hashes them, and `change` encodes them for the change log.
+//!   `checksum` hashes them, and `change` encodes them for the change log. `columns` turns them into
+//!   the columns of a Parquet export.
 //! * `memory_limit` counts what Python allocates for one SQL statement.
 
 mod admission;
 mod change;
 mod checksum;
+mod columns;
 mod configuration;
 mod convert;
 mod core;
@@ -50,6 +52,8 @@ mod _native {
     use super::change::encode_change;
     #[pymodule_export]
     use super::checksum::{checksum_changes, record_hash};
+    #[pymodule_export]
+    use super::columns::{split_scan, ColumnBuilder};
     #[pymodule_export]
     use super::convert::{describe_snapshot, snapshot_members};
     #[pymodule_export]

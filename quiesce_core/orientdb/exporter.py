@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Container
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -35,9 +35,13 @@ class ExportClient(Protocol):
 
 
 class PointExportClient:
-    """Offers a database at a recovery point to an export. `log_index` is the last log entry that it has."""
+    """Offers a database at a recovery point to an export.
 
-    def __init__(self, database: PointDatabase, log_index: int) -> None:
+    `log_index` is the last log entry that it has. With `cluster_ids`, only these record clusters are read.
+    """
+
+    def __init__(self, database: PointDatabase, log_index: int, cluster_ids: Container[int] | None = None) -> None:
+        self._cluster_ids = range(MAX_CLUSTER_ID + 1) if cluster_ids is None else cluster_ids
         self._database = database
         self._log_index = log_index
 
@@ -46,7 +50,8 @@ class PointExportClient:
         first_response = ScanResponse(index=self._log_index, database=self._database.definition)
         first_response.database.ClearField("allocation")
         yield first_response.SerializeToString()
-        for records in self._database.read_pages(self._database.list_pages()):
+        pages = [page for page in self._database.list_pages() if page.cluster in self._cluster_ids]
+        for records in self._database.read_pages(pages):
             yield ScanResponse(index=self._log_index, records=records).SerializeToString()
 
 
@@ -122,7 +127,7 @@ async def export_database(
         for attempt in range(1, MAX_ATTEMPTS + 1):
             writer = _ScanWriter(file, database, options, progress or ExportProgress())
             try:
-                await _write_scan(client.scan_packed(database), writer)
+                await consume_scan(client.scan_packed(database), writer.write_scan_message)
                 report = writer.finish_export()
                 break
             except QuiesceError as error:
@@ -137,10 +142,11 @@ async def export_database(
         file.discard()
 
 
-async def _write_scan(scan: AsyncIterator[bytes], writer: _ScanWriter) -> None:
+async def consume_scan(scan: AsyncIterator[bytes], write_message: Callable[[bytes], None]) -> None:
+    """Pass each message of a scan to a function, and close the scan."""
     try:
         async for message in scan:
-            writer.write_scan_message(message)
+            write_message(message)
     finally:
         # Otherwise the node continues to send until the garbage collector closes the scan.
         if isinstance(scan, AsyncGenerator):

@@ -46,6 +46,8 @@ class OpenedSnapshot:
     database_names: Sequence[str]
     # The last log entry that the state has.
     log_index: int
+    # Whether the repository or the file is encrypted.
+    is_encrypted: bool
     # What the target means. None: there is none.
     point: ResolvedTarget | None = None
 
@@ -98,6 +100,7 @@ def open_snapshot(
                 summary.cluster_id,
                 summary.databases,
                 summary.log_position.index,
+                served.from_encrypted_repository,
                 served.point,
             )
         return
@@ -126,7 +129,8 @@ def _open_database(
 ) -> OpenedSnapshot:
     manifest = point.manifest
     names = [summary.name for summary in manifest.databases]
-    position = manifest.log_position
+    position, is_encrypted = manifest.log_position, point.repository.protection.encrypted
+    opened = point.open_database(database)
     return OpenedSnapshot(
-        point.open_database(database), snapshot, position.time_ms, manifest.cluster_id, names, position.index, resolved
+        opened, snapshot, position.time_ms, manifest.cluster_id, names, position.index, is_encrypted, resolved
     )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import json
 import random
 from contextlib import suppress
 
@@ -85,8 +87,28 @@ def _check_raft_messages(data: bytes) -> None:
     assert raft.committed(core)[: len(committed)] == committed
 
 
+def _check_columns(data: bytes) -> None:
+    """The input is a scan, and also a body. Each letter is a field, with another column for each kind of collection."""
+    with suppress(ValueError):
+        _native.split_scan(data)
+    run = ScanResponse(records=[Record(kind=RECORD_KIND_DOCUMENT, body=data)]).SerializeToString()
+    for collection in ("", "list", "map"):
+        builder = _native.ColumnBuilder("A", [(name, collection, kind) for name, kind in _COLUMNS.items()], None)
+        builder.append(run)
+        rest = builder.take()[-1][1][-1]
+        if builder.invalid_documents:
+            assert base64.b64decode(json.loads(rest)["value"]) == data
+        else:
+            stored, kept = (json.loads(text, parse_int=str) for text in (data, rest))
+            assert all(kept[name] == stored[name] for name in stored.keys() - {*_COLUMNS, "@class", "@fieldTypes"})
+
+
+_COLUMNS = {
+    "a": "DATE", "b": "BINARY", "c": "DECIMAL", "d": "DOUBLE", "f": "FLOAT", "j": "JSON", "l": "LONG", "o": "BOOLEAN",
+    "s": "STRING", "t": "DATETIME", "x": "LINK",
+}  # fmt: skip
 _SEPARATOR = b"\xfe\xfe"
-_CHECKS = (_check_write, _check_scan_response, _check_segment, _check_raft_messages)
+_CHECKS = (_check_write, _check_scan_response, _check_segment, _check_raft_messages, _check_columns)
 
 
 def check(data: bytes) -> None:
@@ -112,6 +134,10 @@ def _build_seeds() -> list[bytes]:
     # The end of the second body, read as the number of a page, is too large for positions.
     [(segment, _)] = encode_page(_PAGE, [(_PAGE * 1024, 1, 1, body), (_PAGE * 1024 + 9, 2, 2, b"\xff" * 8)])
     seeds = [b"\0" + write for write in writes] + [b"\1" + scan.SerializeToString(), b"\2" + segment]
+    seeds += [
+        b'\4{"@class":"A","a":0,"b":"AQ==","c":1.50e2,"f":"NaN","s":"\\ud83d\\ude00","x":"#1:2","@fieldTypes":"f=f,z=l"}',
+        b'\4{"l":[1,null],"d":{"a b":1},"o":[true],"z":{},"@fieldTypes":"l==[l;],d=={a%20b:s}"}',
+    ]
     rng, cores = random.Random(1), raft.cluster()
     for pair in range(25):
         receiver, sender = (number + 1 for number in divmod(pair, 5))

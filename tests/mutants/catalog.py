@@ -2245,6 +2245,20 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         changes={"self._is_writing = True": "self._written = batch.until, batch.complete_ms"},
     ),
     Mutant(
+        "parquet-overwrite-marks-only-new-classes",
+        breaks="an interrupted overwrite leaves half of an older Parquet dataset, which looks complete",
+        kill="pytest tests/unit/quiesce_core/parquet/test_destination.py -k each_step",
+        where="quiesce_core.parquet.destination:ExportDestination.begin",
+        changes={"map(self._name_marker, marked)": "map(self._name_marker, directories)"},
+    ),
+    Mutant(
+        "parquet-export-is-not-fenced",
+        breaks="an export that stood still adds its records to the complete export that has replaced it",
+        kill="pytest tests/unit/quiesce_core/parquet/test_destination.py -k 'paused and not bucket'",
+        where="quiesce_core.parquet.destination:ExportDestination.store_part",
+        changes={"self._store.get_size(self._name_marker(directory))": "pass"},
+    ),
+    Mutant(
         "archiver-mixes-two-histories",
         breaks="a cluster that was set back continues the archive of its lost writes",
         kill=f"{_ARCHIVER} -k set_back",

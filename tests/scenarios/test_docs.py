@@ -66,6 +66,9 @@ class Reader:
         text = step.text
         if step.language == "happening":
             return self._happens(*text.split(": ", 1))
+        if "import SparkSession" in text and not os.environ.get("SPARK"):
+            # Only `make spark` installs it.
+            return ""
         if step.language == "console" and text.startswith(_STAY) and ";" not in text:
             return self._stays(text, step)
         (code, output), deadline = self._runs(text, step), time.monotonic() + SERVES_WITHIN_S
@@ -184,6 +187,7 @@ class ProductionReader(Reader):
             "s3://offsite/shop?profile=offsite": site.offsite,
             "s3://backups/shop": shlex.quote(site.repository),
             "s3://backups/staging": shlex.quote(site.s3.address("staging")),
+            "s3://lake/store": shlex.quote(site.s3.address("lake/store")),
             "/media/safe": str(site.kit.parent),
             "10.0.0": site.subnet,
         }.items():
@@ -285,7 +289,7 @@ def test_guide_commands_print_documented_output(
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("page", ["production.md", "disaster.md", "snapshots.md", "continuous-backup.md"])
+@pytest.mark.parametrize("page", ["production.md", "disaster.md", "snapshots.md", "continuous-backup.md", "parquet.md"])
 def test_guide_runs_on_production_fixture(page: str, tmp_path: Path, project_root: Path) -> None:
     with open_empty_site(tmp_path) as site:
         assert ProductionReader(site, project_root).follow((project_root / "docs" / "guide" / page).read_text()) > 4

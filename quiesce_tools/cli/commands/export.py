@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, TypeVar
 
 import click
 
 from quiesce.client import AsyncClient
 from quiesce.client.blocking import run_coroutine
 from quiesce.errors import InvalidOption
-from quiesce.text import format_amount, format_size
+from quiesce.sql.catalog import Catalog
+from quiesce.text import escape_to_single_line, format_amount, format_size
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.base.advanced_option import AdvancedOption
+from quiesce_core.base.paths import parse_repository_address
 from quiesce_core.orientdb import (
     ExportOptions,
     ExportProgress,
@@ -27,6 +30,9 @@ from quiesce_core.orientdb import (
 )
 from quiesce_core.orientdb.exporter import ExportClient, PointExportClient
 from quiesce_core.orientdb.options import SECTIONS, parse_name_list
+from quiesce_core.parquet.datasets import select_datasets
+from quiesce_core.parquet.destination import ExportDestination
+from quiesce_core.parquet.exporter import DatasetReport, ParquetManifest, export_parquet, require_pyarrow
 from quiesce_tools.cli.completion import complete_databases, complete_files
 from quiesce_tools.cli.options import (
     LONG_TIMEOUT_S,
@@ -36,16 +42,22 @@ from quiesce_tools.cli.options import (
     find_credentials,
 )
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
-from quiesce_tools.cli.snapshot_source import SnapshotLocation, open_snapshot
+from quiesce_tools.cli.snapshot_source import OpenedSnapshot, SnapshotLocation, open_snapshot
 from quiesce_tools.cli.target_options import add_target_options, choose_source, print_point
 from quiesce_tools.cli.transfer_options import add_option_flags, apply_flags
 
 _SECTIONS = tuple(name.replace("_", "-") for name in SECTIONS)
 
+Report = TypeVar("Report")
+
 
 @click.command(name="export")
 @click.argument("name", shell_complete=complete_databases)
 @click.argument("file", required=False, default="", shell_complete=complete_files)
+@click.option(
+    "--format", "file_format", type=click.Choice(["json", "parquet"]), default="json",
+    help="OrientDB's JSON (default), or Parquet.",
+)  # fmt: skip
 @click.option("--only", metavar="SECTIONS", help=f"Export only these of {', '.join(_SECTIONS)}.")
 @click.option("--without", metavar="SECTIONS", help="Export all sections except these.")
 @add_option_flags(ExportOptions)
@@ -54,7 +66,7 @@ _SECTIONS = tuple(name.replace("_", "-") for name in SECTIONS)
     help="With --security: if the database has no users, add the user `admin` with the password in this file.",
 )  # fmt: skip
 @click.option("--plain", is_flag=True, help="Do not compress.")
-@click.option("--overwrite", is_flag=True, help="Replace the file if it exists.")
+@click.option("--overwrite", is_flag=True, help="Replace an existing export.")
 @click.option("--snapshot", metavar="ID", help="Export from this snapshot, or `latest`.")
 @add_target_options
 @add_source_options
@@ -66,6 +78,7 @@ def run_export(
     /,
     name: str,
     file: str,
+    file_format: str,
     overwrite: bool,
     cluster: str,
     plain: bool,
@@ -76,23 +89,63 @@ def run_export(
     cluster_id: str,
     **flag_values: Any,
 ) -> None:
-    """Export a database in OrientDB's export format.
+    """Export a database in OrientDB's format, or as Parquet.
 
     $ quiesce export shop shop.json.gz
 
-    The file contains the database NAME as it was at one moment. Writes continue during the export. The default FILE is
-    NAME.json.gz. If FILE is `-`, the export goes to standard output.
+    The export has the database NAME as it was at one moment. Writes continue. FILE is NAME.json.gz by default, and `-`
+    is standard output. For Parquet, FILE is a directory or s3://BUCKET/PREFIX.
     """
     snapshot, at = choose_source(snapshot, targets) if targets else (snapshot, None)
     if snapshot is None and (repository or cluster_id):
         raise click.UsageError("--repository and --cluster-id need --snapshot, --at or --before.")
+    # Version 0.2.0 took every value for an address.
+    repository = str(Path(repository).absolute()) if repository and Path(repository).is_dir() else repository
+    source = _Source(name, cluster, SnapshotLocation(repository, coordinator, cluster_id), snapshot, at)
     options = build_export_options(**flag_values)
-    target: Path | int = build_export_path(file, name, gzip=not plain)
+    if file_format == "json":
+        _export_json(output, source, file, options, gzip=not plain, overwrite=overwrite)
+        return
+    if plain or replace(options, include_classes=None, exclude_classes=frozenset()) != ExportOptions():
+        raise click.UsageError("Only --include-class and --exclude-class change the content of a Parquet export.")
+    if file in ("", "-"):
+        raise click.UsageError("Parquet needs a directory, or an address such as s3://BUCKET/PREFIX.")
+    _export_parquet(output, source, file, options, overwrite=overwrite)
+
+
+@dataclass(frozen=True, slots=True)
+class _Source:
+    """The database to export: in the cluster, or in a snapshot if there is one."""
+
+    database: str
+    cluster: str
+    location: SnapshotLocation
+    snapshot: str | None
+    at: RecoveryTarget | None
+
+    def open_point(self, output: Output, stack: ExitStack) -> OpenedSnapshot | None:
+        if self.snapshot is None:
+            return None
+        opened = stack.enter_context(open_snapshot(self.location, self.snapshot, self.database, self.at))
+        print_point(output, opened.point)
+        if opened.is_encrypted:
+            output.print_message("Warning: the snapshot is encrypted, but the export is not.", unencrypted=True)
+        return opened
+
+    async def export_from_cluster(self, export: Callable[[ExportClient], Awaitable[Report]]) -> Report:
+        async with AsyncClient(self.cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(self.cluster)) as client:
+            return await export(client)
+
+
+def _export_json(
+    output: Output, source: _Source, file: str, options: ExportOptions, *, gzip: bool, overwrite: bool
+) -> None:
+    target: Path | int = build_export_path(file, source.database, gzip=gzip)
     if file == "-":
         if sys.stdout is None:
             raise click.UsageError("Standard output is closed.")
         target, file = sys.stdout.fileno(), "standard output"
-        if not plain and os.isatty(target):
+        if gzip and os.isatty(target):
             raise click.UsageError("Compressed data is not written to a terminal. Use --plain, or redirect the output.")
         output = output.redirect_to_stderr()
     for ignored_option in options.without_effect:
@@ -100,26 +153,67 @@ def run_export(
     with ExitStack() as stack:
         printer = ExportProgressPrinter(output, stack, file or str(target), options)
 
-        async def export_from(source: ExportClient) -> ExportReport:
+        async def export(client: ExportClient) -> ExportReport:
             return await export_database(
-                source, name, target, options=options, gzip=not plain, overwrite=overwrite, progress=printer
+                client, source.database, target, options=options, gzip=gzip, overwrite=overwrite, progress=printer
             )
 
-        async def export_from_cluster() -> ExportReport:
-            async with AsyncClient(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster)) as client:
-                return await export_from(client)
-
-        if snapshot is None:
-            report = run_coroutine(export_from_cluster())
+        if opened := source.open_point(output, stack):
+            report = run_coroutine(export(PointExportClient(opened.database, opened.log_index)))
         else:
-            # Version 0.2.0 took every value for an address.
-            repository = str(Path(repository).absolute()) if repository and Path(repository).is_dir() else repository
-            source = SnapshotLocation(repository, coordinator, cluster_id)
-            opened = stack.enter_context(open_snapshot(source, snapshot, name, at))
-            print_point(output, opened.point)
-            report = run_coroutine(export_from(PointExportClient(opened.database, opened.log_index)))
+            report = run_coroutine(source.export_from_cluster(export))
     output.print_message("Export of database completed.")
     _print_export_report(output, report)
+
+
+def _export_parquet(output: Output, source: _Source, address: str, options: ExportOptions, *, overwrite: bool) -> None:
+    require_pyarrow()
+    destination = ExportDestination(parse_repository_address(address), overwrite=overwrite)
+    with ExitStack() as stack:
+        opened = source.open_point(output, stack)
+        progress = StagedProgress(output, stack)
+
+        async def export(client: ExportClient) -> ParquetManifest:
+            return await export_parquet(
+                client,
+                source.database,
+                destination,
+                include_classes=options.include_classes,
+                exclude_classes=options.exclude_classes,
+                source=opened and opened.to_json(),
+                on_progress=lambda done, total: progress.show_stage("Export", done, total, "records"),
+            )
+
+        if opened:
+            catalog = Catalog(opened.database.definition)
+            datasets = select_datasets(catalog, options.include_classes, options.exclude_classes)
+            cluster_ids = {cluster_id for dataset in datasets for cluster_id in dataset.cluster_ids}
+            manifest = run_coroutine(export(PointExportClient(opened.database, opened.log_index, cluster_ids)))
+        else:
+            manifest = run_coroutine(source.export_from_cluster(export))
+    summary = (
+        f"{format_amount(manifest.records, 'records')} as of log index {manifest.index}, "
+        f"{format_size(manifest.bytes)}, in {format_amount(len(manifest.datasets), 'datasets')} "
+        f"below {destination.location}"
+    )
+    notes = (f"Note: {note}." for dataset in manifest.datasets for note in _list_dataset_notes(dataset))
+    text = "\n".join(map(escape_to_single_line, (summary, *notes)))
+    output.print_result({**asdict(manifest), "location": str(destination.location)}, text)
+
+
+def _list_dataset_notes(dataset: DatasetReport) -> Iterator[str]:
+    """Yield what a reader of the files would not expect."""
+    name = dataset.class_name
+    if name not in (None, dataset.directory):
+        yield f"class `{name}` is in the directory {dataset.directory}"
+    for property_name, column in dataset.renamed_columns.items():
+        yield f"property `{name}.{property_name}` is in the column `{column}`"
+    for property_name, count in dataset.unfit_values.items():
+        yield f"`_json` has {format_amount(count, 'values')} of `{name}.{property_name}` that did not fit the column"
+    if count := dataset.properties_without_column:
+        yield f"class `{name}` has too many properties for columns, so `_json` has {count:,} of them"
+    if count := dataset.invalid_documents:
+        yield f"{dataset.directory} has {format_amount(count, 'documents')} with invalid JSON, as base64 in `_json`"
 
 
 def build_export_options(

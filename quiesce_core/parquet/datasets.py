@@ -1,0 +1,137 @@
+"""The datasets of a Parquet export: a directory for each class, and a column for each property."""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import re
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from typing import Literal, NamedTuple
+
+from quiesce.errors import DatabaseImporting
+from quiesce.limits import PARQUET_COLUMNS
+from quiesce.sql.catalog import Catalog
+from quiesce.unicode import to_upper_case
+from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING, PropertyDefinition
+
+RID_COLUMN, VERSION_COLUMN, CLASS_COLUMN, JSON_COLUMN = "_rid", "_version", "_class", "_json"
+# It has a dash, so no class gets this name.
+_CLASSLESS_DIRECTORY = "no-class"
+# Engines skip names that begin with `_` or `.`, read `a=b` as a partition, and expand `*`, `[` and `{`.
+_PLAIN_NAME = re.compile(r"[A-Za-z][A-Za-z0-9_]{0,99}")
+_VALUE_TYPES = frozenset((
+    "BOOLEAN", "BYTE", "SHORT", "INTEGER", "LONG", "FLOAT", "DOUBLE", "DECIMAL", "DATE", "DATETIME", "STRING", "BINARY",
+    "LINK",
+))  # fmt: skip
+_EDGE_ENDS = ("out", "in")
+
+CollectionKind = Literal["", "list", "map"]
+_COLLECTIONS: dict[str, CollectionKind] = {
+    "EMBEDDEDLIST": "list", "EMBEDDEDSET": "list", "LINKLIST": "list", "LINKSET": "list", "LINKBAG": "list",
+    "EMBEDDEDMAP": "map", "LINKMAP": "map",
+}  # fmt: skip
+
+
+class PropertyColumn(NamedTuple):
+    """The column of a property."""
+
+    name: str
+    property_name: str
+    property_type: str
+    collection: CollectionKind
+    # The type of the value, or of the items of a collection: a type of OrientDB, or `JSON`.
+    value_type: str
+
+
+@dataclass(frozen=True, slots=True)
+class Dataset:
+    """The records of one class, without those of its sub-classes."""
+
+    # None: the records of all record clusters that belong to no class.
+    class_name: str | None
+    directory: str
+    cluster_ids: tuple[int, ...]
+
+
+def select_datasets(
+    catalog: Catalog, include_classes: Collection[str] | None = None, exclude_classes: Collection[str] = ()
+) -> list[Dataset]:
+    """Return a dataset for each selected class that has record clusters, and one if there are records without a class.
+
+    Raises:
+        UnknownClass: a named class does not exist.
+        DatabaseImporting: the database was being imported at the recovery point.
+    """
+    database = catalog.database
+    if database.state == DATABASE_STATE_IMPORTING:
+        raise DatabaseImporting(database=database.name)
+    included = include_classes and {catalog.get_class(name).name for name in include_classes}
+    excluded = {catalog.get_class(name).name for name in exclude_classes}
+    datasets = [
+        Dataset(definition.name, _name_directory(definition.name), tuple(definition.cluster_ids))
+        for definition in database.classes
+        if definition.cluster_ids and (not included or definition.name in included) and definition.name not in excluded
+    ]
+    # No reader sees a record cluster that a merge is filling.
+    classless = [
+        cluster for cluster in database.clusters if cluster.id not in catalog.cluster_owners and not cluster.importing
+    ]
+    if not included and any(cluster.records for cluster in classless):
+        datasets.append(Dataset(None, _CLASSLESS_DIRECTORY, tuple(cluster.id for cluster in classless)))
+    return datasets
+
+
+def _name_directory(class_name: str) -> str:
+    """Return a name that is safe everywhere. It depends on no other class, so it is the same in each export."""
+    if _PLAIN_NAME.fullmatch(class_name):
+        return class_name
+    readable = "_".join(re.findall(r"[A-Za-z0-9]+", class_name))[:50] or "class"
+    return f"{readable}-{hashlib.sha256(class_name.encode()).hexdigest()[:16]}"
+
+
+def plan_columns(catalog: Catalog, class_name: str | None) -> tuple[list[PropertyColumn], int]:
+    """Return the columns of a class, and the number of further properties, which stay in the JSON."""
+    lineage = catalog.list_class_and_superclasses(class_name or "")
+    ends = _EDGE_ENDS if any(to_upper_case(definition.name) == "E" for definition in lineage) else ()
+    properties = {end: PropertyDefinition(name=end, type="LINK") for end in ends}
+    # Super-classes come first, so that an inherited property has the same column in its sub-classes.
+    for definition in reversed(lineage):
+        properties |= {
+            declared.name: declared
+            for declared in definition.properties
+            # A key with `@` is no field.
+            if declared.name not in ends and not declared.name.startswith("@")
+        }
+    selected = list(properties.values())[:PARQUET_COLUMNS]
+    names = _name_columns([declared.name for declared in selected])
+    return list(map(_plan_column, names, selected)), len(properties) - len(selected)
+
+
+def _plan_column(name: str, declared: PropertyDefinition) -> PropertyColumn:
+    property_type = value_type = to_upper_case(declared.type)
+    collection = _COLLECTIONS.get(property_type, "")
+    if collection:
+        value_type = "LINK" if property_type.startswith("LINK") else to_upper_case(declared.linked_type)
+    if value_type not in _VALUE_TYPES:
+        collection, value_type = "", "JSON"
+    return PropertyColumn(name, declared.name, property_type, collection, value_type)
+
+
+def _name_columns(property_names: Collection[str]) -> Iterable[str]:
+    """Yield names that differ in more than case, because DuckDB and Spark ignore it."""
+    taken = {RID_COLUMN, VERSION_COLUMN, CLASS_COLUMN, JSON_COLUMN}
+    declared = set(map(_fold_case, property_names))
+    for property_name in property_names:
+        name = property_name
+        if _fold_case(name) in taken:
+            candidates = (f"{property_name}_{number}" for number in itertools.count(2))
+            unavailable = taken | declared
+            name = next(candidate for candidate in candidates if _fold_case(candidate) not in unavailable)
+        taken.add(_fold_case(name))
+        yield name
+
+
+def _fold_case(name: str) -> str:
+    # Java takes `ı` and `i` for equal, because their capitals are.
+    return name.upper().casefold()

@@ -1,0 +1,139 @@
+"""An unfinished export never looks complete, also not to a reader that only lists `*.parquet`."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import itertools
+import json
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import duckdb
+import pytest
+
+from quiesce.errors import FileExists, FileUnusable, Overloaded
+from quiesce_core.base.paths import parse_repository_address
+from quiesce_core.parquet import destination, files
+from quiesce_core.parquet.destination import MANIFEST, ExportDestination
+from quiesce_core.repository.bucket import BucketStore
+from tests.s3_server import running_s3
+from tests.unit.quiesce_core.parquet.exports import ScannedDatabase
+
+
+@pytest.fixture(autouse=True)
+def small_files(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each record gets a file."""
+    monkeypatch.setattr(files, "PARQUET_ROW_GROUP_BYTES", 1)
+    monkeypatch.setattr(files, "_MAX_ROW_GROUPS", 1)
+    monkeypatch.setattr(os, "fsync", lambda _: None)
+
+
+def build_database(age: str, *class_names: str) -> ScannedDatabase:
+    database = ScannedDatabase()
+    for name in class_names:
+        database.add_class(name, {"age": "STRING"}, [json.dumps({"age": age}).encode()] * 2)
+    return database
+
+
+def read_ages(directory: Path, pattern: str) -> list[str] | None:
+    """Return what DuckDB reads, or None if it fails."""
+    with contextlib.suppress(duckdb.Error):
+        return [age for (age,) in duckdb.sql(f"SELECT age FROM '{directory}/{pattern}/*.parquet'").fetchall()]
+    return None
+
+
+def test_after_each_step_a_reader_gets_one_whole_export_or_an_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The state after a step is what a killed process leaves."""
+    build_database("old", "A", "Dropped").export(tmp_path)
+    states: list[dict[str, Any]] = []
+
+    def observe(step: Callable[..., None]) -> Callable[..., None]:
+        def observed_step(*arguments: Any) -> None:
+            step(*arguments)
+            ages = {pattern: read_ages(tmp_path, pattern) for pattern in ("A", "B", "Dropped", "*")}
+            states.append(ages | {MANIFEST: (tmp_path / MANIFEST).exists()})
+
+        return observed_step
+
+    monkeypatch.setattr(destination, "_PARALLEL_REQUESTS", 1)
+    for name in ("replace", "delete"):
+        monkeypatch.setattr(destination._Directory, name, observe(getattr(destination._Directory, name)))
+    build_database("new", "A", "B").export(tmp_path)
+    assert states[-1] == {"A": ["new"] * 2, "B": ["new"] * 2, "Dropped": None, "*": ["new"] * 4, MANIFEST: True}
+    for state in states[:-1]:
+        assert not state[MANIFEST]
+        assert state["*"] in (None, ["old"] * 4, ["new"] * 4)
+        ages = [state[name] for name in ("A", "B", "Dropped") if state[name] is not None]
+        assert all(len(dataset) == 2 for dataset in ages)
+        assert len(set(itertools.chain(*ages))) <= 1
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["A", "B", MANIFEST]
+
+
+def test_broken_scan_starts_again_and_a_full_disk_leaves_markers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    database = build_database("new", "A")
+    database.failures = [Overloaded(node_id=1, detail="", retry_ms=0)]
+    assert database.export(tmp_path, overwrite=False).records == 2
+    assert read_ages(tmp_path, "A") == ["new"] * 2
+    with pytest.raises(FileExists):
+        database.export(tmp_path, overwrite=False)
+
+    def fill_disk(path: Path, data: bytes, write: Any = Path.write_bytes) -> None:
+        if path.name.startswith("part-00001"):
+            raise OSError(errno.ENOSPC, "No space left on device")
+        write(path, data)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "write_bytes", fill_disk)
+        with pytest.raises(FileUnusable, match="the disk is full"):
+            database.export(tmp_path)
+    assert read_ages(tmp_path, "A") is None
+    database.export(tmp_path)
+    assert read_ages(tmp_path, "A") == ["new"] * 2
+
+
+@pytest.mark.parametrize("name", ["notes.txt", "A/part-00000-3f-c000.snappy.parquet", "link"])
+def test_files_of_others_are_never_deleted(name: str, tmp_path: Path) -> None:
+    database = build_database("old", "A")
+    database.export(tmp_path / "out")
+    if name == "link":
+        (tmp_path / "out" / name).symlink_to(tmp_path)
+    else:
+        (tmp_path / "out" / name).touch()
+    before = sorted(tmp_path.rglob("*"))
+    with pytest.raises(FileUnusable, match=name):
+        database.export(tmp_path / "out")
+    assert sorted(tmp_path.rglob("*")) == before
+
+
+def check_two_exports(location: Any, list_names: Callable[[], set[str]]) -> None:
+    paused = ExportDestination(location, overwrite=False)
+    paused.begin(["A"])
+    paused.store_part("A", 0, b"old")
+    with pytest.raises(FileExists):
+        ExportDestination(location, overwrite=False)
+    [report] = build_database("new", "A").export(location).datasets
+    with pytest.raises(FileUnusable, match="another process"):
+        paused.store_part("A", 1, b"old")
+    with pytest.raises(FileUnusable, match="another process"):
+        paused.publish(b"{}")
+    assert list_names() == {*report.files, MANIFEST}
+
+
+def test_paused_export_adds_nothing_to_its_successor(tmp_path: Path) -> None:
+    check_two_exports(tmp_path, lambda: {str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*.*")})
+
+
+@pytest.mark.long
+def test_paused_export_adds_nothing_to_its_successor_in_a_bucket(tmp_path: Path) -> None:
+    with running_s3(tmp_path) as server:
+        bucket: Any = parse_repository_address(server.address("lake/shop"))
+        check_two_exports(bucket, lambda: {info.name for info in BucketStore(bucket).list_objects("")})
+        with pytest.raises(FileUnusable, match="missing"):
+            ExportDestination(bucket._replace(name="missing"), overwrite=False)
