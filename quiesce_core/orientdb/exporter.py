@@ -53,6 +53,8 @@ class PointExportClient:
         pages = [page for page in self._database.list_pages() if page.cluster in self._cluster_ids]
         for records in self._database.read_pages(pages):
             yield ScanResponse(index=self._log_index, records=records).SerializeToString()
+            # Ctrl-C cancels the task, and that takes effect only at an `await`.
+            await asyncio.sleep(0)
 
 
 class ExportProgress:

@@ -57,7 +57,12 @@ impl Column {
     }
 
     /// Appends a JSON value that is not null. Returns false, without a change, if it does not fit.
-    pub fn try_push(&mut self, value: &str, stored: StoredType<'_>, calendar: &Calendar) -> bool {
+    pub fn try_push(
+        &mut self,
+        value: &str,
+        stored: StoredType<'_>,
+        calendar: &mut Calendar,
+    ) -> bool {
         if self.collections.is_none() {
             return (stored.shape.is_none() || self.is_json())
                 && self.items.try_push(value, stored.code, calendar).is_some();
@@ -88,7 +93,7 @@ fn push_list(
     items: &mut ValueArray,
     value: &str,
     stored: StoredType<'_>,
-    calendar: &Calendar,
+    calendar: &mut Calendar,
 ) -> Option<()> {
     let codes = match (stored.code, stored.shape) {
         ("z" | "n" | "g", None) => "*x",
@@ -111,7 +116,7 @@ fn push_map(
     items: &mut ValueArray,
     value: &str,
     stored: StoredType<'_>,
-    calendar: &Calendar,
+    calendar: &mut Calendar,
 ) -> Option<()> {
     let codes = match (stored.code, stored.shape) {
         ("m", None) => "*x",

@@ -76,7 +76,7 @@ struct Cell<'record> {
 /// * `columns`: for each column, the name of its field, its collection (`list`, `map` or empty),
 ///   and the type of its values: `JSON`, or a type of OrientDB.
 /// * `find_day(milliseconds)`: returns the days since 1970 if the time is a midnight in the time
-///   zone of the database, otherwise None. It must not raise. None: the time zone is UTC.
+///   zone of the database, otherwise None. None: the time zone is UTC.
 ///
 /// Raises ValueError: a collection or a type is unknown.
 #[pyclass]
@@ -109,7 +109,10 @@ impl ColumnBuilder {
         Ok(ColumnBuilder {
             class_name,
             column_numbers: names.zip(0..).collect(),
-            calendar: Calendar { find_day },
+            calendar: Calendar {
+                find_day,
+                error: None,
+            },
             ids: ValueArray::new(ValueType::Link),
             versions: ValueArray::new(ValueType::Integer(4)),
             classes: ValueArray::new(ValueType::Text),
@@ -126,15 +129,15 @@ impl ColumnBuilder {
 
     /// Appends a row for each record of a run of `split_scan`.
     ///
-    /// Raises ValueError: the run is not a ScanResponse.
+    /// Raises ValueError: the run is not a ScanResponse. Raises the errors of `find_day`.
     fn append(&mut self, run: &[u8]) -> PyResult<()> {
         let mut text = String::new();
         read_scan(run, |record| {
             self.push_row(&record, &mut text);
             Ok(())
         })
-        .map(|_| ())
-        .map_err(to_value_error)
+        .map_err(to_value_error)?;
+        self.calendar.error.take().map_or(Ok(()), Err)
     }
 
     /// The number of rows that `take` would return.
@@ -266,7 +269,7 @@ impl ColumnBuilder {
         for ((column, unfit_values), cell) in columns.zip(cells) {
             // A null stays in the JSON: only there it differs from a missing field.
             if let Some(value) = cell.value.filter(|value| *value != "null") {
-                cell.is_in_column = column.try_push(value, cell.stored_type, &self.calendar);
+                cell.is_in_column = column.try_push(value, cell.stored_type, &mut self.calendar);
                 *unfit_values += u64::from(!cell.is_in_column);
             }
             if !cell.is_in_column {

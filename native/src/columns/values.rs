@@ -115,7 +115,7 @@ impl ValueArray {
     }
 
     /// Appends a JSON value with its code in `@fieldTypes`. Returns None if it does not fit.
-    pub fn try_push(&mut self, value: &str, code: &str, calendar: &Calendar) -> Option<()> {
+    pub fn try_push(&mut self, value: &str, code: &str, calendar: &mut Calendar) -> Option<()> {
         match (self.value_type, code) {
             _ if value == "null" => self.push_null(),
             (ValueType::Json, _) => self.push(value.as_bytes()),
@@ -178,16 +178,20 @@ fn pack_bits(flags: &[u8]) -> Vec<u8> {
 pub struct Calendar {
     /// See `ColumnBuilder`.
     pub find_day: Option<Py<PyAny>>,
+    /// What `find_day` has raised, such as KeyboardInterrupt.
+    pub error: Option<PyErr>,
 }
 
 impl Calendar {
-    fn to_day(&self, time_ms: i64, code: &str) -> Option<i32> {
+    fn to_day(&mut self, time_ms: i64, code: &str) -> Option<i32> {
         // In every time zone, clients may store a date as the midnight of UTC.
         if time_ms % DAY_MS == 0 && (code != "t" || self.find_day.is_none()) {
             return i32::try_from(time_ms / DAY_MS).ok();
         }
         let find_day = self.find_day.as_ref()?;
-        Python::attach(|py| find_day.call1(py, (time_ms,)).ok()?.extract(py).ok())
+        let day: PyResult<Option<i32>> =
+            Python::attach(|py| find_day.bind(py).call1((time_ms,))?.extract());
+        day.map_err(|error| self.error = Some(error)).ok()?
     }
 }
 
