@@ -14,7 +14,7 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
 from quiesce.records import RID, Byte, Float, LinkBag, LinkList, LinkMap, LinkSet, Long, Short, encode_document
@@ -105,7 +105,8 @@ def _to_milliseconds(value: date | int) -> int:
     return round((value if isinstance(value, datetime) else datetime.combine(value, time(), UTC)).timestamp() * 1000)
 
 
-@settings(max_examples=EXAMPLES)
+# Each example writes files, so it would take minutes to shrink one.
+@settings(max_examples=EXAMPLES, phases=[Phase.reuse, Phase.generate], suppress_health_check=list(HealthCheck))
 @given(st.lists(TYPED_VALUES, min_size=8, max_size=20), st.lists(OTHER_VALUES, max_size=3))
 def test_each_value_in_each_column_is_kept_or_counted(
     tmp_path_factory: pytest.TempPathFactory, typed_values: list[tuple[str, Any]], other_values: list[Any]
