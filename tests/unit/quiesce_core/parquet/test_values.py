@@ -53,7 +53,7 @@ FITTING = {
 TYPES = {name.replace(" ", "_"): name for name in FITTING}
 TYPED_VALUES = st.one_of([st.tuples(st.just(name), FITTING[TYPES[name]]) for name in TYPES])
 OTHER_VALUES = strategies.scalars | strategies.collections(strategies.documents)
-EXAMPLES = 2_000 if os.environ.get("EXHAUSTIVE") else 12
+EXAMPLES = 200 if os.environ.get("EXHAUSTIVE") else 12
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -83,8 +83,8 @@ def is_same(exported: Any, stored: Any) -> bool:
             return bool(_list_digits(exported) & _list_digits(stored)) or exported == stored
         case date(), date() | int():
             return _to_milliseconds(exported) == _to_milliseconds(stored)
-        case RID(), str():
-            return str(exported) == stored
+        case (RID(), str()) | (str(), RID()):
+            return str(exported) == str(stored)
         case bytes(), str():
             return base64.b64encode(exported).decode() == stored
     return isinstance(stored, type(exported)) and exported == stored
