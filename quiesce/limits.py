@@ -125,7 +125,7 @@ HISTORY_ENTRIES = 10_000
 ARCHIVE_WAIT_S = 15
 # A Parquet export: the properties of a class that get a column, and the sizes at which a row group and a file end.
 PARQUET_COLUMNS = 1_000
-PARQUET_ROW_GROUP_BYTES = 32 * MEBIBYTE
+PARQUET_ROW_GROUP_BYTES = 16 * MEBIBYTE
 PARQUET_FILE_BYTES = 64 * MEBIBYTE
 # The id of a request that can be repeated safely.
 REQUEST_ID_CHARACTERS = 100

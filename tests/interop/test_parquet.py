@@ -91,7 +91,7 @@ def reader(request: pytest.FixtureRequest) -> Iterator[Engine]:
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """A node with the databases, and their exports in its directory."""
-    with Cluster(tmp_path_factory.mktemp("parquet"), size=1, coordinators=0) as running, running.client() as client:
+    with Cluster(tmp_path_factory.mktemp("parquet"), size=1) as running, running.client() as client:
         create_every_type(client)
 
         def run(*arguments: str) -> None:
