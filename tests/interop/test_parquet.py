@@ -17,8 +17,8 @@ import pytest
 from quiesce import Client, records
 from quiesce.records import RID, Byte, Document, Float, LinkBag, LinkList, LinkMap, LinkSet, Long, Short
 from quiesce.sql.catalog import Catalog
+from quiesce_tools.cli.main import run
 from tests.paths import EXAMPLES
-from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import Cluster
 
 IMPORTS = {
@@ -93,15 +93,11 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """A node with the databases, and their exports in its directory."""
     with Cluster(tmp_path_factory.mktemp("parquet"), size=1) as running, running.client() as client:
         create_every_type(client)
-
-        def run(*arguments: str) -> None:
-            answer = quiesce(*arguments, "--cluster", running.addresses, timeout_s=240)
-            assert answer.code == 0, answer.error
-
+        address = ["--cluster", running.addresses]
         for name, path in IMPORTS.items():
-            run("import", str(path), "--database", name)
+            assert run(["import", str(path), "--database", name, *address]) == 0
         for name in (*IMPORTS, "every"):
-            run("export", name, str(running.directory / name), "--format", "parquet")
+            assert run(["export", name, str(running.directory / name), "--format", "parquet", *address]) == 0
         yield running
 
 
