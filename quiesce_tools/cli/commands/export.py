@@ -180,7 +180,7 @@ def _export_parquet(output: Output, source: _Source, address: str, options: Expo
                 destination,
                 include_classes=options.include_classes,
                 exclude_classes=options.exclude_classes,
-                source=opened and opened.to_json(),
+                source=opened.to_json() if opened else None,
                 on_progress=lambda done, total: progress.show_stage("Export", done, total, "records"),
             )
 
