@@ -15,7 +15,7 @@ from quiesce.addresses import (
     to_client_address,
 )
 from quiesce.errors import InvalidConfiguration
-from quiesce.text import format_size
+from quiesce.text import DAY_MS, format_size
 from quiesce_core.base.paths import parse_optional_repository
 from quiesce_core.daemon.configuration import (
     DURATION,
@@ -93,6 +93,8 @@ class NodeConfig:
     disk_ballast: int | None
     # Bytes. None: the default, which depends on the size of the disk.
     change_log_limit: int | None
+    # Milliseconds.
+    scrub_period: int
     drain_grace: float
     stop_grace: float
 
@@ -229,6 +231,11 @@ KEYS = (
         "change_log_limit", _parse_change_log_limit, "",
         "Size of the change log above which its oldest changes are lost.  [default: 8GiB, or a tenth of the disk]",
         SIZE, rare=True,
+    ),
+    ConfigKey(
+        "scrub_period", make_duration_parser(1_000, 365 * DAY_MS), "7d",
+        "Time within which the scrub finds damage in the store. It reads the store twice in this time.", DURATION,
+        rare=True,
     ),
     ConfigKey("drain_grace", parse_seconds, "5s", "Time for running reads after `quiesce nodes drain`.", DURATION,
         rare=True),

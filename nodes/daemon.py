@@ -37,6 +37,7 @@ from nodes.raft.disk import mark_rollback_and_exit
 from nodes.raft.options import HOLD_BYTES
 from nodes.raft.transport import PeerServer, check_own_certificate
 from nodes.restore_mode import needs_restore, serve_until_restored
+from nodes.scrub.scheduler import Scrubber
 from nodes.service.audit import AuditService
 from nodes.service.ballast import Ballast, free_space_for_start, wait_for_free_space
 from nodes.service.changes import ChangeLogTrimmer, ChangesService
@@ -79,6 +80,7 @@ from quiesce.v1 import (
     node_pb2_grpc,
     record_pb2_grpc,
 )
+from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
 from quiesce_core.daemon.metrics import build_request_metrics, serve_metrics
 from quiesce_core.daemon.process import HeapTrimmer, notify_systemd, report_ready_to_systemd, schedule_forced_exit
@@ -255,7 +257,7 @@ class RunningNode:
             workspace_bytes, compactions_paused=watermark.free < 2 * watermark.reserve, cache_bytes=config.cache_size
         )
         self._state = ReplicatedState(data.path, identity.node_id, files)
-        self._state.on_checkpoint = lambda _, log_position: data.record_log_position(log_position)
+        self._state.on_checkpoint = partial(self._on_checkpoint, data)
         self._removed: asyncio.Future[NodeRemoved] = asyncio.get_running_loop().create_future()
         self._damaged: asyncio.Future[QuiesceError] = asyncio.get_running_loop().create_future()
         self._address_reconciler = AddressReconciler(identity, config.members, data.path, self._state)
@@ -305,6 +307,14 @@ class RunningNode:
             own_lease=self._get_own_lease_id,
             rate=worker_rate,
             on_damage=self._on_damage,
+        )
+        self._scrubber = Scrubber(
+            identity,
+            data,
+            self._state,
+            watermark,
+            period_ms=config.scrub_period,
+            list_addresses=self._list_client_addresses,
         )
         self._verification = VerificationWorker(
             node_id=identity.node_id,
@@ -379,6 +389,7 @@ class RunningNode:
             latencies=latencies,
             watermark=watermark,
             compactor=self._compactor,
+            get_scrub_status=self._scrubber.get_status,
         )
         records = RecordsService(
             self._calls,
@@ -485,6 +496,7 @@ class RunningNode:
             self._compactor.run(),
             self._trimmer.run(),
             self._verification.run(),
+            self._scrubber.run(),
             self._address_reconciler.run(self._consensus, self._proposals),
             self._node_service.members.raise_level_when_supported(),
             run_index_builds(self._consensus, self._state, self._proposals),
@@ -531,6 +543,10 @@ class RunningNode:
         self._serving_control.refresh_lease()
         lease = self._serving_control.lease
         return (None, False) if lease is None else (lease.epoch, lease.node_id == self._identity.node_id)
+
+    def _on_checkpoint(self, data: DataDirectory, epoch: int, log_position: CheckpointPosition) -> None:
+        data.record_log_position(log_position)
+        self._verification.capture_digests(epoch, self._state.store, self._read_executor)
 
     def _on_removed(self) -> None:
         if self._removed.done():

@@ -47,6 +47,7 @@ _NODE_FILES = (
     "store",
     "checkpoints",
     "ballast",
+    "scrub",
     "log_position",
     "log_position.part",
     BOOTSTRAP_FILE,
@@ -69,6 +70,9 @@ class DataDirectory:
         self.outgoing_checkpoints = self.raft / "outgoing"
         self.incoming_checkpoints = self.raft / "incoming"
         self.ballast = path / "ballast"
+        self.scrub = path / "scrub"
+        # Its parent has all files of the running step of the scrub.
+        self.scrub_checkpoint = self.scrub / "step" / "checkpoint"
         self._log_position_path = path / "log_position"
         self._lock_descriptor: int | None = None
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from statistics import median_low
-from typing import Self
 
 import structlog
 
@@ -41,6 +41,8 @@ from quiesce_core.base.log_time import compute_lease_end_ms
 log = structlog.get_logger()
 
 POLL_S = 0.1
+# A node usually reaches the awaited state within milliseconds. So the pauses begin with this one, and then double.
+_FIRST_POLL_S = 0.005
 # A node may be unreachable for a moment, for example while it restarts.
 UNREACHABLE_GRACE_S = 3.0
 
@@ -231,7 +233,7 @@ async def await_serving(nodes: AsyncAdmin, node_id: int) -> NodeStatus:
 
 async def _await_status(nodes: AsyncAdmin, node_id: int, predicate: Callable[[NodeStatus], bool]) -> NodeStatus:
     loop = asyncio.get_running_loop()
-    responded_at = loop.time()
+    responded_at, pause_s = loop.time(), _FIRST_POLL_S
     # There is no deadline here: the caller cancels the wait. The caller also renews the lease, so it notices when the
     # lease is lost.
     while True:
@@ -247,25 +249,27 @@ async def _await_status(nodes: AsyncAdmin, node_id: int, predicate: Callable[[No
             responded_at = loop.time()
             if predicate(status):
                 return status
-        await asyncio.sleep(POLL_S)
+        await asyncio.sleep(pause_s)
+        pause_s = min(2 * pause_s, POLL_S)
 
 
 PROGRESS_POLL_S = 0.5
 # Pause before the next request. A restarted node still has its checkpoint, so it can answer later.
 RETRY_PAUSE_S = 0.5
-# A snapshot with more pages takes several seconds at least. Then there is time for one worker after the other.
-MANY_PAGES = 1_000
-STAGGER_S = 2.0
 
 
 class ReplicaVerification:
-    """Requests content ids from several nodes. Leaving the context stops requests that have not finished.
+    """Asks the other replicas whether they confirm a snapshot.
+
+    Their digests suffice if all of them equal those of the snapshot. Otherwise each node reads all its records. Only
+    that shows which digests are right: a state transfer copies wrong ones, so they may be the majority.
 
     Args:
         nodes: the cluster.
         node_ids: ids of the nodes.
         request: what the nodes compute.
         stall_s: maximum seconds without progress. After that the node is ignored.
+        on_progress: called whenever a node makes progress.
         on_bytes_read: called with a node's id and the bytes that it has read so far.
     """
 
@@ -276,56 +280,51 @@ class ReplicaVerification:
         request: ComputeContentIdRequest,
         *,
         stall_s: float,
+        on_progress: Callable[[], None] = lambda: None,
         on_bytes_read: Callable[[int, int], None] = lambda _node, _total: None,
     ) -> None:
         self._nodes = nodes
         self._request = request
         self._stall_s = stall_s
         self._node_ids = node_ids
+        self._on_progress = on_progress
         self._on_bytes_read = on_bytes_read
-        self._tasks: dict[int, asyncio.Task[ReplicaContentId]] = {}
-        self._snapshot_taken = asyncio.Event()
         self._progress: dict[int, ContentIdProgress] = {}
 
-    async def __aenter__(self) -> Self:
-        return self
+    async def collect_results(self, snapshot: ReplicaContentId, timeout_s: float) -> tuple[ReplicaContentId, ...]:
+        """Return the result of each node, after `timeout_s` seconds at most.
 
-    async def __aexit__(self, *_: object) -> None:
-        for task in self._tasks.values():
-            task.cancel()
-        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
-
-    def start_requests(self, pages: int) -> None:
-        """Start the requests when the worker of the snapshot has counted its pages. Further calls change nothing.
-
-        These workers run on nodes that serve clients. So they do not start together with that of the snapshot, and if
-        the snapshot takes long, they start one after the other.
+        If a replica is in doubt, the nodes get as long as they make progress. A hasty verdict could name the wrong one.
         """
-        if not self._tasks:
-            stagger_s = STAGGER_S if pages > MANY_PAGES else 0.0
-            self._tasks = {
-                node: asyncio.create_task(self._request_content_id(node, number * stagger_s))
-                for number, node in enumerate(self._node_ids, start=1)
-            }
+        if not snapshot.mismatched:
+            # Without checksums, only the records can confirm a snapshot.
+            self._request.digests_suffice = bool(snapshot.definitions_digest)
+            results = await self._ask_nodes(timeout_s)
+            if not self._request.digests_suffice:
+                return results
+            if not any(_contradicts(result, snapshot) for result in results):
+                return tuple(
+                    replace(result, content_id=snapshot.content_id, reason="") if _has_vote(result) else result
+                    for result in results
+                )
+        self._request.digests_suffice = False
+        return await self._ask_nodes(math.inf)
 
-    async def collect_results(self, timeout_s: float, on_progress: Callable[[], None]) -> tuple[ReplicaContentId, ...]:
-        """Return the result of each node, after `timeout_s` seconds at most. Call this when the snapshot is taken.
-
-        `on_progress` is called whenever a node makes progress.
-        """
-        deadline = time.monotonic() + timeout_s
-        self._snapshot_taken.set()
-        self.start_requests(0)
-        pending, last_progress = set(self._tasks.values()), self._serialize_progress()
-        while pending and (remaining_s := deadline - time.monotonic()) > 0:
-            _, pending = await asyncio.wait(pending, timeout=min(PROGRESS_POLL_S, remaining_s))
-            if self._serialize_progress() != last_progress:
-                last_progress = self._serialize_progress()
-                on_progress()
-        return tuple(self._build_result(node, task) for node, task in self._tasks.items())
-
-    def _serialize_progress(self) -> dict[int, bytes]:
-        return {node: progress.SerializeToString() for node, progress in self._progress.items()}
+    async def _ask_nodes(self, timeout_s: float) -> tuple[ReplicaContentId, ...]:
+        deadline, last_progress = time.monotonic() + timeout_s, dict(self._progress)
+        tasks = {node: asyncio.create_task(self._request_content_id(node)) for node in self._node_ids}
+        pending = set(tasks.values())
+        try:
+            while pending and (remaining_s := deadline - time.monotonic()) > 0:
+                _, pending = await asyncio.wait(pending, timeout=min(PROGRESS_POLL_S, remaining_s))
+                if self._progress != last_progress:
+                    last_progress = dict(self._progress)
+                    self._on_progress()
+            return tuple(self._build_result(node, task) for node, task in tasks.items())
+        finally:
+            for task in pending:
+                task.cancel()
+            await asyncio.gather(*pending, return_exceptions=True)
 
     def _build_result(self, node_id: int, task: asyncio.Task[ReplicaContentId]) -> ReplicaContentId:
         progress = self._progress.get(node_id, ContentIdProgress())
@@ -333,15 +332,15 @@ class ReplicaVerification:
             f"it had read {progress.pages_done} of {progress.pages_total} pages when it was not waited for any longer"
         )
         result = task.result() if task.done() else ReplicaContentId(node_id, reason=reason)
-        # The first report has the checksum. So a node that does not finish still has a vote on it.
+        # The first report has the digests. So a node that does not finish still has a vote on them.
         return replace(
-            result, checksum=progress.checksum, reread_reason=progress.reread_why, was_diverged=progress.diverged
+            result,
+            checksum=progress.checksum,
+            definitions_digest=progress.definitions_digest,
+            was_diverged=progress.diverged,
         )
 
-    async def _request_content_id(self, node_id: int, delay_s: float) -> ReplicaContentId:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(delay_s):
-                await self._snapshot_taken.wait()
+    async def _request_content_id(self, node_id: int) -> ReplicaContentId:
         retry_window_s = self._stall_s / 2
         deadline = time.monotonic() + retry_window_s
         while True:
@@ -367,8 +366,20 @@ class ReplicaVerification:
             async for progress in responses:
                 self._progress[node_id] = progress
                 self._on_bytes_read(node_id, progress.bytes_read)
+                if self._request.digests_suffice and progress.definitions_digest and not progress.diverged:
+                    # A restarted node needs a worker for its digests. That worker stops now.
+                    return ReplicaContentId(node_id, reason="it has only reported its digests")
         if not progress.content_id:
             return ReplicaContentId(node_id, reason="its worker ended without a result")
         return ReplicaContentId(
             node_id, progress.content_id, trusted_base=progress.pages_reused > 0 and not progress.checksum
         )
+
+
+def _has_vote(result: ReplicaContentId) -> bool:
+    return bool(result.definitions_digest) and not result.was_diverged
+
+
+def _contradicts(result: ReplicaContentId, snapshot: ReplicaContentId) -> bool:
+    digests = result.checksum, result.definitions_digest
+    return _has_vote(result) and digests != (snapshot.checksum, snapshot.definitions_digest)

@@ -78,7 +78,7 @@ class AwaitCheckpoint(BackupEffect):
 
 @dataclass(frozen=True, slots=True)
 class TakeSnapshot(BackupEffect):
-    """Have the replica upload its checkpoint, and the nodes in `verifying_nodes` compute the content ids of theirs."""
+    """Have the replica upload its checkpoint, and the nodes in `verifying_nodes` confirm the result."""
 
     node_id: int
     snapshot_id: str
@@ -252,16 +252,27 @@ class SnapshotUploaded(EffectResponse):
     checksum: str = ""
     reread_reason: str = ""
     trusted_base: bool = False
+    # From the worker. Empty: the store has no checksums.
+    definitions_digest: str = ""
     # Set if there is no draft, because the records of the replica do not match its checksums.
     mismatch: JobFailure | None = None
     # Further lines for the job's history.
     notes: tuple[str, ...] = ()
 
+    def to_replica_result(self, node_id: int) -> ReplicaContentId:
+        """Return what node `node_id`, which has made the snapshot, has at the log position."""
+        return ReplicaContentId(
+            node_id,
+            self.content_id,
+            mismatched=not self.content_id,
+            checksum=self.checksum,
+            definitions_digest=self.definitions_digest,
+            trusted_base=self.trusted_base,
+        )
+
     def compare_with_replicas(self, node_id: int) -> ReplicaComparison:
         """Compare the snapshot, which node `node_id` has made, with the other replicas."""
-        return compare_replicas(
-            node_id, self.content_id, self.replica_content_ids, self.checksum, trusted_base=self.trusted_base
-        )
+        return compare_replicas(self.to_replica_result(node_id), self.replica_content_ids)
 
 
 @dataclass(frozen=True, slots=True)

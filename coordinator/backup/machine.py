@@ -25,7 +25,7 @@ from coordinator.backup.model import (
     JobOutcome,
     JobTimeouts,
 )
-from coordinator.backup.replicas import DrainMode, choose_replica, format_reread_event
+from coordinator.backup.replicas import DrainMode, choose_replica
 from coordinator.backup.transitions import (
     LEASE_HOLDING_STEPS,
     Transition,
@@ -219,7 +219,10 @@ def _handle_snapshot_uploaded(transition: Transition, upload: effects.SnapshotUp
     comparison = upload.compare_with_replicas(transition.job.node_id)
     transition.update_job(reread_reason=upload.reread_reason)
     if upload.reread_reason:
-        transition.add_event(format_reread_event(transition.job.node_id, upload.reread_reason))
+        transition.add_event(
+            f"node {transition.job.node_id} read all records again, because the base or a page stamp was wrong: "
+            f"{upload.reread_reason}"
+        )
     for note in (*comparison.notes, *upload.notes):
         transition.add_event(note)
     if upload.clients is not None:

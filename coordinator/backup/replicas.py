@@ -302,9 +302,10 @@ _SHORT_ID_CHARACTERS = 16
 
 @dataclass(frozen=True, slots=True)
 class ReplicaContentId:
-    """The content id that a node computed at the log position, or the reason why it has none."""
+    """What a node has at the log position, or the reason why that is not known."""
 
     node_id: int
+    # The node has computed it, or has confirmed that of the snapshot by `checksum` and `definitions_digest`.
     content_id: str = ""
     reason: str = ""
     # The node has no content id because its store is damaged.
@@ -313,8 +314,8 @@ class ReplicaContentId:
     mismatched: bool = False
     # The digest of its rolling checksums, which is known before any record is read. Empty: it has none.
     checksum: str = ""
-    # Why it read all records again; empty if it did not.
-    reread_reason: str = ""
+    # Known together with `checksum`.
+    definitions_digest: str = ""
     # An earlier backup has found it to differ, so it read all records.
     was_diverged: bool = False
     # It took pages from the base without a check, as version 0.2.0 does.
@@ -338,30 +339,25 @@ class ReplicaComparison:
     notes: tuple[str, ...]
 
 
-def compare_replicas(
-    node_id: int, content_id: str, others: Sequence[ReplicaContentId], checksum: str = "", *, trusted_base: bool = False
-) -> ReplicaComparison:
-    """Compare a replica's snapshot with the other replicas: first the checksums, and then the content ids.
+def compare_replicas(snapshot: ReplicaContentId, others: Sequence[ReplicaContentId]) -> ReplicaComparison:
+    """Compare a replica's snapshot with the other replicas: first checksums and definitions, then the content ids.
 
     The majority of the nodes that answered is right. Without a majority it is unknown which replica is right, so the
     snapshot is refused. If no other node answered, the snapshot is accepted without verification. A node that is known
     to be faulty has no vote.
-
-    Args:
-        node_id: the replica of the snapshot.
-        content_id: that of the snapshot. Empty: there is none, because the records did not match their checksums.
-        others: the answers of the other replicas.
-        checksum: that of the snapshot's records. Empty: its worker has an older version.
-        trusted_base: the snapshot has pages from the base, and nothing has checked them.
     """
-    results = [
-        ReplicaContentId(node_id, content_id, checksum=checksum, mismatched=not content_id, trusted_base=trusted_base),
-        *others,
-    ]
+    node_id, content_id, results = snapshot.node_id, snapshot.content_id, [snapshot, *others]
     faulty = {result.node_id for result in results if result.damaged or result.mismatched or result.was_diverged}
-    checksums = {result.node_id: result.checksum for result in results if result.checksum}
-    majority_checksum = _find_majority_digest(checksums, excluded_nodes=faulty)
-    differences = _describe_differences("checksum", checksums, majority_checksum)
+    differences: dict[int, str] = {}
+    disputes = []
+    for kind, digests in (
+        ("checksum", {result.node_id: result.checksum for result in results if result.checksum}),
+        ("schema", {result.node_id: result.definitions_digest for result in results if result.definitions_digest}),
+    ):
+        majority_digest = _find_majority_digest(digests, excluded_nodes=faulty | differences.keys())
+        differences = _describe_differences(kind, digests, majority_digest) | differences
+        if digests.get(node_id, majority_digest) != majority_digest:
+            disputes.append(_format_digests_by_node(digests, majority_digest))
     content_ids = {result.node_id: result.content_id for result in results if result.content_id}
     majority_id = _find_majority_digest(content_ids, excluded_nodes=faulty | differences.keys())
     checked_ids = {result.content_id for result in results if result.content_id and not result.trusted_base}
@@ -378,8 +374,8 @@ def compare_replicas(
     notes = [note for result in others for note in _describe_replica_result(result)]
     notes += [f"node {node} has diverged: {text}" for node, text in sorted(differences.items())]
     refusal = None
-    if checksum and checksum != majority_checksum:
-        refusal = ReplicaDiverged(node_id=node_id, detail=_format_digests_by_node(checksums, majority_checksum))
+    if disputes:
+        refusal = ReplicaDiverged(node_id=node_id, detail=disputes[0])
     elif only_base_agrees:
         detail = (
             f"{_format_digests_by_node(content_ids, content_id)}; "
@@ -389,9 +385,7 @@ def compare_replicas(
     elif content_id != majority_id:
         refusal = ReplicaDiverged(node_id=node_id, detail=_format_digests_by_node(content_ids, majority_id))
     elif len(content_ids) > 1:
-        notes.append(
-            f"{format_node_ids(agreeing)} have the same content id at the log position: {_shorten_digest(content_id)}"
-        )
+        notes.append(f"{format_node_ids(agreeing)} confirm the content id {_shorten_digest(content_id)}")
     return ReplicaComparison(refusal, tuple(sorted(diverged)), () if refusal else tuple(sorted(agreeing)), tuple(notes))
 
 
@@ -412,17 +406,10 @@ def _describe_differences(kind: str, digests: Mapping[int, str], majority_digest
 
 
 def _describe_replica_result(result: ReplicaContentId) -> Iterator[str]:
-    if result.reread_reason:
-        yield format_reread_event(result.node_id, result.reread_reason)
     if result.damaged:
         yield f"node {result.node_id} has a damaged store: {result.reason}"
     elif not result.content_id:
         yield f"node {result.node_id} was not verified: {result.reason}"
-
-
-def format_reread_event(node_id: int, reason: str) -> str:
-    """Return the line for the job's history that reports a second pass."""
-    return f"node {node_id} read all records again, because the base or a page stamp was wrong: {reason}"
 
 
 def _format_digests_by_node(digests: dict[int, str], majority_digest: str | None) -> str:

@@ -35,7 +35,7 @@ from coordinator.backup.model import (
     job_to_message,
 )
 from coordinator.backup.pacing import LatencyMonitor, Pacer
-from coordinator.backup.replicas import ClusterSurvey, CurrentLease
+from coordinator.backup.replicas import ClusterSurvey, CurrentLease, ReplicaContentId
 from coordinator.repositories.access import Repositories, SnapshotOrigin, decode_draft
 from coordinator.state.documents import StoredDocument
 from coordinator.state.runs import ProgressFeed, RunHistory, RunRecorder
@@ -419,6 +419,21 @@ class BackupRunner:
             rate_limit=effect.rate_limit,
             before=job.clients.before if job.clients is not None else None,
         )
+        started_at = time.monotonic()
+        async with pacer:
+            try:
+                upload = await self._upload_pages(effect, pacer)
+            except ChecksumMismatch as error:
+                # The other replicas show whether only this one is at fault.
+                upload = effects.SnapshotUploaded(effect.effect_id, b"", mismatch=JobFailure.from_error(error))
+            self._enqueue_input(effects.CheckpointRead(effect.effect_id))
+            replica_content_ids = await self._verify_replicas(effect, pacer, upload, time.monotonic() - started_at)
+        upload = replace(upload, replica_content_ids=replica_content_ids, clients=pacer.impact)
+        return replace(upload, notes=await self._record_verification(upload, effect.node_id))
+
+    async def _verify_replicas(
+        self, effect: effects.TakeSnapshot, pacer: Pacer, upload: effects.SnapshotUploaded, upload_s: float
+    ) -> tuple[ReplicaContentId, ...]:
         request = ComputeContentIdRequest(
             epoch=effect.epoch,
             repository=self._repositories.known_repositories.add_profile(effect.repository),
@@ -427,24 +442,16 @@ class BackupRunner:
         )
         # Give up on slow nodes before the step machine, which waits for `stall_ms`, gives up the whole snapshot.
         stall_s = self.job.timeouts.stall_ms / 2000
-        started_at = time.monotonic()
         verification = ReplicaVerification(
-            self._nodes, effect.verifying_nodes, request, stall_s=stall_s, on_bytes_read=pacer.record_bytes_read
+            self._nodes,
+            effect.verifying_nodes,
+            request,
+            stall_s=stall_s,
+            on_progress=lambda: self._enqueue_input(effects.SnapshotProgressed(effect.effect_id)),
+            on_bytes_read=pacer.record_bytes_read,
         )
-        async with pacer, verification:
-            try:
-                upload = await self._upload_pages(effect, pacer, verification)
-            except ChecksumMismatch as error:
-                # The other replicas show whether only this one is at fault.
-                upload = effects.SnapshotUploaded(effect.effect_id, b"", mismatch=JobFailure.from_error(error))
-            self._enqueue_input(effects.CheckpointRead(effect.effect_id))
-            # Another replica must not delay the backup for ever. It gets as much time again as the snapshot took.
-            timeout_s = max(stall_s, time.monotonic() - started_at)
-            replica_content_ids = await verification.collect_results(
-                timeout_s, lambda: self._enqueue_input(effects.SnapshotProgressed(effect.effect_id))
-            )
-        upload = replace(upload, replica_content_ids=replica_content_ids, clients=pacer.impact)
-        return replace(upload, notes=await self._record_verification(upload, effect.node_id))
+        # Another replica must not delay the backup for ever. It gets twice as much time as the snapshot took.
+        return await verification.collect_results(upload.to_replica_result(effect.node_id), max(stall_s, 2 * upload_s))
 
     async def _check_repository_answers(self, location: str) -> None:
         """Raise RepositoryStalled if a repository hangs. Another replica would wait as long, and delay all policies."""
@@ -476,9 +483,7 @@ class BackupRunner:
             *(f"node {node} serves again: all its records equal those of the majority" for node in cleared),
         )
 
-    async def _upload_pages(
-        self, effect: effects.TakeSnapshot, pacer: Pacer, verification: ReplicaVerification
-    ) -> effects.SnapshotUploaded:
+    async def _upload_pages(self, effect: effects.TakeSnapshot, pacer: Pacer) -> effects.SnapshotUploaded:
         request = TakeSnapshotRequest(
             epoch=effect.epoch,
             snapshot_id=effect.snapshot_id,
@@ -498,8 +503,6 @@ class BackupRunner:
                     raise FullBackupUnsupported(process=f"node {effect.node_id}")
                 draft, state = progress.manifest_draft, progress.SerializeToString()
                 pacer.record_bytes_read(effect.node_id, progress.bytes_read)
-                if progress.pages_total:
-                    verification.start_requests(progress.pages_total)
                 if not draft:
                     self._set_snapshot_progress(progress)
                 # A worker that repeats the same message is stuck, so only a changed message counts as progress.
@@ -528,6 +531,7 @@ class BackupRunner:
             checksum=manifest.records_checksum,
             reread_reason=manifest.reread_why,
             trusted_base=manifest.totals.pages_reused > 0 and not manifest.records_checksum,
+            definitions_digest=progress.definitions_digest,
         )
 
     async def _release_lease(self, effect: effects.ReleaseLease) -> None:

@@ -44,11 +44,13 @@ class ConditionKind(StrEnum):
     NODE_DOWN = "node-down", Topic.MEMBERS
     NODE_NOT_SERVING = "node-not-serving", Topic.MEMBERS
     NODE_DIVERGED = "node-diverged", Topic.MEMBERS
+    NODE_DAMAGED = "node-damaged", Topic.MEMBERS
     CLOCK_SKEW = "clock-skew", Topic.CLOCKS
     CHANGE_TIME_AHEAD = "change-time-ahead", Topic.CLOCKS
     UPGRADE_UNFINISHED = "upgrade-unfinished", Topic.VERSIONS
     DISK_LOW = "disk-low", Topic.DISKS
     SPACE_HELD = "space-held", Topic.DISKS
+    SCRUB_OVERDUE = "scrub-overdue", Topic.DISKS
     CERTIFICATE_EXPIRES = "certificate-expires", Topic.CERTIFICATES
     AUTHORITY_EXPIRES = "authority-expires", Topic.CERTIFICATES
     CERTIFICATE_UNKNOWN = "certificate-unknown", Topic.CERTIFICATES

@@ -117,7 +117,8 @@ def _check_members(state: HealthState) -> Iterator[Condition]:
             )  # fmt: skip
         elif node not in diverged and state.has_leader:
             yield from _check_serving(status)
-        if node in diverged:
+        # A damaged node has a condition of its own, with the same remedy.
+        if node in diverged and not (isinstance(status, NodeStatus) and status.scrub.damage):
             yield Condition(
                 Kind.NODE_DIVERGED, str(node), _ERROR, f"Node {node} has other records than the majority.",
                 "Replace it: docs/guide/verification.md",
@@ -142,6 +143,26 @@ def _check_serving(status: NodeStatus) -> Iterator[Condition]:
             Kind.NODE_NOT_SERVING, str(node), _WARNING, f"Node {node} does not serve clients.",
             "Read the log of the node.", detail=status.history[-1].reason if status.history else "",
         )  # fmt: skip
+
+
+def _check_scrubs(state: HealthState) -> Iterator[Condition]:
+    for node, status in state.statuses.items():
+        scrub = status.scrub
+        if scrub.damage:
+            service = (
+                "It serves no reads" if node in status.diverged_nodes else "It still serves, and may answer wrongly"
+            )
+            yield Condition(
+                Kind.NODE_DAMAGED, str(node), _ERROR, f"The store of node {node} is damaged.",
+                "Replace it: docs/guide/verification.md", detail=f"The scrub has found that {scrub.damage}. {service}",
+            )  # fmt: skip
+        elif 0 < scrub.deadline_ms < status.clock_ms:
+            period = format_duration(scrub.period_ms / 1000)
+            yield Condition(
+                Kind.SCRUB_OVERDUE, str(node), _WARNING, f"Node {node} has not checked its store within {period}.",
+                "Remove the obstacle. Without one, wait, or raise `scrub_period`: docs/guide/verification.md",
+                detail=scrub.obstacle and f"Obstacle: {scrub.obstacle}",
+            )  # fmt: skip
 
 
 def _check_clocks(state: HealthState) -> Iterator[Condition]:
@@ -586,6 +607,7 @@ _RULES = (
     _check_coordinators,
     _check_policies,
     _check_members,
+    _check_scrubs,
     _check_disks,
     _check_repositories,
     _check_certificates,

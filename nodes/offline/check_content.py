@@ -2,6 +2,9 @@
 
 Index entries are compared with records in both directions. Checksums over all entries of an index are compared first.
 Only if they differ, the entries are compared one by one.
+
+The scrub of a running node uses the same rules, in parts: `check_record_clusters`, `look_up_entries` and
+`look_up_records`. Each yields the key from which it can continue, also in a later state of the store.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from nodes.store.case_folding_repair import has_unicode_16_letters, needs_rebuil
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS, Engine
 from nodes.store.keys import ENTRY_RID, get_prefix_end
 from nodes.store.metadata import StoreState
-from quiesce.errors import QuiesceError
+from quiesce.errors import DamagedStore, DiskFailed, QuiesceError
 from quiesce.indexing import IndexPlan, build_index_entries, plan_index
 from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce.v1.peer_pb2 import FormerDatabases, Outcome, RebuildProgress
@@ -37,6 +40,7 @@ _STATE_KEYS = (
     keys.APPLIED, keys.CLOCK, keys.LEASE, keys.MEMBERSHIP, keys.LEVEL, keys.FORMAT, keys.NEXT_DATABASE, keys.AUDIT,
     keys.CHECKSUMMED_FROM, keys.DIVERGED, keys.CHANGE_LOG,
 )  # fmt: skip
+_END_KEY = get_prefix_end(b"")
 IdPair = tuple[int, int]
 
 
@@ -67,7 +71,7 @@ class ContentCheck:
         self._schemas = {schema.id: schema for schema in state.databases.values()}
         self._meta = _MetaContents()
         self._pages: dict[IdPair, set[int]] = {}
-        self._indexes = IndexCheck(engine, self._schemas, state.level.level, self._add_finding, progress)
+        self.indexes = IndexCheck(engine, self._schemas, state.level.level, self._add_finding, progress)
 
     def check_family(self, family: str) -> None:
         """Check a column family. The families must come in the order of `_FAMILY_ORDER` in `node.py`.
@@ -79,21 +83,44 @@ class ContentCheck:
             family, self._check_indexes
         )()
 
+    def check_record_clusters(self, begin: bytes) -> Iterator[bytes]:
+        """Check the records and pages from the key `begin` on, one record cluster at a time, without the indexes.
+
+        Raises:
+            DamagedStore, DiskFailed: they cannot be read.
+        """
+        ends = {
+            keys.get_cluster_range(schema.id, cluster)[1]
+            for schema in self._schemas.values()
+            for cluster in schema.clusters
+        }
+        # The ranges leave no gap, so they also have the keys that belong to no record cluster.
+        for end in sorted(end for end in {*ends, _END_KEY} if end > begin):
+            self._meta, self._pages = _MetaContents(), {}
+            for prefix in (keys.COUNTERS_PREFIX, keys.CHECKSUM_PREFIX):
+                self._read_meta(prefix + begin, prefix + end)
+            self._check_pages(begin, end)
+            self._check_records(begin, end, sums_entries=False)
+            yield (begin := end)
+
     def _add_finding(self, key: str, detail: str) -> None:
         self._findings.add(f"{self._location}: {key}", detail)
 
     # --- meta
 
     def _check_meta(self) -> None:
-        for key, value in self._engine.scan(META, b"", get_prefix_end(b"")):
-            try:
-                self._parse_meta_entry(key, value)
-            except (ValueError, struct.error, DecodeError, QuiesceError) as error:
-                self._add_finding(f"meta key {key.hex()}", str(error))
+        self._read_meta(b"", _END_KEY)
         for session, discarded_through in self._meta.sessions.items():
             if discarded_through < 0:
                 self._add_finding(f"session {session}", "it has outcomes, and is not there")
         self._check_id_allocation()
+
+    def _read_meta(self, begin: bytes, end: bytes) -> None:
+        for key, value in self._engine.scan(META, begin, end):
+            try:
+                self._parse_meta_entry(key, value)
+            except (ValueError, struct.error, DecodeError, QuiesceError) as error:
+                self._add_finding(f"meta key {key.hex()}", str(error))
 
     def _parse_meta_entry(self, key: bytes, value: bytes) -> None:
         meta, kind = self._meta, key[:1]
@@ -154,9 +181,9 @@ class ContentCheck:
 
     # --- pages
 
-    def _check_pages(self) -> None:
+    def _check_pages(self, begin: bytes = b"", end: bytes = _END_KEY) -> None:
         newest = self._state.applied[0] + bool(self._state.commands_applied)
-        for key, value in self._engine.scan(PAGES, b"", get_prefix_end(b"")):
+        for key, value in self._engine.scan(PAGES, begin, end):
             self.counts.pages += 1
             try:
                 database, cluster, page = keys.RECORD.unpack(key)
@@ -171,12 +198,12 @@ class ContentCheck:
 
     # --- records
 
-    def _check_records(self) -> None:
+    def _check_records(self, begin: bytes = b"", end: bytes = _END_KEY, *, sums_entries: bool = True) -> None:
         current_cluster: IdPair | None = None
         count = last_position = 0
         start = self._state.checksummed_from
         hash_sums: Counter[IdPair] = Counter()
-        for key, value in self._engine.scan(RECORDS, b"", get_prefix_end(b"")):
+        for key, value in self._engine.scan(RECORDS, begin, end):
             try:
                 database, cluster, position = keys.RECORD.unpack(key)
             except struct.error as error:
@@ -189,7 +216,7 @@ class ContentCheck:
             count, last_position = count + 1, position
             if start is not None and key >= start:
                 hash_sums[database, cluster] += record_hash(position, value)
-            self._check_record(database, cluster, position, value)
+            self._check_record(database, cluster, position, value, sums_entries=sums_entries)
             self.counts.records += 1
             if self.counts.records % _PROGRESS_EVERY == 0:
                 self._progress(_PROGRESS_EVERY)
@@ -228,7 +255,7 @@ class ContentCheck:
                 f"position {next_position} is the next to be given, and there is a {last_position}",
             )
 
-    def _check_record(self, database: int, cluster: int, position: int, value: bytes) -> None:
+    def _check_record(self, database: int, cluster: int, position: int, value: bytes, *, sums_entries: bool) -> None:
         problem = None
         if len(value) < keys.RECORD_HEADER.size:
             problem = "it has no header"
@@ -238,8 +265,8 @@ class ContentCheck:
                 problem = f"version {version} of kind {kind} cannot be"
             elif position >> keys.PAGE_SHIFT not in self._pages.get((database, cluster), ()):
                 problem = f"its page {position >> keys.PAGE_SHIFT} has no stamp"
-            elif kind == RecordKind.RECORD_KIND_DOCUMENT:
-                problem = self._indexes.add_expected_entries(
+            elif sums_entries and kind == RecordKind.RECORD_KIND_DOCUMENT:
+                problem = self.indexes.add_expected_entries(
                     database, cluster, position, value[keys.RECORD_HEADER.size :]
                 )
         if problem is not None:
@@ -251,7 +278,7 @@ class ContentCheck:
 
     def _check_indexes(self) -> None:
         next_ids = {database: index for database, (_, index) in self._meta.allocation.items()}
-        self.counts.entries = self._indexes.compare_entries(next_ids, self._findings.add_note)
+        self.counts.entries = self.indexes.compare_entries(next_ids, self._findings.add_note)
 
     def _get_clusters(self, database: int) -> dict[int, object]:
         schema: DatabaseSchema | None = self._schemas.get(database)
@@ -295,6 +322,10 @@ class IndexCheck:
         self._plans: dict[IdPair, ClassPlan | None] = {}
         # The key is (database id, index id).
         self._indexes: dict[IdPair, IndexPlan] = {}
+        self._maintained = {
+            (schema.id, index.id) for schema in schemas.values() for index in schema.message.indexes if index.maintained
+        }
+        self._building = {(schema.id, index.id) for schema in schemas.values() for index in schema.building_indexes}
 
     def add_expected_entries(self, database: int, cluster: int, position: int, body: bytes) -> str | None:
         """Add the expected entries of a document. Return what is wrong with the document, or None."""
@@ -319,12 +350,8 @@ class IndexCheck:
         """
         actual: dict[IdPair, _EntryChecksum] = {}
         total = 0
-        maintained = {
-            (schema.id, index.id) for schema in self._schemas.values() for index in schema.message.indexes
-            if index.maintained
-        }  # fmt: skip
-        building = {(schema.id, index.id) for schema in self._schemas.values() for index in schema.building_indexes}
-        for key, value in self._engine.scan(INDEXES, b"", get_prefix_end(b"")):
+        maintained, building = self._maintained, self._building
+        for key, value in self._engine.scan(INDEXES, b"", _END_KEY):
             total += 1
             if total % _PROGRESS_EVERY == 0:
                 self._progress(_PROGRESS_EVERY)
@@ -355,6 +382,34 @@ class IndexCheck:
                 self._report_index_differences(index_ref, index)
         return total
 
+    def look_up_entries(self, begin: bytes) -> Iterator[bytes]:
+        """Check that each record from the key `begin` on has its entries. Raises DamagedStore and DiskFailed."""
+        for database, schema in sorted(self._schemas.items()):
+            for cluster in sorted(schema.clusters):
+                first_key, end = keys.get_cluster_range(database, cluster)
+                plan = self._get_class_plan(database, cluster) if end > begin else None
+                index_ids = {
+                    index.id
+                    for index in (plan.indexes if plan else ())
+                    if (database, index.id) in self._maintained and not index.replaces_duplicates
+                }
+                if plan is not None and index_ids:
+                    for key, value in self._engine.scan(RECORDS, max(begin, first_key), end):
+                        self._report_missing_entries(index_ids, plan, key, value)
+                        yield key + b"\x00"
+
+    def look_up_records(self, begin: bytes) -> Iterator[bytes]:
+        """Check that each entry from the key `begin` on has its record. Raises DamagedStore and DiskFailed."""
+        for key, value in self._engine.scan(INDEXES, begin, _END_KEY):
+            index_ref = _INDEX_KEY_PREFIX.unpack_from(key.ljust(_INDEX_KEY_PREFIX.size, b"\xff"))
+            is_building = index_ref in self._building
+            # No query reads the entries of other indexes. The prefix alone is the place of a build.
+            if index_ref in self._maintained or (is_building and len(key) > _INDEX_KEY_PREFIX.size):
+                index = self._get_index_plan(index_ref)
+                if (problem := self._find_entry_problem(index_ref[0], index, key, value)) is not None:
+                    self._add_finding(_format_index_entry(index, key), problem)
+            yield key + b"\x00"
+
     def _report_index_differences(self, index_ref: IdPair, index: IndexPlan) -> None:
         """Report each entry of an index that differs."""
         database = index_ref[0]
@@ -363,25 +418,28 @@ class IndexCheck:
             plan = self._get_class_plan(database, cluster)
             if plan is None or index.id not in {other.id for other in plan.indexes}:
                 continue
-            for row, body in self._engine.scan(RECORDS, *keys.get_cluster_range(database, cluster)):
-                position = keys.RECORD.unpack(row)[2]
-                if body[4:5] == bytes((RecordKind.RECORD_KIND_DOCUMENT,)):
-                    self._report_missing_entries(index, plan, cluster, position, body[keys.RECORD_HEADER.size :])
+            for record_key, record in self._engine.scan(RECORDS, *keys.get_cluster_range(database, cluster)):
+                self._report_missing_entries({index.id}, plan, record_key, record)
         for key, value in self._engine.scan(INDEXES, index.prefix, get_prefix_end(index.prefix)):
             if (problem := self._find_entry_problem(database, index, key, value)) is not None:
                 self._add_finding(_format_index_entry(index, key), problem)
 
-    def _report_missing_entries(
-        self, index: IndexPlan, plan: ClassPlan, cluster: int, position: int, body: bytes
-    ) -> None:
+    def _report_missing_entries(self, index_ids: set[int], plan: ClassPlan, record_key: bytes, record: bytes) -> None:
+        if len(record_key) != keys.RECORD.size or record[4:5] != bytes((RecordKind.RECORD_KIND_DOCUMENT,)):
+            return
+        _, cluster, position = keys.RECORD.unpack(record_key)
         try:
-            for other, entries, value in _compute_expected_entries(plan, cluster, position, body):
-                for key in entries if other.id == index.id else ():
+            for index, entries, value in _compute_expected_entries(
+                plan, cluster, position, record[keys.RECORD_HEADER.size :]
+            ):
+                for key in entries if index.id in index_ids else ():
                     if self._engine.get(INDEXES, key) != value and not self._awaits_correction(index, key):
                         text = f"record {keys.format_rid(cluster, position)} has the key, and its entry is missing"
                         self._add_finding(_format_index_entry(index, key), text)
+        except (DamagedStore, DiskFailed):
+            raise
         except QuiesceError:
-            # `add_expected_entries` has reported this document.
+            # `add_expected_entries` has reported this document, or the checksum of its record cluster has.
             return
 
     def _find_entry_problem(self, database: int, index: IndexPlan, key: bytes, value: bytes) -> str | None:

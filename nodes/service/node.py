@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
 from dataclasses import dataclass
 
@@ -25,7 +25,7 @@ from nodes.state import ReplicatedState
 from nodes.state.divergence import list_diverged_members
 from nodes.state.leases import SOFT_DRAIN_LEVEL
 from nodes.store.change_log import build_change_log_status
-from quiesce.errors import ClusterDegraded, InvalidRequest, NotAwaitingRestore, ReplicaDiverged
+from quiesce.errors import ClusterDegraded, DamagedStore, InvalidRequest, NotAwaitingRestore, ReplicaDiverged
 from quiesce.text import clock_ms
 from quiesce.v1 import latency_pb2, node_pb2, node_pb2_grpc, verify_pb2
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, SERVING_STATE_SERVING, NodeStatus, ServingState
@@ -62,6 +62,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
     latencies: ClientLatencies
     watermark: Watermark
     compactor: Compactor
+    get_scrub_status: Callable[[], node_pb2.ScrubStatus]
 
     async def GetStatus(self, _request: node_pb2.GetStatusRequest, context: Context) -> node_pb2.NodeStatus:
         """Return the node's status."""
@@ -115,6 +116,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
             diverged_nodes=list_diverged_members(self.state.store.state),
             has_checksums=self.state.store.state.has_checksums,
             change_log=build_change_log_status(self.state.store.state.change_log),
+            scrub=self.get_scrub_status(),
         )
 
     async def ListMembers(self, _request: node_pb2.ListMembersRequest, context: Context) -> node_pb2.MemberList:
@@ -230,7 +232,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
         await self.consensus.await_read_barrier(timeout_s=get_remaining_timeout_s(context))
         self.serving_control.refresh_lease()
         if self.identity.node_id in self.serving_control.diverged_node_ids:
-            raise ReplicaDiverged(node_id=self.identity.node_id, detail="an earlier backup has found that")
+            raise ReplicaDiverged(node_id=self.identity.node_id, detail="an earlier backup or its scrub has found that")
         async with aclosing(self.snapshots.create_snapshot(request)) as reports:
             async for progress in reports:
                 yield progress
@@ -263,10 +265,15 @@ class NodeService(node_pb2_grpc.NodeServicer):
     async def ComputeContentId(
         self, request: verify_pb2.ComputeContentIdRequest, context: Context
     ) -> AsyncIterator[verify_pb2.ContentIdProgress]:
-        """Return the content id of this node's checkpoint."""
+        """Return the digests or the content id of this node's checkpoint."""
         self.calls.check_cluster_id(context)
         # The leader may answer the checkpoint command before this node has applied it.
         await self.consensus.await_read_barrier(timeout_s=get_remaining_timeout_s(context))
+        if (
+            damage := self.get_scrub_status().damage
+        ) and self.identity.node_id in self.serving_control.diverged_node_ids:
+            # Its records may equal those of the others, but it must not return to service with a damaged index.
+            raise DamagedStore(path=self.data.store, detail=f"the scrub has found that {damage}")
         async with aclosing(self.verification.compute_content_id(request)) as reports:
             async for progress in reports:
                 yield progress
@@ -336,7 +343,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
 
 def build_node_metrics(status: NodeStatus) -> list[Metric]:
     """Return a node's status as metrics."""
-    disk = status.disk
+    disk, scrub = status.disk, status.scrub
     is_drained = status.HasField("lease") and status.lease.node_id == status.node_id and not status.lease.keep_serving
     metrics = [
         build_gauge("build_info", "Always 1. The label is the version.", [((status.version,), 1)], ["version"]),
@@ -368,6 +375,18 @@ def build_node_metrics(status: NodeStatus) -> list[Metric]:
         build_unlabeled_gauge("disk_free_bytes", "Free space on the disk of the data directory.", disk.free_bytes),
         build_unlabeled_gauge("disk_reserve_bytes", "Free space that the node keeps on this disk.", disk.reserve_bytes),
         build_unlabeled_gauge("disk_full", "1 if the node refuses writes because its disk is full.", disk.full),
+        build_unlabeled_gauge(
+            "scrub_running", "1 if a pass of the scrub has begun and not ended.", scrub.started_ms > 0
+        ),
+        build_unlabeled_gauge("scrub_damaged", "1 if the last pass of the scrub found damage.", bool(scrub.damage)),
+        build_unlabeled_gauge(
+            "scrub_last_success_timestamp_seconds",
+            "When the last pass ended that found no damage; 0: never.",
+            scrub.completed_ms / 1000,
+        ),
+        build_unlabeled_gauge(
+            "scrub_deadline_timestamp_seconds", "When the next pass must have ended.", scrub.deadline_ms / 1000
+        ),
     ]
     # Only the leader knows these values.
     active_samples = [((str(member.node_id),), member.active) for member in status.members]

@@ -1,8 +1,8 @@
 """Runs the snapshot worker for requests: to make a snapshot, or to verify the snapshot of another replica.
 
-A snapshot needs a lease on this node, and the checkpoint of that lease. A verification computes the content id of the
-checkpoint that this node kept at the same log position; the lease may be on any node. Of each kind, one request runs at
-a time. The owner of the lease sets the read rate of the workers.
+A snapshot needs a lease on this node, and the checkpoint of that lease. A verification concerns the same log position,
+and the lease may be on any node. It usually needs only `CheckpointDigests`, and no worker. Of each kind, one worker
+runs at a time. The owner of the lease sets the read rate of the workers.
 """
 
 from __future__ import annotations
@@ -10,7 +10,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from concurrent.futures import Executor, Future
 from contextlib import aclosing
 from typing import Any, Generic
 
@@ -18,6 +19,8 @@ import structlog
 
 from nodes.data_directory import DataDirectory
 from nodes.state.leases import LeaseId
+from nodes.store import Store, StoreState, StoreView
+from nodes.store.checkpoint_reader import read_cluster_tallies, read_snapshot_databases
 from nodes.worker.process import (
     SNAPSHOT,
     VERIFICATION,
@@ -28,6 +31,7 @@ from nodes.worker.process import (
     build_protection_arguments,
     build_repository_arguments,
 )
+from nodes.worker.walk import select_databases
 from quiesce.errors import (
     DamagedStore,
     InvalidRequest,
@@ -43,6 +47,7 @@ from quiesce.errors import (
     Unavailable,
 )
 from quiesce.v1 import node_pb2
+from quiesce.v1.database_pb2 import Database
 from quiesce.v1.latency_pb2 import SetWorkerRateRequest
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce_core.base.failpoints import hit_failpoint
@@ -50,6 +55,7 @@ from quiesce_core.base.paths import resolve_shared_repository
 from quiesce_core.daemon.traces import trace_steps
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.protection import ANY_PROTECTION, Protection
+from quiesce_core.snapshot.checksums import digest_definitions, digest_tallies
 
 _LEASE_POLL_INTERVAL_S = 0.2
 _DISK_POLL_INTERVAL_S = 1.0
@@ -253,8 +259,31 @@ class SnapshotRunner(CheckpointWorker[node_pb2.SnapshotProgress]):
         await self.remove_checkpoint(request.epoch)
 
 
+class CheckpointDigests:
+    """The definitions and rolling checksums of one state of a store, which must have checksums. No record is read."""
+
+    def __init__(self, state: StoreState, view: StoreView) -> None:
+        with view:
+            definitions = (schema.message for schema in state.databases.values())
+            self._databases: list[Database] = read_snapshot_databases(definitions, view.scan_meta)
+            self._tallies = {
+                database.name: read_cluster_tallies(database, view.scan_meta, has_checksums=True)
+                for database in self._databases
+            }
+
+    def build_report(self, database_names: Sequence[str]) -> ContentIdProgress:
+        """Return the digests of the named databases, or of all. Raises UnknownDatabase."""
+        databases = select_databases(self._databases, tuple(database_names))
+        tallies = {
+            (database.name, cluster): tally
+            for database in databases
+            for cluster, tally in self._tallies[database.name].items()
+        }
+        return ContentIdProgress(checksum=digest_tallies(tallies), definitions_digest=digest_definitions(databases))
+
+
 class VerificationWorker(CheckpointWorker[ContentIdProgress]):
-    """Computes content ids. Stops the worker if the caller leaves, the lease ends, the disk is full or the node stops.
+    """Verifies snapshots. Stops the worker if the caller leaves, the lease ends, the disk is full or the node stops.
 
     Args:
         lease: returns the epoch of the lease in the applied state, and whether it is on this node.
@@ -275,6 +304,14 @@ class VerificationWorker(CheckpointWorker[ContentIdProgress]):
         super().__init__(node_id=node_id, cluster_id=cluster_id, data=data, rate=rate, on_damage=on_damage)
         self._lease = lease
         self._is_disk_full = is_disk_full
+        # The epoch of the latest checkpoint, and its digests. After a restart, a worker reads them from the checkpoint.
+        self._digests: tuple[int, Future[CheckpointDigests]] | None = None
+
+    def capture_digests(self, epoch: int, store: Store, executor: Executor) -> None:
+        """Keep the digests of the current state. The applier calls this at a checkpoint, so `executor` reads them."""
+        state, self._digests = store.state, None
+        if state.has_checksums and self._node_id not in state.diverged.named_at:
+            self._digests = epoch, executor.submit(CheckpointDigests, state, store.open_view())
 
     async def run(self) -> None:
         """Remove the checkpoint for verification if the disk is full. Runs until cancelled."""
@@ -291,7 +328,9 @@ class VerificationWorker(CheckpointWorker[ContentIdProgress]):
                 await self.remove_checkpoint(epoch)
 
     async def compute_content_id(self, request: ComputeContentIdRequest) -> AsyncGenerator[ContentIdProgress]:
-        """Yield the progress. The last item has the content id. A later request replaces this one.
+        """Yield the digests, if they suffice. Otherwise yield the progress of a worker, and at last the content id.
+
+        A later request replaces this one.
 
         Raises:
             InvalidRequest: the request names no repository.
@@ -302,6 +341,10 @@ class VerificationWorker(CheckpointWorker[ContentIdProgress]):
         if not request.repository:
             raise InvalidRequest(detail="the repository is missing")
         self._check_lease(request.epoch)
+        if request.digests_suffice and (captured := self._digests) is not None and captured[0] == request.epoch:
+            digests = await asyncio.shield(asyncio.wrap_future(captured[1]))
+            yield await asyncio.to_thread(digests.build_report, request.databases)
+            return
         arguments = [
             "--content-id-only",
             *self._build_checkpoint_arguments(request.epoch),

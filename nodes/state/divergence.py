@@ -15,6 +15,8 @@ def apply_verification(state: StoreState, request: RecordVerificationRequest, lo
     Raises:
         ClusterDegraded: no voter would be left to serve reads.
     """
+    if request.only_first and list_diverged_members(state):
+        return state.diverged
     voters = set(membership.list_voter_ids(state.membership)) if state.membership is not None else set()
     diverged_indexes = {
         node: diverged_index

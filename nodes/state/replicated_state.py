@@ -129,14 +129,14 @@ class ReplicatedState:
         self._notify_lease_change()
         return outcomes
 
-    def create_checkpoint(self, directory: Path) -> CheckpointMetadata:
-        """Write a copy of the store for another node to `directory`, which must not exist.
+    def create_checkpoint(self, directory: Path, *, durable: bool = True) -> CheckpointMetadata:
+        """Write a copy of the store to `directory`, which must not exist. For `durable`, see `Store.create_checkpoint`.
 
         Raises:
             DiskFailed: a disk operation failed, or the disk is full.
         """
         with self._lock:
-            self.store.create_checkpoint(directory)
+            self.store.create_checkpoint(directory, durable=durable)
             return CheckpointMetadata(*self.store.state.applied, self.membership)
 
     def install_checkpoint(self, directory: Path) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import groupby
 from operator import itemgetter
@@ -19,6 +19,44 @@ from quiesce_core._native import next_segment
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, RecordTally
 from quiesce_core.snapshot.pages import OWNER_PAGE_BITS, SEGMENT_BYTES, encode_key_owners
+
+# Yields the keys and values of the column family META from one key up to, but not including, another.
+MetaScan = Callable[[bytes, bytes], Iterable[tuple[bytes, bytes]]]
+
+
+def read_snapshot_databases(definitions: Iterable[Database], scan_meta: MetaScan) -> list[Database]:
+    """Return copies of stored definitions in the order of their names, with their counters and their id allocation.
+
+    The database `system` is not included: it describes the running cluster and is not part of a snapshot.
+    """
+    databases = []
+    for stored in sorted(definitions, key=lambda database: database.name):
+        if stored.name != SYSTEM:
+            message = Database()
+            message.CopyFrom(stored)
+            by_id = {cluster.id: cluster for cluster in message.clusters}
+            for key, value in scan_meta(*keys.get_counters_range(stored.id)):
+                cluster_id = keys.parse_counters_key(key)[1]
+                next_position, records = keys.unpack_value(keys.COUNTERS_VALUE, value)
+                if cluster_id in by_id:
+                    by_id[cluster_id].next_position, by_id[cluster_id].records = next_position, records
+                elif next_position:
+                    message.allocation.dropped_clusters[cluster_id] = next_position
+            allocation, allocation_key = message.allocation, keys.allocation_key(stored.id)
+            for _, next_ids in scan_meta(allocation_key, allocation_key + b"\x00"):
+                allocation.next_cluster, allocation.next_index = keys.unpack_value(keys.ALLOCATION_VALUE, next_ids)
+            databases.append(message)
+    return databases
+
+
+def read_cluster_tallies(database: Database, scan_meta: MetaScan, *, has_checksums: bool) -> dict[int, RecordTally]:
+    """Return count and rolling checksum by record cluster, for a result of `read_snapshot_databases`."""
+    rows = scan_meta(*keys.get_checksums_range(database.id))
+    checksums = {keys.parse_counters_key(key)[1]: checksum for key, checksum in rows}
+    return {
+        cluster.id: RecordTally(cluster.records, checksums.get(cluster.id, EMPTY_CHECKSUM) if has_checksums else b"")
+        for cluster in database.clusters
+    }
 
 
 class SnapshotReader:
@@ -73,38 +111,11 @@ class SnapshotReader:
 
     def read_tallies(self, database: Database) -> dict[int, RecordTally]:
         """Return count and rolling checksum by record cluster, for a result of `list_databases`. No record is read."""
-        rows = self._engine.scan(META, *keys.get_checksums_range(database.id))
-        checksums = {keys.parse_counters_key(key)[1]: checksum for key, checksum in rows}
-        return {
-            cluster.id: RecordTally(
-                cluster.records, checksums.get(cluster.id, EMPTY_CHECKSUM) if self.has_checksums else b""
-            )
-            for cluster in database.clusters
-        }
+        return read_cluster_tallies(database, partial(self._engine.scan, META), has_checksums=self.has_checksums)
 
     def list_databases(self) -> list[Database]:
-        """Return the databases in the order of their names, with their counters and their id allocation.
-
-        The database `system` is not included: it describes the running cluster and is not part of a snapshot.
-        """
-        databases = []
-        for stored in sorted(self._databases, key=lambda database: database.name):
-            if stored.name != SYSTEM:
-                message = Database()
-                message.CopyFrom(stored)
-                by_id = {cluster.id: cluster for cluster in message.clusters}
-                for key, value in self._engine.scan(META, *keys.get_counters_range(stored.id)):
-                    cluster_id = keys.parse_counters_key(key)[1]
-                    next_position, records = keys.unpack_value(keys.COUNTERS_VALUE, value)
-                    if cluster_id in by_id:
-                        by_id[cluster_id].next_position, by_id[cluster_id].records = next_position, records
-                    elif next_position:
-                        message.allocation.dropped_clusters[cluster_id] = next_position
-                if next_ids := self._engine.get(META, keys.allocation_key(stored.id)):
-                    allocation = message.allocation
-                    allocation.next_cluster, allocation.next_index = keys.unpack_value(keys.ALLOCATION_VALUE, next_ids)
-                databases.append(message)
-        return databases
+        """Return the databases of a snapshot, as `read_snapshot_databases` does."""
+        return read_snapshot_databases(self._databases, partial(self._engine.scan, META))
 
     def iter_owner_pages(self, database: Database, on_read: Callable[[int], None]) -> Iterator[tuple[int, bytes]]:
         """Yield (page number, bytes) of the owner pages of a database. Format: docs/formats/snapshot.md.

@@ -140,6 +140,10 @@ class StoreView:
         """Return the current lease, or None."""
         return self._state.lease
 
+    def scan_meta(self, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the keys and values of a range of the column family META."""
+        return self._scan_range(META, begin, end)
+
     def read_audit_entries(self, chain: int, before: int, limit: int) -> tuple[list[AuditEntry], AuditChainState]:
         """Return the newest entries of a chain of the audit log, and where the chain begins and ends.
 

@@ -24,9 +24,9 @@ import msgspec
 from nodes.store import CheckpointReader
 from nodes.worker.messages import RateLimitReader, SnapshotCounts, WorkerReporter
 from nodes.worker.priority import CheckpointCache, YieldingThrottle, lower_disk_priority
-from nodes.worker.reuse import find_base_snapshot, find_reusable_content
+from nodes.worker.reuse import find_reusable_content
 from nodes.worker.snapshot import SnapshotBuilder, SnapshotRequest
-from nodes.worker.walk import CheckpointWalk, PageSample, TallyMismatch, compute_content_id, select_databases
+from nodes.worker.walk import CheckpointWalk, TallyMismatch, compute_content_id, select_databases
 from quiesce.errors import ChecksumMismatch, QuiesceError
 from quiesce.text import clock_ms, escape_control_characters
 from quiesce_core.base.throttle import Throttle
@@ -90,10 +90,8 @@ def _watch_stdin(rate_reader: RateLimitReader) -> None:
         return
 
 
-# This takes about a second, and covers a small store completely.
-SAMPLE_BYTES = 64 << 20
 # The exit code that a shell reports for a process ended by SIGTERM.
-_SIGTERM_EXIT_CODE = 128 + 15
+SIGTERM_EXIT_CODE = 128 + 15
 
 
 def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
@@ -104,7 +102,7 @@ def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--encrypted", action="store_true", help="refuse a plain repository")
     parser.add_argument("--lock-days", type=int, default=0, help="refuse a repository without these locks")
     parser.add_argument("--snapshot-id", default="")
-    parser.add_argument("--content-id-only", action="store_true", help="upload nothing")
+    parser.add_argument("--content-id-only", action="store_true", help="read all records, and upload nothing")
     parser.add_argument("--full", action="store_true", help="share no object with other snapshots")
     parser.add_argument("--cluster-id", required=True)
     parser.add_argument("--node-id", type=int, required=True)
@@ -115,9 +113,6 @@ def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--software", default="", help="name and version, for the manifest")
     parser.add_argument("--database", action="append", default=[], help="repeat it for several; default: all")
     parser.add_argument("--rate-limit", type=int, default=0, help="most bytes read a second; 0: no limit")
-    parser.add_argument(
-        "--sample", type=int, default=SAMPLE_BYTES, help="about how many bytes of unchanged pages are read all the same"
-    )
     parser.add_argument("--parent", type=int, help="process id of the daemon, so as not to outlive it")
     options = parser.parse_args(arguments)
     if bool(options.snapshot_id) is options.content_id_only:
@@ -129,24 +124,15 @@ def _compute_content_id(
     options: argparse.Namespace, reporter: WorkerReporter, throttle: Throttle, cache: CheckpointCache
 ) -> None:
     log_position = ManifestPosition(options.log_term, options.log_index, options.log_time_ms, options.epoch)
-    # Do not remove unfinished files here: they belong to the snapshot that another node is uploading.
-    repository = open_repository(options.repository)
     source = CheckpointReader(options.checkpoint)
-    names = tuple(options.database)
-    databases = select_databases(source.list_databases(), names)
-    base = find_base_snapshot(
-        repository, options.cluster_id, log_position, [database.name for database in databases], reporter.report_warning
-    )
 
     def report_progress(counts: SnapshotCounts) -> None:
         cache.drop_pages_if_due(counts.bytes_read)
         reporter.report_progress(counts)
 
-    walk = CheckpointWalk(source, base, throttle, report_progress, PageSample(base, log_position, options.sample))
-    if source.has_diverged(options.node_id):
-        # The node serves again if it agrees with the others. A sample might miss the record that differs.
-        walk.counts.diverged, walk.trusts_stamps = True, False
-    content_id = compute_content_id(walk, log_position, names)
+    walk = CheckpointWalk(source, None, throttle, report_progress)
+    walk.counts.diverged = source.has_diverged(options.node_id)
+    content_id = compute_content_id(walk, log_position, tuple(options.database))
     reporter.report_content_id(walk.counts, content_id)
 
 
@@ -182,8 +168,7 @@ def _create_snapshot(
             cache.drop_pages_if_due(counts.bytes_read)
             reporter.report_progress(counts)
 
-        sample = PageSample(reusable.base, log_position, options.sample)
-        builder = SnapshotBuilder(source, repository, reusable, throttle, report_progress, sample)
+        builder = SnapshotBuilder(source, repository, reusable, throttle, report_progress)
         request = SnapshotRequest(
             options.snapshot_id,
             options.cluster_id,
@@ -222,7 +207,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         reporter.report_error(error)
         return error.exit_code
     except (WorkerStopped, BrokenPipeError):
-        return _SIGTERM_EXIT_CODE
+        return SIGTERM_EXIT_CODE
     except Exception as error:  # noqa: BLE001 - the daemon must hear of whatever it was
         sys.stderr.write(escape_control_characters(traceback.format_exc()))
         reporter.report_error(QuiesceError(detail=f"{type(error).__name__}: {error}"))

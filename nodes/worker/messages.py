@@ -5,7 +5,7 @@ The worker writes to its standard output:
 * `{"type": "progress", …}`, at most five times per second;
 * `{"type": "warning", "text"}`;
 * at the end `{"type": "done", …, "manifest": "…"}`, with `"content_id"` instead of the manifest for a verification, or
-  `{"type": "error", "reason", "fields"}`.
+  with the fields of a `ScrubReport`; or `{"type": "error", "reason", "fields"}`.
 
 The daemon writes to the worker's standard input: `{"rate_limit": 1000000}` sets the maximum bytes read per second; 0:
 no limit. The last order counts.
@@ -43,6 +43,7 @@ class SnapshotCounts:
     bytes_downloaded: int = 0
     records: int = 0
     checksum: str = ""
+    definitions_digest: str = ""
     reread_why: str = ""
     diverged: bool = False
 
@@ -73,11 +74,15 @@ class WorkerReporter:
 
     def report_manifest(self, counts: SnapshotCounts, manifest: bytes) -> None:
         """Write the final message with the draft of the manifest. The line may be long."""
-        self._write_message({"type": "done", **asdict(counts), "manifest": manifest.decode()})
+        self.report_result({**asdict(counts), "manifest": manifest.decode()})
 
     def report_content_id(self, counts: SnapshotCounts, content_id: str) -> None:
         """Write the final message with the content id of the checkpoint."""
-        self._write_message({"type": "done", **asdict(counts), "content_id": content_id})
+        self.report_result({**asdict(counts), "content_id": content_id})
+
+    def report_result(self, fields: dict[str, object]) -> None:
+        """Write the final message."""
+        self._write_message({"type": "done", **fields})
 
     def report_error(self, error: QuiesceError) -> None:
         """Write the final message for a failure."""
@@ -94,7 +99,7 @@ def parse_snapshot_line(line: bytes | str) -> SnapshotProgress | QuiesceError | 
     Raises:
         ValueError: the line is not a message of the worker.
     """
-    message = _decode_message(line)
+    message = decode_message(line)
     if isinstance(message, QuiesceError | str):
         return message
     phase = SnapshotProgress.Phase.PHASE_UPLOADING
@@ -112,6 +117,7 @@ def parse_snapshot_line(line: bytes | str) -> SnapshotProgress | QuiesceError | 
         bytes_downloaded=message.get("bytes_downloaded", 0),
         records=message["records"],
         manifest_draft=message.get("manifest", "").encode(),
+        definitions_digest=message.get("definitions_digest", ""),
     )
 
 
@@ -121,23 +127,23 @@ def parse_content_id_line(line: bytes | str) -> ContentIdProgress | QuiesceError
     Raises:
         ValueError: the line is not a message of the worker.
     """
-    message = _decode_message(line)
+    message = decode_message(line)
     if isinstance(message, QuiesceError | str):
         return message
     return ContentIdProgress(
         pages_total=message["pages_total"],
         pages_done=message["pages_done"],
-        pages_reused=message["pages_reused"],
         bytes_read=message["bytes_read"],
         records=message["records"],
         content_id=message.get("content_id", ""),
         checksum=message.get("checksum", ""),
-        reread_why=message.get("reread_why", ""),
+        definitions_digest=message.get("definitions_digest", ""),
         diverged=message.get("diverged", False),
     )
 
 
-def _decode_message(line: bytes | str) -> dict[str, Any] | QuiesceError | str:
+def decode_message(line: bytes | str) -> dict[str, Any] | QuiesceError | str:
+    """Return the fields of a report, an error, or a warning. Raises ValueError if the line is no message."""
     message = json.loads(line)
     match message.get("type") if isinstance(message, dict) else None:
         case "progress" | "done":

@@ -1,4 +1,4 @@
-"""Runs the snapshot worker as a child process of the daemon, and replaces it if its priority is too low."""
+"""Runs a worker as a child process of the daemon, and replaces it if its priority is too low."""
 
 from __future__ import annotations
 
@@ -32,10 +32,15 @@ Report = TypeVar("Report")
 
 @dataclass(frozen=True, slots=True)
 class ReportFormat(Generic[Report]):
-    """A kind of work. `parse` decodes a line, or raises ValueError; `is_last` recognises the final report."""
+    """A kind of work. `parse` decodes a line, or raises ValueError; `is_last` recognises the final report.
+
+    `module` is what the process runs, and `name` stands for it in the log.
+    """
 
     parse: Callable[[bytes], Report | QuiesceError | str]
     is_last: Callable[[Report], bool]
+    module: str = "nodes.worker"
+    name: str = "snapshot"
 
 
 SNAPSHOT: ReportFormat[node_pb2.SnapshotProgress] = ReportFormat(
@@ -53,6 +58,7 @@ class WorkerProcess(Generic[Report]):
         self._node_id = node_id
         self._arguments = arguments
         self._report_format = report_format
+        self._name = f"{report_format.name} worker"
         self._process: asyncio.subprocess.Process
         # None: the worker is not at idle priority, and stays.
         self._share: ProcessorShare | None = None
@@ -66,7 +72,7 @@ class WorkerProcess(Generic[Report]):
     async def start(
         cls, node_id: int, arguments: Sequence[str], report_format: ReportFormat[Report]
     ) -> WorkerProcess[Report]:
-        """Start `python -m nodes.worker` with these arguments.
+        """Start the module of `report_format` with these arguments.
 
         Raises:
             SnapshotWorkerFailed: it cannot be started.
@@ -82,7 +88,7 @@ class WorkerProcess(Generic[Report]):
                 # Without -P, a `nodes.py` in the current directory would hide the package.
                 "-P",
                 "-m",
-                "nodes.worker",
+                self._report_format.module,
                 *self._arguments,
                 # The worker ends when this pipe closes, because the daemon has ended then.
                 stdin=asyncio.subprocess.PIPE,
@@ -97,7 +103,7 @@ class WorkerProcess(Generic[Report]):
         is_idle = lower_priority(process.pid, idle=idle)
         self._process, self._share = process, ProcessorShare(process.pid) if is_idle else None
         self._stderr_task = asyncio.create_task(self._read_stderr(process))
-        _log.info("snapshot worker started", pid=process.pid, priority="idle" if is_idle else f"nice {NICE}")
+        _log.info(f"{self._name} started", pid=process.pid, priority="idle" if is_idle else f"nice {NICE}")
 
     async def iter_reports(self) -> AsyncGenerator[Report]:
         """Yield the reports of the worker until it ends. A worker that replaces another one counts from 0 again.
@@ -114,7 +120,7 @@ class WorkerProcess(Generic[Report]):
                     case QuiesceError() as failure:
                         pass
                     case str() as warning:
-                        _log.warning("snapshot worker warning", text=warning)
+                        _log.warning(f"{self._name} warning", text=warning)
                     case report:
                         done = self._report_format.is_last(report)
                         yield report
@@ -122,7 +128,7 @@ class WorkerProcess(Generic[Report]):
             failure = SnapshotWorkerFailed(node_id=self._node_id, code=-1, detail=str(error))
             self.kill(failure)
         exit_code = await self._process.wait()
-        _log.info("snapshot worker ended", pid=self._process.pid, code=exit_code)
+        _log.info(f"{self._name} ended", pid=self._process.pid, code=exit_code)
         if self._kill_reason is not None:
             raise self._kill_reason
         if failure is not None:
@@ -151,7 +157,7 @@ class WorkerProcess(Generic[Report]):
                     return await self._process.stdout.readline()
 
     async def _restart_at_higher_priority(self) -> None:
-        _log.warning("snapshot worker gets almost no processor time; starting another one", pid=self._process.pid)
+        _log.warning(f"{self._name} gets almost no processor time; starting another one", pid=self._process.pid)
         self._replacing = True
         try:
             await _terminate_process(self._process)
@@ -190,7 +196,7 @@ class WorkerProcess(Generic[Report]):
         while chunk := await process.stderr.read(4096):
             for line in chunk.decode(errors="replace").splitlines():
                 self._stderr.append(line[:500])
-                _log.warning("snapshot worker output", text=line[:500])
+                _log.warning(f"{self._name} output", text=line[:500])
 
 
 async def _terminate_process(process: asyncio.subprocess.Process) -> None:
@@ -203,7 +209,7 @@ async def _terminate_process(process: asyncio.subprocess.Process) -> None:
                 await process.wait()
                 return
     if process.returncode is None:
-        _log.warning("snapshot worker does not exit", pid=process.pid)
+        _log.warning("worker does not exit", pid=process.pid)
 
 
 def build_checkpoint_arguments(

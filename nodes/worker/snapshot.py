@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from nodes.worker.messages import SnapshotCounts
 from nodes.worker.reuse import ReusableContent, SegmentLocation
-from nodes.worker.walk import CheckpointWalk, PageSample, SnapshotSource
+from nodes.worker.walk import CheckpointWalk, SnapshotSource
 from quiesce.v1.database_pb2 import Database
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, storage
@@ -67,12 +67,11 @@ class SnapshotBuilder:
         reusable: ReusableContent,
         throttle: Throttle,
         progress: Callable[[SnapshotCounts], None],
-        sample: PageSample | None = None,
     ) -> None:
         self._source = source
         self._repository = repository
         self._reusable = reusable
-        self._walk = CheckpointWalk(source, reusable.base, throttle, progress, sample)
+        self._walk = CheckpointWalk(source, reusable.base, throttle, progress)
         self._last_table: PageTable | None = None
 
     @property

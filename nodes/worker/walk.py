@@ -1,19 +1,17 @@
 """Goes through a checkpoint: visits every page in the order of the page table, and reads those that have changed.
 
 The result must match the rolling checksums of the checkpoint. If it does not, the base or a stamp may be wrong, so all
-records are read again without them. Some unchanged pages are always read, to detect damage on the disk.
+records are read again without them. So a record that has changed on the disk never reaches a snapshot.
 `compute_content_id` and `compute_store_content_id` return the content id that a snapshot would have, and upload
 nothing.
 """
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Protocol
 
-from blake3 import blake3
 from msgspec.structs import replace
 
 from nodes.worker.messages import SnapshotCounts
@@ -33,11 +31,15 @@ from quiesce_core.snapshot import (
     compute_table_content_id,
     encode_database_segments,
 )
-from quiesce_core.snapshot.checksums import RecordTally, Tallies, describe_differences, digest_tallies, tally_table
+from quiesce_core.snapshot.checksums import (
+    RecordTally,
+    Tallies,
+    describe_differences,
+    digest_definitions,
+    digest_tallies,
+    tally_table,
+)
 from quiesce_core.snapshot.pages import FULL_STATE_LEVEL
-
-_SAMPLE_KEY = struct.Struct(">QqQ")
-_HASH_RANGE = 1 << 64
 
 
 class TallyMismatch(Exception):
@@ -45,10 +47,7 @@ class TallyMismatch(Exception):
 
 
 class CheckpointWalk:
-    """One pass through a checkpoint. `progress` is called after every page, and may raise an error to stop.
-
-    Pages that `sample` selects are read even if they have not changed.
-    """
+    """One pass through a checkpoint. `progress` is called after every page, and may raise an error to stop."""
 
     def __init__(
         self,
@@ -56,13 +55,11 @@ class CheckpointWalk:
         base: BaseSnapshot | None,
         throttle: Throttle,
         progress: Callable[[SnapshotCounts], None],
-        sample: PageSample | None = None,
     ) -> None:
         self._source = source
         self._base = base
         self._throttle = throttle
         self._progress = progress
-        self._sample = sample
         self._expected_tallies: Tallies = {}
         self.counts = SnapshotCounts()
         # Whether the pages include the id allocation and the owners of DICTIONARY keys.
@@ -90,6 +87,7 @@ class CheckpointWalk:
         }
         if self._source.has_checksums:
             self.counts.checksum = digest_tallies(self._expected_tallies)
+            self.counts.definitions_digest = digest_definitions(databases)
         else:
             # Nothing would reveal a wrong base or a wrong stamp.
             self.trusts_stamps = False
@@ -163,8 +161,6 @@ class CheckpointWalk:
     ) -> list[tuple[SegmentRow, SegmentLocation]] | None:
         if self._base is None or not self.trusts_stamps:
             return None
-        if self._sample is not None and self._sample.is_page_selected(database.name, cluster, page):
-            return None
         return self._base.find_unchanged_segments(database.name, database.id, cluster, page, stamp)
 
     def _reuse_page(
@@ -211,13 +207,14 @@ def select_databases(databases: list[Database], names: tuple[str, ...]) -> list[
 
 
 def compute_content_id(walk: CheckpointWalk, log_position: ManifestPosition, database_names: tuple[str, ...]) -> str:
-    """Return the content id of the named databases, or of all if there are no names, at a log position.
+    """Read all records of the named databases, or of all if there are no names. Return their content id.
 
     Raises:
         UnknownDatabase: a named database does not exist.
         DamagedStore: the checkpoint is damaged, or has another log position.
         TallyMismatch: the records do not match their checksums or counts.
     """
+    walk.trusts_stamps = False
     databases = walk.begin(log_position, database_names)
     return compute_table_content_id(walk.build_checked_table(databases, partial(_build_digest_table, walk, databases)))
 
@@ -267,24 +264,6 @@ class DigestSink:
         """Add a segment that was read."""
         self.rows.append(SegmentRow(*page, segment, compute_digest(raw), records, len(raw), 0, 0, 0, stamp, checksum))
         return False
-
-
-class PageSample:
-    """Selects about `budget_bytes` bytes of the base's pages. The selection changes with each log position.
-
-    The cost does not depend on the size of the store, and every page is selected from time to time. All replicas read
-    the same pages.
-    """
-
-    def __init__(self, base: BaseSnapshot | None, log_position: ManifestPosition, budget_bytes: int) -> None:
-        base_bytes = base.manifest.totals.bytes_raw if base is not None else 0
-        self._hash_threshold = _HASH_RANGE if base_bytes <= budget_bytes else _HASH_RANGE * budget_bytes // base_bytes
-        self._log_index = log_position.index
-
-    def is_page_selected(self, database: str, cluster: int, page: int) -> bool:
-        """Return whether a page is selected."""
-        page_hash = blake3(_SAMPLE_KEY.pack(self._log_index, cluster, page) + database.encode()).digest(8)
-        return int.from_bytes(page_hash, "big") < self._hash_threshold
 
 
 class SnapshotSource(Protocol):

@@ -301,7 +301,7 @@ class AsyncAdmin:
 
         Args:
             node_id: the node.
-            request: the epoch of the checkpoint, and the repository with the latest snapshot.
+            request: the epoch of the checkpoint, and whether its digests suffice.
             idle_s: the maximum number of seconds between two answers.
         """
         return self._stream_from_node(

@@ -289,8 +289,8 @@ class NodeServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ComputeContentId(self, request, context):
-        """Verification: computes the content id of this node's checkpoint of an epoch. If the call is cancelled, the worker
-        stops.
+        """Verification: returns the digests of this node's checkpoint of an epoch, and computes its content id if they do not
+        suffice. If the call is cancelled, the worker stops.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

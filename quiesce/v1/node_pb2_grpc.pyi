@@ -88,8 +88,8 @@ class NodeStub:
     ReleaseSpace: _grpc.UnaryUnaryMultiCallable[_node_pb2.ReleaseSpaceRequest, _node_pb2.ReleaseSpaceResponse]
     """Ends the views and removes the checkpoints that hold space on this node; see `DiskSpace.holders`."""
     ComputeContentId: _grpc.UnaryStreamMultiCallable[_verify_pb2.ComputeContentIdRequest, _verify_pb2.ContentIdProgress]
-    """Verification: computes the content id of this node's checkpoint of an epoch. If the call is cancelled, the worker
-    stops.
+    """Verification: returns the digests of this node's checkpoint of an epoch, and computes its content id if they do not
+    suffice. If the call is cancelled, the worker stops.
     """
     RecordVerification: _grpc.UnaryUnaryMultiCallable[_verify_pb2.RecordVerificationRequest, _verify_pb2.RecordVerificationResponse]
     """Only on the leader. Records which replicas differ from the majority. Needs level 3. Refused with CLUSTER_DEGRADED
@@ -162,8 +162,8 @@ class NodeAsyncStub(NodeStub):
     ReleaseSpace: _aio.UnaryUnaryMultiCallable[_node_pb2.ReleaseSpaceRequest, _node_pb2.ReleaseSpaceResponse]  # type: ignore[assignment]
     """Ends the views and removes the checkpoints that hold space on this node; see `DiskSpace.holders`."""
     ComputeContentId: _aio.UnaryStreamMultiCallable[_verify_pb2.ComputeContentIdRequest, _verify_pb2.ContentIdProgress]  # type: ignore[assignment]
-    """Verification: computes the content id of this node's checkpoint of an epoch. If the call is cancelled, the worker
-    stops.
+    """Verification: returns the digests of this node's checkpoint of an epoch, and computes its content id if they do not
+    suffice. If the call is cancelled, the worker stops.
     """
     RecordVerification: _aio.UnaryUnaryMultiCallable[_verify_pb2.RecordVerificationRequest, _verify_pb2.RecordVerificationResponse]  # type: ignore[assignment]
     """Only on the leader. Records which replicas differ from the majority. Needs level 3. Refused with CLUSTER_DEGRADED
@@ -341,8 +341,8 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         request: _verify_pb2.ComputeContentIdRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_verify_pb2.ContentIdProgress], _abc.AsyncIterator[_verify_pb2.ContentIdProgress]]:
-        """Verification: computes the content id of this node's checkpoint of an epoch. If the call is cancelled, the worker
-        stops.
+        """Verification: returns the digests of this node's checkpoint of an epoch, and computes its content id if they do not
+        suffice. If the call is cancelled, the worker stops.
         """
 
     @_abc_1.abstractmethod

@@ -20,7 +20,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class ComputeContentIdRequest(_message.Message):
-    """Verification of replicas at the log position of a backup: docs/decisions/0021-verification.md."""
+    """Verification of replicas at the log position of a backup: docs/guide/verification.md."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -28,11 +28,16 @@ class ComputeContentIdRequest(_message.Message):
     REPOSITORY_FIELD_NUMBER: _builtins.int
     DATABASES_FIELD_NUMBER: _builtins.int
     RATE_LIMIT_FIELD_NUMBER: _builtins.int
+    DIGESTS_SUFFICE_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     repository: _builtins.str
-    """The digests of unchanged pages come from the latest snapshot in this repository."""
+    """Version 0.2.0 takes the digests of unchanged pages from this repository. Later versions do not open it."""
     rate_limit: _builtins.int
     """Maximum bytes read per second; 0: no limit."""
+    digests_suffice: _builtins.bool
+    """The caller needs only `checksum` and `definitions_digest`. If the node has them at hand, it sends one message and
+    starts no worker. A diverged node always reads its records.
+    """
     @_builtins.property
     def databases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Empty: all."""
@@ -44,10 +49,11 @@ class ComputeContentIdRequest(_message.Message):
         repository: _builtins.str = ...,
         databases: _abc.Iterable[_builtins.str] | None = ...,
         rate_limit: _builtins.int = ...,
+        digests_suffice: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "epoch", b"epoch", "rate_limit", b"rate_limit", "repository", b"repository"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "digests_suffice", b"digests_suffice", "epoch", b"epoch", "rate_limit", b"rate_limit", "repository", b"repository"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -66,10 +72,11 @@ class ContentIdProgress(_message.Message):
     CHECKSUM_FIELD_NUMBER: _builtins.int
     REREAD_WHY_FIELD_NUMBER: _builtins.int
     DIVERGED_FIELD_NUMBER: _builtins.int
+    DEFINITIONS_DIGEST_FIELD_NUMBER: _builtins.int
     pages_total: _builtins.int
     pages_done: _builtins.int
     pages_reused: _builtins.int
-    """Pages that were not read, because they have not changed since the latest snapshot."""
+    """Only from version 0.2.0: pages that were not read, because they have not changed since the latest snapshot."""
     bytes_read: _builtins.int
     records: _builtins.int
     content_id: _builtins.str
@@ -80,6 +87,8 @@ class ContentIdProgress(_message.Message):
     """Not empty: the pages did not match the checksums in this way, so the node reads all records again."""
     diverged: _builtins.bool
     """The node counted as diverged at the log position, so it reads all records."""
+    definitions_digest: _builtins.str
+    """The digest of the definitions of the databases. Set together with `checksum`."""
     def __init__(
         self,
         *,
@@ -92,10 +101,11 @@ class ContentIdProgress(_message.Message):
         checksum: _builtins.str = ...,
         reread_why: _builtins.str = ...,
         diverged: _builtins.bool = ...,
+        definitions_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_read", b"bytes_read", "checksum", b"checksum", "content_id", b"content_id", "diverged", b"diverged", "pages_done", b"pages_done", "pages_reused", b"pages_reused", "pages_total", b"pages_total", "records", b"records", "reread_why", b"reread_why"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_read", b"bytes_read", "checksum", b"checksum", "content_id", b"content_id", "definitions_digest", b"definitions_digest", "diverged", b"diverged", "pages_done", b"pages_done", "pages_reused", b"pages_reused", "pages_total", b"pages_total", "records", b"records", "reread_why", b"reread_why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -108,8 +118,13 @@ class RecordVerificationRequest(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     DIVERGED_NODES_FIELD_NUMBER: _builtins.int
     CLEARED_NODES_FIELD_NUMBER: _builtins.int
+    ONLY_FIRST_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The index of the log position at which the replicas were compared."""
+    only_first: _builtins.bool
+    """Change nothing if a node counts as diverged already. A node sets this if its own scrub has found damage: the cause
+    may be a bug that all nodes have.
+    """
     @_builtins.property
     def diverged_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """These nodes differed from the majority. They stop serving reads."""
@@ -124,10 +139,11 @@ class RecordVerificationRequest(_message.Message):
         index: _builtins.int = ...,
         diverged_nodes: _abc.Iterable[_builtins.int] | None = ...,
         cleared_nodes: _abc.Iterable[_builtins.int] | None = ...,
+        only_first: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleared_nodes", b"cleared_nodes", "diverged_nodes", b"diverged_nodes", "index", b"index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleared_nodes", b"cleared_nodes", "diverged_nodes", b"diverged_nodes", "index", b"index", "only_first", b"only_first"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

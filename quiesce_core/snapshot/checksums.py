@@ -6,12 +6,13 @@ A replica updates them with each write. A snapshot gets them from its own bytes.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from blake3 import blake3
 
-from quiesce_core.snapshot.pages import CHECKSUM_BYTES, DATABASE_PAGE, PageTable
+from quiesce.v1.database_pb2 import Database
+from quiesce_core.snapshot.pages import CHECKSUM_BYTES, DATABASE_PAGE, PageTable, normalize_database
 
 _MODULUS = 1 << 8 * CHECKSUM_BYTES
 EMPTY_CHECKSUM = bytes(CHECKSUM_BYTES)
@@ -55,6 +56,15 @@ def digest_tallies(tallies: Tallies) -> str:
         if tally != RecordTally():
             name = database.encode()
             hasher.update(_TALLY.pack(len(name), cluster, *tally) + name)
+    return hasher.hexdigest()
+
+
+def digest_definitions(databases: Iterable[Database]) -> str:
+    """Return one digest of what the pages of these databases contain, as 64 hexadecimal digits. It is never stored."""
+    hasher = blake3()
+    for database in sorted(databases, key=lambda database: database.name):
+        # The JSON of a page takes too long for a node that serves clients.
+        hasher.update(blake3(normalize_database(database).SerializeToString(deterministic=True)).digest())
     return hasher.hexdigest()
 
 

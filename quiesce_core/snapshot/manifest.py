@@ -193,7 +193,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     ended_ms: Time
     # The impact on clients, as the coordinator measured it.
     impact: dict[str, Any] | None = None
-    # Digests of the replicas' states at the log position, by node id.
+    # The content id that each replica has confirmed or computed at the log position, by node id.
     replica_content_ids: dict[NodeId, Name] | None = None
     software: str = ""
     # The policy of the cluster `cluster_id` that started the backup; empty: a user started it.

@@ -86,8 +86,8 @@ def get_id_allocation(database: Database) -> IdAllocation:
     )
 
 
-def encode_database_page(database: Database) -> bytes:
-    """Return the page of a database.
+def normalize_database(database: Database) -> Database:
+    """Return the part of a definition that belongs into a snapshot.
 
     Values that each cluster assigns by itself are left out: the id, the time of the last change, and the record counts.
     The state is included only if it is IMPORTING, so that an unfinished import is not restored as a complete database.
@@ -110,6 +110,12 @@ def encode_database_page(database: Database) -> bytes:
     normalized.ClearField("allocation")
     if database.HasField("allocation") and database.allocation != get_id_allocation(normalized):
         normalized.allocation.CopyFrom(database.allocation)
+    return normalized
+
+
+def encode_database_page(database: Database) -> bytes:
+    """Return the page of a database."""
+    normalized = normalize_database(database)
     document = json_format.MessageToDict(normalized, preserving_proto_field_name=True)
     document["format"] = _FORMAT_WITH_ALLOCATION if normalized.HasField("allocation") else _FORMAT
     return json.dumps(document, sort_keys=True, separators=(",", ":"), ensure_ascii=True).encode()

@@ -25,7 +25,7 @@ import pytest
 
 from coordinator.health.conditions import Condition, ConditionKind
 from nodes.store import keys
-from nodes.store.engine import INDEXES, META, RECORDS, Engine
+from nodes.store.engine import INDEXES, META, PAGES, RECORDS, Engine
 from nodes.store.store import StoreFileSystem, find_current_directory
 from quiesce.text import clock_ms
 from quiesce.v1.peer_pb2 import RebuildProgress
@@ -226,6 +226,56 @@ def drain_node(site: Production) -> Case:
         site.run("nodes", "transfer-leader", "1")
     site.run("nodes", "drain", "2", "--for", "1h")
     run_command(site, (yield))
+
+
+def restart_node(site: Production, host: Host, *options: str) -> None:
+    """Restart a node with these options in place of earlier ones."""
+    daemon = host.daemons["node"]
+    daemon.stop()
+    daemon.arguments = [*(part for part in daemon.arguments if not part.startswith("--scrub-period")), *options]
+    site.start(daemon)
+
+
+@provokes(ConditionKind.SCRUB_OVERDUE, "2")
+def suspend_scrub(site: Production) -> Case:
+    host = get_host(site, 2)
+    host.daemons["node"].stop()
+    add_startup_code(host, "node", _SUSPENDED_SCRUB.format(flag=str(flag := host.root / "suspended-scrub")))
+    flag.touch()
+    restart_node(site, host, "--scrub-period=5s")
+    condition = yield
+    assert "raise `scrub_period`" in condition.remedy
+    flag.unlink()
+    restart_node(site, host)
+
+
+# Python runs this at its start. While a file exists, the worker of a scrub hangs, as on a disk that does not answer.
+_SUSPENDED_SCRUB = """
+import os, sys, time
+
+while "nodes.scrub" in sys.orig_argv and os.path.exists({flag!r}):
+    time.sleep(0.2)
+"""
+
+
+@provokes(ConditionKind.NODE_DAMAGED, "2")
+def remove_page_stamp(site: Production) -> Case:
+    host, stamps = get_host(site, 2), dict[bytes, bytes | None]()
+
+    def remove_stamp(engine: Engine) -> None:
+        stamps.update([next(engine.scan(PAGES, b"", keys.get_prefix_end(b"")))])
+        write_to_store(engine, PAGES, dict.fromkeys(stamps))
+
+    edit_stores(site, [host], remove_stamp)
+    restart_node(site, host, "--scrub-period=8s")
+    condition = yield
+    assert condition.remedy.startswith("Replace it")
+    # The case of a diverged node follows that remedy. This one takes the other way of the guide: the cause has ended.
+    edit_stores(site, [host], lambda engine: write_to_store(engine, PAGES, stamps))
+    with site.connect_application() as client:
+        until(lambda: not client.admin.status(f"{host.address}:7101").scrub.damage, 120, "a pass without damage")
+    restart_node(site, host)
+    until(lambda: not site.try_run("backup").code, 120, "a backup returns the node to service", every_s=2)
 
 
 @provokes(ConditionKind.NODE_DIVERGED, "3", runs_last=True)

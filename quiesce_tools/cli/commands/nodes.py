@@ -14,7 +14,7 @@ from coordinator.health.state import explain_blocked_level, get_cluster_levels
 from quiesce.addresses import parse_node_address
 from quiesce.client import Client
 from quiesce.errors import InvalidConfiguration, InvalidRequest, MembershipChangeRefused, QuiesceError, UnknownNode
-from quiesce.text import escape_to_single_line, format_amount, format_exact_duration, format_size
+from quiesce.text import escape_to_single_line, format_amount, format_exact_duration, format_rfc3339, format_size
 from quiesce.v1.node_pb2 import Member, MemberList, NodeRole, NodeStatus, ReplicaLease
 from quiesce_tools.cli.completion import complete_nodes
 from quiesce_tools.cli.formatting import get_os_user_name
@@ -53,16 +53,17 @@ def list_nodes(output: Output, cluster: str) -> None:
 
     $ quiesce nodes list --output wide
 
-    LAG is the number of log entries that a node has not applied yet.
+    LAG is the number of log entries that a node has not applied yet. SCRUBBED is when the node last checked its whole
+    store and found no damage.
     """
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         statuses, member_list = client.admin.statuses(), client.admin.members()
     reachable_statuses = [status for _, status in statuses if isinstance(status, NodeStatus)]
     commit_index = max((status.commit_index for status in reachable_statuses), default=0)
     entries = [_node_to_json(member, status, commit_index) for member, status in statuses]
-    columns = ("id", "address", "role", "serving", ">lag", "version", ">log", ">free disk")
+    columns = ("id", "address", "role", "serving", ">lag", "version", ">log", ">free disk", "scrubbed")
     rows = [_build_node_row(entry) for entry in entries]
-    wide = ["log", "free disk"]
+    wide = ["log", "free disk", "scrubbed"]
     leases = {status.lease.epoch: status.lease for status in reachable_statuses if status.HasField("lease")}
     level, supported = get_cluster_levels(statuses)
     json_form = {
@@ -84,6 +85,8 @@ def list_nodes(output: Output, cluster: str) -> None:
         for member, status in statuses:
             if isinstance(status, QuiesceError):
                 output.print_message(f"Node {member.node_id} at {member.address} does not answer: {status}")
+            elif status.scrub.damage:
+                output.print_message(f"Node {member.node_id} is damaged. Replace it: docs/guide/verification.md")
             elif member.node_id in status.diverged_nodes:
                 output.print_message(f"Node {member.node_id} has diverged. Replace it: docs/guide/verification.md")
             elif status.disk.full:
@@ -122,9 +125,9 @@ def show_or_hold_level(output: Output, hold: bool | None, cluster: str) -> None:
 def _build_node_row(node_json: Mapping[str, Any]) -> list[object]:
     head = [str(node_json[name]) for name in ("id", "address", "role", "serving")]
     if "error" in node_json:
-        return [*head, "-", "-", "-", "-"]
+        return [*head, "-", "-", "-", "-", "-"]
     sizes = [format_size(node_json[name]) for name in ("log_bytes", "disk_free_bytes")]
-    return [*head, node_json["lag"], node_json["version"], *sizes]
+    return [*head, node_json["lag"], node_json["version"], *sizes, node_json["scrubbed_at"] or "-"]
 
 
 def _node_to_json(member: Member, status: NodeStatus | QuiesceError, commit_index: int) -> dict[str, Any]:
@@ -139,6 +142,8 @@ def _node_to_json(member: Member, status: NodeStatus | QuiesceError, commit_inde
         "lag": max(commit_index - status.applied_index, 0),
         "disk_free_bytes": status.disk.free_bytes,
         "disk_full": status.disk.full,
+        "scrubbed_at": format_rfc3339(status.scrub.completed_ms),
+        "damage": status.scrub.damage or None,
         "version": status.version or "-",
     }
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 from hypothesis import given
@@ -14,7 +15,7 @@ from msgspec.structs import replace
 
 from coordinator.backup import effects as e
 from coordinator.backup import effects as h
-from coordinator.backup.cluster import STAGGER_S, ReplicaVerification
+from coordinator.backup.cluster import ReplicaVerification
 from coordinator.backup.effects import ProposeCheckpoint, TakeSnapshot
 from coordinator.backup.jobs import JOBS
 from coordinator.backup.machine import begin_job, step_job
@@ -40,9 +41,9 @@ from coordinator.backup.runner import BackupRunner
 from coordinator.repositories.access import Repositories
 from coordinator.state.documents import StoredDocument
 from coordinator.state.runs import RunHistory
-from quiesce.errors import DamagedStore, NoCheckpoint, ReplicaDiverged, Unavailable
+from quiesce.errors import ChecksumMismatch, DamagedStore, NoCheckpoint, ReplicaDiverged, Unavailable
 from quiesce.records import RID
-from quiesce.v1.verify_pb2 import ComputeContentIdRequest
+from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot import decode_manifest
 from tests.unit.coordinator.fakes import NOTHING, POLICY, FakeCluster, make_histories, new_repository, new_threads
@@ -63,26 +64,30 @@ def make_replica_results(**said: str) -> list[ReplicaContentId]:
     return made
 
 
+def compare(node_id: int, content_id: str, others: Sequence[ReplicaContentId], **fields: Any) -> ReplicaComparison:
+    return compare_replicas(ReplicaContentId(node_id, content_id, mismatched=not content_id, **fields), others)
+
+
 def outcome(judgement: ReplicaComparison) -> tuple[bool, tuple[int, ...], tuple[int, ...]]:
     return judgement.refusal is None, judgement.diverged, judgement.agreeing
 
 
 def test_majority_of_responding_replicas_wins() -> None:
-    assert outcome(compare_replicas(2, A, make_replica_results(n1=A, n3=A))) == (True, (), (1, 2, 3))
-    assert outcome(compare_replicas(2, A, make_replica_results(n1=A, n3=B))) == (True, (3,), (1, 2))
-    assert outcome(compare_replicas(2, B, make_replica_results(n1=A, n3=A))) == (False, (2,), ())
-    assert outcome(compare_replicas(2, B, make_replica_results(n1=A, n3=A, n4=A, n5=C))) == (False, (2, 5), ())
-    assert outcome(compare_replicas(2, A, make_replica_results(n1=A, n3=A, n4=B, n5=B))) == (True, (4, 5), (1, 2, 3))
+    assert outcome(compare(2, A, make_replica_results(n1=A, n3=A))) == (True, (), (1, 2, 3))
+    assert outcome(compare(2, A, make_replica_results(n1=A, n3=B))) == (True, (3,), (1, 2))
+    assert outcome(compare(2, B, make_replica_results(n1=A, n3=A))) == (False, (2,), ())
+    assert outcome(compare(2, B, make_replica_results(n1=A, n3=A, n4=A, n5=C))) == (False, (2, 5), ())
+    assert outcome(compare(2, A, make_replica_results(n1=A, n3=A, n4=B, n5=B))) == (True, (4, 5), (1, 2, 3))
 
 
 def test_snapshot_is_refused_without_majority() -> None:
     for judgement in (
-        compare_replicas(2, A, make_replica_results(n1=B)),
-        compare_replicas(2, A, make_replica_results(n1=B, n3="-")),
-        compare_replicas(2, A, make_replica_results(n1=B, n3=C)),
-        compare_replicas(2, A, make_replica_results(n1=A, n3=B, n4=B)),
+        compare(2, A, make_replica_results(n1=B)),
+        compare(2, A, make_replica_results(n1=B, n3="-")),
+        compare(2, A, make_replica_results(n1=B, n3=C)),
+        compare(2, A, make_replica_results(n1=A, n3=B, n4=B)),
         # More than any other, and not a majority.
-        compare_replicas(2, A, make_replica_results(n1=A, n3=B, n4=C)),
+        compare(2, A, make_replica_results(n1=A, n3=B, n4=C)),
     ):
         assert outcome(judgement) == (False, (), ())
         assert judgement.refusal is not None
@@ -90,19 +95,17 @@ def test_snapshot_is_refused_without_majority() -> None:
 
 
 def test_unresponsive_replica_is_noted_and_does_not_block() -> None:
-    judgement = compare_replicas(2, A, make_replica_results(n1="-", n3="-"))
+    judgement = compare(2, A, make_replica_results(n1="-", n3="-"))
     assert outcome(judgement) == (True, (), (2,))
     assert judgement.notes == ("node 1 was not verified: why", "node 3 was not verified: why")
-    assert outcome(compare_replicas(2, A, [])) == (True, (), (2,))
-    assert outcome(compare_replicas(2, A, make_replica_results(n1="!", n3=A))) == (True, (1,), (2, 3))
-    assert outcome(compare_replicas(2, A, make_replica_results(n1="!", n3=B))) == (False, (1,), ())
+    assert outcome(compare(2, A, [])) == (True, (), (2,))
+    assert outcome(compare(2, A, make_replica_results(n1="!", n3=A))) == (True, (1,), (2, 3))
+    assert outcome(compare(2, A, make_replica_results(n1="!", n3=B))) == (False, (1,), ())
 
 
 @given(st.text("abc", min_size=1, max_size=1), st.lists(st.sampled_from(["a", "b", "c", "-", "!"]), max_size=6))
 def test_replica_comparison_follows_majority_rule(own: str, said: list[str]) -> None:
-    judgement = compare_replicas(
-        1, own, make_replica_results(**{f"n{node}": what for node, what in enumerate(said, 2)})
-    )
+    judgement = compare(1, own, make_replica_results(**{f"n{node}": what for node, what in enumerate(said, 2)}))
     answers = {1: own} | {node: what for node, what in enumerate(said, 2) if what in "abc"}
     [right] = [what for what, n in Counter(answers.values()).items() if 2 * n > len(answers)] or [None]
     assert (judgement.refusal is None) == (own == right)
@@ -113,10 +116,10 @@ def test_replica_comparison_follows_majority_rule(own: str, said: list[str]) -> 
 
 def test_a_slow_replica_still_votes_with_its_checksum() -> None:
     slow = [ReplicaContentId(node, reason="slow", checksum=B) for node in (1, 3)]
-    assert outcome(compare_replicas(2, A, slow, checksum=C)) == (False, (2,), ())
-    assert outcome(compare_replicas(2, A, slow, checksum=B)) == (True, (), (2,))
-    assert outcome(compare_replicas(2, A, slow[:1], checksum=C)) == (False, (), ())
-    assert outcome(compare_replicas(2, A, [slow[0], ReplicaContentId(3, C, checksum=C)], checksum=B)) == (
+    assert outcome(compare(2, A, slow, checksum=C)) == (False, (2,), ())
+    assert outcome(compare(2, A, slow, checksum=B)) == (True, (), (2,))
+    assert outcome(compare(2, A, slow[:1], checksum=C)) == (False, (), ())
+    assert outcome(compare(2, A, [slow[0], ReplicaContentId(3, C, checksum=C)], checksum=B)) == (
         True,
         (3,),
         (2,),
@@ -125,27 +128,27 @@ def test_a_slow_replica_still_votes_with_its_checksum() -> None:
 
 def test_old_nodes_with_one_base_do_not_outvote_a_node_that_read_all() -> None:
     old = [ReplicaContentId(node, B, trusted_base=True) for node in (1, 3)]
-    assert outcome(compare_replicas(2, A, old)) == (False, (), ())
-    assert outcome(compare_replicas(2, B, [old[0], ReplicaContentId(3, A)], trusted_base=True)) == (False, (), ())
-    assert outcome(compare_replicas(2, A, [old[0], ReplicaContentId(3, B)])) == (False, (2,), ())
-    assert outcome(compare_replicas(2, B, old, trusted_base=True)) == (True, (), (1, 2, 3))
+    assert outcome(compare(2, A, old)) == (False, (), ())
+    assert outcome(compare(2, B, [old[0], ReplicaContentId(3, A)], trusted_base=True)) == (False, (), ())
+    assert outcome(compare(2, A, [old[0], ReplicaContentId(3, B)])) == (False, (2,), ())
+    assert outcome(compare(2, B, old, trusted_base=True)) == (True, (), (1, 2, 3))
 
 
 def test_equal_checksums_do_not_hide_another_schema() -> None:
     answers = [ReplicaContentId(node, B, checksum=C) for node in (1, 3)]
-    assert outcome(compare_replicas(2, A, answers, checksum=C)) == (False, (2,), ())
+    assert outcome(compare(2, A, answers, checksum=C)) == (False, (2,), ())
 
 
 def test_a_mismatch_names_a_node_only_if_another_one_is_right() -> None:
     mismatched = [ReplicaContentId(node, checksum=C, mismatched=True) for node in (1, 3)]
-    assert outcome(compare_replicas(2, "", mismatched)) == (False, (), ())
-    assert outcome(compare_replicas(2, "", make_replica_results(n1=A, n3=A))) == (False, (2,), ())
-    assert outcome(compare_replicas(2, A, [mismatched[0], ReplicaContentId(3, A)], checksum=C)) == (True, (1,), (2, 3))
+    assert outcome(compare(2, "", mismatched)) == (False, (), ())
+    assert outcome(compare(2, "", make_replica_results(n1=A, n3=A))) == (False, (2,), ())
+    assert outcome(compare(2, A, [mismatched[0], ReplicaContentId(3, A)], checksum=C)) == (True, (1,), (2, 3))
 
 
 def test_a_diverged_node_has_no_vote_and_stays_named_until_it_agrees() -> None:
     for content_id, expected in ((B, (True, (1,), (2,))), ("", (True, (1,), (2,))), (A, (True, (), (1, 2)))):
-        assert outcome(compare_replicas(2, A, [ReplicaContentId(1, content_id, was_diverged=True)])) == expected
+        assert outcome(compare(2, A, [ReplicaContentId(1, content_id, was_diverged=True)])) == expected
 
 
 def make_upload_response(job: BackupJob, content: str, *said: ReplicaContentId) -> h.SnapshotUploaded:
@@ -259,13 +262,44 @@ def cluster() -> FakeCluster:
     return FakeCluster()
 
 
+class Held(NamedTuple):
+    """What a node has. Without a content id, its records do not match its checksum."""
+
+    content_id: str
+    checksum: str
+    definitions_digest: str
+
+
+SOUND, READING_S = Held(A, C, C), 100
+
+
+class NodesWithChecksums(FakeCluster):
+    def __init__(self, states: dict[int, Held]) -> None:
+        super().__init__()
+        self.states, self.diverged, self.readers = states, set[int](), list[int]()
+
+    async def compute_content_id(
+        self, node_id: int, request: ComputeContentIdRequest, *, idle_s: float = 60.0
+    ) -> AsyncIterator[ContentIdProgress]:
+        held = self.states[node_id]
+        yield ContentIdProgress(**held._replace(content_id="")._asdict(), diverged=node_id in self.diverged)
+        self.readers.append(node_id)
+        await asyncio.sleep(READING_S)
+        if not held.content_id:
+            raise ChecksumMismatch(node_id=node_id, detail="differs", path="p")
+        yield ContentIdProgress(**held._asdict(), diverged=node_id in self.diverged)
+
+    async def verify(self, held: Held, timeout_s: float = 5.0) -> tuple[bool, tuple[int, ...], tuple[int, ...]]:
+        snapshot = ReplicaContentId(2, mismatched=not held.content_id, **held._asdict())
+        verification = ReplicaVerification(self, (1, 3), ComputeContentIdRequest(epoch=1), stall_s=1.0)
+        return outcome(compare_replicas(snapshot, await verification.collect_results(snapshot, timeout_s)))
+
+
 async def collect_content_ids(
     cluster: FakeCluster, within_s: float = 5.0, stall_s: float = 1.0
 ) -> dict[int, ReplicaContentId]:
-    async with ReplicaVerification(
-        cluster, (1, 3), ComputeContentIdRequest(epoch=1), stall_s=stall_s
-    ) as verifying_nodes:
-        found = await verifying_nodes.collect_results(within_s, lambda: None)
+    verification = ReplicaVerification(cluster, (1, 3), ComputeContentIdRequest(epoch=1), stall_s=stall_s)
+    found = await verification.collect_results(ReplicaContentId(2, NOTHING), within_s)
     return {one.node_id: one for one in found}
 
 
@@ -301,24 +335,34 @@ async def test_verification_does_not_wait_for_stuck_node(cluster: FakeCluster) -
 
 
 @in_virtual_time
-async def test_verification_is_staggered_during_long_snapshot(cluster: FakeCluster) -> None:
-    def count() -> int:
-        return cluster.calls.count("compute_content_id")
+async def test_equal_digests_confirm_a_snapshot_and_no_node_reads() -> None:
+    nodes = NodesWithChecksums({1: SOUND, 3: SOUND})
+    assert await nodes.verify(SOUND) == (True, (), (1, 2, 3))
+    assert not nodes.readers
+    nodes.diverged = {3}
+    assert await nodes.verify(SOUND, timeout_s=10 * READING_S) == (True, (), (1, 2, 3))
+    assert nodes.readers == [3], "a diverged node must prove its records"
 
-    async with ReplicaVerification(cluster, (1, 3), ComputeContentIdRequest(epoch=1), stall_s=1.0) as verification:
-        await asyncio.sleep(0.05)
-        assert count() == 0, "the worker of the snapshot starts alone"
-        verification.start_requests(10**6)
-        await asyncio.sleep(0.05)
-        assert count() == 0
-        await asyncio.sleep(STAGGER_S)
-        assert count() == 1
-        await verification.collect_results(5.0, lambda: None)
-        assert count() == 2, "the snapshot is taken: no reason to wait"
-    async with ReplicaVerification(cluster, (1, 3), ComputeContentIdRequest(epoch=1), stall_s=1.0) as verification:
-        verification.start_requests(100)
-        await asyncio.sleep(0.05)
-        assert count() == 4
+
+@in_virtual_time
+async def test_any_difference_makes_all_nodes_read_however_long_it_takes() -> None:
+    other_schema, other_records = Held(B, C, B), Held(B, B, C)
+    for wrong in (other_schema, other_records):
+        nodes = NodesWithChecksums({1: SOUND, 3: wrong})
+        assert (await nodes.verify(SOUND), nodes.readers) == ((True, (3,), (1, 2)), [1, 3])
+        assert await NodesWithChecksums({1: SOUND, 3: SOUND}).verify(wrong) == (False, (2,), ())
+    # A state transfer has copied a damaged record, and a write has made both checksums wrong.
+    copied = Held("", B, C)
+    assert await NodesWithChecksums({1: copied, 3: copied}).verify(SOUND) == (True, (1, 3), (2,))
+    # Only a node that has read its records shows that the mismatch is no bug of all nodes.
+    mismatched = Held("", C, C)
+    assert await NodesWithChecksums({1: SOUND, 3: SOUND}).verify(Held("", "", "")) == (False, (2,), ())
+    assert await NodesWithChecksums({1: mismatched, 3: mismatched}).verify(Held("", "", "")) == (False, (), ())
+
+
+def test_another_schema_counts_even_if_its_nodes_fail_to_read() -> None:
+    others = [ReplicaContentId(node, reason="restarted", checksum=C, definitions_digest=B) for node in (1, 3)]
+    assert outcome(compare(2, A, others, checksum=C, definitions_digest=C)) == (False, (2,), ())
 
 
 @in_virtual_time

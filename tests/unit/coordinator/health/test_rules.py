@@ -56,6 +56,15 @@ def test_snapshot_is_too_old_within_one_interval_or_six_hours(interval_ms: int) 
     assert [*find_problems(policies=[policy], now_ms=due_ms + limit_ms - 4_000)] == [ConditionKind.SNAPSHOT_TOO_OLD]
 
 
+def test_scrub_is_overdue_by_the_clock_of_its_node() -> None:
+    scrub = {"period_ms": DAY_MS, "deadline_ms": 5}
+    assert not find_problems({"scrub": scrub, "clock_ms": 5})
+    assert not find_problems({"clock_ms": 6}), "version 0.2.0 has no scrub"
+    assert [*find_problems({"scrub": scrub, "clock_ms": 6})] == [ConditionKind.SCRUB_OVERDUE]
+    damaged = {"scrub": scrub | {"damage": "x"}, "clock_ms": 6, "diverged_nodes": [1]}
+    assert [*find_problems(damaged)] == [ConditionKind.NODE_DAMAGED]
+
+
 def test_only_a_snapshot_ends_too_old() -> None:
     old = make_policy(NOW_MS - 3 * DAY_MS)
     paused = old.with_runs(RunKind.BACKUP, table=old.backups.table.pause())

@@ -190,23 +190,24 @@ def ids_to_be_given(engine: Engine, batch: Batch) -> None:
     put(META, keys.NEXT_DATABASE, (1).to_bytes(4, "big"))(engine, batch)
 
 
-@pytest.mark.parametrize(
-    ("alter", "said"),
-    [
-        (lost_record, ["it should have 60 records, and has 59", "#6:0, which is not there"]),
-        (lost_entry, ["its entry is missing"]),
-        (other_entry, ["its entry is missing", "it names #6:41, which does not have that key"]),
-        (surplus_entry, ["which does not have that key"]),
-        (record_without_header, ["#6:0 of `people`: it has no header"]),
-        (another_body, ["which does not have that key", "its entry is missing"]),
-        (record_of_a_strange_cluster, ["cluster 99 of database 1: it has records, and is not in the schema"]),
-        (wrong_count, ["it should have 61 records, and has 60", "there is a 59"]),
-        (page_of_the_future, [f"changed by entry {1 << 40}"]),
-        (lost_session, ["it has outcomes, and is not there"]),
-        (outcome_that_is_none, ["meta key 6f"]),
-        (ids_to_be_given, ["its id 1 is still to be given"]),
-    ],
-)
+# The scrub must find each of these, too.
+INCONSISTENCIES = [
+    (lost_record, ["it should have 60 records, and has 59", "#6:0, which is not there"]),
+    (lost_entry, ["its entry is missing"]),
+    (other_entry, ["its entry is missing", "it names #6:41, which does not have that key"]),
+    (surplus_entry, ["which does not have that key"]),
+    (record_without_header, ["#6:0 of `people`: it has no header"]),
+    (another_body, ["which does not have that key", "its entry is missing"]),
+    (record_of_a_strange_cluster, ["cluster 99 of database 1: it has records, and is not in the schema"]),
+    (wrong_count, ["it should have 61 records, and has 60", "there is a 59"]),
+    (page_of_the_future, [f"changed by entry {1 << 40}"]),
+    (lost_session, ["it has outcomes, and is not there"]),
+    (outcome_that_is_none, ["meta key 6f"]),
+    (ids_to_be_given, ["its id 1 is still to be given"]),
+]
+
+
+@pytest.mark.parametrize(("alter", "said"), INCONSISTENCIES)
 def test_inconsistent_content_is_found(node: Path, alter: Callable[[Engine, Batch], None], said: list[str]) -> None:
     change(node, alter)
     texts = list_findings(node)

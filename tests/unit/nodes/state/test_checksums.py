@@ -147,6 +147,13 @@ def test_only_a_later_checkpoint_clears_a_diverged_node(replica: Replica) -> Non
     assert list_diverged_members(replica.state.store.state) == []
 
 
+def test_only_one_node_takes_itself_out_of_service(replica: Replica) -> None:
+    replica.apply_ok(entries.adopt(1, 2, 3))
+    for node in (3, 2):
+        replica.apply_ok(command(record_verification=RecordVerificationRequest(diverged_nodes=[node], only_first=True)))
+    assert list_diverged_members(replica.state.store.state) == [3]
+
+
 def test_one_voter_always_keeps_serving(replica: Replica) -> None:
     replica.apply_ok(entries.adopt(1, 2, 3), verification(1, diverged=(1, 2)))
     assert replica.apply_refused(verification(2, diverged=(3,)))[0] == "CLUSTER_DEGRADED"

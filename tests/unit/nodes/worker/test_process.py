@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
 import signal
@@ -16,8 +17,9 @@ from typing import Any
 
 import pytest
 
-from nodes.service.snapshots import WorkerRateControl
+from nodes.service.snapshots import CheckpointDigests, WorkerRateControl
 from nodes.state.leases import LeaseId
+from nodes.store import Store
 from nodes.worker.messages import RateLimitReader, encode_rate_limit, parse_content_id_line, parse_snapshot_line
 from nodes.worker.priority import ProcessorShare
 from nodes.worker.process import SNAPSHOT, WorkerProcess
@@ -36,6 +38,7 @@ from quiesce.v1.verify_pb2 import ContentIdProgress
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import RecoveryPoint, open_repository, verify_snapshot
 from quiesce_core.snapshot import decode_manifest
+from quiesce_core.snapshot.checksums import digest_definitions
 from tests.unit.nodes.worker.snapshots import make_checkpoint
 from tests.unit.quiesce_core.snapshot.reference import decode_segment, encode_page
 
@@ -225,17 +228,12 @@ def test_verification_computes_content_id_and_writes_nothing(checkpoint: Path, r
     assert isinstance(taken, SnapshotProgress)
     draft = decode_manifest(taken.manifest_draft)
     assert last.content_id == draft.content_id
-    open_repository(repository).publish_manifest(draft)
-    process = start(checkpoint, repository, "--snapshot-id=", "--content-id-only")
-    again = [parse_content_id_line(line) for line in process.stdout or ()][-1]
-    assert isinstance(again, ContentIdProgress)
-    assert (again.content_id, again.pages_reused) == (draft.content_id, 0)
-    process.wait(_DEADLINE_S)
-    process = start(checkpoint, repository, "--snapshot-id=", "--content-id-only", "--sample=0")
-    cheap = [parse_content_id_line(line) for line in process.stdout or ()][-1]
-    assert isinstance(cheap, ContentIdProgress)
-    assert (cheap.content_id, cheap.pages_reused) == (draft.content_id, 3)
-    process.wait(_DEADLINE_S)
+    assert (last.checksum, last.definitions_digest) == (draft.records_checksum, taken.definitions_digest)
+    # The daemon gets the same digests from its open store.
+    with contextlib.closing(Store(checkpoint.with_name("store"))) as store:
+        report = CheckpointDigests(store.state, store.open_view()).build_report(["world"])
+    assert report == ContentIdProgress(checksum=last.checksum, definitions_digest=last.definitions_digest)
+    assert last.definitions_digest not in ("", digest_definitions([]))
 
 
 def test_verification_worker_keeps_error_types(checkpoint: Path, repository: Path) -> None:

@@ -12,13 +12,13 @@ from hypothesis import strategies as st
 
 from nodes.worker import snapshot as snapshot_module
 from nodes.worker.messages import SnapshotCounts
-from nodes.worker.reuse import SPARSE_FRACTION, find_base_snapshot, find_reusable_content
+from nodes.worker.reuse import SPARSE_FRACTION, find_reusable_content
 from nodes.worker.snapshot import SegmentPipeline, SnapshotBuilder, SnapshotRequest
-from nodes.worker.walk import CheckpointWalk, PageSample, TallyMismatch, compute_content_id
+from nodes.worker.walk import CheckpointWalk, compute_content_id
 from quiesce.errors import DamagedStore, RepositoryFull, UnknownDatabase
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
 from quiesce_core.base.throttle import Throttle
-from quiesce_core.repository import Repository, open_repository, verify_snapshot
+from quiesce_core.repository import open_repository, verify_snapshot
 from quiesce_core.repository.garbage import StoredPack
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.snapshot import ManifestPosition, PackBuilder, containers
@@ -433,14 +433,9 @@ changes = st.lists(
 )
 
 
-def verified_content(
-    store: MemoryStore, repository: Repository, names: tuple[str, ...] = (), index: int = 0, budget: int = 0
-) -> str:
+def verified_content(store: MemoryStore, names: tuple[str, ...] = (), index: int = 0) -> str:
     at = ManifestPosition(store.term, index or store.index, 5, 5)
-    wanted = names or tuple(database.name for database in store.list_databases())
-    base = find_base_snapshot(repository, "c1", at, wanted, lambda _: None)
-    sample = PageSample(base, at, budget)
-    return compute_content_id(CheckpointWalk(store, base, Throttle(0), lambda _: None, sample), at, names)
+    return compute_content_id(CheckpointWalk(store, None, Throttle(0), lambda _: None), at, names)
 
 
 @settings(max_examples=40, deadline=None)
@@ -450,71 +445,16 @@ def test_verified_content_id_equals_snapshot_content_id(
 ) -> None:
     with tempfile.TemporaryDirectory() as directory:
         repository = open_repository(Path(directory) / "r", create=True)
-        nowhere = open_repository(Path(directory) / "empty", create=True)
         store = build_sample_store(pages=2, per_page=3)
         for number, round_ in enumerate(rounds):
             for database, cluster, position, body in round_:
                 store.put(database, cluster, position, body)
-            held = verified_content(store, repository, names)
-            assert held == verified_content(store, nowhere, names)
             manifest, _ = take_snapshot(store, repository, f"s{number}", databases=names)
-            assert held == manifest.content_id == verified_content(store, repository, names)
+            assert manifest.content_id == verified_content(store, names)
 
 
-def test_verification_detects_difference_in_changed_page(tmp_path: Path) -> None:
-    repository = open_repository(tmp_path / "r", create=True)
-    one, other = build_sample_store(), build_sample_store()
-    take_snapshot(one, repository, "s1")
-    key = (1, 3, 7)
-    other.hashed_records = dict(other.records)
-    version, kind, body = other.records[key]
-    other.records[key] = version, kind, body.replace(b"0", b"1", 1)
-    # Nothing was written to its page since the base: it is read by the sample only.
-    assert verified_content(one, repository) == verified_content(other, repository)
-    with pytest.raises(TallyMismatch):
-        verified_content(other, repository, budget=1 << 20)
-    other.stamps[1, 3, 0] += 1
-    with pytest.raises(TallyMismatch):
-        verified_content(other, repository)
-
-
-def test_verification_refuses_wrong_log_position_and_unknown_database(tmp_path: Path) -> None:
-    repository = open_repository(tmp_path / "r", create=True)
+def test_verification_refuses_wrong_log_position_and_unknown_database() -> None:
     with pytest.raises(DamagedStore, match="not at the log position"):
-        verified_content(build_sample_store(), repository, index=3)
+        verified_content(build_sample_store(), index=3)
     with pytest.raises(UnknownDatabase):
-        verified_content(build_sample_store(), repository, ("moon",))
-
-
-def test_sample_respects_budget_and_eventually_covers_every_page(tmp_path: Path) -> None:
-    repository = open_repository(tmp_path / "r", create=True)
-    store = build_sample_store(pages=25)
-    manifest, _ = take_snapshot(store, repository, "s1")
-    pages = [
-        (d.name, cluster, page) for d in store.list_databases() for cluster, page, _ in store.iter_page_stamps(d.id)
-    ]
-    at = ManifestPosition(store.term, store.index, 5, 5)
-    base = find_base_snapshot(repository, "c1", at, ["world", "atlas"], lambda _: None)
-    taken: list[set[tuple[str, int, int]]] = []
-    for index in range(200):
-        sample = PageSample(base, ManifestPosition(at.term, at.index + index, 5, 5), manifest.totals.bytes_raw // 10)
-        taken.append({page for page in pages if sample.is_page_selected(*page)})
-    assert 0.08 < sum(map(len, taken)) / len(taken) / len(pages) < 0.12
-    assert set.union(*taken) == set(pages)
-    assert all(PageSample(base, at, manifest.totals.bytes_raw).is_page_selected(*page) for page in pages)
-    assert not any(PageSample(base, at, 0).is_page_selected(*page) for page in pages)
-
-
-def test_all_replicas_correct_wrong_base_identically(tmp_path: Path) -> None:
-    repository = open_repository(tmp_path / "r", create=True)
-    wrong, right = build_sample_store(), build_sample_store()
-    wrong.records[1, 3, 7] = (9, 1, b"{}")
-    take_snapshot(wrong, repository, "s1")
-    at = ManifestPosition(right.term, right.index, 5, 5)
-    names = tuple(database.name for database in right.list_databases())
-    known = find_reusable_content(repository, "c1", at, names, lambda _: None)
-    sample = PageSample(known.base, at, 1 << 20)
-    maker = SnapshotBuilder(right, repository, known, Throttle(0), lambda _: None, sample)
-    manifest = maker.run(SnapshotRequest("s2", "c1", 2, at), started_ms=1)
-    empty = open_repository(tmp_path / "empty", create=True)
-    assert manifest.content_id == verified_content(right, repository, budget=1 << 20) == verified_content(right, empty)
+        verified_content(build_sample_store(), ("moon",))

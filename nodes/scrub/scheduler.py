@@ -1,0 +1,228 @@
+"""Runs the steps of the scrub in the daemon, keeps its progress across restarts, and reports what it finds.
+
+A step holds a checkpoint. It gives way to a backup, and is given up if the disk needs the space.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+from contextlib import aclosing
+
+import msgspec
+import structlog
+from msgspec.structs import replace
+
+from nodes.data_directory import DataDirectory, NodeIdentity
+from nodes.levels import CHECKSUMS_LEVEL
+from nodes.scrub.progress import NORMAL_RATE, RATE_DURING_BACKUP, ScrubProgress, ScrubReport
+from nodes.service.watermark import Watermark
+from nodes.state import ReplicatedState
+from nodes.state.divergence import list_diverged_members
+from nodes.state.membership import list_voter_ids
+from nodes.worker.messages import decode_message
+from nodes.worker.process import ReportFormat, WorkerProcess
+from quiesce.client import AsyncClient
+from quiesce.errors import QuiesceError, build_disk_error
+from quiesce.text import clock_ms
+from quiesce.v1.node_pb2 import ScrubStatus
+from quiesce.v1.verify_pb2 import RecordVerificationRequest
+from quiesce_core.base.durable_files import remove_tree, write_durably
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
+from quiesce_core.snapshot import MalformedObject
+from quiesce_core.snapshot.containers import seal_json, unseal_json_as
+
+# The start of a worker costs a few tenths of a second. A restart of the node loses one step.
+STEP_S = 60.0
+_POLL_S = 0.5
+_MAX_RETRY_PAUSE_S = 60.0
+_log = structlog.get_logger("scrub")
+
+
+def _parse_report_line(line: bytes) -> ScrubReport | QuiesceError | str:
+    message = decode_message(line)
+    return message if isinstance(message, QuiesceError | str) else msgspec.convert(message, ScrubReport)
+
+
+SCRUB: ReportFormat[ScrubReport] = ReportFormat(_parse_report_line, lambda _: True, "nodes.scrub", "scrub")
+
+
+class Scrubber:
+    """The scrub of one node. `run` must run as long as the node.
+
+    Args:
+        period_ms: the time within which damage is found.
+        list_addresses: returns the addresses of the members, for clients.
+    """
+
+    def __init__(
+        self,
+        identity: NodeIdentity,
+        data: DataDirectory,
+        state: ReplicatedState,
+        watermark: Watermark,
+        *,
+        period_ms: int,
+        list_addresses: Callable[[], list[str]],
+    ) -> None:
+        self._identity = identity
+        self._data = data
+        self._state = state
+        self._watermark = watermark
+        self._period_ms = period_ms
+        self._list_addresses = list_addresses
+        self._retry_pause_s = min(period_ms / 20_000, _MAX_RETRY_PAUSE_S)
+        self._progress_path = data.scrub / "progress"
+        self._saved_progress = self._load_progress()
+        self._progress = self._saved_progress or ScrubProgress(self._get_store_id(), clock_ms())
+        self._obstacle = ""
+
+    def get_status(self) -> ScrubStatus:
+        """Return the state of the scrub."""
+        progress = self._progress
+        return ScrubStatus(
+            period_ms=self._period_ms,
+            completed_ms=progress.completed_ms,
+            deadline_ms=progress.checked_from_ms + self._period_ms,
+            started_ms=progress.started_ms,
+            damage=progress.damage,
+            obstacle=self._obstacle,
+        )
+
+    async def run(self) -> None:
+        """Scrub until cancelled. A failure only delays the scrub, which then becomes overdue."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._leave_service_while_damaged())
+            while True:
+                try:
+                    if not await self._advance_pass():
+                        await asyncio.sleep(_POLL_S)
+                except QuiesceError as error:
+                    # The message may have paths and output of the worker, which the status must not show.
+                    self._obstacle = f"a step has failed with {error.reason()}; see the log of the node"
+                    _log.warning("scrub step failed", error=error.message())
+                    await asyncio.sleep(self._retry_pause_s)
+
+    async def _advance_pass(self) -> bool:
+        """Run the next step, if it is due and may run. Return whether it has run."""
+        now_ms = clock_ms()
+        if self._progress.store_id != self._get_store_id():
+            self._progress = ScrubProgress(self._get_store_id(), now_ms)
+        self._progress = self._progress.limit_to(now_ms)
+        is_due = self._progress.is_due(now_ms, self._period_ms)
+        if is_due and not self._progress.started_ms:
+            self._progress = replace(self._progress, started_ms=now_ms)
+            _log.info("scrub started")
+        if self._data.scrub_checkpoint.parent.exists():
+            await asyncio.to_thread(remove_tree, self._data.scrub_checkpoint.parent)
+        if self._progress != self._saved_progress:
+            await asyncio.to_thread(self._save_progress, self._progress)
+        if not is_due:
+            self._obstacle = ""
+        elif self._lacks_space():
+            self._obstacle = "the disk has too little free space for a checkpoint"
+        elif self._yields_to_backup():
+            self._obstacle = "it waits for the end of a backup or a drain"
+        else:
+            await self._run_step()
+            return True
+        return False
+
+    async def _run_step(self) -> None:
+        await asyncio.to_thread(self._prepare_step)
+        arguments = [
+            f"--checkpoint={self._data.scrub_checkpoint}",
+            f"--position={self._data.scrub_checkpoint.with_name('position')}",
+            f"--seconds={STEP_S}",
+            f"--rate-limit={self._choose_rate()}",
+            f"--parent={os.getpid()}",
+        ]
+        worker = await WorkerProcess.start(self._identity.node_id, arguments, SCRUB)
+        self._obstacle = ""
+        reader = asyncio.create_task(_read_report(worker))
+        try:
+            while not (await asyncio.wait([reader], timeout=_POLL_S))[0]:
+                if self._lacks_space() or self._progress.store_id != self._get_store_id():
+                    return
+                worker.change_rate(self._choose_rate())
+        finally:
+            reader.cancel()
+            worker.kill(QuiesceError(detail="the step was given up"))
+            await worker.wait_terminated()
+        report = reader.result()
+        self._progress = self._progress.apply_report(report, clock_ms())
+        if report.damage:
+            _log.error("scrub found damage", damage=report.damage, remedy="see docs/guide/verification.md")
+        elif report.position is None:
+            _log.info("scrub found no damage")
+
+    def _prepare_step(self) -> None:
+        checkpoint = self._data.scrub_checkpoint
+        try:
+            self._state.create_checkpoint(checkpoint, durable=False)
+            # The position may be an index key. Other users of the machine can read the arguments of a process.
+            checkpoint.with_name("position").write_bytes(msgspec.json.encode(self._progress.position))
+        except OSError as error:
+            raise build_disk_error("writing", checkpoint, error) from error
+
+    def _get_store_id(self) -> str:
+        return f"{self._identity.cluster_id}/{self._state.store.engine.directory.name}"
+
+    def _lacks_space(self) -> bool:
+        """Return whether the old tables that a checkpoint keeps could soon stop the writes of clients."""
+        watermark = self._watermark
+        return watermark.free < watermark.write_threshold + watermark.reserve // 2
+
+    def _yields_to_backup(self) -> bool:
+        # During a backup, one replica reads, and the others serve all clients. So none has time to spare.
+        has_lease = self._state.store.state.lease is not None
+        return has_lease and not self._progress.is_urgent(clock_ms(), self._period_ms)
+
+    def _choose_rate(self) -> int:
+        """Return the bytes per second that the worker may read; 0: no limit."""
+        if self._progress.is_urgent(clock_ms(), self._period_ms):
+            return 0
+        return RATE_DURING_BACKUP if self._yields_to_backup() else NORMAL_RATE
+
+    def _load_progress(self) -> ScrubProgress | None:
+        try:
+            return unseal_json_as(ScrubProgress, self._progress_path.read_bytes())
+        except FileNotFoundError:
+            return None
+        except (OSError, MalformedObject, ValueError) as error:
+            # It is unknown what the last pass has found. So the next one is overdue.
+            _log.warning("the progress of the scrub is lost", path=str(self._progress_path), error=str(error))
+            return ScrubProgress(self._get_store_id(), clock_ms() - self._period_ms)
+
+    def _save_progress(self, progress: ScrubProgress) -> None:
+        try:
+            self._data.scrub.mkdir(exist_ok=True)
+        except OSError as error:
+            raise build_disk_error("creating", self._data.scrub, error) from error
+        write_durably(self._progress_path, seal_json(progress))
+        self._saved_progress = progress
+
+    async def _leave_service_while_damaged(self) -> None:
+        """Have this node recorded as diverged. It then serves no reads, and does not lead: a leader sends its store."""
+        while True:
+            await asyncio.sleep(_POLL_S)
+            if self._progress.damage and self._can_leave_service():
+                request = RecordVerificationRequest(diverged_nodes=[self._identity.node_id], only_first=True)
+                try:
+                    async with AsyncClient(self._list_addresses(), **get_daemon_credentials()) as client:
+                        await client.admin.record_verification(request)
+                except QuiesceError as error:
+                    _log.warning("this damaged node still serves", error=error.message())
+                await asyncio.sleep(self._retry_pause_s)
+
+    def _can_leave_service(self) -> bool:
+        state = self._state.store.state
+        voters = list_voter_ids(state.membership) if state.membership is not None else ()
+        is_spare_voter = self._identity.node_id in voters and len(voters) > 1
+        return is_spare_voter and state.level.level >= CHECKSUMS_LEVEL and not list_diverged_members(state)
+
+
+async def _read_report(worker: WorkerProcess[ScrubReport]) -> ScrubReport:
+    async with aclosing(worker.iter_reports()) as reports:
+        return [report async for report in reports][-1]

@@ -1,0 +1,233 @@
+"""The scrub finds what `quiesce check` finds in a store, in steps, while the store changes, and across restarts."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+import tempfile
+from collections.abc import AsyncIterator, Callable, Iterator
+from pathlib import Path
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from nodes.data_directory import DataDirectory, NodeIdentity
+from nodes.scrub import scheduler
+from nodes.scrub.progress import ScrubPosition, ScrubProgress, ScrubReport, ScrubStage
+from nodes.scrub.scheduler import Scrubber
+from nodes.scrub.worker import run_scrub_step
+from nodes.service.watermark import Watermark
+from nodes.store.engine import RECORDS, Batch, Engine
+from quiesce.text import DAY_MS
+from quiesce.v1.peer_pb2 import Command
+from tests.unit.nodes.offline import test_check as damages
+from tests.unit.nodes.offline.directories import make_killed_node
+from tests.unit.nodes.state import entries
+from tests.unit.nodes.state.entries import Replica
+from tests.unit.nodes.state.hostile_commands import COMMANDS
+from tests.unit.nodes.state.test_checksums import add_people, step
+from tests.unit.nodes.state.test_hostile_commands import prelude
+
+PERIOD_MS = 8 * DAY_MS
+
+
+def run_shortest_step(engine: Engine, position: ScrubPosition) -> ScrubReport:
+    return run_scrub_step(engine, position, lambda: True, lambda _: None)
+
+
+def run_pass(engine: Engine) -> list[ScrubReport]:
+    reports = [run_shortest_step(engine, ScrubPosition())]
+    while (position := reports[-1].position) is not None:
+        reports.append(run_shortest_step(engine, position))
+    return reports
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return make_killed_node(tmp_path_factory.mktemp("node")).path
+
+
+def test_steps_visit_each_key_of_a_sound_store_once(node: Path, tmp_path: Path) -> None:
+    with contextlib.closing(Engine(shutil.copytree(node / "store/store-1", tmp_path / "store"))) as engine:
+        reports = run_pass(engine)
+    assert reports[-1] == ScrubReport(None)
+    stages = [report.position.stage for report in reports if report.position]
+    # Sixty people with two entries each, and nine topics.
+    assert (stages.count(ScrubStage.INDEXED_RECORDS), stages.count(ScrubStage.INDEX_ENTRIES)) == (60, 129)
+
+
+@pytest.mark.parametrize("alter", [alter for alter, _ in damages.INCONSISTENCIES])
+def test_scrub_finds_what_the_check_finds(node: Path, tmp_path: Path, alter: Callable[[Engine, Batch], None]) -> None:
+    copy = shutil.copytree(node / "store/store-1", tmp_path / "store/store-1")
+    damages.change(tmp_path, alter)
+    logged: list[str] = []
+    with contextlib.closing(Engine(copy)) as engine:
+        report = run_scrub_step(engine, ScrubPosition(), lambda: False, logged.append)
+        assert report.damage
+        assert run_pass(engine)[-1] == report
+    assert "Person " not in report.damage + "".join(logged), "neither the status nor the log may have data"
+
+
+@settings(max_examples=15, deadline=None, suppress_health_check=list(HealthCheck))
+@given(st.lists(COMMANDS, min_size=10, max_size=30), st.integers(1, 12))
+def test_changes_between_steps_are_no_damage(commands: list[Command], steps_per_command: int) -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        replica, position = Replica(Path(directory)), ScrubPosition()
+        with contextlib.closing(replica.state):
+            for command in (*prelude(), step(records=2), *commands):
+                replica(command)
+                for _ in range(steps_per_command):
+                    report = run_shortest_step(replica.state.store.engine, position)
+                    assert not report.damage
+                    position = report.position or ScrubPosition()
+            assert run_pass(replica.state.store.engine)[-1] == ScrubReport(None)
+
+
+@given(st.lists(st.integers(0, PERIOD_MS // 2), min_size=2, max_size=6))
+def test_passes_of_half_a_period_leave_no_key_unread_for_a_period(durations_ms: list[int]) -> None:
+    progress, now_ms = ScrubProgress("store", DAY_MS), DAY_MS
+    for duration_ms in durations_ms:
+        began_ms = progress.started_ms or progress.checked_from_ms
+        now_ms = max(now_ms, began_ms + PERIOD_MS // 2)
+        assert progress.is_due(now_ms, PERIOD_MS)
+        assert now_ms + duration_ms <= began_ms + PERIOD_MS
+        progress = replace(progress, started_ms=now_ms).apply_report(ScrubReport(None), now_ms + duration_ms)
+        assert progress.checked_from_ms == now_ms, "the deadline counts from the first key of a pass"
+        assert not progress.is_due(now_ms + PERIOD_MS // 2 - 1, PERIOD_MS)
+
+
+def test_damage_stays_until_a_whole_pass_finds_none() -> None:
+    progress = ScrubProgress("store", 1, started_ms=2).apply_report(ScrubReport(None, "damage"), 3)
+    assert progress.is_due(DAY_MS, PERIOD_MS)
+    progress = replace(progress, started_ms=4).apply_report(ScrubReport(ScrubPosition(ScrubStage.CHANGE_LOG)), 5)
+    assert (progress.damage, progress.completed_ms) == ("damage", 0)
+    assert progress.apply_report(ScrubReport(None), 6) == ScrubProgress("store", 4, completed_ms=6)
+
+
+def test_clock_that_was_ahead_does_not_postpone_the_scrub() -> None:
+    progress = ScrubProgress("store", 1_000 * DAY_MS, completed_ms=1_000 * DAY_MS).limit_to(DAY_MS)
+    assert progress.is_due(DAY_MS + PERIOD_MS // 2, PERIOD_MS)
+
+
+class ScrubbedNode:
+    """A real store with real workers. The test sets the clock and the free space."""
+
+    def __init__(self, directory: Path) -> None:
+        self.replica, self.data = Replica(directory), DataDirectory(directory)
+        self.replica.apply_ok(step())
+        add_people(self.replica, 30)
+        self.watermark = Watermark(lambda: 1 << 40, 1 << 20)
+        self.now_ms = 100 * DAY_MS
+
+    @contextlib.asynccontextmanager
+    async def start(self) -> AsyncIterator[Scrubber]:
+        identity = NodeIdentity(1, "cluster", {})
+        scrubber = Scrubber(
+            identity, self.data, self.replica.state, self.watermark, period_ms=PERIOD_MS, list_addresses=list
+        )
+        task = asyncio.create_task(scrubber.run())
+        try:
+            await until((self.data.scrub / "progress").exists)
+            yield scrubber
+        finally:
+            task.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await task
+
+    def change_record(self) -> None:
+        engine = self.replica.state.store.engine
+        key, value = damages.first(engine, RECORDS)
+        batch = engine.create_batch()
+        engine.add_changes(batch, {RECORDS: {key: value.replace(b'"n"', b'"m"')}})
+        engine.write(batch)
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(110):
+        while not condition():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+@pytest.fixture
+def scrubbed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ScrubbedNode]:
+    scrubbed = ScrubbedNode(tmp_path)
+    monkeypatch.setattr(scheduler, "clock_ms", lambda: scrubbed.now_ms)
+    monkeypatch.setattr(scheduler, "_POLL_S", 0.02)
+    yield scrubbed
+    scrubbed.replica.state.close()
+
+
+async def test_scrub_yields_then_finds_damage_and_remembers_it(scrubbed: ScrubbedNode, tmp_path: Path) -> None:
+    scrubbed.replica.state.create_checkpoint(tmp_path / "sound")
+    scrubbed.change_record()
+    scrubbed.replica.apply_ok(entries.drain(2))
+    async with scrubbed.start() as scrubber:
+        deadline_ms = scrubber.get_status().deadline_ms
+        scrubbed.now_ms += PERIOD_MS // 2
+        await until(lambda: "backup" in scrubber.get_status().obstacle)
+    async with scrubbed.start() as scrubber:
+        assert scrubber.get_status().deadline_ms == deadline_ms, "a restart must not move the deadline"
+        # Backups that never end must not keep it from its deadline. A disk that needs its space does.
+        scrubbed.now_ms, scrubbed.watermark.free = deadline_ms - DAY_MS, 1 << 20
+        await until(lambda: "free space" in scrubber.get_status().obstacle)
+        assert not scrubbed.data.scrub_checkpoint.exists()
+        scrubbed.watermark.measure_free_space()
+        await until(lambda: "checksums" in scrubber.get_status().damage)
+        await until(lambda: "checksums" in (scrubbed.data.scrub / "progress").read_text())
+        assert not scrubbed.data.scrub_checkpoint.exists()
+    async with scrubbed.start() as scrubber:
+        assert scrubber.get_status().damage
+        scrubbed.replica.state.install_checkpoint(tmp_path / "sound")
+        await until(lambda: not scrubber.get_status().damage)
+        assert not scrubber.get_status().completed_ms, "the store of a state transfer is not trusted"
+
+
+@pytest.mark.long
+async def test_pass_ends_although_the_node_restarts_after_each_step(
+    scrubbed: ScrubbedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scheduler, "STEP_S", 0)
+    path, restarts = scrubbed.data.scrub / "progress", 0
+    async with scrubbed.start():
+        scrubbed.now_ms += DAY_MS
+    while b'"completed_ms":0' in (saved := path.read_bytes()):
+        async with scrubbed.start():
+            await until(lambda: path.read_bytes() != saved)
+        restarts += 1
+        assert restarts < 30
+    assert restarts > 3
+
+
+@pytest.mark.long
+async def test_step_is_given_up_if_the_disk_needs_the_space(
+    scrubbed: ScrubbedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    scrubbed.replica.write(entries.create("Person", text="x" * 500_000))
+    monkeypatch.setattr(scheduler, "NORMAL_RATE", 10)
+    async with scrubbed.start() as scrubber:
+        scrubbed.now_ms += DAY_MS
+        await until(scrubbed.data.scrub_checkpoint.exists)
+        scrubbed.watermark.free = 1 << 20
+        await until(lambda: "free space" in scrubber.get_status().obstacle)
+        assert not scrubbed.data.scrub_checkpoint.exists()
+        # The next step would take hours, too. Near the deadline, the running worker hurries.
+        scrubbed.watermark.measure_free_space()
+        await until(lambda: not scrubber.get_status().obstacle)
+        scrubbed.now_ms += PERIOD_MS - 2 * DAY_MS
+        await until(lambda: scrubber.get_status().completed_ms)
+
+
+@pytest.mark.long
+async def test_damaged_block_is_found_although_the_progress_is_lost(scrubbed: ScrubbedNode) -> None:
+    engine = scrubbed.replica.state.store.engine
+    engine.flush()
+    for table in engine.directory.glob("*.sst"):
+        if b"records" in table.read_bytes():
+            damages.flip(table, 24)
+    scrubbed.data.scrub.mkdir()
+    (scrubbed.data.scrub / "progress").write_bytes(b"{")
+    async with scrubbed.start() as scrubber:
+        await until(lambda: "cannot be read" in scrubber.get_status().damage)
