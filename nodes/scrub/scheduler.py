@@ -24,8 +24,8 @@ from nodes.state.membership import list_voter_ids
 from nodes.worker.messages import decode_message
 from nodes.worker.process import ReportFormat, WorkerProcess
 from quiesce.client import AsyncClient
-from quiesce.errors import QuiesceError, build_disk_error
-from quiesce.text import clock_ms
+from quiesce.errors import DeadlineExceeded, QuiesceError, build_disk_error
+from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.node_pb2 import ScrubStatus
 from quiesce.v1.verify_pb2 import RecordVerificationRequest
 from quiesce_core.base.durable_files import remove_tree, write_durably
@@ -140,7 +140,7 @@ class Scrubber:
         ]
         worker = await WorkerProcess.start(self._identity.node_id, arguments, SCRUB)
         self._obstacle = ""
-        reader = asyncio.create_task(_read_report(worker))
+        reader = asyncio.create_task(_read_report(worker, max(self._period_ms, DAY_MS) / 1000))
         try:
             while not (await asyncio.wait([reader], timeout=_POLL_S))[0]:
                 if self._lacks_space() or self._progress.store_id != self._get_store_id():
@@ -223,6 +223,9 @@ class Scrubber:
         return is_spare_voter and state.level.level >= CHECKSUMS_LEVEL and not list_diverged_members(state)
 
 
-async def _read_report(worker: WorkerProcess[ScrubReport]) -> ScrubReport:
-    async with aclosing(worker.iter_reports()) as reports:
-        return [report async for report in reports][-1]
+async def _read_report(worker: WorkerProcess[ScrubReport], timeout_s: float) -> ScrubReport:
+    try:
+        async with asyncio.timeout(timeout_s), aclosing(worker.iter_reports()) as reports:
+            return [report async for report in reports][-1]
+    except TimeoutError:
+        raise DeadlineExceeded(operation="A step of the scrub", seconds=timeout_s) from None
