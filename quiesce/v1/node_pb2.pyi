@@ -153,6 +153,7 @@ class NodeStatus(_message.Message):
     STAGING_FIELD_NUMBER: _builtins.int
     AUTHORITY_FINGERPRINTS_FIELD_NUMBER: _builtins.int
     CHANGE_LOG_FIELD_NUMBER: _builtins.int
+    SCRUB_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     cluster_id: _builtins.str
     """Empty: the node waits for a restore, or for the other initial members."""
@@ -205,7 +206,7 @@ class NodeStatus(_message.Message):
     def cluster_level(self) -> Global___ClusterLevel: ...
     @_builtins.property
     def diverged_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Members that a backup found to differ from the majority, ascending. They serve no reads: their state is DRAINED."""
+        """Members that differ from the majority or are damaged, ascending. They serve no reads: their state is DRAINED."""
 
     @_builtins.property
     def authority_fingerprints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -213,6 +214,10 @@ class NodeStatus(_message.Message):
 
     @_builtins.property
     def change_log(self) -> _change_pb2.ChangeLogStatus: ...
+    @_builtins.property
+    def scrub(self) -> Global___ScrubStatus:
+        """Missing: version 0.2.0 or earlier, or a node without data."""
+
     def __init__(
         self,
         *,
@@ -248,14 +253,57 @@ class NodeStatus(_message.Message):
         staging: _builtins.bool = ...,
         authority_fingerprints: _abc.Iterable[_builtins.str] | None = ...,
         change_log: _change_pb2.ChangeLogStatus | None = ...,
+        scrub: Global___ScrubStatus | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["change_log", b"change_log", "cluster_level", b"cluster_level", "disk", b"disk", "lease", b"lease"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["change_log", b"change_log", "cluster_level", b"cluster_level", "disk", b"disk", "lease", b"lease", "scrub", b"scrub"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allows_soft_drain", b"allows_soft_drain", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "has_checksums", b"has_checksums", "history", b"history", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "role", b"role", "serving", b"serving", "staging", b"staging", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allows_soft_drain", b"allows_soft_drain", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "has_checksums", b"has_checksums", "history", b"history", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "role", b"role", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeStatus: _TypeAlias = NodeStatus  # noqa: Y015
+
+@_typing.final
+class ScrubStatus(_message.Message):
+    """The scrub reads the whole store of a node regularly, to find damage. Times are Unix milliseconds on the node's clock."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PERIOD_MS_FIELD_NUMBER: _builtins.int
+    COMPLETED_MS_FIELD_NUMBER: _builtins.int
+    DEADLINE_MS_FIELD_NUMBER: _builtins.int
+    STARTED_MS_FIELD_NUMBER: _builtins.int
+    DAMAGE_FIELD_NUMBER: _builtins.int
+    OBSTACLE_FIELD_NUMBER: _builtins.int
+    period_ms: _builtins.int
+    """Damage is found within this time."""
+    completed_ms: _builtins.int
+    """When the last pass ended that found no damage. 0: this store has had none."""
+    deadline_ms: _builtins.int
+    """The next pass must have ended by then. Afterwards the scrub is overdue."""
+    started_ms: _builtins.int
+    """When the running pass began. 0: none runs."""
+    damage: _builtins.str
+    """Not empty: the last pass found this damage. The text contains no data."""
+    obstacle: _builtins.str
+    """Not empty: why the pass makes no progress."""
+    def __init__(
+        self,
+        *,
+        period_ms: _builtins.int = ...,
+        completed_ms: _builtins.int = ...,
+        deadline_ms: _builtins.int = ...,
+        started_ms: _builtins.int = ...,
+        damage: _builtins.str = ...,
+        obstacle: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed_ms", b"completed_ms", "damage", b"damage", "deadline_ms", b"deadline_ms", "obstacle", b"obstacle", "period_ms", b"period_ms", "started_ms", b"started_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ScrubStatus: _TypeAlias = ScrubStatus  # noqa: Y015
 
 @_typing.final
 class ClusterLevel(_message.Message):
@@ -1111,6 +1159,7 @@ class SnapshotProgress(_message.Message):
     MANIFEST_DRAFT_FIELD_NUMBER: _builtins.int
     FULL_FIELD_NUMBER: _builtins.int
     BYTES_DOWNLOADED_FIELD_NUMBER: _builtins.int
+    DEFINITIONS_DIGEST_FIELD_NUMBER: _builtins.int
     phase: Global___SnapshotProgress.Phase.ValueType
     pages_total: _builtins.int
     pages_done: _builtins.int
@@ -1125,6 +1174,8 @@ class SnapshotProgress(_message.Message):
     """The worker makes a full snapshot. Nodes before version 0.3.0 ignore the request for one, and never set this."""
     bytes_downloaded: _builtins.int
     """Bytes of packs that the worker has fetched from the repository, mostly the bases of deltas."""
+    definitions_digest: _builtins.str
+    """As in ContentIdProgress. Empty: the store has no checksums, so the other replicas must read their records."""
     def __init__(
         self,
         *,
@@ -1138,10 +1189,11 @@ class SnapshotProgress(_message.Message):
         manifest_draft: _builtins.bytes = ...,
         full: _builtins.bool = ...,
         bytes_downloaded: _builtins.int = ...,
+        definitions_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_downloaded", b"bytes_downloaded", "bytes_read", b"bytes_read", "bytes_uploaded", b"bytes_uploaded", "full", b"full", "manifest_draft", b"manifest_draft", "pages_done", b"pages_done", "pages_reused", b"pages_reused", "pages_total", b"pages_total", "phase", b"phase", "records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_downloaded", b"bytes_downloaded", "bytes_read", b"bytes_read", "bytes_uploaded", b"bytes_uploaded", "definitions_digest", b"definitions_digest", "full", b"full", "manifest_draft", b"manifest_draft", "pages_done", b"pages_done", "pages_reused", b"pages_reused", "pages_total", b"pages_total", "phase", b"phase", "records", b"records"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
