@@ -176,7 +176,7 @@ class SnapshotReader:
         begin, end = (
             keys.RECORD.pack(database_id, cluster, page_number << keys.PAGE_SHIFT) for page_number in (page, page + 1)
         )
-        rows = self._engine.open_iterator(RECORDS, end)
+        rows = self._engine.open_bulk_iterator(RECORDS, end)
         try:
             rows.seek(begin)
             while segment := next_segment(rows, end, SEGMENT_BYTES):

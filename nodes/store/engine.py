@@ -55,6 +55,7 @@ FULL_WORKSPACE_BYTES = 1 << 30
 # RocksDB's defaults: at these numbers of tables in level 0, it slows down writes and stops them.
 _LEVEL_0_SLOWDOWN_TABLES, _LEVEL_0_STOP_TABLES = 20, 36
 _LINK_ATTEMPTS = 5
+_READ_AHEAD_BYTES = 128 << 10
 # Between the number of a linked WAL and the length that belongs to the checkpoint, as in `000008.first-512.log`.
 _WAL_LENGTH_INFIX = ".first-"
 
@@ -219,6 +220,14 @@ class Engine:
         """
         read_options = ReadOptions()
         read_options.set_iterate_upper_bound(end)
+        return self._families[family].iter(read_options)
+
+    def open_bulk_iterator(self, family: str, end: bytes) -> RdictIter:
+        """Return the same as `open_iterator`, for entries that are read once. Their blocks stay out of the cache."""
+        read_options = ReadOptions()
+        read_options.set_iterate_upper_bound(end)
+        read_options.fill_cache(False)
+        read_options.set_readahead_size(_READ_AHEAD_BYTES)
         return self._families[family].iter(read_options)
 
     def open_cursor(self, family: str, end: bytes) -> Cursor:

@@ -43,7 +43,6 @@ from quiesce_core.repository.pack_reads import PackFetcher
 from quiesce_core.repository.removal import has_snapshot
 from quiesce_core.repository.replay import ChangeReplay, ReplayedDatabase
 from quiesce_core.repository.repository import Repository
-from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.snapshot.checksums import RecordTally, describe_differences, digest_tallies, tally_table
 from quiesce_core.snapshot.containers import MalformedObject, compress, compute_digest, decompress
 from quiesce_core.snapshot.manifest import Manifest
@@ -512,6 +511,9 @@ class _ChangedDatabase(SnapshotDatabase):
     def read_key_owners(self, index_id: int) -> Iterator[list[KeyOwner]]:
         """Yield the owners in the snapshot, and then the changed ones. A later list overrides the earlier ones."""
         definition = next(index for index in self.definition.indexes if index.id == index_id)
+        # The worker of a backup imports this module, and starts faster without the schema.
+        from quiesce_core.schema.database_schema import DatabaseSchema
+
         clusters = set(DatabaseSchema(self.definition).list_class_clusters(definition.class_name))
         for owners in chain(super().read_key_owners(index_id), self._changed.read_key_owners(index_id)):
             # A change of the schema can take a record cluster from the index, and does not list its keys.

@@ -118,6 +118,8 @@ _DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 # A node may write its log to the same disk, and each of its clients waits for that. So a large object is written in
 # parts with pauses. Without them, the p99 latency of clients doubled during the upload of a pack.
 _SYNC_CHUNK_BYTES = 256 << 10
+# Without clients, the parts are larger. A client that arrives waits for one of them at most.
+_IDLE_SYNC_CHUNK_BYTES = 4 << 20
 # The pause after a part, relative to the time for the part. The limit keeps slow disks from getting much slower.
 _PAUSE_FACTOR, _MAX_PAUSE_S = 3.0, 0.003
 # Errors of link(2) on file systems without hard links.
@@ -405,7 +407,8 @@ def _write_durably(path: Path, data: bytes, mode: int, has_waiting_clients: Call
         view = memoryview(data)
         while view:
             started_s = time.perf_counter()
-            view = view[os.write(descriptor, view[:_SYNC_CHUNK_BYTES]) :]
+            chunk_bytes = _SYNC_CHUNK_BYTES if has_waiting_clients() else _IDLE_SYNC_CHUNK_BYTES
+            view = view[os.write(descriptor, view[:chunk_bytes]) :]
             os.fsync(descriptor)
             if view and has_waiting_clients():
                 time.sleep(min((time.perf_counter() - started_s) * _PAUSE_FACTOR, _MAX_PAUSE_S))

@@ -70,7 +70,7 @@ def test_damage_that_a_state_transfer_spreads_reaches_no_snapshot(tmp_path: Path
 
 
 def test_scrub_names_the_damaged_replica_and_no_other(tmp_path: Path) -> None:
-    options = {**STABLE_LEADER, "scrub-period": "20s"}
+    options = {**STABLE_LEADER, "scrub-period": "60s"}
     with Cluster(tmp_path, metrics=True, node_options=options) as cluster, cluster.client() as client:
         people = make_database(client, 2_100)
         turn_on(cluster)
@@ -87,7 +87,7 @@ def test_scrub_names_the_damaged_replica_and_no_other(tmp_path: Path) -> None:
         assert list_damaged(report) == [3]
         assert value(cluster.metrics[cluster.members[3]], "scrub_damaged") == 1
         until(lambda: client.admin.status(3).diverged_nodes == [3], 60, "it leaves the service without a backup")
-        assert "Node 3 is damaged" in quiesce("nodes", "--cluster", cluster.addresses).output
+        assert "Node 3 is damaged" in quiesce("nodes", "--cluster", cluster.addresses).error
 
         # The cause may be a bug that all nodes have. So a second damaged node is named, but stays in service.
         flip_silently(cluster, 2, database_id, people[7])

@@ -215,6 +215,9 @@ def test_a_large_object_is_written_with_pauses_while_clients_wait(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, clients_wait: bool
 ) -> None:
     pauses: list[float] = []
+    syncs: list[int] = []
     monkeypatch.setattr(storage.time, "sleep", pauses.append)
-    DirectoryStore(tmp_path, lambda: clients_wait).put_if_absent("large", bytes(1 << 20))
+    monkeypatch.setattr(storage.os, "fsync", syncs.append)
+    DirectoryStore(tmp_path, lambda: clients_wait).put_if_absent("large", bytes(2 << 20))
     assert bool(pauses) is clients_wait
+    assert (len(syncs) > 4) is clients_wait, "without clients, the parts are larger"
