@@ -428,10 +428,9 @@ class IndexCheck:
         if len(record_key) != keys.RECORD.size or record[4:5] != bytes((RecordKind.RECORD_KIND_DOCUMENT,)):
             return
         _, cluster, position = keys.RECORD.unpack(record_key)
+        body = record[keys.RECORD_HEADER.size :]
         try:
-            for index, entries, value in _compute_expected_entries(
-                plan, cluster, position, record[keys.RECORD_HEADER.size :]
-            ):
+            for index, entries, value in _compute_expected_entries(plan, cluster, position, body):
                 for key in entries if index.id in index_ids else ():
                     if self._engine.get(INDEXES, key) != value and not self._awaits_correction(index, key):
                         text = f"record {keys.format_rid(cluster, position)} has the key, and its entry is missing"

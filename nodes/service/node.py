@@ -269,9 +269,8 @@ class NodeService(node_pb2_grpc.NodeServicer):
         self.calls.check_cluster_id(context)
         # The leader may answer the checkpoint command before this node has applied it.
         await self.consensus.await_read_barrier(timeout_s=get_remaining_timeout_s(context))
-        if (
-            damage := self.get_scrub_status().damage
-        ) and self.identity.node_id in self.serving_control.diverged_node_ids:
+        damage = self.get_scrub_status().damage
+        if damage and self.identity.node_id in self.serving_control.diverged_node_ids:
             # Its records may equal those of the others, but it must not return to service with a damaged index.
             raise DamagedStore(path=self.data.store, detail=f"the scrub has found that {damage}")
         async with aclosing(self.verification.compute_content_id(request)) as reports:

@@ -226,7 +226,8 @@ class Engine:
         """Return the same as `open_iterator`, for entries that are read once. Their blocks stay out of the cache."""
         read_options = ReadOptions()
         read_options.set_iterate_upper_bound(end)
-        read_options.fill_cache(False)
+        # The stub lacks the argument.
+        read_options.fill_cache(False)  # type: ignore[call-arg]
         read_options.set_readahead_size(_READ_AHEAD_BYTES)
         return self._families[family].iter(read_options)
 
