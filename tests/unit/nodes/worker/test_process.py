@@ -377,7 +377,7 @@ async def test_worker_killed_during_replacement_is_not_restarted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     replace_worker(
-        tmp_path, monkeypatch, f"echo x >> {tmp_path}/started; trap '' TERM; while kill -0 $PPID; do sleep 0.1; done"
+        tmp_path, monkeypatch, f"trap '' TERM; echo x >> {tmp_path}/started; while kill -0 $PPID; do sleep 0.1; done"
     )
     monkeypatch.setattr(ProcessorShare, "is_starved", lambda _: True)
     worker = await WorkerProcess.start(2, [], SNAPSHOT)
