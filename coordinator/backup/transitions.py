@@ -268,7 +268,8 @@ class Transition:
                 request.repository,
                 request.databases,
                 request.rate_limit,
-                tuple(node for node in job.voters if node != job.node_id),
+                # A node with damaged records may have the right checksums. It must not count as a confirmation.
+                tuple(node for node in job.voters if node != job.node_id and node not in job.diverged),
                 job.timeouts.latency_budget_ms,
             )
         )

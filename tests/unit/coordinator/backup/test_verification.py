@@ -203,14 +203,12 @@ def test_a_refused_replica_is_named_and_another_takes_over() -> None:
     job, effect = move_lease(job)
     assert isinstance(effect, e.TakeSnapshot)
     assert (job.log_position, effect.epoch) == (SnapshotPosition(1, 2, 3), 10), "at the same mark, under the same lease"
-    assert (effect.node_id, effect.verifying_nodes) == (3, (1, 2))
-    job, _ = step_job(
-        job, make_upload_response(job, A, ReplicaContentId(1, A), ReplicaContentId(2, B)), ClockReading(4, 4)
-    )
+    assert (effect.node_id, effect.verifying_nodes) == (3, (1,)), "node 2 has no vote any more"
+    job, _ = step_job(job, make_upload_response(job, A, ReplicaContentId(1, A)), ClockReading(4, 4))
     assert job.step is BackupStep.FENCE
     job, wanted = step_job(job, h.LeaseRenewed(job.effect_id), ClockReading(5, 5))
     [publish] = [one for one in wanted if isinstance(one, e.Publish)]
-    assert publish.replica_content_ids == ((1, A), (2, B), (3, A))
+    assert publish.replica_content_ids == ((1, A), (3, A))
     for answer in (h.SnapshotPublished, h.LeaseReleased, h.ReplicaServing):
         job, _ = step_job(job, answer(job.effect_id), ClockReading(6, 6))
     assert (job.state, job.diverged, job.agreeing) == ("succeeded", {2}, (1, 3))
