@@ -284,8 +284,10 @@ def _compile_predicate(expression: Expression, context: EvaluationContext) -> Ev
         case IsDefined(operand, negated):
             return _compile_is_defined(operand, negated, context)
         case Between(operand, low, high):
-            evaluators = [_compile_single_value(part, context) for part in (operand, low, high)]
-            return lambda row: is_between(*[evaluate(row) for evaluate in evaluators])
+            evaluate, evaluate_low, evaluate_high = (
+                _compile_single_value(part, context) for part in (operand, low, high)
+            )
+            return lambda row: is_between(evaluate(row), evaluate_low(row), evaluate_high(row))
         case ContainsWhere(operand, condition):
             evaluate, predicate = compile_expression(operand, context), compile_condition(condition, context)
             return lambda row: any_item_matches(evaluate(row), predicate, context)

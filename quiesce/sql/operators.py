@@ -200,6 +200,8 @@ def compute_average(total: Any, count: int) -> Any:
 
 def is_between(value: Any, low: Any, high: Any) -> bool:
     """Return whether `value BETWEEN low AND high`."""
+    if type(value) is type(low) is type(high) is int:
+        return bool(low <= value <= high)
     above, below = (compare_values(value, _convert_bound(bound, value)) for bound in (low, high))
     return above is not None and below is not None and above >= 0 >= below
 

@@ -132,6 +132,8 @@ def compare_values(left: Any, right: Any) -> int | None:
     Raises:
         UnfitValue: as `are_equal`.
     """
+    if type(left) is int and type(right) is int:
+        return (left > right) - (left < right)
     converted = _convert_to_common_type(left, right)
     if converted is None or converted[0] not in ORDER_KEYS:
         return None
