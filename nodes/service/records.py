@@ -105,7 +105,7 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
         validate_ranges_request(request)
         async with self._views.acquire_view(request, context) as view:
             inline = 0 < request.limit <= _INLINE_READS and len(request.ranges) <= _INLINE_READS
-            return await self._run_read(context, view, StoreView.read_ranges, request, inline=inline)
+            return await self._run_read(context, view, _read_ranges, request, inline=inline)
 
     async def Scan(self, request: record_pb2.ScanRequest, context: Context) -> None:  # type: ignore[override]
         """Stream records from one view."""
@@ -210,10 +210,28 @@ def _get_records(view: StoreView, request: record_pb2.GetRequest, max_bytes: int
 
 
 def _look_up_keys(view: StoreView, request: record_pb2.LookupRequest, max_bytes: int) -> record_pb2.LookupResponse:
+    if _has_other_definition(view, request):
+        return record_pb2.LookupResponse(index=view.index)
     matches = view.lookup(request.database, request.index_name, request.keys, request.limit, max_bytes)
     if max_bytes < _get_response_limit(request) and is_truncated_by_size(request, matches):
         raise AnswerTooLarge(records=len(matches), limit=max_bytes)
-    return record_pb2.LookupResponse(index=view.index, matches=matches)
+    return record_pb2.LookupResponse(
+        index=view.index, matches=matches, has_same_definition=bool(request.definition_digest)
+    )
+
+
+def _read_ranges(
+    view: StoreView, request: record_pb2.ReadRangesRequest, max_bytes: int
+) -> record_pb2.ReadRangesResponse:
+    if _has_other_definition(view, request):
+        return record_pb2.ReadRangesResponse(index=view.index)
+    response = view.read_ranges(request, max_bytes)
+    response.has_same_definition = bool(request.definition_digest)
+    return response
+
+
+def _has_other_definition(view: StoreView, request: record_pb2.LookupRequest | record_pb2.ReadRangesRequest) -> bool:
+    return bool(request.definition_digest) and request.definition_digest != view.get_schema(request.database).digest
 
 
 def _release_after_call_and_thread(slot: Slot, context: Context, thread: Future[Any] | None) -> None:

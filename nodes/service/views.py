@@ -74,6 +74,7 @@ class OpenViews:
                     database=database,
                     watch_token=self.build_watch_token(view),
                     can_read_ranges=True,
+                    definition_digest=view.get_schema(request.database).digest,
                 )
                 if response.ByteSize() > (limit := get_max_response_bytes(request)):
                     raise MaxResponseBytesExceeded(limit=limit)

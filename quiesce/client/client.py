@@ -39,6 +39,7 @@ from quiesce.v1.record_pb2 import Operation, ScanIndexResponse
 Response = TypeVar("Response")
 
 if TYPE_CHECKING:
+    from quiesce.client.single_reads import KnownDefinition
     from quiesce.client.statements import NodeView
     from quiesce.client.transactions import AsyncTransaction
     from quiesce.sql.execution import CommandResult, WriteStatement
@@ -47,6 +48,9 @@ if TYPE_CHECKING:
 
 _INDEX_BUILD_POLL_S = 0.2
 _OPERATIONS_HINT = "operations, such as [create(...)]"
+
+# The number of databases whose definitions a client keeps.
+_KNOWN_DEFINITIONS = 8
 
 
 class AsyncClient:
@@ -98,6 +102,8 @@ class AsyncClient:
         self._calls = CallDispatcher(seeds, credentials, timeout_s=timeout_s, attempt_timeout_s=attempt_timeout_s)
         name = arguments.check_text("name", name or f"{socket.gethostname()}:{os.getpid()}", "a name for this client")
         self._writes = SessionWriter(self._calls, name)
+        # For queries without a view, by the name of the database. The oldest comes first.
+        self._definitions: dict[str, KnownDefinition] = {}
         self.admin = AsyncAdmin(self._calls)
         self.users = AsyncUsers(self._calls)
         self.audit = AsyncAuditLog(self._calls)
@@ -734,10 +740,25 @@ class AsyncClient:
 
     async def _open_view(self, database: str) -> NodeView:
         """Open the current state of a database for the reads of a statement."""
+        from quiesce.client.single_reads import KnownDefinition
         from quiesce.client.statements import NodeView
 
         await self._writes.wait_until_settled(self._calls.new_retry_state("the query", Idempotency.READ_ONLY))
-        return await NodeView.open(self._calls, database)
+        view = await NodeView.open(self._calls, database)
+        known = self._definitions.pop(database, None)
+        if digest := view.definition_digest:
+            if known is None or known.digest != digest:
+                known = KnownDefinition.from_view(view.database, digest)
+            self._definitions[database] = known
+        if len(self._definitions) > _KNOWN_DEFINITIONS:
+            del self._definitions[next(iter(self._definitions))]
+        return view
+
+    async def _read_without_view(self, select_method: Any, request: Any) -> Any:
+        """Send the only read of a query."""
+        attempts = self._calls.new_retry_state("the query", Idempotency.READ_ONLY)
+        await self._writes.wait_until_settled(attempts)
+        return await self._calls.call_with_retries(select_method, request, attempts)
 
 
 def _to_read_consistency(stale: bool) -> record_pb2.ReadConsistency.ValueType:

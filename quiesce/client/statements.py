@@ -1,7 +1,8 @@
 """SQL for the clients: connects `quiesce.sql`, which runs in this process, to the cluster.
 
 `quiesce.sql` is synchronous. In a blocking client it runs in the caller's thread, in an asynchronous client in a worker
-thread. Either way its reads run in the client's event loop. All reads of a query go to one view on one node.
+thread. Either way its reads run in the client's event loop. All reads of a query go to one view on one node, unless
+it has only one read.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import contextvars
 import ctypes
 import threading
 import time
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import is_dataclass
@@ -20,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from quiesce.client.calls import CallDispatcher, Idempotency, RetryState, is_outcome_ambiguous
 from quiesce.client.connections import Connection, Request, Response
 from quiesce.client.results import WriteResult
+from quiesce.client.single_reads import KnownDefinition, SingleRead, ViewNeeded, may_need_one_read
 from quiesce.errors import (
     DatabaseReplaced,
     IndexNotBuilt,
@@ -37,6 +39,7 @@ from quiesce.sql.database_access import IndexPage
 from quiesce.sql.execution import CommandResult, WriteStatement, run_command, run_query
 from quiesce.sql.parameters import Parameters
 from quiesce.sql.parser import is_script, parse_script, parse_statement
+from quiesce.sql.queries import QueryExecutor
 from quiesce.sql.record_writes import RecordWrite, send_record_writes
 from quiesce.sql.rows import Row
 from quiesce.sql.scripts import check_script, run_script
@@ -73,6 +76,8 @@ class CoroutineRunner(Protocol):
 class StatementClient(Protocol):
     """The part of AsyncClient that a statement uses."""
 
+    _definitions: dict[str, KnownDefinition]
+
     async def write(
         self, database: str, operations: Sequence[Operation], *, database_id: int = 0, statement_id: int = 0
     ) -> WriteResult:
@@ -86,6 +91,8 @@ class StatementClient(Protocol):
 
     async def _open_view(self, database: str) -> NodeView: ...
 
+    async def _read_without_view(self, select_method: Any, request: Any) -> Any: ...
+
 
 def execute_query(
     client: StatementClient,
@@ -96,7 +103,23 @@ def execute_query(
     named_values: Mapping[str, Any] | None = None,
 ) -> Generator[Row]:
     """Parse a query, and return its rows. AsyncClient.query describes the arguments and errors."""
-    return run_query(ClientDatabase(client, loop, database), parse_argument(statement, values, named_values))
+    access, select = ClientDatabase(client, loop, database), parse_argument(statement, values, named_values)
+    rows_of_view = run_query(access, select)
+    definition = client._definitions.get(database)  # noqa: SLF001  one library
+    if definition is None or not isinstance(select, Select) or not may_need_one_read(select):
+        return rows_of_view
+
+    def try_single_read() -> Generator[Row]:
+        read = SingleRead(definition, client._read_without_view)  # noqa: SLF001
+        view = ClientView(definition.catalog, read, loop)
+        rows: Iterable[Row]
+        try:
+            rows = read.collect_rows(lambda: QueryExecutor(view).execute_select(select))
+        except ViewNeeded:
+            rows = rows_of_view
+        yield from rows
+
+    return try_single_read()
 
 
 def execute_command(
@@ -270,7 +293,7 @@ class ClientDatabase:
         self._open_views.add(node_view)
         try:
             self._check_database_id(node_view.database)
-            view = ClientView(node_view, self._loop)
+            view = ClientView(Catalog(node_view.database), node_view, self._loop)
             self._catalog = view.catalog
             yield view
         finally:
@@ -318,8 +341,8 @@ class ClientDatabase:
 class ClientView:
     """One state of a database, as `quiesce.sql` reads it (`DatabaseView`)."""
 
-    def __init__(self, view: NodeView, loop: CoroutineRunner) -> None:
-        self.catalog = Catalog(view.database)
+    def __init__(self, catalog: Catalog, view: NodeView | SingleRead, loop: CoroutineRunner) -> None:
+        self.catalog = catalog
         self._view = view
         self._loop = loop
 
@@ -447,6 +470,7 @@ class NodeView:
         response: record_pb2.OpenViewResponse,
     ) -> None:
         self.database = response.database
+        self.definition_digest = response.definition_digest
         self.can_read_ranges = response.can_read_ranges
         self.end_error: QuiesceError | None = None
         self._calls = calls

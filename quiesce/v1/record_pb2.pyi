@@ -925,6 +925,7 @@ class LookupRequest(_message.Message):
     MIN_INDEX_FIELD_NUMBER: _builtins.int
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     VIEW_FIELD_NUMBER: _builtins.int
+    DEFINITION_DIGEST_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     index_name: _builtins.str
     consistency: Global___ReadConsistency.ValueType
@@ -936,6 +937,10 @@ class LookupRequest(_message.Message):
     """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
     view: _builtins.int
     """The id of an open view to read from. `consistency` and `min_index` have no effect then. 0: the current state."""
+    definition_digest: _builtins.bytes
+    """`OpenViewResponse.definition_digest` of an earlier view. If the definition of the database has changed since, nothing
+    is read. Empty: any definition.
+    """
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """For each key, a JSON array with one value for each field of the index."""
@@ -951,10 +956,11 @@ class LookupRequest(_message.Message):
         min_index: _builtins.int = ...,
         max_response_bytes: _builtins.int = ...,
         view: _builtins.int = ...,
+        definition_digest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "database", b"database", "index_name", b"index_name", "keys", b"keys", "limit", b"limit", "max_response_bytes", b"max_response_bytes", "min_index", b"min_index", "view", b"view"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "database", b"database", "definition_digest", b"definition_digest", "index_name", b"index_name", "keys", b"keys", "limit", b"limit", "max_response_bytes", b"max_response_bytes", "min_index", b"min_index", "view", b"view"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -966,7 +972,10 @@ class LookupResponse(_message.Message):
 
     INDEX_FIELD_NUMBER: _builtins.int
     MATCHES_FIELD_NUMBER: _builtins.int
+    HAS_SAME_DEFINITION_FIELD_NUMBER: _builtins.int
     index: _builtins.int
+    has_same_definition: _builtins.bool
+    """The request has a `definition_digest`, and it is that of the state that was read. Always false before version 0.3.0."""
     @_builtins.property
     def matches(self) -> _containers.RepeatedCompositeFieldContainer[Global___LookupMatch]:
         """One match for each key, in order."""
@@ -976,10 +985,11 @@ class LookupResponse(_message.Message):
         *,
         index: _builtins.int = ...,
         matches: _abc.Iterable[Global___LookupMatch] | None = ...,
+        has_same_definition: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "matches", b"matches"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_same_definition", b"has_same_definition", "index", b"index", "matches", b"matches"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1128,6 +1138,7 @@ class ReadRangesRequest(_message.Message):
     MIN_INDEX_FIELD_NUMBER: _builtins.int
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     VIEW_FIELD_NUMBER: _builtins.int
+    DEFINITION_DIGEST_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     index_name: _builtins.str
     descending: _builtins.bool
@@ -1145,6 +1156,10 @@ class ReadRangesRequest(_message.Message):
     """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
     view: _builtins.int
     """The id of an open view to read from. `consistency` and `min_index` have no effect then. 0: the current state."""
+    definition_digest: _builtins.bytes
+    """`OpenViewResponse.definition_digest` of an earlier view. If the definition of the database has changed since, nothing
+    is read. Empty: any definition.
+    """
     @_builtins.property
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___IndexRange]:
         """At most 1,000. They must ascend and must not overlap, also with `descending`."""
@@ -1163,10 +1178,11 @@ class ReadRangesRequest(_message.Message):
         min_index: _builtins.int = ...,
         max_response_bytes: _builtins.int = ...,
         view: _builtins.int = ...,
+        definition_digest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "consistency", b"consistency", "database", b"database", "descending", b"descending", "entries_only", b"entries_only", "index_name", b"index_name", "limit", b"limit", "max_response_bytes", b"max_response_bytes", "min_index", b"min_index", "ranges", b"ranges", "view", b"view"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "consistency", b"consistency", "database", b"database", "definition_digest", b"definition_digest", "descending", b"descending", "entries_only", b"entries_only", "index_name", b"index_name", "limit", b"limit", "max_response_bytes", b"max_response_bytes", "min_index", b"min_index", "ranges", b"ranges", "view", b"view"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1180,9 +1196,12 @@ class ReadRangesResponse(_message.Message):
     ENTRIES_FIELD_NUMBER: _builtins.int
     RECORDS_FIELD_NUMBER: _builtins.int
     CONTINUE_AFTER_FIELD_NUMBER: _builtins.int
+    HAS_SAME_DEFINITION_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     continue_after: _builtins.bytes
     """Not empty: there are more entries. Send the request again with this as `after`."""
+    has_same_definition: _builtins.bool
+    """The request has a `definition_digest`, and it is that of the state that was read. Always false before version 0.3.0."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___IndexEntry]: ...
     @_builtins.property
@@ -1196,10 +1215,11 @@ class ReadRangesResponse(_message.Message):
         entries: _abc.Iterable[Global___IndexEntry] | None = ...,
         records: _abc.Iterable[Global___Record] | None = ...,
         continue_after: _builtins.bytes = ...,
+        has_same_definition: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["continue_after", b"continue_after", "entries", b"entries", "index", b"index", "records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["continue_after", b"continue_after", "entries", b"entries", "has_same_definition", b"has_same_definition", "index", b"index", "records", b"records"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1244,11 +1264,14 @@ class OpenViewResponse(_message.Message):
     DATABASE_FIELD_NUMBER: _builtins.int
     WATCH_TOKEN_FIELD_NUMBER: _builtins.int
     CAN_READ_RANGES_FIELD_NUMBER: _builtins.int
+    DEFINITION_DIGEST_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the state."""
     view: _builtins.int
     can_read_ranges: _builtins.bool
     """The node has the method ReadRanges."""
+    definition_digest: _builtins.bytes
+    """Identifies `database` without its numbers of records, for later reads without a view."""
     @_builtins.property
     def database(self) -> _database_pb2.Database:
         """The definition of the database in this state, with the number of records of each record cluster."""
@@ -1265,10 +1288,11 @@ class OpenViewResponse(_message.Message):
         database: _database_pb2.Database | None = ...,
         watch_token: _change_pb2.WatchToken | None = ...,
         can_read_ranges: _builtins.bool = ...,
+        definition_digest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "watch_token", b"watch_token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_read_ranges", b"can_read_ranges", "database", b"database", "index", b"index", "view", b"view", "watch_token", b"watch_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_read_ranges", b"can_read_ranges", "database", b"database", "definition_digest", b"definition_digest", "index", b"index", "view", b"view", "watch_token", b"watch_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,6 +6,7 @@ case-sensitive.
 
 from __future__ import annotations
 
+import hashlib
 from dataclasses import dataclass, field
 from functools import cached_property
 
@@ -56,6 +57,11 @@ class DatabaseSchema:
     def size(self) -> int:
         """The size of the definition in bytes, including its regular expressions."""
         return measure_definition_bytes(self.message)
+
+    @cached_property
+    def digest(self) -> bytes:
+        """A hash of the definition, which includes the id of the database. It is never stored."""
+        return hashlib.sha256(self.message.SerializeToString(deterministic=True)).digest()
 
     @cached_property
     def classes(self) -> dict[str, ClassDefinition]:

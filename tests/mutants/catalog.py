@@ -806,6 +806,13 @@ self._working.sessions._sessions = sessions._sessions
         changes={"bisect_right(bounds, key) % 2 == 1": "False"},
     ),
     Mutant(
+        "single-read-ignores-definition",
+        breaks="P18: a query reads an index by a definition that has changed",
+        kill="pytest tests/unit/quiesce/client/test_query_isolation.py -k single_read",
+        where="nodes.service.records:_has_other_definition",
+        changes={"bool(request.definition_digest)": "False"},
+    ),
+    Mutant(
         "dictionary-index-answers-queries",
         breaks="P18: an index hides records",
         kill="pytest tests/unit/quiesce/sql/test_values.py",

@@ -62,9 +62,8 @@ class StoreDatabase:
     def open_view(self) -> Iterator[ClientView]:
         with self.replica.state.store.open_view() as store_view:
             node_view: Any = _DirectNodeView(store_view, self)
-            view = ClientView(node_view, SimpleNamespace(run=run_without_loop, start=run_without_loop))
-            view.catalog = Catalog(node_view.database, has_index_entries=self.uses_indexes)
-            yield view
+            catalog = Catalog(node_view.database, has_index_entries=self.uses_indexes)
+            yield ClientView(catalog, node_view, SimpleNamespace(run=run_without_loop, start=run_without_loop))
 
     def write_records(self, writes: Sequence[RecordWrite], statement_id: int) -> Sequence[tuple[RID, int]]:
         def send(operations: Sequence[record_pb2.Operation]) -> Any:
