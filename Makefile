@@ -218,7 +218,7 @@ image: ## Build the container image quiesce; ENGINE=podman or buildah, BASE="ano
 package: deb sbom ## Write everything for a release to dist/: the wheels, the Debian package and the SBOM
 
 .PHONY: bench
-bench: $(BUILT) ## Measure beside etcd, PostgreSQL and OrientDB, and write docs/benchmarks.md; CASES="reads growth" for a part
+bench: tools ## Measure beside etcd and PostgreSQL for 30 minutes, and write docs/benchmarks.md; needs Go. CASES="requests" for a part
 	@$(BIN)/python -m benchmarks --publish $(CASES)
 
 .PHONY: format

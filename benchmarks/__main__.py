@@ -4,69 +4,64 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import tempfile
+import time
 import traceback
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import asdict, dataclass
+from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 import click
+import pytest
 
 from benchmarks import (
     archiver,
     backup_latency,
+    backup_speed,
     change_log,
     large_import,
-    load_cases,
     orientdb_cases,
     page,
     quiet_day,
     recovery,
     repositories,
+    request_rates,
     scale,
-    snapshot_cases,
+    scattered_changes,
 )
 from benchmarks.etcd.cluster import require_etcd
-from benchmarks.measure import PeerMissing, machine_noise
+from benchmarks.go_programs import build_load_generator
+from benchmarks.measure import TRIAL, Findings, Plan, ProgramMissing, fresh_directory, machine_noise
 from benchmarks.postgresql import require_postgresql
-from benchmarks.profile import ProfilerMissing, require_profiler
-from benchmarks.report import comparison, write_json
+from benchmarks.profile import require_profiler
+from benchmarks.report import write_json
+from benchmarks.summary import render_summary
 
 PEERS = {"etcd": require_etcd, "postgresql": require_postgresql, "orientdb": orientdb_cases.require_orientdb}
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """One measurement of Quiesce and its peers, in turn.
+    """A measurement whose results are in the summary. `minutes` is an estimate for two quiet cores."""
 
-    `run` takes the name of a system, an empty directory, and the file for a profile. It returns times and sizes.
-    """
-
-    title: str
-    run: Callable[[str, Path, Path | None], Awaitable[dict[str, float]]]
+    measure: Callable[[Plan, Path], Coroutine[None, None, Findings]]
+    minutes: int
     peers: Sequence[str] = ()
+    needs_load_generator: bool = False
 
 
 CASES = {
-    "single-writes": Case("Single writes of 300 bytes, 128 in flight", load_cases.single_writes, ["etcd"]),
-    "unary-writes": Case("The same, one gRPC call for each write", load_cases.unary_writes, ["etcd"]),
-    "batch-writes": Case("Writes of 100 records, 16 in flight", load_cases.batch_writes, ["etcd"]),
-    "reads": Case("Linearizable reads, 128 in flight", load_cases.reads, ["etcd"]),
-    "growth": Case(
-        "Backup and restore by number of records",
-        snapshot_cases.growth([10_000, 100_000, 1_000_000]),
-        ["etcd", "postgresql"],
-    ),
-    "orientdb": Case("Import and export of 1,000,000 records", orientdb_cases.import_and_export, ["orientdb"]),
+    "requests": Case(request_rates.measure, 4, ["etcd"], needs_load_generator=True),
+    "backup-latency": Case(backup_latency.measure, 7, ["etcd"], needs_load_generator=True),
+    "backup-speed": Case(backup_speed.measure, 8, ["etcd", "postgresql"]),
+    "scattered-changes": Case(scattered_changes.measure_uploads, 5),
+    "aged-restore": Case(scattered_changes.measure_aged_restores, 6),
+    "orientdb": Case(orientdb_cases.measure, 8, ["orientdb"]),
 }
-# These take long, or concern few readers. They run only by name.
-ON_REQUEST = {"ten-million": Case("Backup and restore of 10,000,000 records", snapshot_cases.growth([10_000_000]))}
+# The others run only by name.
+DEFAULT = [name for name in CASES if name != "orientdb"]
 # These do not compare systems, and report by themselves.
 OTHERS: dict[str, Callable[[Path], None]] = {
-    "aged-restore": recovery.run_reads,
     "archiver": archiver.run,
-    "backup-latency": backup_latency.run,
     "change-log": change_log.run,
     "large-import": large_import.run,
     "quiet-day": quiet_day.run,
@@ -76,13 +71,14 @@ OTHERS: dict[str, Callable[[Path], None]] = {
     "repositories": repositories.run,
     "scale": scale.run,
 }
-DEFAULT = ["backup-latency", *CASES, "aged-restore", "replay", "archiver", "change-log", "recover"]
 
 
 @click.command()
-@click.argument("names", nargs=-1, type=click.Choice([*CASES, *ON_REQUEST, *OTHERS]))
-@click.option("--runs", type=click.IntRange(1, 50), default=3, show_default=True, help="Runs of each system, in turn.")
-@click.option("--only", type=click.Choice(["quiesce", *PEERS]), help="Measure only this system.")
+@click.argument("names", nargs=-1, type=click.Choice([*CASES, *OTHERS]))
+@click.option("--rounds", type=click.IntRange(1, 50), help="Rounds of each case. More give narrower intervals.")
+@click.option("--cycles", type=click.IntRange(1, 200), help="Backups of each kind in backup-latency.")
+@click.option("--without", type=click.Choice(list(PEERS)), multiple=True, help="Leave out this system. Repeatable.")
+@click.option("--trial", is_flag=True, help="Use tiny sizes, to see whether the cases of the summary run.")
 @click.option(
     "--directory",
     type=click.Path(file_okay=False, path_type=Path),
@@ -90,81 +86,86 @@ DEFAULT = ["backup-latency", *CASES, "aged-restore", "replay", "archiver", "chan
     show_default=True,
     help="Directory for data and results, on the disk to be measured.",
 )
-@click.option("--profile", is_flag=True, help="Sample the leader with py-spy in the last run; slows it down.")
+@click.option("--profile", is_flag=True, help="Sample the leader with py-spy in the case requests; slows it down.")
 @click.option("--publish", is_flag=True, help="Keep the results in docs/benchmarks/, and write docs/benchmarks.md.")
-def main(names: Sequence[str], runs: int, only: str | None, directory: Path, profile: bool, publish: bool) -> None:
-    """Measure NAMES (default: all that docs/benchmarks.md names), and print a table for each."""
-    if publish and only:
-        raise click.UsageError("--publish needs the results of all systems, so it cannot be used with --only.")
+def main(
+    names: Sequence[str],
+    rounds: int | None,
+    cycles: int | None,
+    without: Sequence[str],
+    trial: bool,
+    directory: Path,
+    profile: bool,
+    publish: bool,
+) -> None:
+    """Measure NAMES (default: the cases of the summary, except orientdb), and print the summary.
+
+    Each result is saved when its case ends. Without --publish, the page is written beside the directory.
+    """
+    if publish and (trial or profile):
+        raise click.UsageError("The figures of --trial and --profile must not be published.")
+    names, directory = names or DEFAULT, directory.resolve()
+    cases = [CASES[name] for name in names if name in CASES]
+    versions = _prepare_programs(cases, without, profile)
+    plan = replace(TRIAL if trial else Plan(), peers=list(versions), profiles=directory if profile else None)
+    plan = replace(plan, rounds=rounds or plan.rounds, long_rounds=rounds or plan.long_rounds)
+    plan = replace(plan, cycles=cycles or plan.cycles)
     directory.mkdir(parents=True, exist_ok=True)
-    if profile:
-        try:
-            require_profiler()
-        except ProfilerMissing as error:
-            raise click.ClickException(str(error)) from error
+    page_path = page.PAGE if publish else directory.with_name(f"{directory.name}.md")
     failed = []
-    for name in names or DEFAULT:
+    for name in names:
         try:
             if name in OTHERS:
                 OTHERS[name](directory)
-            else:
-                _measure(name, runs, only, directory, profile)
-        except Exception:  # noqa: BLE001 - the other cases take minutes, and do not depend on this one
+                continue
+            result = _measure(name, plan, versions, directory)
+            if publish:
+                shutil.copy(result, page.PAGE.with_suffix(""))
+            page.write_page(page_path)
+        # The other cases take minutes, and do not depend on this one. The helpers of the tests raise pytest's errors.
+        except (Exception, pytest.fail.Exception, pytest.skip.Exception):  # noqa: BLE001
             traceback.print_exc()
             failed.append(name)
-            continue
-        if publish and (name not in OTHERS or name == "backup-latency"):
-            page.publish(directory / f"{name}.json")
+    if cases:
+        click.echo(f"\n{render_summary(page.read_results(page_path.with_suffix('')))}\n\nThe page: {page_path}")
     if failed:
         raise click.ClickException(f"no new results for: {' '.join(failed)}. Repeat these cases by their names.")
 
 
-def _measure(name: str, runs: int, only: str | None, directory: Path, profile: bool) -> None:
-    case = (CASES | ON_REQUEST)[name]
-    systems = ["quiesce"]
+def _prepare_programs(cases: Sequence[Case], without: Sequence[str], profile: bool) -> dict[str, str]:
+    """Find or build all programs before the first measurement. Return the versions of the peers."""
     versions = {}
-    for peer in case.peers:
+    for peer in sorted({peer for case in cases for peer in case.peers} - set(without)):
         try:
             versions[peer] = PEERS[peer]()
-            systems.append(peer)
-        except PeerMissing as error:
-            click.echo(f"  {name}: without {peer}. {error}", err=True)
-    rounds: list[dict[str, dict[str, float]]] = []
-    noise = []
-    for number in range(runs):
-        rounds.append({})
-        # In turn, so that other programs disturb all systems equally.
-        for system in systems if only is None else [only]:
-            noise.append(machine_noise(directory))
-            target = directory / f"{name}.{system}.profile" if profile and number == runs - 1 else None
-            with fresh_directory(directory) as fresh:
-                found = asyncio.run(_run(case, system, fresh, target))
-            rounds[-1][system] = found
-            click.echo(f"  {name}, run {number + 1}, {system}: {_facts_text(found)}", err=True)
-    click.echo("\n" + comparison(case.title, rounds) + "\n")
-    write_json(
-        directory / f"{name}.json", {"versions": versions, "noise": [asdict(one) for one in noise], "rounds": rounds}
-    )
-
-
-def _facts_text(facts: dict[str, float]) -> str:
-    return ", ".join(f"{fact} {value:.3g}" for fact, value in facts.items())
-
-
-async def _run(case: Case, system: str, directory: Path, profile: Path | None) -> dict[str, float]:
-    return await case.run(system, directory, profile)
-
-
-@contextmanager
-def fresh_directory(parent: Path) -> Iterator[Path]:
-    """Yield an empty directory, and delete it afterwards."""
-    fresh = Path(tempfile.mkdtemp(prefix="run-", dir=parent)).absolute()
-    # PostgreSQL runs as another user.
-    fresh.chmod(0o755)
+        except ProgramMissing as error:
+            raise click.ClickException(f"{error}\nOr measure with: --without {peer}") from error
     try:
-        yield fresh
-    finally:
-        shutil.rmtree(fresh, ignore_errors=True)
+        if any(case.needs_load_generator for case in cases):
+            build_load_generator()
+        if profile:
+            require_profiler()
+    except ProgramMissing as error:
+        raise click.ClickException(str(error)) from error
+    return versions
+
+
+def _measure(name: str, plan: Plan, versions: dict[str, str], directory: Path) -> Path:
+    """Run a case, and return the file with its result."""
+    case, path = CASES[name], directory / f"{name}.json"
+    click.echo(f"{name}: about {case.minutes} minutes at full size", err=True)
+    began_s, noise_before = time.monotonic(), machine_noise(directory)
+    with fresh_directory(directory) as fresh:
+        findings = asyncio.run(case.measure(plan, fresh))
+    conditions = {
+        "versions": {peer: versions[peer] for peer in case.peers if peer in versions},
+        "sizes": {field: size for field, size in asdict(plan).items() if isinstance(size, int | float)},
+        "noise": [asdict(noise_before), asdict(machine_noise(directory))],
+        "minutes": (time.monotonic() - began_s) / 60,
+    }
+    write_json(path, conditions | {"samples": findings.samples, "ratios": findings.ratios})
+    click.echo(f"{name}: saved in {path}, after {conditions['minutes']:.1f} minutes", err=True)
+    return path
 
 
 if __name__ == "__main__":

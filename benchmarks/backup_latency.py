@@ -1,200 +1,109 @@
-"""What clients notice of a full backup: their latency during one, and without, in pairs on one cluster.
+"""What clients notice of a full backup: the p99 during many backups, beside a control without backups.
 
-The load is an open loop at half of the rate that the cluster can serve. Each request is due at a planned time, and its
-latency counts from then. So a cluster that stops for a moment shows in every request that was due meanwhile.
+Clients send far fewer requests than the cluster can serve. Each cycle has one window for each kind of backup, and two
+windows without one: the baseline and the control. Their order is random. Each kind is divided by the baseline. The
+control is divided by it, too, so its distance from 1 is pure noise.
 """
 
 from __future__ import annotations
 
 import asyncio
-import statistics
-import tempfile
+import os
 import time
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
+from random import Random
 
 import click
 
-from benchmarks.measure import Noise, Request, Run, closed_loop, machine_noise, open_loop
-from benchmarks.records import CLASS, DATABASE, body
-from benchmarks.report import rows_table, spread_facts, spread_text, write_json
-from benchmarks.systems import BATCH, QuiesceSystem, in_batches
-from quiesce import RID
-from quiesce.records import create
-from quiesce.v1.backup_pb2 import Job
+from benchmarks.estimates import compute_pooled_p99, estimate_p99_ratio
+from benchmarks.load import Request, Target, send_at_rate
+from benchmarks.measure import Backup, Findings, Plan
+from benchmarks.systems import EtcdSystem, QuiesceSystem
+from quiesce.v1.backup_pb2 import DRAIN_NEVER
 
-PAIRS = 7
-# Bodies of about 2 kB, 120 MB of them: a backup of several seconds.
-RECORDS, COPIES = 60_000, 6
-# The load, as a share of the rate that the cluster can serve.
-SHARE = 0.5
-READ_SHARE = 0.8
-CAPACITY_REQUESTS = 6_000
-IN_FLIGHT = 64
-WITHOUT_S = 8.0
-# After a backup, until the next measurement.
-SETTLE_S = 3.0
-# The steps of the plotted latency, and how much of the time around the start of the backup they cover.
-STEP_S = 0.5
-BEFORE_S, AFTER_S = 5.0, 12.0
+# Requests per second, of reads and of writes.
+RATE = 100
+# After a backup, so that its last effects are not in the next window.
+_SETTLE_S = 1.0
+# A shorter window could be without any request.
+_MIN_QUIET_S = 0.5
+
+# Start and end, in Unix seconds.
+Window = tuple[float, float]
+Backups = Mapping[str, Callable[[], Awaitable[Backup]]]
 
 
-class Requests:
-    """Single reads and writes, chosen by their number."""
-
-    def __init__(self, system: QuiesceSystem, rids: Sequence[RID]) -> None:
-        self._system = system
-        self._rids = rids
-
-    async def __call__(self, number: int) -> None:
-        if number % 10 < READ_SHARE * 10:
-            assert len(await self._system.client.get(DATABASE, [self._rids[number * 7919 % len(self._rids)]])) == 1
-        else:
-            await self._system.client.write(DATABASE, [create(body(number), class_name=CLASS)])
-
-
-@dataclass(frozen=True, slots=True)
-class Pair:
-    """The requests around one backup. Times are in seconds since its start."""
-
-    requests: list[Request]
-    ended: float
-    # When each step of the job reported first.
-    steps: dict[str, float]
-
-    def without(self) -> Run:
-        return _run([request for request in self.requests if -WITHOUT_S <= request.due < 0])
-
-    def during(self) -> Run:
-        return _run([request for request in self.requests if 0 <= request.due < self.ended])
-
-    def ratio(self, share: float) -> float:
-        return self.during().percentile(share) / self.without().percentile(share)
+async def measure(plan: Plan, directory: Path) -> Findings:
+    """Measure one system after the other."""
+    findings = Findings()
+    async with QuiesceSystem(directory / "quiesce") as quiesce:
+        await quiesce.fill(range(plan.records))
+        back_up = partial(quiesce.back_up, full=True)
+        backups = {"backup": back_up, "undrained": partial(back_up, drain=DRAIN_NEVER)}
+        await _measure_system("quiesce", quiesce.build_target(), backups, plan.cycles, findings)
+    if "etcd" in plan.peers:
+        async with EtcdSystem(directory / "etcd") as etcd:
+            await etcd.fill(range(plan.records))
+            await _measure_system(
+                "etcd", etcd.build_target(), {"backup": partial(etcd.back_up, full=True)}, plan.cycles, findings
+            )
+    return findings
 
 
-async def _write_large_records(system: QuiesceSystem) -> list[RID]:
-    """Write 120 MB of records, and return their ids."""
-    rids: list[RID] = []
-
-    async def write(numbers: Sequence[int]) -> None:
-        operations = [create(_large(number), class_name=CLASS) for number in numbers]
-        rids.extend(record.rid for record in await system.client.write(DATABASE, operations))
-
-    await in_batches(write, range(RECORDS), BATCH)
-    return rids
+async def _measure_system(system: str, target: Target, backups: Backups, cycles: int, findings: Findings) -> None:
+    os.sync()
+    with send_at_rate(target, "write", RATE) as writes, send_at_rate(target, "read", RATE) as reads:
+        windows = await _run_cycles(backups, cycles)
+    for operation, requests in (("writes", writes), ("reads", reads)):
+        add_p99_ratios(findings, f"{system} {operation}", requests, windows)
 
 
-def _large(number: int) -> bytes:
-    text = b" ".join(body(number, salt)[40:-2] for salt in range(COPIES + 1))
-    return b'{"@class":"%s","number":%d,"text":"%s"}' % (CLASS.encode(), number, text)
+async def _run_cycles(backups: Backups, cycles: int) -> dict[str, list[Window]]:
+    """Return the windows of each kind, one for each cycle."""
+    # The first backup warms up. Quiet windows are as long as the second, because a p99 depends on the sample's size.
+    await backups["backup"]()
+    quiet_s = max(_MIN_QUIET_S, (await backups["backup"]()).seconds)
+    await asyncio.sleep(_SETTLE_S)
+    kinds, random = ["baseline", "control", *backups], Random(1)
+    windows = defaultdict(list)
+    for cycle in range(cycles):
+        for kind in random.sample(kinds, len(kinds)):
+            if kind in backups:
+                backup = await backups[kind]()
+                windows[kind].append((backup.began_s, backup.began_s + backup.seconds))
+                await asyncio.sleep(_SETTLE_S)
+            else:
+                began_s = time.time()
+                await asyncio.sleep(quiet_s)
+                windows[kind].append((began_s, time.time()))
+        click.echo(f"  cycle {cycle + 1} of {cycles}", err=True)
+    return windows
 
 
-async def _take_backup(system: QuiesceSystem, repository: str) -> Job:
-    """Take a backup, and return its job."""
-    job = Job()
-    async for progress in system.backups.create(repository=repository):
-        job = progress.job
-    return job
+def add_p99_ratios(
+    findings: Findings, name: str, requests: Sequence[Request], windows: Mapping[str, Sequence[Window]]
+) -> None:
+    """Add the pooled p99 of each kind of window, and its ratio to the baseline.
 
-
-def _run(requests: Sequence[Request]) -> Run:
-    return Run(1.0, len(requests), [request.latency for request in requests])
-
-
-def run(directory: Path, pairs: int = PAIRS) -> None:
-    """Measure, print a table, and write all figures to `backup-latency.json`."""
-    noise = machine_noise(directory)
-    with tempfile.TemporaryDirectory(prefix="run-", dir=directory) as fresh:
-        capacity, measured = asyncio.run(_measure(Path(fresh).absolute(), pairs))
-    click.echo("\n" + _report(capacity, measured, noise) + "\n")
-    write_json(directory / "backup-latency.json", {"noise": [asdict(noise)], **_facts(capacity, measured)})
-
-
-async def _measure(directory: Path, pairs: int) -> tuple[float, list[Pair]]:
-    async with QuiesceSystem(directory / "system") as system:
-        request = Requests(system, await _write_large_records(system))
-        # The first requests open connections.
-        await closed_loop(request, count=CAPACITY_REQUESTS // 4, in_flight=IN_FLIGHT)
-        capacity = (await closed_loop(request, count=CAPACITY_REQUESTS, in_flight=IN_FLIGHT)).rate
-        click.echo(f"  the cluster serves {capacity:,.0f} requests/s; paced at {SHARE * capacity:,.0f}/s", err=True)
-        measured = []
-        async with open_loop(request, SHARE * capacity) as requests:
-            for number in range(pairs):
-                await asyncio.sleep(SETTLE_S + WITHOUT_S)
-                started, started_ms = time.perf_counter(), time.time() * 1000
-                # Each into a repository of its own: all pages are read, and uploaded.
-                job = await _take_backup(system, f"repository-{number}")
-                ended = time.perf_counter() - started
-                await asyncio.sleep(max(0.0, AFTER_S - ended))
-                around = [
-                    Request(due - started, latency)
-                    for due, latency in requests
-                    if due >= started - SETTLE_S - WITHOUT_S
-                ]
-                requests.clear()
-                steps: dict[str, float] = {}
-                for event in job.events:
-                    steps.setdefault(event.step, (event.at_ms - started_ms) / 1000)
-                pair = Pair(around, ended, steps)
-                click.echo(f"  pair {number + 1}: p99 ratio {pair.ratio(0.99):.2f}, {ended:.1f} s", err=True)
-                measured.append(pair)
-    return capacity, measured
-
-
-def latency_steps(pairs: Sequence[Pair]) -> list[dict[str, float]]:
-    """Return p50 and p99 of each step of `STEP_S` relative to the start of the backup: the medians over the pairs."""
-    rows = []
-    for number in range(round(-BEFORE_S / STEP_S), round(AFTER_S / STEP_S)):
-        begin = number * STEP_S
-        runs = [_run([r for r in pair.requests if begin <= r.due < begin + STEP_S]) for pair in pairs]
-        rows.append(
-            {"at_s": begin}
-            | {
-                f"p{share * 100:g}_ms": statistics.median(run.percentile(share) * 1e3 for run in runs)
-                for share in (0.5, 0.99)
-            }
+    A request belongs to the window in which it was due, even if its answer came later.
+    """
+    blocks = {
+        kind: [[request for request in requests if start <= request.due_s < end] for start, end in spans]
+        for kind, spans in windows.items()
+    }
+    latencies_ms = {kind: [[request.latency_s * 1e3 for request in block] for block in blocks[kind]] for kind in blocks}
+    for kind, spans in windows.items():
+        findings.add(
+            f"{name} {kind}",
+            p99_ms=compute_pooled_p99(latencies_ms[kind]),
+            longest_ms=max(max(block, default=0) for block in latencies_ms[kind]),
+            windows=len(spans),
+            window_s=sum(end - start for start, end in spans) / len(spans),
+            requests=sum(map(len, blocks[kind])),
+            failed=sum(not request.succeeded for block in blocks[kind] for request in block),
         )
-    return rows
-
-
-def _report(capacity: float, pairs: Sequence[Pair], noise: Noise) -> str:
-    cases = {
-        "without a backup": [pair.without() for pair in pairs],
-        "during a backup": [pair.during() for pair in pairs],
-    }
-    rows: list[dict[str, object]] = [
-        {
-            f"{SHARE * capacity:,.0f} requests/s": name,
-            "p50 ms": spread_text([run.percentile(0.5) * 1e3 for run in runs]),
-            "p99 ms": spread_text([run.percentile(0.99) * 1e3 for run in runs]),
-        }
-        for name, runs in cases.items()
-    ]
-    ratio = spread_text([pair.ratio(0.99) for pair in pairs])
-    seconds = spread_text([pair.ended for pair in pairs])
-    return "\n".join(
-        [
-            rows_table("Latency of clients during a full backup (120 MB)", rows),
-            "",
-            f"Ratio of the p99: {ratio}, {len(pairs)} pairs. A backup took {seconds} s.",
-            f"Machine: loop {noise.spin_ms:.3g} ms, fsync {noise.fsync_ms:.3g} ms.",
-        ]
-    )
-
-
-def _facts(capacity: float, pairs: Sequence[Pair]) -> dict[str, object]:
-    steps = {step: [pair.steps[step] for pair in pairs if step in pair.steps] for pair in pairs for step in pair.steps}
-    return {
-        "name": "backup-latency",
-        "capacity": capacity,
-        "rate": SHARE * capacity,
-        "p99_ratio": spread_facts([pair.ratio(0.99) for pair in pairs]),
-        "p50_ratio": spread_facts([pair.ratio(0.5) for pair in pairs]),
-        "without_p99_ms": spread_facts([pair.without().percentile(0.99) * 1e3 for pair in pairs]),
-        "during_p99_ms": spread_facts([pair.during().percentile(0.99) * 1e3 for pair in pairs]),
-        "backup_s": spread_facts([pair.ended for pair in pairs]),
-        # When each step of the job reported first, in seconds since the start of the backup.
-        "job_steps": {step: statistics.median(times) for step, times in steps.items()},
-        "latency_steps": latency_steps(pairs),
-    }
+        if kind != "baseline":
+            findings.ratios[f"{name} {kind} p99_ms"] = estimate_p99_ratio(latencies_ms[kind], latencies_ms["baseline"])

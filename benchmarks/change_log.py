@@ -13,10 +13,10 @@ from pathlib import Path
 
 import click
 
-from benchmarks import load_cases
 from benchmarks.measure import Run, closed_loop, cpu_seconds
 from benchmarks.records import DATABASE
 from benchmarks.report import rows_table, spread_text, write_json
+from benchmarks.request_rates import IN_FLIGHT
 from benchmarks.systems import BATCH, BATCHES_IN_FLIGHT, QuiesceSystem
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.change_pb2 import ChangeLogStatus
@@ -30,7 +30,7 @@ _ARCHIVE_TIMEOUT_S = 120.0
 
 
 async def _write_singles(system: QuiesceSystem) -> Run:
-    return await closed_loop(system.write, count=int(SINGLES * SCALE), in_flight=load_cases.IN_FLIGHT)
+    return await closed_loop(system.write, count=int(SINGLES * SCALE), in_flight=IN_FLIGHT)
 
 
 async def _write_batches(system: QuiesceSystem) -> Run:

@@ -1,23 +1,94 @@
-"""Numbers: the latencies of one run, a closed loop of bounded width, the machine's own noise, medians over runs."""
+"""What the cases share: their sizes, their findings, a closed loop, and the noise of the machine."""
 
 from __future__ import annotations
 
 import asyncio
-import itertools
 import os
+import shutil
 import statistics
+import tempfile
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
+import click
+
+from benchmarks.estimates import Estimate
+
 OPERATION_TIMEOUT_S = 60.0
 
 
-class PeerMissing(Exception):
-    """A system for the comparison is not installed. The message says how to install it."""
+class ProgramMissing(Exception):
+    """A program that a case needs is not installed. The message says how to install it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """How much the cases measure, and beside which systems."""
+
+    peers: Sequence[str] = ()
+    # The directory for profiles of the leader. None: take no profiles.
+    profiles: Path | None = None
+    records: int = 1_000_000
+    small_records: int = 100_000
+    rounds: int = 5
+    # For rounds that take more than a minute.
+    long_rounds: int = 3
+    # The measured time of each load.
+    load_s: float = 2.5
+    # The backups of each kind whose latencies are pooled.
+    cycles: int = 20
+    # A series of incremental backups.
+    series_backups: int = 30
+    series_records: int = 200_000
+
+
+# Shows that the cases run. Its figures mean nothing.
+TRIAL = Plan(
+    records=4_000, small_records=1_000, rounds=2, long_rounds=2, load_s=1, cycles=2, series_backups=2,
+    series_records=3_000,
+)  # fmt: skip
+
+
+@dataclass(frozen=True, slots=True)
+class Findings:
+    """What a case has measured. Each name in `samples` has one value for each round.
+
+    `ratios` has the estimates that do not follow from rounds, by the name of their numerator.
+    """
+
+    samples: dict[str, list[float]] = field(default_factory=dict)
+    ratios: dict[str, Estimate] = field(default_factory=dict)
+
+    def add(self, subject: str, **facts: float) -> None:
+        """Add the values of one round under the names "SUBJECT FACT", and print them."""
+        for fact, value in facts.items():
+            self.samples.setdefault(f"{subject} {fact}", []).append(value)
+        click.echo(f"  {subject}: {', '.join(f'{fact} {value:.4g}' for fact, value in facts.items())}", err=True)
+
+
+class Backup(NamedTuple):
+    """A backup of any system: its name there, its start in Unix seconds, its duration, and the bytes that it added."""
+
+    name: str
+    began_s: float
+    seconds: float
+    stored_bytes: int
+
+
+@contextmanager
+def fresh_directory(parent: Path) -> Iterator[Path]:
+    """Yield an empty directory, and delete it afterwards."""
+    fresh = Path(tempfile.mkdtemp(prefix="run-", dir=parent)).absolute()
+    # PostgreSQL runs as another user.
+    fresh.chmod(0o755)
+    try:
+        yield fresh
+    finally:
+        shutil.rmtree(fresh, ignore_errors=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,39 +142,6 @@ async def closed_loop(
         for _ in range(min(in_flight, count)):
             group.create_task(worker())
     return Run(time.perf_counter() - started, count * amount_each, latencies)
-
-
-class Request(NamedTuple):
-    """When a request was due, on the clock of `time.perf_counter`, and how long after that it was answered."""
-
-    due: float
-    latency: float
-
-
-@asynccontextmanager
-async def open_loop(operation: Callable[[int], Awaitable[object]], rate: float) -> AsyncIterator[list[Request]]:
-    """Call `operation` with 0, 1, ... at `rate` calls a second while the block runs, however long answers take.
-
-    Yield the answered requests, a list that grows. An error ends the block.
-    """
-    answered: list[Request] = []
-
-    async def call(number: int, due: float) -> None:
-        await asyncio.wait_for(operation(number), OPERATION_TIMEOUT_S)
-        answered.append(Request(due, time.perf_counter() - due))
-
-    async def send() -> None:
-        started = time.perf_counter()
-        for number in itertools.count():
-            due = started + number / rate
-            if (left_s := due - time.perf_counter()) > 0:
-                await asyncio.sleep(left_s)
-            calls.create_task(call(number, due))
-
-    async with asyncio.TaskGroup() as calls:
-        sender = calls.create_task(send())
-        yield answered
-        sender.cancel()
 
 
 def cpu_seconds(pids: Iterable[int]) -> float:

@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
 import subprocess
 import sys
-import tempfile
 import time
 from pathlib import Path
 
 from benchmarks import graph_export
-from benchmarks.measure import PeerMissing
+from benchmarks.measure import Findings, Plan, ProgramMissing, fresh_directory
 from tests.interop.engine import OrientDbEngine
 from tests.interop.jars import EngineUnavailable, fetch_jars
 from tests.scenarios.cluster import Cluster
 
 ROOT = Path(__file__).resolve().parent.parent
-# Three of ten are vertices, the others are edges.
-RECORDS = 1_000_000
 TIMEOUT_S = 1_200
 
 
@@ -25,33 +21,34 @@ def require_orientdb() -> str:
     """Return OrientDB's version.
 
     Raises:
-        PeerMissing: with what is missing.
+        ProgramMissing: with what is missing.
     """
     try:
         return fetch_jars().version
     except EngineUnavailable as error:
-        raise PeerMissing(str(error)) from error
+        raise ProgramMissing(str(error)) from error
 
 
-async def import_and_export(name: str, directory: Path, profile: Path | None = None) -> dict[str, float]:
+async def measure(plan: Plan, directory: Path) -> Findings:
     """Import a file into a new database, and export the database."""
-    measured = _quiesce if name == "quiesce" else _orientdb
-    imported, exported = await asyncio.to_thread(measured, directory, _prepared(directory.parent))
-    return {"import_us_each": imported * 1e6 / RECORDS, "export_us_each": exported * 1e6 / RECORDS}
+    findings, file = Findings(), _prepare_export(directory, plan.records)
+    systems = {"quiesce": _quiesce} | ({"orientdb": _orientdb} if "orientdb" in plan.peers else {})
+    for _ in range(plan.long_rounds):
+        for name, import_and_export in systems.items():
+            with fresh_directory(directory) as fresh:
+                import_s, export_s = import_and_export(fresh, file)
+            findings.add(name, import_rate=plan.records / import_s, export_rate=plan.records / export_s)
+    return findings
 
 
-def _prepared(folder: Path) -> Path:
-    """Return an export that both systems accept. Quiesce makes it once, with the records that OrientDB needs."""
-    file = folder / f"graph-{RECORDS}.json.gz"
-    if not file.exists():
-        graph, complete = file.with_name("graph.json.gz"), file.with_name("complete.json.gz")
-        graph_export.write(graph, RECORDS)
-        with tempfile.TemporaryDirectory(dir=folder) as scratch, Cluster(Path(scratch)) as cluster:
-            _command_seconds(cluster, "import", str(graph), "--database", "graph")
-            _command_seconds(cluster, "export", "graph", str(complete), "--security")
-        graph.unlink()
-        complete.rename(file)
-    return file
+def _prepare_export(directory: Path, records: int) -> Path:
+    """Return an export that both systems accept. Quiesce adds the records that OrientDB needs."""
+    graph, complete = directory / "graph.json.gz", directory / "complete.json.gz"
+    graph_export.write(graph, records)
+    with fresh_directory(directory) as fresh, Cluster(fresh) as cluster:
+        _command_seconds(cluster, "import", str(graph), "--database", "graph")
+        _command_seconds(cluster, "export", "graph", str(complete), "--security")
+    return complete
 
 
 def _quiesce(directory: Path, file: Path) -> tuple[float, float]:

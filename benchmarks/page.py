@@ -6,228 +6,192 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+import statistics
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
 from benchmarks import plots
-from benchmarks.measure import Spread
-from benchmarks.plots import Band, Bar
-from benchmarks.report import ratios, spread_text
+from benchmarks.report import format_table, spread_text
+from benchmarks.request_rates import LOADS
+from benchmarks.summary import GROUPS, NAMES, Results, format_sizes, format_value, render_summary
 
 PAGE = Path(__file__).resolve().parent.parent / "docs" / "benchmarks.md"
-# The results as JSON, and the plots.
-FOLDER = PAGE.with_suffix("")
-NAMES = {"quiesce": "Quiesce", "etcd": "etcd", "postgresql": "PostgreSQL", "orientdb": "OrientDB"}
-# If other programs use a greater share of the processors before a run, they probably change its result.
-BUSY = 0.1
-Results = Mapping[str, Any]
+_NOT_MEASURED = "Not measured yet. See the [earlier figures](#earlier-figures)."
 
 
-@dataclass(frozen=True, slots=True)
-class Subject:
-    """A row of the first table: a fact that a case measured for Quiesce and for a peer."""
-
-    text: str
-    case: str
-    fact: str
-    peer: str
-    goal: str = ""
-
-    def runs(self, results: Results, system: str) -> list[float]:
-        """Return what was measured, in seconds or in microseconds per operation; nothing if the peer was missing."""
-        return [one[system][self.fact] for one in results[self.case]["rounds"] if system in one]
+def write_page(page: Path) -> None:
+    """Write the page with the results in the directory of the same name, and the plots into this directory."""
+    folder = page.with_suffix("")
+    results = read_results(folder)
+    page.write_text(render_page(PAGE.read_text(), results))
+    for name, text in draw_plots(results).items():
+        (folder / name).write_text(text)
 
 
-# Times per operation, shown as operations per second.
-OPERATIONS = [
-    Subject("Single writes, 128 in flight", "single-writes", "us_each", "etcd", "0.8"),
-    Subject("The same without the client library", "unary-writes", "us_each", "etcd", "0.3"),
-    Subject("Linearizable reads, 128 in flight", "reads", "us_each", "etcd", "1.5"),
-    Subject("Records written in batches of 100", "batch-writes", "us_each", "etcd", "1"),
-    Subject("Records imported from a file", "orientdb", "import_us_each", "orientdb", "6"),
-    Subject("Records exported to a file", "orientdb", "export_us_each", "orientdb"),
-]
-SMALL_BACKUPS = [
-    Subject("Full backup of 100,000 records", "growth", "full_s 100000", "etcd", "0.5"),
-    Subject("Restore of 100,000 records", "growth", "restore_s 100000", "etcd", "1"),
-]
-BACKUPS = [
-    Subject("Full backup of 1,000,000 records", "growth", "full_s 1000000", "etcd", "1.5"),
-    Subject("Full backup of 1,000,000 records", "growth", "full_s 1000000", "postgresql"),
-    Subject("Backup after 1 % of them changed", "growth", "changed_s 1000000", "postgresql"),
-    Subject("Restore of 1,000,000 records", "growth", "restore_s 1000000", "etcd", "1.5"),
-    Subject("Restore of 1,000,000 records", "growth", "restore_s 1000000", "postgresql"),
-]
+def read_results(folder: Path) -> Results:
+    """Return the results by name of their case. Files that older benchmarks have left have no samples."""
+    paths = [folder / f"{group.case}.json" for group in GROUPS]
+    stored = {path.stem: json.loads(path.read_text()) for path in paths if path.exists()}
+    return {case: result for case, result in stored.items() if "samples" in result}
 
 
-def publish(result: Path) -> None:
-    """Keep the result of a case beside the page, and write the page."""
-    FOLDER.mkdir(exist_ok=True)
-    (FOLDER / result.name).write_text(result.read_text())
-    write()
-
-
-def write() -> None:
-    """Write the generated parts of the page, and the plots."""
-    results = stored()
-    PAGE.write_text(rendered(PAGE.read_text(), results))
-    for name, text in drawings(results).items():
-        (FOLDER / name).write_text(text)
-
-
-def stored() -> Results:
-    """Return the results beside the page, by name of their case."""
-    return {path.stem: json.loads(path.read_text()) for path in sorted(FOLDER.glob("*.json"))}
-
-
-def rendered(page: str, results: Results) -> str:
+def render_page(page: str, results: Results) -> str:
     """Return the page with new text between the comments that begin and end a generated part."""
-    for part in (summary, conditions, clients, growth):
-        before, begin, rest = page.partition(f"<!-- {part.__name__}: written by `make bench` -->\n")
-        _, end, after = rest.partition("\n<!-- end -->")
-        page = before + begin + part(results) + end + after
+    parts = {"summary": render_summary(results), "conditions": _render_conditions(results)}
+    for case, render in _DETAILS.items():
+        parts[case] = render(results[case]) if case in results else _NOT_MEASURED
+    for name, text in parts.items():
+        begin, end = f"<!-- {name}: written by `make bench` -->\n", "\n<!-- end -->"
+        before, rest = page.split(begin)
+        page = before + begin + text + rest[rest.index(end) :]
     return page
 
 
-def summary(results: Results) -> str:
-    """Return what a backup costs clients, and the comparison with the peers."""
-    latency = results["backup-latency"]
-    during, without, ratio = (latency[fact] for fact in ("during_p99_ms", "without_p99_ms", "p99_ratio"))
-    lines = [
-        *(
-            ["**These figures are rough**: other programs used the machine at the same time.", ""]
-            if _busy(results)
-            else []
-        ),
-        f"During a full backup, 99 of 100 requests are answered within **{during['median']:.0f} ms**.",
-        f"Without a backup, it is {without['median']:.0f} ms. The ratio is **{ratio['median']:.2f}**",
-        f"({ratio['min']:.2f}–{ratio['max']:.2f}), and the goal is at most 1.25.",
-        "",
-        "| | Quiesce | compared with | times as fast | goal |",
-        "|---|---|---|---|---|",
-    ]
-    for subject in [*OPERATIONS, *SMALL_BACKUPS, *BACKUPS]:
-        if theirs := subject.runs(results, subject.peer):
-            ours = subject.runs(results, "quiesce")
-            times = Spread.of(ratios(results[subject.case]["rounds"], subject.fact, subject.peer))
-            extremes = f" ({times.minimum:.2f}–{times.maximum:.2f})" if len(ours) > 1 else ""
-            lines.append(
-                f"| {subject.text} | {_speed(subject, ours)} | {_speed(subject, theirs)} {NAMES[subject.peer]} "
-                f"| **{times.median:.2f}**{extremes} | {subject.goal} |"
-            )
-    return "\n".join(lines)
-
-
-def conditions(results: Results) -> str:
-    """Return where, when and with which versions the results were measured."""
-    cases = [result for result in results.values() if "rounds" in result]
-    machine = cases[0]["machine"]
-    dates = sorted({one["machine"]["date"] for one in cases})
-    runs = sorted({len(one["rounds"]) for one in cases})
-    versions = dict(sorted({NAMES[name]: text for one in cases for name, text in one["versions"].items()}.items()))
-    fsync_ms = Spread.of([one["fsync_ms"] for result in results.values() for one in result["noise"]]).median
-    lines = [
-        f"* **Machine**: {machine['cores']} cores, {machine['memory_gib']} GiB of memory, {machine['system']},",
-        f"  Python {machine['python']}. An fsync takes {fsync_ms:.1f} ms.",
-        f"* **Versions**: Quiesce {machine['quiesce']}, {', '.join(map(' '.join, versions.items()))}.",
-        f"* **Runs**: {' to '.join(map(str, runs))} of each system, {' to '.join(dates)}.",
-    ]
-    return "\n".join(lines)
-
-
-def _busy(results: Results) -> bool:
-    return any(one["busy"] > BUSY for result in results.values() for one in result["noise"])
-
-
-def clients(results: Results) -> str:
-    """Return the details of reads and writes."""
-    lines = [
-        "| | | per second | p50 ms | p99 ms | processor time of the client, µs | of all servers, µs |",
-        "|---|---|---|---|---|---|---|",
-    ]
-    for subject in OPERATIONS[:4]:
-        for system in results[subject.case]["rounds"][0]:
-            facts = {
-                fact: [one[system][fact] for one in results[subject.case]["rounds"]]
-                for fact in ("p50_ms", "p99_ms", "client_cpu_us", "server_cpu_us")
-            }
-            rates = spread_text([1e6 / value for value in subject.runs(results, system)])
-            lines.append(
-                f"| {subject.text} | {NAMES[system]} | {rates} | {' | '.join(map(spread_text, facts.values()))} |"
-            )
-    return "\n".join(lines)
-
-
-def growth(results: Results) -> str:
-    """Return what depends on the number of records."""
-    lines = [
-        "| records | full backup | after 1 % changed | restore | restart of a killed node | memory of a node |",
-        "|---|---|---|---|---|---|",
-    ]
-    for records, facts in _by_size(results).items():
-        times = " | ".join(_seconds(facts[fact]) for fact in ("full_s", "changed_s", "restore_s", "restart_s"))
-        lines.append(f"| {records:,} | {times} | {facts['memory_mib']:.0f} MiB |")
-    return "\n".join(lines)
-
-
-def drawings(results: Results) -> dict[str, str]:
+def draw_plots(results: Results) -> dict[str, str]:
     """Return the plots as SVG, by name of their file."""
-    latency = results["backup-latency"]
-    steps = latency["latency_steps"]
-    # Each step is drawn at its middle.
-    middle_s = (steps[1]["at_s"] - steps[0]["at_s"]) / 2
-    sizes = _by_size(results)
-    growing = {"restore": "restore_s", "full backup": "full_s", "backup after 1 % changed": "changed_s"}
-    return {
-        "latency.svg": plots.lines(
-            "Latency of clients during a full backup",
-            {share: [(step["at_s"] + middle_s, step[f"{share}_ms"]) for step in steps] for share in ("p99", "p50")},
-            ("seconds since the start of the backup", "milliseconds"),
-            band=Band(0, latency["backup_s"]["median"], "backup"),
-        ),
-        "operations.svg": _bars("Operations per second: longer is faster", results, OPERATIONS),
-        "backups.svg": _bars("Backup and restore: shorter is faster", results, BACKUPS),
-        "growth.svg": plots.lines(
-            "Quiesce: backup and restore by number of records",
-            {name: [(records, facts[fact]) for records, facts in sizes.items()] for name, fact in growing.items()},
-            ("records", "seconds"),
-            logarithmic=True,
-        ),
+    drawn = {}
+    for case, (title, subjects) in _PLOTS.items():
+        if case in results:
+            samples = results[case]["samples"]
+            groups = {
+                format_sizes(label, results[case]): {
+                    name: _build_bar(fact, samples[f"{system} {fact}"])
+                    for system, name in NAMES.items()
+                    if f"{system} {fact}" in samples
+                }
+                for label, fact in subjects.items()
+            }
+            drawn[f"{case}.svg"] = plots.bars(title, list(NAMES.values()), groups)
+    return drawn
+
+
+def _build_bar(fact: str, values: Sequence[float]) -> plots.Bar:
+    median = statistics.median(values)
+    return plots.Bar(median, format_value(fact, median))
+
+
+def _render_conditions(results: Results) -> str:
+    rows = []
+    for case, result in results.items():
+        machine = result["machine"]
+        fsync_ms = statistics.median(noise["fsync_ms"] for noise in result["noise"])
+        hardware = f"{machine['cores']} cores, {machine['memory_gib']} GiB, fsync in {fsync_ms:.1f} ms"
+        peers = ", ".join(f"{NAMES[peer]} {version}" for peer, version in result["versions"].items())
+        rows.append([f"`{case}`", f"{hardware}, {machine['system']}, Python {machine['python']}", peers])
+    return format_table(["case", "machine", "compared with"], rows)
+
+
+def _render_samples(result: Results, subjects: Mapping[str, str], facts: Mapping[str, str]) -> str:
+    """Return a table with a row for each subject that was measured, and a column for each fact."""
+
+    def format_cell(name: str) -> str:
+        values: Sequence[float] = result["samples"].get(name, ())
+        return spread_text([value / 1e6 if name.endswith("_bytes") else value for value in values]) if values else ""
+
+    rows = [
+        [format_sizes(label, result), *(format_cell(f"{subject} {fact}") for fact in facts)]
+        for subject, label in subjects.items()
+    ]
+    return format_table(["", *facts.values()], [row for row in rows if any(row[1:])])
+
+
+def _link_plot(case: str) -> str:
+    return f"![Plot: {_PLOTS[case][0]}](benchmarks/{case}.svg)\n\n"
+
+
+def _render_requests(result: Results) -> str:
+    subjects = {f"{system} {load}": f"{load}: {name}" for load in LOADS for system, name in NAMES.items()}
+    facts = {
+        "rate": "records per second",
+        "p50_ms": "p50 of a call, ms",
+        "p99_ms": "p99, ms",
+        "generator_us": "processor time for a record: generator, µs",
+        "servers_us": "all servers, µs",
+        "failed": "failed calls",
     }
+    return _link_plot("requests") + _render_samples(result, subjects, facts)
 
 
-def _bars(title: str, results: Results, subjects: Sequence[Subject]) -> str:
-    groups: dict[str, dict[str, Bar]] = {}
-    for subject in subjects:
-        for system in ("quiesce", subject.peer):
-            if runs := subject.runs(results, system):
-                time = Spread.of(runs).median
-                length = 1 / time if subject in OPERATIONS else time
-                groups.setdefault(subject.text, {})[NAMES[system]] = Bar(length, _speed(subject, runs))
-    return plots.bars(title, list(NAMES.values()), groups)
+def _render_latencies(result: Results) -> str:
+    kinds = {"baseline": "baseline", "control": "control", "backup": "backup", "undrained": "`--drain never`"}
+    subjects = {
+        f"{system} {operation} {kind}": f"{NAMES[system]}, {operation}: {label}"
+        for system in ("quiesce", "etcd")
+        for operation in ("writes", "reads")
+        for kind, label in kinds.items()
+    }
+    facts = {
+        "p99_ms": "p99, ms",
+        "longest_ms": "longest, ms",
+        "windows": "windows",
+        "window_s": "seconds of each",
+        "requests": "requests",
+        "failed": "failed",
+    }
+    return _render_samples(result, subjects, facts)
 
 
-def _by_size(results: Results) -> dict[int, dict[str, float]]:
-    """Return the medians of Quiesce by number of records."""
-    sizes: dict[int, dict[str, float]] = {}
-    for case in ("growth", "ten-million"):
-        rounds = [one["quiesce"] for one in results[case]["rounds"]] if case in results else [{}]
-        for name in rounds[0]:
-            fact, _, records = name.partition(" ")
-            sizes.setdefault(int(records), {})[fact] = Spread.of([one[name] for one in rounds]).median
-    return sizes
+def _render_backup_speeds(result: Results) -> str:
+    sizes = {"small": "{small_records} records", "large": "{records} records", "indexed": "with a unique index"}
+    subjects = {
+        f"{system} {size}": f"{name}, {label}" for system, name in NAMES.items() for size, label in sizes.items()
+    }
+    facts = {
+        "full_s": "full backup, s",
+        "full_bytes": "MB",
+        "changed_s": "after 1 % changed, s",
+        "changed_bytes": "MB",
+        "restore_s": "restore, s",
+        "restart_s": "restart of a killed node, s",
+        "memory_mib": "memory of a node, MiB",
+    }
+    return _link_plot("backup-speed") + _render_samples(result, subjects, facts)
 
 
-def _speed(subject: Subject, runs: Sequence[float]) -> str:
-    median = Spread.of(runs).median
-    return f"{float(f'{1e6 / median:.3g}'):,.0f}/s" if subject in OPERATIONS else _seconds(median)
+def _render_uploads(result: Results) -> str:
+    facts = {
+        "full_bytes": "full backup, MB",
+        "first_upload_bytes": "first upload",
+        "mean_upload_bytes": "mean",
+        "largest_upload_bytes": "largest",
+        "first_download_bytes": "first download",
+        "mean_download_bytes": "mean",
+    }
+    return _render_samples(result, {share: f"{share} changed" for share in ("0.1 %", "1 %")}, facts)
 
 
-def _seconds(value: float) -> str:
-    return f"{value:.1f} s" if value < 10 else f"{value:.0f} s"
+def _render_aged_restores(result: Results) -> str:
+    subjects = {
+        "near": "restore of the first snapshot, without delay",
+        "first": "restore of the first snapshot",
+        "few changes": "after {series_backups} backups with 100 changes each",
+        "many changes": "after as many more, with 1 % each",
+        "one record": "query for one record",
+    }
+    facts = {"wall_s": "seconds", "requests": "requests", "fetched_bytes": "fetched MB", "memory_mib": "memory, MiB"}
+    return _render_samples(result, subjects, facts)
 
+
+_DETAILS: dict[str, Callable[[Results], str]] = {
+    "requests": _render_requests,
+    "backup-latency": _render_latencies,
+    "backup-speed": _render_backup_speeds,
+    "scattered-changes": _render_uploads,
+    "aged-restore": _render_aged_restores,
+}
+# The title, and the fact of each group of bars.
+_PLOTS = {
+    "requests": ("Records per second: longer is faster", {load: f"{load} rate" for load in LOADS}),
+    "backup-speed": (
+        "Backup and restore: shorter is faster",
+        {
+            "full backup, {records} records": "large full_s",
+            "after 1 % changed": "large changed_s",
+            "restore of one node": "large restore_s",
+            "with a unique index": "indexed restore_s",
+        },
+    ),
+}
 
 if __name__ == "__main__":
-    write()
+    write_page(PAGE)

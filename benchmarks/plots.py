@@ -1,30 +1,25 @@
-"""Draws plots as SVG text: lines over time or size, and bars. They follow the reader's light or dark mode."""
+"""Draws plots as SVG text: groups of bars. They follow the reader's light or dark mode."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from html import escape
 
 WIDTH = 760
 # The background is part of the plot: a page may be dark while the browser prefers light, and the reverse.
-_LIGHT = ("#0969da", "#c2752a", "#7b6bb5", "#4d9584")
-_DARK = ("#4493f8", "#dd9a52", "#a597dd", "#6fb8a6")
+_LIGHT = ("#0969da", "#c2752a", "#7b6bb5", "#4d9584", "#6e7781", "#a8b1bb")
+_DARK = ("#4493f8", "#dd9a52", "#a597dd", "#6fb8a6", "#9198a1", "#59636e")
 
 
 def _colours(colours: Sequence[str]) -> str:
-    return "".join(f".f{n}{{fill:{colour}}}.s{n}{{stroke:{colour}}}" for n, colour in enumerate(colours))
+    return "".join(f".f{n}{{fill:{colour}}}" for n, colour in enumerate(colours))
 
 
 _STYLE = f"""
 text{{font:13px system-ui,-apple-system,"Segoe UI",Roboto,Helvetica,Arial,sans-serif;fill:#1f2328}}
-.paper{{fill:#fff}}.title{{font-size:16px;font-weight:600}}.quiet{{fill:#59636e}}.grid{{stroke:#d8dee4}}
-.end{{text-anchor:end}}.middle{{text-anchor:middle}}.line{{fill:none;stroke-width:2.5;stroke-linejoin:round}}
-.band{{fill:#0969da;opacity:.1}}{_colours(_LIGHT)}
-@media(prefers-color-scheme:dark){{
-text{{fill:#e6edf3}}.paper{{fill:#0d1117}}.quiet{{fill:#9198a1}}.grid{{stroke:#2f353d}}
-.band{{fill:#4493f8;opacity:.18}}{_colours(_DARK)}}}
+.paper{{fill:#fff}}.title{{font-size:16px;font-weight:600}}.end{{text-anchor:end}}{_colours(_LIGHT)}
+@media(prefers-color-scheme:dark){{text{{fill:#e6edf3}}.paper{{fill:#0d1117}}{_colours(_DARK)}}}
 """
 
 
@@ -33,15 +28,6 @@ class Bar:
     """One bar: its length in any unit, and the text at its end."""
 
     value: float
-    text: str
-
-
-@dataclass(frozen=True, slots=True)
-class Band:
-    """A span of the x axis with a name."""
-
-    begin: float
-    end: float
     text: str
 
 
@@ -71,61 +57,6 @@ def bars(title: str, names: Sequence[str], groups: Mapping[str, Mapping[str, Bar
     return _svg(title, " ".join(texts), y + 2, parts)
 
 
-def lines(
-    title: str,
-    series: Mapping[str, Sequence[tuple[float, float]]],
-    axes: tuple[str, str],
-    *,
-    logarithmic: bool = False,
-    band: Band | None = None,
-) -> str:
-    """Return one line for each series, with the names of the x and the y axis."""
-    left, top, right, bottom = 62, 96, WIDTH - 40, 334
-    points = [point for line in series.values() for point in line]
-    ticks_between = _powers if logarithmic else _steps
-    first, last = min(x for x, _ in points), max(x for x, _ in points)
-    ys = ticks_between(min(y for _, y in points) if logarithmic else 0.0, max(y for _, y in points))
-
-    def share(value: float, low: float, high: float) -> float:
-        """Return how far from `low` to `high` a value is."""
-        return math.log(value / low, high / low) if logarithmic else (value - low) / (high - low)
-
-    def x_of(value: float) -> float:
-        return left + share(value, first, last) * (right - left)
-
-    def y_of(value: float) -> float:
-        return bottom - share(value, ys[0], ys[-1]) * (bottom - top)
-
-    parts = [
-        _legend({name: number for number, name in enumerate(series)}),
-        _text(left - 48, top - 16, axes[1], "quiet"),
-    ]
-    if band:
-        begin, end = x_of(band.begin), x_of(band.end)
-        parts.append(
-            f'<rect class="band" x="{begin:.1f}" y="{top}" width="{end - begin:.1f}" height="{bottom - top}"/>'
-        )
-        parts.append(_text((begin + end) / 2, top + 16, band.text, "quiet middle"))
-    for tick in ys:
-        parts.append(f'<path class="grid" d="M{left} {y_of(tick):.1f}H{right}"/>')
-        parts.append(_text(left - 8, y_of(tick) + 4, _tick(tick), "quiet end"))
-    parts += [
-        _text(x_of(tick), bottom + 20, _tick(tick), "quiet middle")
-        for tick in ticks_between(first, last)
-        if first <= tick <= last
-    ]
-    parts.append(_text((left + right) / 2, bottom + 42, axes[0], "quiet middle"))
-    for number, line in enumerate(series.values()):
-        path = "L".join(f"{x_of(x):.1f} {y_of(y):.1f}" for x, y in line)
-        parts.append(f'<path class="line s{number}" d="M{path}"/>')
-        if logarithmic:
-            parts += [f'<circle class="f{number}" cx="{x_of(x):.1f}" cy="{y_of(y):.1f}" r="4"/>' for x, y in line]
-    texts = (
-        f"{name}: {_tick(line[0][1])} to {_tick(max(y for _, y in line))} {axes[1]}." for name, line in series.items()
-    )
-    return _svg(title, " ".join(texts), bottom + 58, parts)
-
-
 def _svg(title: str, description: str, height: float, parts: Sequence[str]) -> str:
     size = f'viewBox="0 0 {WIDTH} {height:.0f}" width="{WIDTH}" height="{height:.0f}"'
     head = [
@@ -151,22 +82,3 @@ def _legend(colours: Mapping[str, int]) -> str:
 def _text(x: float, y: float, text: str, kind: str = "") -> str:
     style = f' class="{kind}"' if kind else ""
     return f'<text{style} x="{x:.1f}" y="{y:.1f}">{escape(text)}</text>'
-
-
-def _tick(value: float) -> str:
-    if value >= 1_000_000:
-        return f"{value / 1_000_000:g} million"
-    return f"{value:,.0f}" if value >= 1_000 else f"{value:g}".replace("-", "\N{MINUS SIGN}")
-
-
-def _powers(low: float, high: float) -> list[float]:
-    """Return the powers of ten from just below `low` to just above `high`."""
-    first, last = math.floor(math.log10(low) + 1e-9), math.ceil(math.log10(high) - 1e-9)
-    return [10.0**power for power in range(first, max(last, first + 1) + 1)]
-
-
-def _steps(low: float, high: float) -> list[float]:
-    """Return three to eight round numbers that include `low` and `high`."""
-    size = 10.0 ** math.floor(math.log10((high - low) / 4))
-    step = next(size * factor for factor in (1, 2, 5, 10) if (high - low) / (size * factor) <= 6)
-    return [step * number for number in range(math.floor(low / step), math.ceil(high / step) + 1)]

@@ -1,7 +1,7 @@
 """PostgreSQL with pgBackRest: a primary, and a standby from which backups are taken.
 
-Settings are the defaults, fsync included, with two exceptions: pgBackRest compresses with lz4, and a backup does not
-wait for the next scheduled checkpoint (`start-fast`).
+Settings are the defaults, fsync included, with these exceptions: pgBackRest compresses with lz4, makes
+block-incremental backups, and does not wait for the next scheduled checkpoint (`start-fast`).
 """
 
 from __future__ import annotations
@@ -14,11 +14,12 @@ import shutil
 import subprocess
 import tempfile
 import time
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from benchmarks.measure import PeerMissing
+from benchmarks.measure import Backup, ProgramMissing
 from benchmarks.records import body
 from tests.scenarios.cluster import free_ports
 from tests.scenarios.daemon import until
@@ -33,20 +34,33 @@ def require_postgresql() -> str:
     """Return the versions of both programs.
 
     Raises:
-        PeerMissing: with the command that installs them.
+        ProgramMissing: with the command that installs them.
     """
     try:
         server = subprocess.run([_program("postgres"), "--version"], capture_output=True, text=True, check=True).stdout
-        backup = subprocess.run(["pgbackrest", "version"], capture_output=True, text=True, check=True).stdout
+        version = _read_pgbackrest_version()
     except FileNotFoundError as error:
-        raise PeerMissing(f"PostgreSQL or pgBackRest is not installed; install them with: {INSTALL}") from error
-    return f"{server.split()[2]} with pgBackRest {backup.split()[1]}"
+        raise ProgramMissing(f"PostgreSQL or pgBackRest is not installed; install them with: {INSTALL}") from error
+    remark = " (its block-incremental backups are a beta)" if _are_blocks_beta() else ""
+    return f"{server.split()[2]} with pgBackRest {version}{remark}"
+
+
+def _read_pgbackrest_version() -> str:
+    return subprocess.run(["pgbackrest", "version"], capture_output=True, text=True, check=True).stdout.split()[1]
+
+
+def _are_blocks_beta() -> bool:
+    return [int(part) for part in _read_pgbackrest_version().split(".")[:2]] < [2, 46]
 
 
 def _program(name: str) -> str:
     """Return the path of a server program. Debian has them outside PATH, in a directory for each version."""
     installed = sorted(Path("/usr/lib/postgresql").glob(f"*/bin/{name}"), key=lambda path: float(path.parts[4]))
     return shutil.which(name) or (str(installed[-1]) if installed else name)
+
+
+def _encode_rows(bodies: Iterable[tuple[int, bytes]]) -> bytes:
+    return b"".join(b"%d\t%s\n" % row for row in bodies)
 
 
 class PostgresSystem:
@@ -75,30 +89,44 @@ class PostgresSystem:
 
     async def fill(self, numbers: range) -> None:
         """Write these records."""
-        rows = b"".join(b"%d\t%s\n" % (number, body(number)) for number in numbers)
+        rows = _encode_rows((number, body(number)) for number in numbers)
         await asyncio.to_thread(self._run, *self._psql("COPY item FROM STDIN"), given=rows)
+        # Otherwise autovacuum would rewrite all blocks later, and an incremental backup would copy them.
+        await asyncio.to_thread(self._run, *self._psql("VACUUM (FREEZE, ANALYZE) item"))
 
-    async def change(self, numbers: range) -> None:
-        """Give these records another content of the same size."""
-        change = f"UPDATE item SET body = md5(body) || substr(body, 33) WHERE number < {len(numbers)}"  # noqa: S608
-        await asyncio.to_thread(self._run, *self._psql(change))
+    async def change(self, bodies: Mapping[int, bytes]) -> None:
+        """Give records new bodies, by their numbers."""
+        change = (
+            "CREATE TEMPORARY TABLE new (LIKE item); COPY new FROM STDIN; "
+            "UPDATE item SET body = new.body FROM new WHERE item.number = new.number"
+        )
+        await asyncio.to_thread(self._run, *self._psql(change), given=_encode_rows(bodies.items()))
 
-    async def backup(self, *, full: bool) -> str:
-        """Take a backup from the standby, and return its name."""
+    async def create_unique_index(self) -> None:
+        """Index the same field of the body as Quiesce does."""
+        index = "CREATE UNIQUE INDEX ON item (((body::json ->> 'number')::bigint))"
+        await asyncio.to_thread(self._run, *self._psql(index))
+
+    async def back_up(self, *, full: bool) -> Backup:
+        """Take a backup from the standby. Its bytes do not include the archived WAL."""
+        began_s = time.time()
         await asyncio.to_thread(self._pgbackrest, "backup", "--type=full" if full else "--type=incr")
-        info = await asyncio.to_thread(self._pgbackrest, "info", "--output=json")
-        return str(json.loads(info)[0]["backup"][-1]["label"])
+        seconds = time.time() - began_s
+        backup = json.loads(await asyncio.to_thread(self._pgbackrest, "info", "--output=json"))[0]["backup"][-1]
+        return Backup(backup["label"], began_s, seconds, backup["info"]["repository"]["delta"])
 
-    async def restore(self, backup: str, number: int) -> float:
+    async def restore(self, backup: Backup, number: int) -> float:
         """Restore a backup into a new primary, read a record from it, and return the seconds until then."""
-        return await asyncio.to_thread(self._restore, backup, number)
+        return await asyncio.to_thread(self._restore, backup.name, number)
 
     def _open(self) -> None:
         self._directory.mkdir(parents=True)
         self._configuration = self._directory / "pgbackrest.conf"
         primary, standby = self._directory / "primary", self._directory / "standby"
+        beta = "beta=y\n" if _are_blocks_beta() else ""
         self._configuration.write_text(
             "[global]\nbackup-standby=y\nstart-fast=y\ncompress-type=lz4\nlog-level-console=warn\nlog-level-file=off\n"
+            f"repo1-bundle=y\nrepo1-block=y\n{beta}"
             f"repo1-path={self._directory}/repository\nlock-path={self._directory}/lock\n"
             f"spool-path={self._directory}/spool\n[bench]\n"
             + "".join(
@@ -131,6 +159,7 @@ class PostgresSystem:
         until(lambda: self._run(*self._psql(query, self._ports[2])).strip() == b"300", TIMEOUT_S, "PostgreSQL serves")
         seconds = time.perf_counter() - began
         self._stop(restored)
+        shutil.rmtree(restored)
         return seconds
 
     def _start(self, data: Path, port: int, options: str = "") -> None:

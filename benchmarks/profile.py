@@ -10,31 +10,29 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-
-class ProfilerMissing(Exception):
-    """py-spy is not installed."""
+from benchmarks.measure import ProgramMissing
 
 
 def require_profiler() -> str:
     """Return the path of py-spy.
 
     Raises:
-        ProfilerMissing: with the command that installs it.
+        ProgramMissing: with the command that installs it.
     """
     found = shutil.which("py-spy", path=str(Path(sys.executable).parent)) or shutil.which("py-spy")
     if found is None:
-        raise ProfilerMissing(f"py-spy is not installed; install it with: {sys.executable} -m pip install py-spy")
+        raise ProgramMissing(f"py-spy is not installed; install it with: {sys.executable} -m pip install py-spy")
     return found
 
 
 @contextmanager
-def profiled(pid: int | None, target: Path | None) -> Iterator[None]:
-    """Sample process `pid` into `target` in the collapsed-stack format; do nothing where either is None.
+def profiled(pid: int, target: Path | None) -> Iterator[None]:
+    """Sample process `pid` into `target` in the collapsed-stack format; do nothing without a target.
 
     Only threads that hold the interpreter's lock count, so it is a profile of processor time and not of waiting; the
     process is not stopped for a sample, which would cost it more than its work.
     """
-    if pid is None or target is None:
+    if target is None:
         yield
         return
     target.parent.mkdir(parents=True, exist_ok=True)

@@ -1,6 +1,6 @@
 """Restores and recoveries from an encrypted bucket that is 30 ms away, each compared with its goal.
 
-The commands run as a user runs them, so the start of their processes is included. RECORDS, BACKUPS and ROUNDS in
+The commands run as a user runs them, so the start of their processes is included. RECORDS and ROUNDS in
 the environment give a smaller trial. A restore that misses its goal runs again, and leaves a profile in the directory.
 """
 
@@ -39,7 +39,6 @@ from tests.scenarios import archiving
 from tests.scenarios.cluster import STABLE_LEADER, Cluster
 
 RECORDS = int(os.environ.get("RECORDS", "1000000"))
-BACKUPS = int(os.environ.get("BACKUPS", "30"))
 ROUNDS = int(os.environ.get("ROUNDS", "3"))
 DATABASE = "graph"
 DELAY_S = 0.030
@@ -153,17 +152,23 @@ def _watch_memory(command_pid: int, coordinator_pid: int) -> Iterator[list[int]]
 
 
 @contextmanager
+def open_bucket(directory: Path) -> Iterator[tuple[Proxy, str]]:
+    """Yield a proxy in front of a bucket, and the address of an empty, encrypted repository behind it."""
+    with running_s3(directory / "s3") as server, running_proxy(server.endpoint) as proxy:
+        repository, key = server.address("bench", proxy.endpoint), generate_key()
+        (directory / "key").write_text(key)
+        with mock.patch.dict(os.environ, QUIESCE_KEY_FILE=str(directory / "key")):
+            create_repository(repository, {"cluster": key}, clock_ms())
+            yield proxy, repository
+
+
+@contextmanager
 def open_site(parent: Path, records: int) -> Iterator[Site]:
     """Yield a site whose database has this many records, and whose repository is empty."""
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=parent.absolute())))
-        server = stack.enter_context(running_s3(directory / "s3"))
-        proxy = stack.enter_context(running_proxy(server.endpoint))
+        proxy, repository = stack.enter_context(open_bucket(directory))
         proxy.delay_s = DELAY_S
-        repository, key = server.address("bench", proxy.endpoint), generate_key()
-        (directory / "key").write_text(key)
-        stack.enter_context(mock.patch.dict(os.environ, QUIESCE_KEY_FILE=str(directory / "key")))
-        create_repository(repository, {"cluster": key}, clock_ms())
         graph_export.write(directory / "graph.json.gz", records)
         options = {"repository": repository}
         cluster = Cluster(directory / "cluster", node_options=STABLE_LEADER, coordinator_options=options)
@@ -205,30 +210,6 @@ class Results:
         ]
         click.echo(f"\n{rows_table(title, rows)}\n\n{rows_table('Goals', self._goals)}\n")
         write_json(path, {"title": title, "commands": rows, "goals": self._goals})
-
-
-def run_reads(directory: Path) -> None:
-    """Compare the restore of an aged snapshot with that of the first one, and read one record of it."""
-    results, aged_name = Results(), f"restore after {BACKUPS} more backups"
-    with open_site(directory, RECORDS) as site:
-        first = aged = site.back_up()
-        for _ in range(BACKUPS):
-            site.change_scattered_records()
-            aged = site.back_up()
-        # Its own requests would be counted.
-        site.cluster.coordinator.stop()
-        query = ("--database", DATABASE, "-c", f"SELECT FROM #{EDGES}:{RECORDS // 3}")
-        # In turn, so that other programs disturb both equally.
-        for _ in range(ROUNDS):
-            results.add("first restore", site.restore(first))
-            results.add(aged_name, site.restore(aged))
-            results.add("one record", site.run("console", "--snapshot", aged, "--repository", site.repository, *query))
-        if not results.compare_times(aged_name, "first restore", 1.5):
-            site.restore(aged, ("-m", "cProfile", "-o", str(directory / "aged-restore.profile")))
-        stored_mb = open_repository(site.repository).read_manifest(aged).totals.bytes_stored / 1e6
-        percent = 100 * results.compute_median("one record", "fetched_mb") / stored_mb
-        results.compare(f"one record, in % of the snapshot's {stored_mb:.1f} MB", percent, 1.0)
-    results.report(f"Reading {RECORDS:,} records from a distant bucket", directory / "aged-restore.json")
 
 
 def run_replay(directory: Path) -> None:

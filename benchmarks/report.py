@@ -25,30 +25,6 @@ def machine() -> dict[str, object]:
     }
 
 
-def comparison(title: str, rounds: Sequence[Mapping[str, Mapping[str, float]]]) -> str:
-    """Return a table of all facts that a case measured: medians, extremes, and how many times as good Quiesce is."""
-    rows: list[dict[str, object]] = []
-    for fact in rounds[0]["quiesce"] if "quiesce" in rounds[0] else next(iter(rounds[0].values())):
-        row: dict[str, object] = {"": fact}
-        for system in rounds[0]:
-            row[system] = spread_text([one[system][fact] for one in rounds]) if fact in rounds[0][system] else ""
-            if system != "quiesce" and "quiesce" in rounds[0]:
-                row[f"{system} / quiesce"] = spread_text(ratios(rounds, fact, system)) if row[system] else ""
-        rows.append(row)
-    return rows_table(title, rows)
-
-
-def ratios(rounds: Sequence[Mapping[str, Mapping[str, float]]], fact: str, peer: str) -> list[float]:
-    """Return for each round how many times as good Quiesce is. All facts are times or sizes: less is better."""
-    return [one[peer][fact] / one["quiesce"][fact] for one in rounds]
-
-
-def spread_facts(values: Sequence[float]) -> dict[str, float]:
-    """Return median and extremes for JSON."""
-    spread = Spread.of(values)
-    return {"median": spread.median, "min": spread.minimum, "max": spread.maximum}
-
-
 def spread_text(values: Sequence[float]) -> str:
     """Return the median, and the extremes in brackets."""
     spread = Spread.of(values)
@@ -63,13 +39,18 @@ def _number(value: float) -> str:
 
 def rows_table(title: str, rows: Sequence[Mapping[str, object]]) -> str:
     """Return rows with the same keys as a Markdown table."""
-    lines = [f"### {title}", "", "| " + " | ".join(rows[0]) + " |", "|---" * len(rows[0]) + "|"]
-    for row in rows:
-        cells = [
-            _number(v) if isinstance(v, float) else f"{v:,}" if isinstance(v, int) else str(v) for v in row.values()
-        ]
-        lines.append("| " + " | ".join(cells) + " |")
-    return "\n".join(lines)
+    cells = [[_format_cell(value) for value in row.values()] for row in rows]
+    return f"### {title}\n\n{format_table(list(rows[0]), cells)}"
+
+
+def _format_cell(value: object) -> str:
+    return _number(value) if isinstance(value, float) else f"{value:,}" if isinstance(value, int) else str(value)
+
+
+def format_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    """Return a Markdown table."""
+    first, *others = (f"| {' | '.join(cells)} |" for cells in (header, *rows))
+    return "\n".join([first, "|---" * len(header) + "|", *others])
 
 
 def write_json(path: Path, result: Mapping[str, object]) -> None:

@@ -1,102 +1,49 @@
 """The systems that are compared: three Quiesce nodes with a coordinator, and three etcd members.
 
-PostgreSQL is in `postgresql.py`. It has only the methods for backups.
+PostgreSQL is in `postgresql.py`. All three have the same methods to fill, back up and restore.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+import os
+import shutil
 import subprocess
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from types import TracebackType
-from typing import Protocol, Self
+from typing import Self
 
 from benchmarks.etcd.client import EtcdClient
 from benchmarks.etcd.cluster import EtcdCluster
-from benchmarks.measure import closed_loop
+from benchmarks.go_programs import build_etcd_program
+from benchmarks.load import Target
+from benchmarks.measure import Backup, closed_loop
 from benchmarks.records import CLASS, DATABASE, body, key
-from quiesce import RID, AsyncBackups, AsyncClient
+from quiesce import RID, AsyncBackups, AsyncClient, AsyncSnapshots
 from quiesce.errors import Unavailable
 from quiesce.records import create, update
-from quiesce.rpc import open_channel
-from quiesce.v1 import database_pb2
-from quiesce.v1.record_pb2 import WriteRequest
-from quiesce.v1.record_pb2_grpc import RecordsStub
+from quiesce.v1.backup_pb2 import DRAIN_AUTO, Drain
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import until
 
 BATCH = 100
 BATCHES_IN_FLIGHT = 16
 TIMEOUT_S = 60.0
-# A backup to a new repository is full. The coordinator watches all repositories, so there are only as many as needed.
-FULL_BACKUPS = 12
-
-
-class Loaded(Protocol):
-    """A running cluster that clients write to and read from."""
-
-    async def __aenter__(self) -> Self: ...
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None: ...
-
-    async def write_batch(self, numbers: Sequence[int]) -> None:
-        """Write these records as one transaction."""
-
-    async def write(self, number: int) -> None:
-        """Write one record with the client library."""
-
-    async def write_alone(self, number: int) -> None:
-        """Write one record in a gRPC call of its own."""
-
-    async def read(self, number: int) -> None:
-        """Read one record that was written by `write_batch`, linearizably."""
-
-    def leader_pid(self) -> int | None:
-        """Return the process of the leader, for a profiler; None if it is not Python."""
-
-    def server_pids(self) -> Sequence[int]:
-        """Return the processes of the cluster."""
-
-
-class BackedUp(Protocol):
-    """A running system that makes backups and restores them."""
-
-    def __init__(self, directory: Path) -> None: ...
-    async def __aenter__(self) -> Self: ...
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None: ...
-
-    async def fill(self, numbers: range) -> None:
-        """Write these records."""
-
-    async def change(self, numbers: range) -> None:
-        """Give these records another content of the same size."""
-
-    async def backup(self, *, full: bool) -> str:
-        """Take a backup, and return its name."""
-
-    async def restore(self, backup: str, number: int) -> float:
-        """Restore a backup into a new system, read a record from it, and return the seconds until then.
-
-        This system is stopped before, the new one afterwards.
-        """
 
 
 class QuiesceSystem:
-    """Three nodes and a coordinator."""
+    """Three nodes and a coordinator. `repository` is an address; by default it is a directory."""
 
-    def __init__(self, directory: Path) -> None:
-        self.cluster = Cluster(directory, repositories=[f"repository-{number}" for number in range(FULL_BACKUPS)])
+    def __init__(self, directory: Path, repository: str = "") -> None:
+        self._repository = repository or str(directory / "repository")
+        self.cluster = Cluster(directory, coordinator_options={"repository": self._repository})
         self._directory = directory
         self._stack = AsyncExitStack()
         self._rids: dict[int, RID] = {}
-        self._repositories = 0
 
     async def __aenter__(self) -> Self:
         try:
@@ -111,11 +58,7 @@ class QuiesceSystem:
         self.client = await self._stack.enter_async_context(AsyncClient(self.cluster.addresses, timeout_s=TIMEOUT_S))
         self.backups = await self._stack.enter_async_context(AsyncBackups(self.cluster.coordinator_address))
         await self.client.create_database(DATABASE)
-        await self.client.alter_schema(
-            DATABASE, [database_pb2.SchemaChange(create_class=database_pb2.ClassDefinition(name=CLASS))]
-        )
-        leader = open_channel(self.cluster.members[self.cluster.leader()])
-        self._leader = RecordsStub(await self._stack.enter_async_context(leader))
+        await self.client.create_class(DATABASE, CLASS)
         return self
 
     async def __aexit__(
@@ -131,50 +74,56 @@ class QuiesceSystem:
     async def write(self, number: int) -> None:
         await self.client.write(DATABASE, [create(body(number), class_name=CLASS)])
 
-    async def write_alone(self, number: int) -> None:
-        request = WriteRequest(database=DATABASE, operations=[create(body(number), class_name=CLASS)])
-        await self._leader.Write(request, timeout=TIMEOUT_S)
-
-    async def read(self, number: int) -> None:
-        found = await self.client.get(DATABASE, [self._rids[number]])
-        assert len(found) == 1
-
-    def leader_pid(self) -> int | None:
+    def leader_pid(self) -> int:
         return self.cluster.nodes[self.cluster.leader()].pid
 
     def server_pids(self) -> Sequence[int]:
         return [daemon.pid for daemon in [*self.cluster.nodes.values(), self.cluster.coordinator]]
 
+    def build_target(self) -> Target:
+        leader, members = self.cluster.members[self.cluster.leader()], list(self.cluster.members.values())
+        return Target("quiesce", leader, members, self.server_pids(), len(self._rids), self._rids[0].cluster)
+
     async def fill(self, numbers: range) -> None:
         await in_batches(self.write_batch, numbers, 10 * BATCH)
 
-    async def change(self, numbers: range) -> None:
-        async def change(some: Sequence[int]) -> None:
-            await self.client.write(DATABASE, [update(self._rids[number], body(number, 1)) for number in some])
+    async def change(self, bodies: Mapping[int, bytes]) -> None:
+        """Give records new bodies, by their numbers."""
 
-        await in_batches(change, numbers, BATCH)
+        async def change(numbers: Sequence[int]) -> None:
+            await self.client.write(DATABASE, [update(self._rids[number], bodies[number]) for number in numbers])
 
-    async def backup(self, *, full: bool) -> str:
-        # The first snapshot in a repository is a full one.
-        self._repositories += full
-        repository = f"repository-{self._repositories}"
-        snapshot_id = ""
-        async for progress in self.backups.create(repository=repository):
-            snapshot_id = progress.job.snapshot_id or snapshot_id
-        return f"{repository}/{snapshot_id}"
+        await in_batches(change, list(bodies), BATCH)
 
-    async def restore(self, backup: str, number: int) -> float:
-        repository, _, snapshot_id = backup.rpartition("/")
+    async def create_unique_index(self, class_name: str = CLASS) -> None:
+        await self.client.create_class(DATABASE, class_name)
+        await self.client.create_property(DATABASE, class_name, "number", "LONG")
+        await self.client.create_index(DATABASE, class_name, ["number"], unique=True)
+
+    async def back_up(self, *, full: bool, drain: Drain.ValueType = DRAIN_AUTO) -> Backup:
+        """Take a backup. It ends when the replica serves again."""
+        began_s = time.time()
+        job = [progress.job async for progress in self.backups.create(full=full, drain=drain)][-1]
+        seconds = time.time() - began_s
+        if drain == DRAIN_AUTO and not job.drained:
+            raise RuntimeError(f"The backup drained no replica, so it is not the case to measure: {job.drained_why}")
+        async with AsyncSnapshots(self.cluster.coordinator_address) as snapshots:
+            summary = (await snapshots.get(job.snapshot_id)).summary
+        return Backup(job.snapshot_id, began_s, seconds, summary.bytes_uploaded)
+
+    async def restore(self, backup: Backup, number: int) -> float:
+        """Restore a backup into one new node, read a record from it, and return the seconds until then."""
         began = time.perf_counter()
-        options = {"repository": str(self._directory / repository)}
-        new = Cluster(self._directory / f"restored-{snapshot_id}", await_restore=True, coordinator_options=options)
+        options = {"repository": self._repository}
+        new = Cluster(self._directory / "restored", size=1, await_restore=True, coordinator_options=options)
         try:
-            await asyncio.to_thread(_restore_quiesce, new, snapshot_id)
+            await asyncio.to_thread(_restore_quiesce, new, backup.name)
             async with AsyncClient(new.addresses, timeout_s=TIMEOUT_S) as client:
-                await client.get(DATABASE, [self._rids[number]])
+                assert await client.get(DATABASE, [self._rids[number]])
             return time.perf_counter() - began
         finally:
             await asyncio.to_thread(new.stop)
+            shutil.rmtree(new.directory)
 
 
 def _restore_quiesce(new: Cluster, snapshot_id: str) -> None:
@@ -201,12 +150,13 @@ class EtcdSystem:
         self.cluster = EtcdCluster(directory)
         self._directory = directory
         self._stack = AsyncExitStack()
-        self._snapshots = 0
+        self._records = 0
 
     async def __aenter__(self) -> Self:
         self._stack.enter_context(self.cluster)
-        client = EtcdClient(self.cluster.addresses, self.cluster.leader_address())
-        self.client = await self._stack.enter_async_context(client)
+        leader = self.cluster.leader_address()
+        self._follower = next(address for address in self.cluster.addresses if address != leader)
+        self.client = await self._stack.enter_async_context(EtcdClient(leader))
         return self
 
     async def __aexit__(
@@ -217,48 +167,40 @@ class EtcdSystem:
     async def write_batch(self, numbers: Sequence[int]) -> None:
         await self.client.put_all([(key(number), body(number)) for number in numbers])
 
-    async def write(self, number: int) -> None:
-        await self.client.put(key(number), body(number))
-
-    write_alone = write
-
-    async def read(self, number: int) -> None:
-        await self.client.get(key(number), number)
-
-    def leader_pid(self) -> int | None:
-        return None
-
-    def server_pids(self) -> Sequence[int]:
-        return self.cluster.pids
+    def build_target(self) -> Target:
+        return Target("etcd", self.cluster.leader_address(), self.cluster.addresses, self.cluster.pids, self._records)
 
     async def fill(self, numbers: range) -> None:
         await in_batches(self.write_batch, numbers, BATCH)
+        self._records = numbers.stop
+        # A linearizable read waits until the member has all records. A snapshot does not.
+        async with EtcdClient(self._follower) as follower:
+            await follower.get(key(numbers[-1]))
 
-    async def change(self, numbers: range) -> None:
-        raise NotImplementedError("etcd has only full snapshots")
-
-    async def backup(self, *, full: bool) -> str:
+    async def back_up(self, *, full: bool) -> Backup:
+        """Save a snapshot of a follower, as Quiesce does. It replaces the last one."""
         assert full, "etcd has only full snapshots"
-        self._snapshots += 1
-        path = self._directory / f"snapshot-{self._snapshots}.db"
-        # Other members may not have the latest records yet.
-        command = ["etcdctl", f"--endpoints={self.cluster.leader_address()}", "snapshot", "save", str(path)]
+        path = self._directory / "snapshot.db"
+        path.unlink(missing_ok=True)
+        # The deletion is no part of the snapshot.
+        os.sync()
+        command = [str(build_etcd_program("etcdctl")), f"--endpoints={self._follower}", "snapshot", "save", str(path)]
+        began_s = time.time()
         await asyncio.to_thread(subprocess.run, command, check=True, capture_output=True, timeout=600)
-        return str(path)
+        return Backup(str(path), began_s, time.time() - began_s, path.stat().st_size)
 
-    async def restore(self, backup: str, number: int) -> float:
+    async def restore(self, backup: Backup, number: int) -> float:
+        """Restore a snapshot into one new member, read a record from it, and return the seconds until then."""
         began = time.perf_counter()
-        new = EtcdCluster(Path(f"{backup}.restored"), snapshot=Path(backup))
-        await asyncio.to_thread(new.__enter__)
-        try:
-            async with EtcdClient(new.addresses, new.leader_address()) as client:
-                await client.get(key(number), 0)
-            return time.perf_counter() - began
-        finally:
-            await asyncio.to_thread(new.__exit__, None, None, None)
+        with EtcdCluster(self._directory / "restored", snapshot=Path(backup.name)) as new:
+            async with EtcdClient(new.leader_address()) as client:
+                await client.get(key(number))
+            seconds = time.perf_counter() - began
+        shutil.rmtree(self._directory / "restored")
+        return seconds
 
 
-async def in_batches(write: Callable[[Sequence[int]], Awaitable[None]], numbers: range, size: int) -> None:
+async def in_batches(write: Callable[[Sequence[int]], Awaitable[None]], numbers: Sequence[int], size: int) -> None:
     """Call `write` with `size` numbers at a time, several calls at once."""
     await closed_loop(
         lambda n: write(numbers[n * size : (n + 1) * size]),

@@ -69,7 +69,8 @@ class Proxy(ThreadingHTTPServer):
         self.tunnel_ports: set[int] = set()
         # The requests that arrived: method, and path without the query.
         self.requests: list[tuple[str, str]] = []
-        # The lengths of the server's answers, without their headers.
+        # The lengths of the requests that reached the server, and of its answers, without their headers.
+        self.request_bytes: list[int] = []
         self.answer_bytes: list[int] = []
         # Each request waits this long, as if the server were far away.
         self.delay_s = 0.0
@@ -138,6 +139,7 @@ class _Handler(BaseHTTPRequestHandler):
             return
         finally:
             upstream.close()
+        self.server.request_bytes.append(len(body))
         self.server.answer_bytes.append(len(data))
         if fault is Fault.ANSWER_REPLACED:
             self._refuse(fault)

@@ -1,4 +1,4 @@
-"""etcd over gRPC from Python, so that both systems pay the same for their client."""
+"""etcd over gRPC from Python, to fill it and to check a restore."""
 
 from __future__ import annotations
 
@@ -20,13 +20,11 @@ _OPTIONS = [("grpc.max_receive_message_length", 64 << 20), ("grpc.use_local_subc
 
 
 class EtcdClient:
-    """Writes go to the leader, which spares etcd a hop; linearizable reads go round all members."""
+    """A connection to one member."""
 
-    def __init__(self, addresses: Sequence[str], leader: str) -> None:
-        self._channels = [grpc.aio.insecure_channel(address, options=_OPTIONS) for address in addresses]
-        stubs = [services.KVStub(channel) for channel in self._channels]
-        self._readers = stubs
-        self._writer = stubs[list(addresses).index(leader)]
+    def __init__(self, address: str) -> None:
+        self._channel = grpc.aio.insecure_channel(address, options=_OPTIONS)
+        self._stub = services.KVStub(self._channel)
 
     async def __aenter__(self) -> Self:
         return self
@@ -34,19 +32,15 @@ class EtcdClient:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        for channel in self._channels:
-            await channel.close()
-
-    async def put(self, key: bytes, value: bytes) -> None:
-        await self._writer.Put(protos.PutRequest(key=key, value=value))
+        await self._channel.close()
 
     async def put_all(self, pairs: Sequence[tuple[bytes, bytes]]) -> None:
         """Put all of them as one transaction; etcd takes 128 at most."""
         operations = [protos.RequestOp(request_put=protos.PutRequest(key=key, value=value)) for key, value in pairs]
-        answer = await self._writer.Txn(protos.TxnRequest(success=operations))
+        answer = await self._stub.Txn(protos.TxnRequest(success=operations), timeout=TIMEOUT_S)
         assert answer.succeeded
 
-    async def get(self, key: bytes, turn: int) -> bytes:
-        answer = await self._readers[turn % len(self._readers)].Range(protos.RangeRequest(key=key), timeout=TIMEOUT_S)
+    async def get(self, key: bytes) -> bytes:
+        answer = await self._stub.Range(protos.RangeRequest(key=key), timeout=TIMEOUT_S)
         assert len(answer.kvs) == 1, f"{key!r} is not there"
         return bytes(answer.kvs[0].value)

@@ -1,12 +1,10 @@
-"""Three etcd members on loopback, with their own fsync on the same disk as Quiesce's."""
+"""etcd members on loopback, with their own fsync on the same disk as Quiesce's."""
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 import time
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -14,34 +12,32 @@ from typing import Self
 import grpc
 
 from benchmarks.etcd.client import protos, services
-from benchmarks.measure import PeerMissing
+from benchmarks.go_programs import build_etcd_program, read_etcd_version
 from tests.scenarios.cluster import free_ports
 
-INSTALL = "apt-get install etcd-server etcd-client (and, where it starts by itself: systemctl disable --now etcd)"
 QUOTA_BYTES = 8 << 30
 
 
 def require_etcd() -> str:
-    """Return etcd's version.
+    """Build etcd's programs if necessary, and return their version.
 
     Raises:
-        PeerMissing: with the command that installs it.
+        ProgramMissing: they cannot be built.
     """
-    for program in ("etcd", "etcdctl"):
-        if shutil.which(program) is None:
-            raise PeerMissing(f"{program} is not installed; install it with: {INSTALL}")
-    first = subprocess.run(["etcd", "--version"], capture_output=True, text=True, check=True).stdout.splitlines()[0]
-    return first.rpartition(" ")[2]
+    for name in ("etcd", "etcdctl", "etcdutl"):
+        build_etcd_program(name)
+    return read_etcd_version()
 
 
 class EtcdCluster:
-    """A context manager; `snapshot` makes it a restored one, as `etcdctl snapshot restore` has it."""
+    """A context manager; three new members, or one that is restored from `snapshot`."""
 
     def __init__(self, directory: Path, *, snapshot: Path | None = None) -> None:
-        ports = free_ports(6)
+        size = 1 if snapshot else 3
+        ports = free_ports(2 * size)
         self._directory = directory
         self._snapshot = snapshot
-        self._client_ports, self._peer_ports = ports[:3], ports[3:]
+        self._client_ports, self._peer_ports = ports[:size], ports[size:]
         self._processes: list[subprocess.Popen[bytes]] = []
 
     @property
@@ -64,24 +60,19 @@ class EtcdCluster:
             "--initial-cluster-token=quiesce-benchmark",
         ]
 
-    def _restore(self, member: int) -> None:
-        subprocess.run(
-            ["etcdctl", "snapshot", "restore", str(self._snapshot), *self._identity(member)],
-            check=True, capture_output=True, timeout=300, env={"ETCDCTL_API": "3", "PATH": "/usr/bin:/usr/local/bin"},
-        )  # fmt: skip
-
     def __enter__(self) -> Self:
         self._directory.mkdir(parents=True, exist_ok=True)
         if self._snapshot is not None:
-            with ThreadPoolExecutor(3) as pool:
-                list(pool.map(self._restore, range(3)))
+            restore = [str(build_etcd_program("etcdutl")), "snapshot", "restore", str(self._snapshot)]
+            subprocess.run([*restore, *self._identity(0)], check=True, capture_output=True, timeout=300)
         try:
             for member, port in enumerate(self._client_ports):
                 with (self._directory / f"m{member}.log").open("ab") as log:
                     self._processes.append(
                         subprocess.Popen(
                             [
-                                "etcd", *self._identity(member), "--log-level=error", "--initial-cluster-state=new",
+                                build_etcd_program("etcd"), *self._identity(member),
+                                "--log-level=error", "--initial-cluster-state=new",
                                 f"--listen-peer-urls=http://127.0.0.1:{self._peer_ports[member]}",
                                 f"--listen-client-urls=http://127.0.0.1:{port}",
                                 f"--advertise-client-urls=http://127.0.0.1:{port}",
@@ -109,7 +100,7 @@ class EtcdCluster:
                         break
                     found.append((status.header.member_id, status.leader, address))
             leaders = {leader for _, leader, _ in found}
-            if len(found) == 3 and len(leaders) == 1 and leaders != {0}:
+            if len(found) == len(self.addresses) and len(leaders) == 1 and leaders != {0}:
                 return next(address for member, leader, address in found if member == leader)
             time.sleep(0.05)
         raise TimeoutError(f"etcd has no leader within {timeout_s:g} s; see {self._directory}/m*.log")

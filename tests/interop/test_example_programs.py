@@ -101,6 +101,8 @@ def test_programs_in_go(cluster: Cluster, tmp_path: Path) -> None:
 
     first = start(str(tools / "first"), cluster.members[1], directory=tmp_path)
     assert list(output(first)) == ['#6:0 {"@class": "Person", "name": "Ada"}']
+    batch = start(str(tools / "batch"), cluster.members[1], directory=tmp_path)
+    assert list(output(batch)) == ["read: 100", "combined: [written UNKNOWN_CLASS written]"]
 
     http, port = free_ports(2)
     web = ["web", "--cluster", cluster.addresses, "--listen", f"127.0.0.1:{http}", "--grpc", f"127.0.0.1:{port}"]

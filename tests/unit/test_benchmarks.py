@@ -1,19 +1,156 @@
-"""The page about benchmarks shows the stored results."""
+"""The statistics of the benchmarks, and the page that shows their results."""
+
+import json
+import math
+from pathlib import Path
+from random import Random
+
+import pytest
 
 from benchmarks import page
+from benchmarks.backup_latency import add_p99_ratios
+from benchmarks.estimates import (
+    Estimate,
+    Verdict,
+    compute_pooled_p99,
+    estimate_p99_ratio,
+    estimate_ratio,
+    is_within_noise,
+    judge,
+)
+from benchmarks.load import Request
+from benchmarks.measure import Findings
+from benchmarks.records import RECORD_BYTES, body, choose_changes
+from benchmarks.summary import render_summary
+
+FOLDER = page.PAGE.with_suffix("")
 
 
-def test_the_page_shows_the_stored_results() -> None:
-    results = page.stored()
-    text = page.PAGE.read_text()
-    assert page.rendered(text, results) == text, "run: .venv/bin/python -m benchmarks.page"
-    assert {name: (page.FOLDER / name).read_text() for name in page.drawings(results)} == page.drawings(results)
+def build_result(samples, ratios=None, busy=0.0):
+    """Return a result as it is after it was stored."""
+    sizes = dict.fromkeys(("records", "small_records", "series_records", "series_backups"), 1000)
+    conditions = {"machine": {"quiesce": "9.9", "date": "2030-01-01"}, "sizes": sizes, "noise": [{"busy": busy}]}
+    return json.loads(json.dumps(conditions | {"samples": samples, "ratios": ratios or {}}))
 
 
-def test_other_results_change_the_page() -> None:
-    text = page.PAGE.read_text()
-    results = dict(page.stored())
-    results["backup-latency"] = results["backup-latency"] | {"p99_ratio": {"median": 77, "min": 7, "max": 777}}
-    changed = page.rendered(text, results)
-    assert "**77.00**" in changed
-    assert len(changed.splitlines()) == len(text.splitlines())
+def contains(estimate: Estimate, value: float) -> bool:
+    assert estimate.interval
+    return estimate.interval[0] <= value <= estimate.interval[1]
+
+
+def test_ratio_has_students_interval() -> None:
+    # The logarithms are 0, 1 and 2: mean 1, standard deviation 1.
+    value, interval = estimate_ratio([5, 7 * math.e, 2 * math.e**2], [5, 7, 2])
+    assert value == pytest.approx(math.e)
+    assert interval == pytest.approx((math.exp(1 - 2.4843), math.exp(1 + 2.4843)), rel=1e-3)
+
+
+def test_too_few_samples_give_no_interval_and_no_verdict() -> None:
+    for estimate in (estimate_ratio([6], [3]), estimate_p99_ratio([[6]] * 7, [[3]] * 7)):
+        assert estimate == (pytest.approx(2), None)
+        assert judge(estimate, 1, higher_is_better=True) is Verdict.UNDECIDED
+
+
+@pytest.mark.parametrize("rounds", [2, 5, 11])
+def test_interval_covers_the_true_ratio_in_95_of_100_runs(rounds: int) -> None:
+    random, covered = Random(rounds), 0
+    for _ in range(500):
+        machine = [random.lognormvariate(0, 1) for _ in range(rounds)]
+        ours = [1.5 * speed * random.lognormvariate(0, 0.1) for speed in machine]
+        covered += contains(estimate_ratio(ours, machine), 1.5)
+    assert 460 <= covered <= 490
+
+
+def test_p99_pools_the_blocks() -> None:
+    assert compute_pooled_p99([range(1, 151), [], range(151, 201)]) == 198
+    # The median of the blocks' own p99 would be 1.
+    assert compute_pooled_p99([[1] * 100] * 9 + [[1] * 80 + [50] * 20]) == 50
+
+
+def test_one_pause_is_one_observation() -> None:
+    """A pause in one of eight backups delays many requests. Taken as independent, they would prove an effect."""
+    quiet = [[1.0] * 100] * 8
+    paused = [[9.0] * 40 + [1.0] * 60, *quiet[1:]]
+    estimate = estimate_p99_ratio(paused, quiet, 200)
+    assert estimate == (9, (1, 9))
+    single_requests = [[[latency] for block in blocks for latency in block] for blocks in (paused, quiet)]
+    assert estimate_p99_ratio(single_requests[0], single_requests[1], 40) == (9, (9, 9))
+
+
+def test_p99_interval_shows_an_effect_in_every_backup() -> None:
+    random = Random(1)
+    quiet, slow = ([[mean * random.uniform(0, 2) for _ in range(100)] for _ in range(8)] for mean in (1, 1.5))
+    estimate = estimate_p99_ratio(slow, quiet, 200)
+    assert contains(estimate, 1.5)
+    assert judge(estimate, 1.15, higher_is_better=False) is Verdict.MISSED
+
+
+@pytest.mark.parametrize(
+    ("goal", "if_higher_is_better", "if_lower_is_better"),
+    [(0.5, Verdict.MET, Verdict.MISSED), (1.1, Verdict.UNDECIDED, Verdict.UNDECIDED), (4, Verdict.MISSED, Verdict.MET)],
+)
+def test_verdict_needs_the_whole_interval(goal, if_higher_is_better, if_lower_is_better) -> None:
+    assert judge(Estimate(2, (1, 3)), goal, higher_is_better=True) is if_higher_is_better
+    assert judge(Estimate(2, (1, 3)), goal, higher_is_better=False) is if_lower_is_better
+
+
+@pytest.mark.parametrize(("effect", "is_noise"), [(1.2, True), (0.85, True), (1.3, False), (0.7, False)])
+def test_noise_of_the_control_counts_in_both_directions(effect: float, is_noise: bool) -> None:
+    assert is_within_noise(Estimate(effect, None), Estimate(0.9, (0.8, 1.05))) is is_noise
+
+
+def test_request_belongs_to_the_window_in_which_it_was_due() -> None:
+    findings = Findings()
+    requests = [Request(0.5, 0.002, True), Request(1.9, 5, False), Request(2.5, 9, True)]
+    add_p99_ratios(findings, "reads", requests, {"baseline": [(0, 1)], "backup": [(1, 2)]})
+    assert findings.ratios == {"reads backup p99_ms": (2500, None)}
+    assert findings.samples["reads backup failed"] == [1]
+
+
+def test_changes_are_scattered_and_have_new_texts() -> None:
+    changes = choose_changes(10_000, 0.01, Random(1))
+    assert len(changes) == 100
+    assert len({number // 1024 for number in changes}) == 10
+    assert {len(changed) for changed in changes.values()} == {RECORD_BYTES}
+    assert not any(changed[40:100] in body(number) for number, changed in changes.items())
+
+
+def test_summary_shows_losses_wins_and_gaps() -> None:
+    samples = {
+        "quiesce large full_s": [2, 2.02, 1.98],
+        "etcd large full_s": [1, 1, 1],
+        "limit large full_s": [1.5, 1.5, 1.5],
+        "quiesce small full_s": [1, 2, 4],
+        "etcd small full_s": [2, 2, 2],
+    }
+    text = render_summary({"backup-speed": build_result(samples, busy=0.5)})
+    assert "1 met, 1 missed, 1 not decided" in text
+    assert "| 2 s | etcd: 1 s | **0.50** (0.49 to 0.51) | ≥ 1.5 | **slower**, **goal missed** |" in text
+    assert "| ≥ 0.6 | **slower**, goal met |" in text
+    assert "| ≥ 0.6 | no difference shown, goal not decided |" in text
+    assert "| PostgreSQL |  | ≥ 1 | not measured |" in text
+    assert "These figures are rough" in text
+
+
+@pytest.mark.parametrize(("control_high", "is_said"), [(1.1, False), (1.5, True)])
+def test_summary_says_if_the_control_is_as_noisy_as_the_effect(control_high: float, is_said: bool) -> None:
+    ratios = {
+        "quiesce writes backup p99_ms": Estimate(1.4, (1.2, 1.6)),
+        "quiesce writes control p99_ms": Estimate(1.0, (0.95, control_high)),
+    }
+    samples = {name: [5] for name in (*ratios, "quiesce writes baseline p99_ms")}
+    text = render_summary({"backup-latency": build_result(samples, ratios)})
+    assert "**1.40** (1.20 to 1.60) | ≤ 1.15 | **goal missed** |" in text
+    assert ("as noisy as the effect** for: writes of Quiesce during a backup." in text) is is_said
+
+
+def test_results_of_older_benchmarks_are_ignored(tmp_path: Path) -> None:
+    (tmp_path / "backup-latency.json").write_text('{"p99_ratio": {"median": 0.9}}')
+    assert page.read_results(tmp_path) == {}
+
+
+def test_page_shows_the_stored_results() -> None:
+    results, text = page.read_results(FOLDER), page.PAGE.read_text()
+    assert page.render_page(text, results) == text, "run: .venv/bin/python -m benchmarks.page"
+    assert {path.name: path.read_text() for path in FOLDER.glob("*.svg")} == page.draw_plots(results)
+    assert page.render_page(text, {}) != text
