@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import signal
 import time
 import traceback
 from collections.abc import Callable, Coroutine, Sequence
@@ -104,6 +105,8 @@ def main(
     """
     if publish and (trial or profile):
         raise click.UsageError("The figures of --trial and --profile must not be published.")
+    # Otherwise the servers of the peers would outlive this process.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     names, directory = names or DEFAULT, directory.resolve()
     cases = [CASES[name] for name in names if name in CASES]
     versions = _prepare_programs(cases, without, profile)
