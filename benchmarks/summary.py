@@ -253,7 +253,9 @@ def _describe_outcome(row: Row, estimate: Estimate) -> str:
     """Say whether Quiesce is slower, also if it meets the goal. Losses are bold."""
     words = []
     if row.ratio.is_speed:
-        speed = judge(estimate, 1.0, higher_is_better=True)
+        # A missing interval must not hide a loss.
+        ends = estimate.interval or (estimate.value, estimate.value)
+        speed = judge(Estimate(estimate.value, ends), 1.0, higher_is_better=True)
         words.append({Verdict.MET: "faster", Verdict.MISSED: "**slower**"}.get(speed, "no difference shown"))
     if verdict := _judge_row(row, estimate):
         words.append("**goal missed**" if verdict is Verdict.MISSED else f"goal {verdict.value}")
