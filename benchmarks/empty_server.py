@@ -10,9 +10,12 @@ from typing import Any
 
 import grpc
 import uvloop
+from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from benchmarks.records import RECORD_BYTES
 from quiesce.v1.record_pb2 import GetRequest, GetResponse, Record, WriteRequest, WriteResponse
+
+_SERVICE = "quiesce.v1.Records"
 
 
 def _build_handler(request_type: Any, response: GetResponse | WriteResponse) -> Any:
@@ -27,8 +30,11 @@ async def serve(port: int) -> None:
         "Get": _build_handler(GetRequest, GetResponse(index=1, records=[Record(body=b"x" * RECORD_BYTES)])),
         "Write": _build_handler(WriteRequest, WriteResponse(index=1, written=[Record(cluster=1)])),
     }
-    # Without a health service, the generator takes the server for healthy.
-    server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler("quiesce.v1.Records", handlers)])
+    server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler(_SERVICE, handlers)])
+    # The generator watches the health of each server that it reads from.
+    health_service = health.aio.HealthServicer()
+    await health_service.set(_SERVICE, health_pb2.HealthCheckResponse.SERVING)
+    health_pb2_grpc.add_HealthServicer_to_server(health_service, server)
     server.add_insecure_port(f"127.0.0.1:{port}")
     await server.start()
     await server.wait_for_termination()
