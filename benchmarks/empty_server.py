@@ -10,7 +10,8 @@ from typing import Any
 
 import grpc
 import uvloop
-from grpc_health.v1 import health, health_pb2, health_pb2_grpc
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+from grpc_health.v1._async import HealthServicer
 
 from benchmarks.records import RECORD_BYTES
 from quiesce.v1.record_pb2 import GetRequest, GetResponse, Record, WriteRequest, WriteResponse
@@ -32,7 +33,7 @@ async def serve(port: int) -> None:
     }
     server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler(_SERVICE, handlers)])
     # The generator watches the health of each server that it reads from.
-    health_service = health.aio.HealthServicer()
+    health_service = HealthServicer()
     await health_service.set(_SERVICE, health_pb2.HealthCheckResponse.SERVING)
     health_pb2_grpc.add_HealthServicer_to_server(health_service, server)
     server.add_insecure_port(f"127.0.0.1:{port}")
