@@ -105,8 +105,7 @@ def main(
     """
     if publish and (trial or profile):
         raise click.UsageError("The figures of --trial and --profile must not be published.")
-    # Otherwise the servers of the peers would outlive this process.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    signal.signal(signal.SIGTERM, _interrupt_once)
     names, directory = names or DEFAULT, directory.resolve()
     cases = [CASES[name] for name in names if name in CASES]
     versions = _prepare_programs(cases, without, profile)
@@ -133,6 +132,12 @@ def main(
         click.echo(f"\n{render_summary(page.read_results(page_path.with_suffix('')))}\n\nThe page: {page_path}")
     if failed:
         raise click.ClickException(f"no new results for: {' '.join(failed)}. Repeat these cases by their names.")
+
+
+def _interrupt_once(number: int, _frame: object) -> None:
+    """End as after Ctrl-C, which stops all servers. A second signal must not interrupt that."""
+    signal.signal(number, signal.SIG_IGN)
+    raise KeyboardInterrupt
 
 
 def _prepare_programs(cases: Sequence[Case], without: Sequence[str], profile: bool) -> dict[str, str]:
