@@ -494,6 +494,7 @@ class BackupRunner:
             fence=self._get_fence(effect.epoch),
             max_response_bytes=MESSAGE_BYTES,
             full=self.job.request.full,
+            accepts_deltas=True,
         )
         reported_state, reported_at, progress = b"", 0.0, SnapshotProgress()
         responses = self._nodes.take_snapshot(effect.node_id, request, idle_s=self.job.timeouts.stall_ms / 1000)
@@ -514,7 +515,8 @@ class BackupRunner:
             raise SnapshotWorkerFailed(node_id=effect.node_id, code="unknown", detail=detail)
         text = (
             f"all pages are in the repository: {progress.pages_done:,} pages, {progress.records:,} records, "
-            f"{format_size(progress.bytes_read)} read, {format_size(progress.bytes_uploaded)} uploaded"
+            f"{format_size(progress.bytes_read)} read, {format_size(progress.bytes_uploaded)} uploaded, "
+            f"{format_size(progress.bytes_downloaded)} downloaded"
         )
         final_progress = SnapshotProgress()
         final_progress.CopyFrom(progress)

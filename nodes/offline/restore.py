@@ -47,7 +47,8 @@ from quiesce.v1.node_pb2 import RestoreExclusions, RestoreProgress, RestoreStep
 from quiesce_core._native import merge_segments
 from quiesce_core.base.durable_files import sync_directory, sync_path
 from quiesce_core.repository import Repository, open_repository, storage
-from quiesce_core.repository.recovery_point import RecoveryPoint, Segment, SnapshotDatabase
+from quiesce_core.repository.pack_reads import Segment
+from quiesce_core.repository.recovery_point import RecoveryPoint, SnapshotDatabase
 from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.restore_check import check_exclusions, read_restored_accounts
 from quiesce_core.schema.changes import build_new_database, change_schema
@@ -383,7 +384,8 @@ class SnapshotLoad:
     def _has_damage(self, name: str, pack: int) -> bool:
         """Return whether a database has a damaged segment in a pack."""
         try:
-            for _ in self.point.read_segments(row for row in self.point.list_rows(name) if row.pack == pack):
+            rows = (row for row in self.point.list_rows(name) if any(frame.pack == pack for frame in row.frames))
+            for _ in self.point.read_segments(rows):
                 pass  # a segment is checked when it is read
         except DamagedObject:
             return True

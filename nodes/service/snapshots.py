@@ -204,6 +204,7 @@ class SnapshotRunner(CheckpointWorker[node_pb2.SnapshotProgress]):
             *self._build_checkpoint_arguments(request.epoch),
             f"--snapshot-id={request.snapshot_id}",
             *(["--full"] if request.full else []),
+            *(["--deltas"] if request.accepts_deltas else []),
             *build_protection_arguments(request.protection),
             *build_repository_arguments(request.repository, request.databases, request.rate_limit),
         ]

@@ -104,6 +104,7 @@ def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--snapshot-id", default="")
     parser.add_argument("--content-id-only", action="store_true", help="read all records, and upload nothing")
     parser.add_argument("--full", action="store_true", help="share no object with other snapshots")
+    parser.add_argument("--deltas", action="store_true", help="store changed pages as deltas, from level 3 on")
     parser.add_argument("--cluster-id", required=True)
     parser.add_argument("--node-id", type=int, required=True)
     parser.add_argument("--log-term", type=int, required=True)
@@ -176,6 +177,7 @@ def _create_snapshot(
             log_position,
             tuple(options.database),
             options.software,
+            options.deltas,
         )
         manifest = builder.run(request, started_ms=started_ms)
         manifest = msgspec.structs.replace(manifest, ended_ms=clock_ms())

@@ -47,10 +47,9 @@ class SnapshotCounts:
     reread_why: str = ""
     diverged: bool = False
 
-    def reset_for_reread(self, reason: str) -> None:
-        """Count pages and records from 0, because all records are read again. The bytes keep adding up."""
+    def reset_pages(self) -> None:
+        """Count pages and records from 0, because the pages are visited again. The bytes keep adding up."""
         self.pages_done = self.pages_reused = self.pages_matched = self.pages_uploaded = self.records = 0
-        self.reread_why = reason
 
 
 class WorkerReporter:

@@ -1,19 +1,23 @@
 """Finds data that the repository already has: unchanged pages by their stamps, equal content by its digest.
 
+For a changed page, it finds the older segment that a delta can refer to.
+
 Packs that no manifest names count too: a worker that died has uploaded them.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from quiesce.errors import DamagedObject
 from quiesce_core.repository import Repository, storage
+from quiesce_core.repository.pack_reads import PackFetcher
 from quiesce_core.repository.recovery_point import read_checked_table
 from quiesce_core.snapshot import Manifest, ManifestPosition, PageTable, SegmentRow
-from quiesce_core.snapshot.containers import PACK_BYTES
+from quiesce_core.snapshot.containers import PACK_BYTES, compute_pack_size
+from quiesce_core.snapshot.pages import DeltaBase
 
 # If there are more, they should be cleaned up instead of reused.
 _MAX_PACKS = 1024
@@ -41,7 +45,7 @@ def find_reusable_content(
         # Equal content would get the name of an existing object, and so share it.
         infos = (*repository.objects.list_objects(storage.PACKS), *repository.objects.list_objects(storage.TABLES))
         all_names = {*excluded_names, *(info.name for info in infos)}
-        return ReusableContent(None, OrphanPacks(repository, {}, warn), all_names)
+        return ReusableContent(None, OrphanPacks(repository, {}, warn), all_names, warn)
     packs = {pack: info for pack, info in repository.list_packs().items() if info.name not in excluded_names}
     pack_sizes = {pack: info.size for pack, info in packs.items()}
     manifests, base = _read_manifests_until_base(
@@ -57,7 +61,7 @@ def find_reusable_content(
     orphan_sizes = {
         pack: info.size for pack, info in packs.items() if info.modified_ms >= since_ms and pack not in referenced_packs
     }
-    return ReusableContent(base, OrphanPacks(repository, orphan_sizes, warn), excluded_names)
+    return ReusableContent(base, OrphanPacks(repository, orphan_sizes, warn), excluded_names, warn)
 
 
 def find_base_snapshot(
@@ -129,9 +133,8 @@ def _select_best_base(
         if manifest.complete:
             # The snapshot of a single database uses little of the packs that it shares with the others.
             usable_packs -= _find_sparse_packs(table, pack_sizes)
-        return BaseSnapshot(
-            manifest, table, usable_packs, same_history=_is_earlier_in_cluster(manifest, cluster_id, log_position)
-        )
+        same_history = _is_earlier_in_cluster(manifest, cluster_id, log_position)
+        return BaseSnapshot(repository, manifest, table, usable_packs, same_history=same_history)
     return None
 
 
@@ -162,11 +165,12 @@ def _find_sparse_packs(table: PageTable, pack_sizes: Mapping[str, int]) -> set[b
     Otherwise the packs would have to stay for ever, although most of their pages have changed since. The sparsest packs
     come first, and only a small part of the data is stored again at once.
     """
-    lengths: Counter[int] = Counter()
-    for row in table.rows:
-        lengths[row.pack] += row.stored_length
-    used_bytes = {table.packs[pack].hex(): length for pack, length in lengths.items()}
-    budget_bytes = max(PACK_BYTES * SPARSE_FRACTION, lengths.total() * _MAX_REPACK_FRACTION)
+    lengths: defaultdict[int, list[int]] = defaultdict(list)
+    for frame in (frame for row in table.rows for frame in row.frames):
+        lengths[frame.pack].append(frame.stored_length)
+    # The index counts too. Otherwise a pack of tiny deltas would be sparse as soon as it is written.
+    used_bytes = {table.packs[pack].hex(): compute_pack_size(frames) for pack, frames in lengths.items()}
+    budget_bytes = max(PACK_BYTES * SPARSE_FRACTION, sum(used_bytes.values()) * _MAX_REPACK_FRACTION)
     sparse_packs = set()
     for used_fraction, pack in sorted(
         (length / pack_sizes[pack], pack) for pack, length in used_bytes.items() if pack in pack_sizes
@@ -184,19 +188,43 @@ class ReusableContent:
     `excluded_names` has the names of objects that must neither be used nor stored again under the same name.
     """
 
-    def __init__(self, base: BaseSnapshot | None, orphans: OrphanPacks, excluded_names: Collection[str]) -> None:
+    def __init__(
+        self,
+        base: BaseSnapshot | None,
+        orphans: OrphanPacks,
+        excluded_names: Collection[str],
+        warn: Callable[[str], None],
+    ) -> None:
         self.base = base
         self.excluded_names = excluded_names
         self._orphans = orphans
+        self._warn = warn
+        self._damaged_packs: set[bytes] = set()
         self._stored: dict[bytes, SegmentLocation] = {}
+
+    @property
+    def bytes_downloaded(self) -> int:
+        """Total bytes of packs that were fetched so far."""
+        return self._orphans.bytes_read + (self.base.fetcher.bytes_read if self.base else 0)
+
+    def exclude_packs(self, damaged_packs: Mapping[bytes, DamagedObject]) -> None:
+        """Report packs of the base as damaged, given their errors by digest. Nothing in them is reused from now on."""
+        for pack, damage in damaged_packs.items():
+            self._warn(damage.message())
+            self._damaged_packs.add(pack)
+            if self.base:
+                self.base.usable_packs.discard(pack)
 
     def add_table(self, table: PageTable) -> None:
         """Add the segments of a table that this run has made, so that a second pass does not upload them again."""
-        for row in table.rows:
-            self._stored[row.digest] = SegmentLocation(table.packs[row.pack], row.offset, row.stored_length)
+        self._stored = {
+            row.digest: SegmentLocation.from_row(table, row)
+            for row in table.rows
+            if self._damaged_packs.isdisjoint(table.packs[frame.pack] for frame in row.frames)
+        }
 
     def find_segment(self, digest: bytes) -> SegmentLocation | None:
-        """Return the place of the content with this digest, or None."""
+        """Return the place of the content with this digest, or of the delta with this id, or None."""
         return (
             (self.base.find_segment(digest) if self.base else None)
             or self._stored.get(digest)
@@ -208,31 +236,50 @@ class BaseSnapshot:
     """An earlier snapshot.
 
     Its pages need not be uploaded again. If a page's stamp is unchanged, it need not even be read.
+
+    Attributes:
+        usable_packs: the digests of the packs that a new snapshot may refer to.
+        allows_deltas: whether a new snapshot may have deltas. If not, those of the base are not reused either.
     """
 
     def __init__(
-        self, manifest: Manifest, table: PageTable, usable_packs: Collection[bytes], *, same_history: bool
+        self,
+        repository: Repository,
+        manifest: Manifest,
+        table: PageTable,
+        usable_packs: set[bytes],
+        *,
+        same_history: bool,
     ) -> None:
         self.manifest = manifest
+        self.table = table
+        self.fetcher = PackFetcher(repository, manifest, table)
+        self.usable_packs = usable_packs
+        self.allows_deltas = True
         self.same_history = same_history
         self._databases = {(database.name, database.id) for database in table.databases}
-        self._pages: dict[tuple[str, int, int], list[tuple[SegmentRow, SegmentLocation]] | None] = {}
-        self._locations: dict[bytes, SegmentLocation] = {}
+        self._rows_by_digest = {row.digest: row for row in table.rows}
+        self._pages: dict[tuple[str, int, int], list[SegmentRow]] = {}
         for row in table.rows:
-            key = (table.databases[row.database].name, row.cluster, row.page)
-            pack = table.packs[row.pack]
-            if pack not in usable_packs:
-                self._pages[key] = None
-                continue
-            location = SegmentLocation(pack, row.offset, row.stored_length)
-            self._locations[row.digest] = location
-            segments = self._pages.setdefault(key, [])
-            if segments is not None:
-                segments.append((row, location))
+            self._pages.setdefault((table.databases[row.database].name, row.cluster, row.page), []).append(row)
+
+    def _is_usable(self, row: SegmentRow) -> bool:
+        has_packs = all(self.table.packs[frame.pack] in self.usable_packs for frame in row.frames)
+        return has_packs and (self.allows_deltas or row.base is None)
 
     def find_segment(self, digest: bytes) -> SegmentLocation | None:
         """Return the place of the content with this digest, or None."""
-        return self._locations.get(digest)
+        row = self._rows_by_digest.get(digest)
+        return SegmentLocation.from_row(self.table, row) if row and self._is_usable(row) else None
+
+    def find_delta_base(self, database_name: str, cluster: int, page: int, segment: int) -> DeltaBase | None:
+        """Return the full segment that the base has, or refers to, at this place. None: there is no usable one."""
+        rows = self._pages.get((database_name, cluster, page), [])
+        if not self.allows_deltas or segment >= len(rows):
+            return None
+        row = rows[segment]
+        base = row.base or DeltaBase(row.digest, row.raw_length, row.pack, row.offset, row.stored_length, 0)
+        return base if self.table.packs[base.pack] in self.usable_packs else None
 
     def find_unchanged_segments(
         self, database_name: str, database_id: int, cluster: int, page: int, stamp: int
@@ -249,12 +296,12 @@ class BaseSnapshot:
         )
         if not is_covered:
             return None
-        segments = self._pages.get((database_name, cluster, page), [])
-        # If the stamps differ, one of them is wrong. So the page must be read.
-        if segments is None or any(row.stamp != stamp for row, _ in segments):
-            return None
-        # Snapshots before version 0.3.0 have no checksums, so nothing could confirm their pages.
-        return segments if all(row.checksum for row, _ in segments) else None
+        rows = self._pages.get((database_name, cluster, page), [])
+        # If the stamps differ, one of them is wrong. So the page must be read. Snapshots before version 0.3.0 have no
+        # checksums, so nothing could confirm their pages.
+        if all(row.stamp == stamp and row.checksum and self._is_usable(row) for row in rows):
+            return [(row, SegmentLocation.from_row(self.table, row)) for row in rows]
+        return None
 
 
 class OrphanPacks:
@@ -264,6 +311,7 @@ class OrphanPacks:
         self._repository = repository
         self._sizes = dict(sorted(packs.items())[:_MAX_PACKS])
         self._warn = warn
+        self.bytes_read = 0
         self._intact_by_pack: dict[str, bool] = {}
         self._entries: dict[bytes, tuple[str, SegmentLocation]] = {}
         for pack, size in self._sizes.items():
@@ -289,6 +337,7 @@ class OrphanPacks:
         return location if self._intact_by_pack[pack] else None
 
     def _is_pack_intact(self, pack: str) -> bool:
+        self.bytes_read += self._sizes[pack]
         try:
             self._repository.get_verified(storage.format_pack_name(pack), pack, self._sizes[pack])
         except DamagedObject as damage:
@@ -298,8 +347,19 @@ class OrphanPacks:
 
 
 class SegmentLocation(NamedTuple):
-    """The place of a segment. `pack` is the digest of a pack in the repository, or the number of a pack of this run."""
+    """The place of a segment. `pack` is the digest of a pack in the repository, or the number of a pack of this run.
+
+    A delta has a `base`, which is in the pack with the digest `base_pack`.
+    """
 
     pack: bytes | int
     offset: int
     stored_length: int
+    base: DeltaBase | None = None
+    base_pack: bytes = b""
+
+    @classmethod
+    def from_row(cls, table: PageTable, row: SegmentRow) -> SegmentLocation:
+        """Return the place that a row of a table names."""
+        base_pack = table.packs[row.base.pack] if row.base else b""
+        return cls(table.packs[row.pack], row.offset, row.stored_length, row.base, base_pack)

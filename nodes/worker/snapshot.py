@@ -6,23 +6,28 @@ Reading, compressing and uploading run in separate threads. Compressing and uplo
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
+from itertools import count
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from nodes.worker.deltas import BATCH_BYTES, PARALLEL_BATCHES, DeltaEncoder, EncodedSegment
 from nodes.worker.messages import SnapshotCounts
 from nodes.worker.reuse import ReusableContent, SegmentLocation
 from nodes.worker.walk import CheckpointWalk, SnapshotSource
+from quiesce.errors import DamagedObject
 from quiesce.v1.database_pb2 import Database
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, storage
 from quiesce_core.repository.garbage import StoredPack, put_pack
 from quiesce_core.repository.users import put_user_table
 from quiesce_core.snapshot import (
+    DATABASE_PAGE,
+    FORMAT_VERSION,
     Manifest,
     ManifestPosition,
     PackBuilder,
@@ -37,17 +42,30 @@ from quiesce_core.snapshot import (
     compute_table_content_id,
 )
 from quiesce_core.snapshot.checksums import digest_tallies, tally_table
-from quiesce_core.snapshot.manifest import MAX_NAMED_INDEXES, SourceState, UnbuiltIndex, summarise_databases
+from quiesce_core.snapshot.containers import Compression, compute_delta_id
+from quiesce_core.snapshot.manifest import (
+    FORMAT_WITH_DELTAS,
+    MAX_NAMED_INDEXES,
+    SourceState,
+    UnbuiltIndex,
+    summarise_databases,
+)
+from quiesce_core.snapshot.pages import DELTAS_LEVEL
 
 # Maximum number of segments that wait for compression or packing. A segment has 4 MiB, or one record.
 _MAX_PENDING = 4
+# More may wait after a segment whose base is being fetched, up to so many bytes. Each counts with a minimum.
+_MAX_PENDING_BYTES, _MIN_SEGMENT_BYTES = PARALLEL_BATCHES * BATCH_BYTES, 1 << 10
 # Digest, number of records, raw length and checksum of a segment.
 _Content = tuple[bytes, int, int, bytes]
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotRequest:
-    """The parameters of a snapshot. `databases` is empty for all databases."""
+    """The parameters of a snapshot. `databases` is empty for all databases.
+
+    `accepts_deltas` says whether the coordinator can read a snapshot with deltas.
+    """
 
     snapshot_id: str
     cluster_id: str
@@ -55,6 +73,7 @@ class SnapshotRequest:
     log_position: ManifestPosition
     databases: tuple[str, ...] = ()
     software: str = ""
+    accepts_deltas: bool = True
 
 
 class SnapshotBuilder:
@@ -90,6 +109,8 @@ class SnapshotBuilder:
             TallyMismatch: the records do not match their checksums or counts.
         """
         databases = self._walk.begin(request.log_position, request.databases)
+        if self._reusable.base:
+            self._reusable.base.allows_deltas = request.accepts_deltas and self._source.level >= DELTAS_LEVEL
         table = self._walk.build_checked_table(databases, partial(self._upload_pages, databases))
         table_digest, table_size = self._repository.put_table(table, self._reusable.excluded_names)
         manifest = self._build_manifest(
@@ -110,17 +131,26 @@ class SnapshotBuilder:
         return SourceState(self._source.level, self._source.next_database, unbuilt[:MAX_NAMED_INDEXES], len(unbuilt))
 
     def _upload_pages(self, databases: list[Database]) -> PageTable:
-        if self._last_table is not None:
-            self._reusable.add_table(self._last_table)
+        """Return the table of all pages. It names no pack in which this run has found damage."""
         store_pack = partial(put_pack, self._repository, excluded_names=self._reusable.excluded_names)
-        pipeline = SegmentPipeline(self._reusable, store_pack, self.counts.bytes_uploaded)
-        try:
-            self._walk.visit_pages(databases, pipeline)
-            self._last_table = pipeline.finish(databases)
-        finally:
-            pipeline.close()
-        self.counts.bytes_uploaded = pipeline.bytes_uploaded
-        return self._last_table
+        while True:
+            if self._last_table is not None:
+                self._reusable.add_table(self._last_table)
+            pipeline = SegmentPipeline(
+                databases, self._reusable, store_pack, self._repository.compression, self.counts.bytes_uploaded
+            )
+            try:
+                self._walk.visit_pages(databases, pipeline)
+                self._last_table = table = pipeline.finish()
+            finally:
+                pipeline.close()
+            self.counts.bytes_uploaded = pipeline.bytes_uploaded
+            self.counts.bytes_downloaded = pipeline.bytes_downloaded
+            self._reusable.exclude_packs(pipeline.damaged_packs)
+            if pipeline.damaged_packs.keys().isdisjoint(table.packs):
+                return table
+            # The unchanged pages in these packs may be damaged, too.
+            self._walk.restart(databases)
 
     def _build_manifest(
         self, request: SnapshotRequest, table: PageTable, summary: TableSummary, started_ms: int
@@ -146,14 +176,17 @@ class SnapshotBuilder:
                 pages_matched=counts.pages_matched,
                 pages_uploaded=counts.pages_uploaded,
                 bytes_raw=sum(row.raw_length for row in table.rows),
-                bytes_stored=sum(row.stored_length for row in table.rows),
+                bytes_stored=sum(frame.stored_length for row in table.rows for frame in row.frames),
                 bytes_read=counts.bytes_read,
                 bytes_uploaded=counts.bytes_uploaded,
+                bytes_downloaded=counts.bytes_downloaded,
+                delta_pages=len({row.sort_key[:3] for row in table.rows if row.base}),
             ),
             base=base.manifest.snapshot_id if base else None,
             started_ms=started_ms,
             ended_ms=0,
             software=request.software,
+            format=FORMAT_WITH_DELTAS if table.has_deltas else FORMAT_VERSION,
         )
 
     def _build_pack_summaries(self, table: PageTable) -> list[PackSummary]:
@@ -175,14 +208,23 @@ class SegmentPipeline:
     """
 
     def __init__(
-        self, reusable: ReusableContent, store_pack: Callable[[PackBuilder], StoredPack], bytes_uploaded: int = 0
+        self,
+        databases: Sequence[Database],
+        reusable: ReusableContent,
+        store_pack: Callable[[PackBuilder], StoredPack],
+        compression: Compression,
+        bytes_uploaded: int = 0,
     ) -> None:
+        self._databases = databases
         self._reusable = reusable
+        self._compression = compression
         self._uploader = PackUploader(store_pack)
         self._uploader.bytes_uploaded = bytes_uploaded
         self._compressor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="compress")
+        self._delta_encoder = DeltaEncoder(reusable.base, compression) if reusable.base else None
         self._table_builder = TableBuilder()
         self._pending: deque[_PendingSegment] = deque()
+        self._pending_bytes = 0
         # New content of this run. None: it has no place in a pack yet.
         self._new_locations: dict[bytes, SegmentLocation | None] = {}
 
@@ -191,11 +233,21 @@ class SegmentPipeline:
         """Total bytes of the packs that this run has added to the repository."""
         return self._uploader.bytes_uploaded
 
+    @property
+    def bytes_downloaded(self) -> int:
+        """Total bytes of packs that this run has fetched from the repository."""
+        return self._reusable.bytes_downloaded
+
+    @property
+    def damaged_packs(self) -> Mapping[bytes, DamagedObject]:
+        """After `finish`: the errors of the packs in which the base of a delta was damaged, by their digests."""
+        return self._delta_encoder.damaged_packs if self._delta_encoder else {}
+
     def reuse_segment(self, database: int, row: SegmentRow, location: SegmentLocation) -> None:
         """Add an unchanged segment of the base."""
         content = (row.digest, row.records, row.raw_length, row.checksum)
         self._enqueue_segment(
-            _PendingSegment((database, row.cluster, row.page), row.segment, content, row.stamp, location, None)
+            _PendingSegment((database, row.cluster, row.page), row.segment, content, row.stamp, location)
         )
 
     def add_segment(
@@ -204,42 +256,62 @@ class SegmentPipeline:
         """Add a segment of `page`, which is (database number, cluster, page). Return whether its content is new."""
         raw_digest = compute_digest(raw)
         content = (raw_digest, records, len(raw), checksum)
-        location = frame = None
+        location = encoded = delta = None
         if raw_digest not in self._new_locations:
             location = self._reusable.find_segment(raw_digest)
             if location is None:
                 self._new_locations[raw_digest] = None
-                frame = self._compressor.submit(compress, raw)
-        self._enqueue_segment(_PendingSegment(page, segment, content, stamp, location, frame))
-        return frame is not None
+                # Every reader of a database needs its definition, so that must not depend on a second pack.
+                if self._delta_encoder and page[1] != DATABASE_PAGE:
+                    delta = self._delta_encoder.submit((self._databases[page[0]].name, *page[1:], segment), raw)
+                encoded = delta or self._compressor.submit(lambda: EncodedSegment(compress(raw, self._compression)))
+        self._enqueue_segment(_PendingSegment(page, segment, content, stamp, location, encoded, delta is not None))
+        return encoded is not None
 
-    def finish(self, databases: Iterable[Database]) -> PageTable:
+    def finish(self) -> PageTable:
         """Return the page table after every pack that it refers to is stored."""
+        if self._delta_encoder:
+            self._delta_encoder.start_batch()
         while self._pending:
             self._pack_next_segment()
-        return self._table_builder.build(databases, self._uploader.finish())
+        return self._table_builder.build(self._databases, self._uploader.finish())
 
     def close(self) -> None:
         """Stop. A pack that is being uploaded is either stored completely or not at all."""
+        if self._delta_encoder:
+            self._delta_encoder.close()
         self._compressor.shutdown(wait=True, cancel_futures=True)
         self._uploader.close()
 
     def _enqueue_segment(self, pending: _PendingSegment) -> None:
         self._pending.append(pending)
-        if len(self._pending) > _MAX_PENDING:
+        self._pending_bytes += pending.memory_bytes
+        while len(self._pending) > _MAX_PENDING and (
+            not self._pending[0].needs_base or self._pending_bytes > _MAX_PENDING_BYTES
+        ):
             self._pack_next_segment()
 
     def _pack_next_segment(self) -> None:
-        page, segment, content, stamp, location, frame = self._pending.popleft()
-        if frame is not None:
-            compressed = frame.result()
-            location = SegmentLocation(*self._uploader.add_frame(content[0], compressed, content[2]), len(compressed))
-            self._new_locations[content[0]] = location
-        elif location is None:
-            location = self._new_locations[content[0]]
-        if location is None:
+        pending = self._pending.popleft()
+        self._pending_bytes -= pending.memory_bytes
+        digest, _, raw_length, _ = pending.content
+        if pending.encoded is not None:
+            if self._delta_encoder and self._delta_encoder.is_waiting(pending.encoded):
+                self._delta_encoder.start_batch()
+            self._new_locations[digest] = self._store_frame(digest, raw_length, pending.encoded.result())
+        if (location := pending.location or self._new_locations[digest]) is None:
             raise AssertionError("a segment before its content")
-        self._table_builder.add_row(page, segment, content, stamp, location)
+        self._table_builder.add_row(pending.page, pending.segment, pending.content, pending.stamp, location)
+
+    def _store_frame(self, digest: bytes, raw_length: int, encoded: EncodedSegment) -> SegmentLocation:
+        frame, base, base_pack = encoded
+        if base is not None:
+            digest = compute_delta_id(base.digest, digest)
+            # A worker that died may have uploaded this delta.
+            if location := self._reusable.find_segment(digest):
+                return location._replace(base=base, base_pack=base_pack)
+        pack, offset = self._uploader.add_frame(digest, frame, raw_length, is_delta=base is not None)
+        return SegmentLocation(pack, offset, len(frame), base, base_pack)
 
 
 class _PendingSegment(NamedTuple):
@@ -249,55 +321,63 @@ class _PendingSegment(NamedTuple):
     stamp: int
     # At most one of them is set. Without either, an earlier segment in the queue has the same content.
     location: SegmentLocation | None
-    frame: Future[bytes] | None
+    encoded: Future[EncodedSegment] | None = None
+    needs_base: bool = False
+
+    @property
+    def memory_bytes(self) -> int:
+        return max(self.content[2] if self.encoded else 0, _MIN_SEGMENT_BYTES)
 
 
 class PackUploader:
-    """Keeps at most three packs in memory: one being filled, one waiting, one being uploaded.
+    """Keeps at most four packs in memory: two being filled, one waiting, one being uploaded.
 
+    Deltas get packs of their own. The next backup replaces most of them, while full segments stay for long.
     `store_pack` stores a pack and returns its digest.
     """
 
     def __init__(self, store_pack: Callable[[PackBuilder], StoredPack]) -> None:
         self._store_pack = store_pack
-        self._builder = PackBuilder()
-        self._digests: list[Future[bytes]] = []
-        self._sizes: list[int] = []
+        self._numbers = count()
+        # The packs that are being filled, with their numbers: one for deltas (True), and one for full segments.
+        self._builders: dict[bool, tuple[int, PackBuilder]] = {}
+        self._digests: list[Future[tuple[int, bytes]]] = []
         self._executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="upload")
         # Only the upload thread changes this.
         self.bytes_uploaded = 0
 
-    def add_frame(self, digest: bytes, frame: bytes, raw_length: int) -> tuple[int, int]:
-        """Add a compressed segment to a pack. Return the number of the pack, from 0, and the offset in it.
+    def add_frame(self, digest: bytes, frame: bytes, raw_length: int, *, is_delta: bool) -> tuple[int, int]:
+        """Add a compressed segment to a pack. Return the number of the pack, and the offset in it.
 
         Raises:
             RepositoryFull, RepositoryUnusable, DamagedObject: an earlier pack could not be stored.
         """
-        if not self._builder.has_space_for(frame):
-            self._submit_pack()
-        offset = self._builder.add(digest, frame, raw_length)
-        return len(self._digests), offset
+        if is_delta in self._builders and not self._builders[is_delta][1].has_space_for(frame):
+            self._submit_pack(*self._builders.pop(is_delta))
+        if is_delta not in self._builders:
+            self._builders[is_delta] = next(self._numbers), PackBuilder()
+        number, builder = self._builders[is_delta]
+        return number, builder.add(digest, frame, raw_length)
 
-    def finish(self) -> list[bytes]:
+    def finish(self) -> dict[int, bytes]:
         """Return the digests of all packs, by number, after they are stored. Raises the errors of `add_frame`."""
-        if len(self._builder):
-            self._submit_pack()
-        return [future.result() for future in self._digests]
+        while self._builders:
+            self._submit_pack(*self._builders.popitem()[1])
+        return dict(future.result() for future in self._digests)
 
     def close(self) -> None:
         """Stop. A pack that is being uploaded is either stored completely or not at all."""
         self._executor.shutdown(wait=True, cancel_futures=True)
 
-    def _submit_pack(self) -> None:
+    def _submit_pack(self, number: int, builder: PackBuilder) -> None:
         if len(self._digests) >= 2:
             self._digests[-2].result()
-        self._digests.append(self._executor.submit(self._upload_pack, self._builder))
-        self._builder = PackBuilder()
+        self._digests.append(self._executor.submit(self._upload_pack, number, builder))
 
-    def _upload_pack(self, builder: PackBuilder) -> bytes:
+    def _upload_pack(self, number: int, builder: PackBuilder) -> tuple[int, bytes]:
         stored_pack = self._store_pack(builder)
         self.bytes_uploaded += stored_pack.uploaded_bytes
-        return stored_pack.digest
+        return number, stored_pack.digest
 
 
 class TableBuilder:
@@ -319,11 +399,14 @@ class TableBuilder:
         location: SegmentLocation,
     ) -> None:
         """Add a segment. `page` is (database number, cluster, page)."""
-        pack = self._packs.setdefault(location.pack, len(self._packs))
-        location_fields = pack, location.offset, location.stored_length
-        self._rows.append(SegmentRow(*page, segment, *content[:3], *location_fields, stamp, content[3]))
+        base = location.base and replace(location.base, pack=self._number_pack(location.base_pack))
+        location_fields = self._number_pack(location.pack), location.offset, location.stored_length
+        self._rows.append(SegmentRow(*page, segment, *content[:3], *location_fields, stamp, content[3], base))
 
-    def build(self, databases: Iterable[Database], uploaded_digests: list[bytes]) -> PageTable:
+    def _number_pack(self, pack: bytes | int) -> int:
+        return self._packs.setdefault(pack, len(self._packs))
+
+    def build(self, databases: Iterable[Database], uploaded_digests: Mapping[int, bytes]) -> PageTable:
         """Return the table. `uploaded_digests` has the digests of the packs of this run, by number."""
         packs = [uploaded_digests[pack] if isinstance(pack, int) else pack for pack in self._packs]
         return PageTable([TableDatabase(database.name, database.id) for database in databases], packs, self._rows)

@@ -112,8 +112,13 @@ class CheckpointWalk:
             if not self.trusts_stamps:
                 raise TallyMismatch(difference)
             self.trusts_stamps = False
-            self.counts.reset_for_reread(difference)
-            self._count_pages(databases)
+            self.counts.reread_why = difference
+            self.restart(databases)
+
+    def restart(self, databases: Sequence[Database]) -> None:
+        """Count pages and records from 0, before another call of `visit_pages`."""
+        self.counts.reset_pages()
+        self._count_pages(databases)
 
     def _count_pages(self, databases: Sequence[Database]) -> None:
         self.counts.pages_total = len(databases) + sum(1 for database in databases for _ in self._iter_pages(database))
@@ -137,7 +142,7 @@ class CheckpointWalk:
                     continue
                 segments = self._source.iter_page_segments(database.id, cluster, page)
                 self._add_page((database_number, cluster, page), stamp, segments, sink)
-                self.counts.bytes_uploaded = sink.bytes_uploaded
+                self.counts.bytes_uploaded, self.counts.bytes_downloaded = sink.bytes_uploaded, sink.bytes_downloaded
 
     def _add_definition(self, database_number: int, database: Database, sink: SegmentSink) -> None:
         """Add the pages of a database that have no records."""
@@ -249,7 +254,7 @@ def _build_digest_table(walk: CheckpointWalk, databases: Sequence[Database]) -> 
 class DigestSink:
     """Collects the data of each segment that the content id and the tallies depend on."""
 
-    bytes_uploaded = 0
+    bytes_uploaded = bytes_downloaded = 0
 
     def __init__(self) -> None:
         self.rows: list[SegmentRow] = []
@@ -313,6 +318,10 @@ class SegmentSink(Protocol):
     @property
     def bytes_uploaded(self) -> int:
         """Total bytes that were uploaded for these segments."""
+
+    @property
+    def bytes_downloaded(self) -> int:
+        """Total bytes that were downloaded for these segments."""
 
     def reuse_segment(self, database: int, row: SegmentRow, location: SegmentLocation) -> None:
         """Receive an unchanged segment of the base."""

@@ -25,19 +25,13 @@ from quiesce_core.repository import archive_format, archive_upkeep, markers, sto
 from quiesce_core.repository.archive import Archive, list_archived_clusters
 from quiesce_core.repository.copying import copy_snapshot
 from quiesce_core.repository.markers import MarkerStore
+from quiesce_core.repository.pack_rebuild import rebuild_packs
 from quiesce_core.repository.recovery_point import read_checked_table
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.users import read_user_table
-from quiesce_core.snapshot.containers import (
-    MAX_PACK_BYTES,
-    MalformedObject,
-    PackBuilder,
-    PackEntry,
-    compute_digest,
-    decompress,
-)
+from quiesce_core.snapshot.containers import MAX_PACK_BYTES, compute_digest
 from quiesce_core.snapshot.manifest import Manifest
-from quiesce_core.snapshot.pages import MAX_TABLE_BYTES, SegmentRow
+from quiesce_core.snapshot.pages import MAX_TABLE_BYTES
 
 
 class CheckCursor(msgspec.Struct, frozen=True):
@@ -277,12 +271,13 @@ def repair_repository(
     for cluster_id in {damage.archive for damage in damages_by_name.values()} - {""}:
         source_archive = Archive(source, cluster_id) if source else None
         archive_upkeep.repair_archive(Archive(repository, cluster_id), source_archive, damages_by_name)
+    lost_packs = []
     for name in (damage.name for damage in damages_by_name.values() if not damage.archive):
-        data = _fetch_intact_object(source, name) if source else None
-        if data is None and (pack := storage.parse_pack_name(name)):
-            data = _rebuild_pack(repository, pack)
-        if data is not None:
+        if source and (data := _fetch_intact_object(source, name)):
             repository.replace_content_addressed(name, data)
+        elif pack := storage.parse_pack_name(name):
+            lost_packs.append(pack)
+    rebuild_packs(repository, lost_packs)
     # This check also reads the packs again that the first one has found damaged.
     remaining_damages = check_repository(repository, 0, now_ms).damages if damages_by_name else []
     return RepairReport(
@@ -313,59 +308,3 @@ def _fetch_intact_object(source: Repository, name: str) -> bytes | None:
     except (FileNotFoundError, DamagedObject):
         return None
     return data if compute_digest(data).hex() == storage.parse_content_digest(name) else None
-
-
-def _rebuild_pack(repository: Repository, pack: str) -> bytes | None:
-    """Return a pack, composed of its undamaged segments and of equal segments in other packs; None if one is lost.
-
-    After a backup, other packs have all pages that were in the pack and have not changed since.
-    """
-    frames = {entry: _read_intact_frame(repository, pack, entry) for entry in _recover_pack_index(repository, pack)}
-    lost_digests = {entry.digest for entry, frame in frames.items() if frame is None}
-    recovered_frames: dict[bytes, bytes] = {}
-    for other_pack, row in _iter_table_rows(repository) if lost_digests else ():
-        if row.digest in lost_digests and other_pack != pack:
-            entry = PackEntry(row.digest, row.offset, row.stored_length, row.raw_length)
-            frame = _read_intact_frame(repository, other_pack, entry)
-            if frame is not None:
-                recovered_frames[row.digest] = frame
-                lost_digests.remove(row.digest)
-        if not lost_digests:
-            break
-    builder = PackBuilder()
-    for entry, frame in frames.items():
-        if (content := frame or recovered_frames.get(entry.digest)) is None:
-            return None
-        builder.add(entry.digest, content, entry.raw_length)
-    data, data_digest = builder.finish()
-    return data if data_digest.hex() == pack else None
-
-
-def _recover_pack_index(repository: Repository, pack: str) -> list[PackEntry]:
-    """Return the index of a damaged pack. If it cannot be read, the page tables have the segments that are in use."""
-    try:
-        return repository.read_pack_index(pack, repository.objects.get_size(storage.format_pack_name(pack)))
-    except (FileNotFoundError, DamagedObject):
-        rows = (row for row_pack, row in _iter_table_rows(repository) if row_pack == pack)
-        entries = {PackEntry(row.digest, row.offset, row.stored_length, row.raw_length) for row in rows}
-        return sorted(entries, key=lambda entry: entry.offset)
-
-
-def _iter_table_rows(repository: Repository) -> Iterator[tuple[str, SegmentRow]]:
-    """Yield the rows of all undamaged page tables, the newest first, each with the digest of its pack."""
-    for manifest in reversed(repository.list_snapshots(lambda _: None)):
-        try:
-            table = repository.read_table(manifest)
-        except DamagedObject:
-            continue
-        for row in table.rows:
-            yield table.packs[row.pack].hex(), row
-
-
-def _read_intact_frame(repository: Repository, pack: str, entry: PackEntry) -> bytes | None:
-    """Return a compressed segment in a pack; None if it is damaged."""
-    try:
-        frame = repository.objects.get_range(storage.format_pack_name(pack), entry.offset, entry.stored_length)
-        return frame if compute_digest(decompress(frame, entry.raw_length)) == entry.digest else None
-    except (FileNotFoundError, DamagedObject, MalformedObject):
-        return None

@@ -8,13 +8,21 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from pathlib import Path
+from typing import NamedTuple
 
 from quiesce.errors import DamagedObject, RepositoryUnusable
 from quiesce_core.base.paths import Bucket
 from quiesce_core.repository import storage
 from quiesce_core.repository.protection import Protection
 from quiesce_core.repository.storage import DirectoryStore, ObjectStore
-from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json
+from quiesce_core.snapshot.containers import (
+    COMPRESSIONS,
+    DEFAULT_COMPRESSION,
+    Compression,
+    MalformedObject,
+    seal_json,
+    unseal_json,
+)
 
 _FORMAT_NAME = "quiesce-repository"
 # The encryption that version 2 of the format has.
@@ -22,6 +30,13 @@ ENCRYPTION = "aes-256-gcm"
 # A lock cannot be undone, so a typing error must not lock objects for a century.
 MAX_LOCK_DAYS = 3_650
 _REPOSITORY_ID = re.compile(r"[A-Za-z0-9_-]{1,128}")
+
+
+class FormatFile(NamedTuple):
+    """The content of a format file. `compression` is how backups compress full segments."""
+
+    protection: Protection
+    compression: Compression = DEFAULT_COMPRESSION
 
 
 def check_lockable(location: Path | Bucket) -> None:
@@ -34,7 +49,7 @@ def check_lockable(location: Path | Bucket) -> None:
     BucketVersions(location).check_lockable()
 
 
-def parse_format_file(objects: ObjectStore, data: bytes) -> Protection:
+def parse_format_file(objects: ObjectStore, data: bytes) -> FormatFile:
     """Return the content of a format file."""
     try:
         document = unseal_json(data)
@@ -55,7 +70,10 @@ def parse_format_file(objects: ObjectStore, data: bytes) -> Protection:
     if not isinstance(document.get("id"), str) or not _REPOSITORY_ID.fullmatch(document["id"]):
         # An empty id would turn the cluster's expectation into a mere minimum.
         raise DamagedObject(object=storage.FORMAT, repository=objects.location, detail="it has no valid id")
-    return Protection(document["id"], bool(encryption), lock_days)
+    if (compression := document.get("compression", DEFAULT_COMPRESSION)) not in COMPRESSIONS:
+        detail = f"it has the compression {compression}; this software knows {' and '.join(COMPRESSIONS)}"
+        raise RepositoryUnusable(repository=objects.location, detail=detail)
+    return FormatFile(Protection(document["id"], bool(encryption), lock_days), compression)
 
 
 def open_store(location: Path | Bucket, has_waiting_clients: Callable[[], bool] = lambda: True) -> ObjectStore:
@@ -72,17 +90,22 @@ def open_store(location: Path | Bucket, has_waiting_clients: Callable[[], bool] 
     return BucketStore(location)
 
 
-def encode_format_file(protection: Protection) -> bytes:
+def encode_format_file(format_file: FormatFile) -> bytes:
     """Return the format file of a repository."""
+    protection, compression = format_file
     options = {"encryption": ENCRYPTION if protection.encrypted else "", "lock_days": protection.lock_days}
     set_options = {key: value for key, value in options.items() if value}
-    return seal_json({"format": _FORMAT_NAME, "version": 2 if set_options else 1, **set_options, "id": protection.id})
+    version = 2 if set_options else 1
+    # This needs no new version: all readers know both kinds of frames.
+    if compression != DEFAULT_COMPRESSION:
+        set_options["compression"] = compression
+    return seal_json({"format": _FORMAT_NAME, "version": version, **set_options, "id": protection.id})
 
 
-def create_format_file(objects: ObjectStore, protection: Protection) -> bytes:
+def create_format_file(objects: ObjectStore, format_file: FormatFile) -> bytes:
     """Write the format file of a new repository, and return the one that is there now."""
     objects.check_empty()
-    data = encode_format_file(protection)
+    data = encode_format_file(format_file)
     objects.put_if_absent(storage.FORMAT, data)
     if objects.put_if_absent(storage.FORMAT, data):
         # Some servers ignore the condition. Two writers could then destroy each other's objects.

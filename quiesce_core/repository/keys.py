@@ -23,7 +23,13 @@ from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 from quiesce.errors import DamagedObject, InvalidRequest, RepositoryLocked, RepositoryUnusable
 from quiesce_core.base.paths import Bucket, parse_repository_address
 from quiesce_core.repository.encrypted import ID_BYTES, EncryptedStore, Keyring, MasterKey
-from quiesce_core.repository.format_file import check_lockable, create_format_file, open_store, parse_format_file
+from quiesce_core.repository.format_file import (
+    FormatFile,
+    check_lockable,
+    create_format_file,
+    open_store,
+    parse_format_file,
+)
 from quiesce_core.repository.key_files import (
     KeyFile,
     format_key,
@@ -42,7 +48,13 @@ from quiesce_core.repository.protection import (
     needs_encryption,
 )
 from quiesce_core.repository.storage import FORMAT, KEYS, TABLES, ObjectStore
-from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json_as
+from quiesce_core.snapshot.containers import (
+    DEFAULT_COMPRESSION,
+    Compression,
+    MalformedObject,
+    seal_json,
+    unseal_json_as,
+)
 
 # The key that nodes and coordinators use, and the key that is kept outside of the cluster.
 CLUSTER_LABEL, RECOVERY_LABEL = "cluster", "recovery"
@@ -66,7 +78,13 @@ class KeySlot(msgspec.Struct, frozen=True, kw_only=True):
     format: int = _FORMAT
 
 
-def create_repository(address: str, keys: Mapping[str, str], now_ms: int, lock_days: int = 0) -> None:
+def create_repository(
+    address: str,
+    keys: Mapping[str, str],
+    now_ms: int,
+    lock_days: int = 0,
+    compression: Compression = DEFAULT_COMPRESSION,
+) -> None:
     """Create a repository.
 
     Args:
@@ -74,6 +92,7 @@ def create_repository(address: str, keys: Mapping[str, str], now_ms: int, lock_d
         keys: the users' keys by label. Each of them opens the repository. Without keys, it is not encrypted.
         now_ms: Unix milliseconds.
         lock_days: days after a snapshot during which its objects cannot be deleted.
+        compression: how backups compress full segments.
 
     Raises:
         UnsupportedAddress, RepositoryFull: as in `open_repository`.
@@ -102,7 +121,8 @@ def create_repository(address: str, keys: Mapping[str, str], now_ms: int, lock_d
     # The format file comes last. So the repository is not used before all its keys are stored.
     for label, key in keys.items():
         add_key(objects, protection.id, master_keys, key, label, now_ms)
-    if parse_format_file(objects, create_format_file(objects, protection)) != protection:
+    format_file = FormatFile(protection, compression)
+    if parse_format_file(objects, create_format_file(objects, format_file)) != format_file:
         raise exists_error
 
 

@@ -17,7 +17,9 @@ import msgspec
 from blake3 import blake3
 
 from quiesce_core.base.paths import Bucket, parse_repository_address
+from quiesce_core.repository.format_file import FormatFile
 from quiesce_core.repository.protection import Protection
+from quiesce_core.snapshot.containers import DEFAULT_COMPRESSION, Compression
 
 KIT_SECRECY = (
     "The recovery kit is as secret as all of your data. With it and access to a repository, anyone can read and forge "
@@ -57,14 +59,20 @@ class KitRepository(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     encrypted: bool
     lock_days: int
+    compression: Compression = DEFAULT_COMPRESSION
     cluster_key: str = ""
     recovery_key: str = ""
     master_keys: tuple[str, ...] = ()
 
     @property
     def protection(self) -> Protection:
-        """The content of its format file."""
+        """Its id, encryption and locks."""
         return Protection(self.id, self.encrypted, self.lock_days)
+
+    @property
+    def format_file(self) -> FormatFile:
+        """The content of its format file."""
+        return FormatFile(self.protection, self.compression)
 
     def has_address(self, location: Path | Bucket) -> bool:
         """Return whether an address names this repository, whatever the credentials, the region and `bucket-time`."""

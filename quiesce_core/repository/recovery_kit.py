@@ -111,8 +111,8 @@ def describe_repository(name: str, address: str, keys: Sequence[str], now_ms: in
     repository = open_repository(address, key=KeyFile(tuple(keys), problem="" if keys else "no key was given"))
     objects = open_store(location)
     # In a directory, `repository.protection` omits the locks that the format file names.
-    protection = parse_format_file(objects, objects.get(storage.FORMAT))
-    description = KitRepository(name=name, address=str(location), **protection._asdict())
+    protection, compression = parse_format_file(objects, objects.get(storage.FORMAT))
+    description = KitRepository(name=name, address=str(location), compression=compression, **protection._asdict())
     if repository.encrypted is None:
         return description
     slots = read_key_slots(objects)
@@ -286,7 +286,7 @@ def restore_key_objects(kit: RecoveryKit, address: str, now_ms: int, *, name: st
     restored_names = _restore_slots(objects, kit, repository, now_ms) if repository.encrypted else []
     # The format file comes last, as in `create_repository`.
     if protection is None:
-        objects.replace(storage.FORMAT, encode_format_file(repository.protection))
+        objects.replace(storage.FORMAT, encode_format_file(repository.format_file))
         restored_names.append(storage.FORMAT)
     if restored_names:
         _write_receipt(kit, repository, address, file)
@@ -295,7 +295,7 @@ def restore_key_objects(kit: RecoveryKit, address: str, now_ms: int, *, name: st
 
 def _read_format_file(objects: ObjectStore) -> Protection | None:
     try:
-        return parse_format_file(objects, objects.get(storage.FORMAT))
+        return parse_format_file(objects, objects.get(storage.FORMAT)).protection
     except (FileNotFoundError, DamagedObject):
         return None
 

@@ -19,7 +19,6 @@ from functools import cached_property
 from itertools import chain, groupby, islice, tee
 from operator import attrgetter
 from pathlib import Path
-from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -39,12 +38,12 @@ from quiesce_core._native import segment_checksum, segment_rows
 from quiesce_core.repository import storage
 from quiesce_core.repository.archive import Archive
 from quiesce_core.repository.changed_pages import ChangedPages
-from quiesce_core.repository.pack_reads import PackFetcher
+from quiesce_core.repository.pack_reads import PackFetcher, Segment
 from quiesce_core.repository.removal import has_snapshot
 from quiesce_core.repository.replay import ChangeReplay, ReplayedDatabase
 from quiesce_core.repository.repository import Repository
 from quiesce_core.snapshot.checksums import RecordTally, describe_differences, digest_tallies, tally_table
-from quiesce_core.snapshot.containers import MalformedObject, compress, compute_digest, decompress
+from quiesce_core.snapshot.containers import MalformedObject, compress, compute_digest, unpack_segment
 from quiesce_core.snapshot.manifest import Manifest
 from quiesce_core.snapshot.pages import (
     DATABASE_PAGE,
@@ -76,14 +75,6 @@ _MERGED = -1
 _CHANGES_PER_PROGRESS = 32
 _DEFINITION = DATABASE_PAGE, 0
 _get_page = attrgetter("cluster", "page")
-
-
-class Segment(NamedTuple):
-    """A checked segment: its row in the page table, its bytes in the pack, and its bytes after decompression."""
-
-    row: SegmentRow
-    frame: bytes
-    raw: bytes
 
 
 class RecoveryPoint:
@@ -326,16 +317,20 @@ class RecoveryPoint:
         """
         rows, rows_ahead = tee(rows)
         try:
-            with closing(self._fetcher.fetch_frames(row for row in rows_ahead if row.pack != _MERGED)) as frames:
+            with closing(self._fetcher.fetch_segments(row for row in rows_ahead if row.pack != _MERGED)) as segments:
                 for row in rows:
-                    if row.pack == _MERGED:
-                        yield self._check_segment(row, self._replay.file.read((row.offset, row.stored_length)))
-                    else:
-                        yield self._check_segment(*next(frames))
+                    yield self._check_records(self._read_merged(row) if row.pack == _MERGED else next(segments))
         except DamagedObject:
             if not self._is_pinned:
                 self.check_not_deleted()
             raise
+
+    def _read_merged(self, row: SegmentRow) -> Segment:
+        stored = self._replay.file.read((row.offset, row.stored_length))
+        try:
+            return Segment(row, stored, unpack_segment(stored, row.raw_length, row.digest))
+        except MalformedObject as error:
+            raise self.build_segment_error(row, error) from error
 
     def check_not_deleted(self) -> None:
         """Raise SnapshotDeleted if the repository no longer has the snapshot."""
@@ -349,15 +344,12 @@ class RecoveryPoint:
 
     def read_whole_packs(self) -> Iterator[Segment]:
         """Yield all segments, pack by pack. Raises DamagedObject if any byte of a pack was changed, even if unused."""
-        with closing(self._fetcher.fetch_whole_packs()) as frames:
-            for row, frame in frames:
-                yield self._check_segment(row, frame)
+        with closing(self._fetcher.fetch_whole_packs()) as segments:
+            yield from map(self._check_records, segments)
 
-    def _check_segment(self, row: SegmentRow, frame: bytes) -> Segment:
+    def _check_records(self, segment: Segment) -> Segment:
+        row, _, raw = segment
         try:
-            raw = decompress(frame, row.raw_length)
-            if compute_digest(raw) != row.digest:
-                raise MalformedObject("the segment does not fit its digest")
             if row.cluster != DATABASE_PAGE and (record_count := parse_record_count(raw)) != row.records:
                 raise MalformedObject(f"the segment holds {record_count} records, not {row.records}")
             checksum = segment_checksum(row.page, raw) if row.checksum else b""
@@ -366,7 +358,7 @@ class RecoveryPoint:
         if checksum != row.checksum:
             detail = f"the records of page {row.page} in record cluster {row.cluster} do not fit their checksum"
             raise self.build_table_error(detail)
-        return Segment(row, frame, raw)
+        return segment
 
     def decode_key_owners(self, segment: Segment) -> list[KeyOwner]:
         """Return the content of an owner page. Raises DamagedObject."""
@@ -390,8 +382,7 @@ class RecoveryPoint:
         """Return the error for a damaged segment. It names the pack."""
         if row.pack == _MERGED:
             return self.repository.build_damage_error("the temporary file of merged changes", detail)
-        pack_name = self._fetcher.get_pack_name(row.pack)
-        return self.repository.build_damage_error(pack_name, f"at byte {row.offset}: {detail}")
+        return self._fetcher.build_frame_error(row, detail)
 
     def build_table_error(self, detail: str) -> DamagedObject:
         """Return the error for a page table that does not fit its segments."""

@@ -30,7 +30,13 @@ from quiesce.errors import (
 from quiesce.text import DAY_MS, clock_ms
 from quiesce_core.base.paths import Bucket, parse_repository_address
 from quiesce_core.repository import markers, storage
-from quiesce_core.repository.format_file import check_lockable, create_format_file, open_store, parse_format_file
+from quiesce_core.repository.format_file import (
+    FormatFile,
+    check_lockable,
+    create_format_file,
+    open_store,
+    parse_format_file,
+)
 from quiesce_core.repository.key_files import KeyFile, read_configured_key_file
 from quiesce_core.repository.protection import (
     ANY_PROTECTION,
@@ -43,6 +49,8 @@ from quiesce_core.repository.protection import (
 )
 from quiesce_core.repository.storage import ObjectInfo, ObjectStore
 from quiesce_core.snapshot.containers import (
+    DEFAULT_COMPRESSION,
+    Compression,
     MalformedObject,
     PackEntry,
     compute_digest,
@@ -130,14 +138,14 @@ def open_repository(
     key_file = read_key_file()
     has_format_file = True
     try:
-        protection = parse_format_file(objects, objects.get(storage.FORMAT))
+        protection, compression = parse_format_file(objects, objects.get(storage.FORMAT))
     except (FileNotFoundError, DamagedObject) as error:
-        if (kit_protection := _read_protection_from_kit(objects, location, key_file)) is not None:
-            protection, has_format_file = kit_protection, False
+        if (lost_file := _read_format_from_kit(objects, location, key_file)) is not None:
+            (protection, compression), has_format_file = lost_file, False
         elif isinstance(error, DamagedObject):
             raise
         else:
-            protection = _create_missing_repository(objects, location, expected, key_file, create=create)
+            protection, compression = _create_missing_repository(objects, location, expected, key_file, create=create)
     locking = (
         ObjectLockSettings(location, protection.lock_days)
         if protection.lock_days and isinstance(location, Bucket)
@@ -162,23 +170,23 @@ def open_repository(
         if not has_format_file:
             keyring = dataclasses.replace(keyring, read_only=True)
         encrypted = EncryptedStore(objects, keyring, lambda: unlock_keyring(objects, protection.id, read_key_file()))
-        return Repository(objects, protection.id, encrypted, locking)
-    return Repository(objects, protection.id, locking=locking)
+        return Repository(objects, protection.id, encrypted, locking, compression)
+    return Repository(objects, protection.id, locking=locking, compression=compression)
 
 
-def _read_protection_from_kit(objects: ObjectStore, location: Path | Bucket, key_file: KeyFile) -> Protection | None:
+def _read_format_from_kit(objects: ObjectStore, location: Path | Bucket, key_file: KeyFile) -> FormatFile | None:
     """Return what the lost format file of a repository said, if the key file is a kit that has this repository."""
     if key_file.kit is None:
         return None
     from quiesce_core.repository.keys import identify_repository
 
     repository = identify_repository(objects, location, key_file.kit)
-    return repository.protection if repository else None
+    return repository.format_file if repository else None
 
 
 def _create_missing_repository(
     objects: ObjectStore, location: Path | Bucket, expected: Protection, key_file: KeyFile, *, create: bool
-) -> Protection:
+) -> FormatFile:
     """Create a plain repository at an address without a format file, if that is allowed. Otherwise raise the reason."""
     has_snapshots = any(storage.parse_manifest_name(info.name) for info in objects.list_objects(storage.SNAPSHOTS))
     # Another process may have created the repository in the meantime.
@@ -199,7 +207,7 @@ def _create_missing_repository(
     check_creatable(location, expected)
     if expected.lock_days:
         check_lockable(location)
-    data = create_format_file(objects, Protection(uuid.uuid4().hex, lock_days=expected.lock_days))
+    data = create_format_file(objects, FormatFile(Protection(uuid.uuid4().hex, lock_days=expected.lock_days)))
     return parse_format_file(objects, data)
 
 
@@ -212,11 +220,13 @@ class Repository:
         repository_id: str,
         encrypted: EncryptedStore | None = None,
         locking: ObjectLockSettings | None = None,
+        compression: Compression = DEFAULT_COMPRESSION,
     ) -> None:
         self.objects = encrypted or objects
         self.id = repository_id
         self.encrypted = encrypted
         self.locking = locking
+        self.compression = compression
         self.protection = Protection(repository_id, encrypted is not None, locking.days if locking else 0)
         # False for a snapshot file: no process removes its snapshot.
         self.needs_pins = True

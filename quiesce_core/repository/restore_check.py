@@ -31,7 +31,7 @@ def check_restorable(
     check_exclusions(point, exclusions)
     read_restored_accounts(repository, manifest, exclusions)
     rows = (row for row in table.rows if table.databases[row.database].name not in exclusions.databases)
-    needed_digests = {table.packs[row.pack].hex() for row in rows}
+    needed_digests = {table.packs[frame.pack].hex() for row in rows for frame in row.frames}
     needed = replace(
         manifest, packs=[pack for pack in manifest.packs if pack.digest in needed_digests], user_table=None
     )

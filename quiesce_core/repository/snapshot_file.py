@@ -19,7 +19,7 @@ from quiesce_core.base.atomic_file import AtomicFile
 from quiesce_core.repository import storage
 from quiesce_core.repository.encrypted import EncryptedStore, Keyring
 from quiesce_core.repository.file_store import FileStore
-from quiesce_core.repository.format_file import encode_format_file, parse_format_file
+from quiesce_core.repository.format_file import FormatFile, encode_format_file, parse_format_file
 from quiesce_core.repository.keys import add_key, generate_master_key, open_key_slots, read_key_slots
 from quiesce_core.repository.protection import Protection
 from quiesce_core.repository.recovery_point import RecoveryPoint
@@ -43,7 +43,8 @@ _KEY_LABEL = "file"
 class DatabaseToSave(NamedTuple):
     """One database of a snapshot. `manifest` is the result of `reduce_manifest` for it.
 
-    `segments` has its rows in the order of the page table, each with its frame. Their places in packs are ignored.
+    `segments` has its rows in the order of the page table, each with a full frame. Their places in packs and their
+    bases are ignored.
     """
 
     manifest: Manifest
@@ -55,7 +56,7 @@ def select_databases_to_save(point: RecoveryPoint, names: Iterable[str]) -> list
 
     def read_frames(rows: list[SegmentRow]) -> Iterator[tuple[SegmentRow, bytes]]:
         for segment in point.read_segments(rows):
-            yield segment.row, segment.frame
+            yield segment.row, segment.build_full_frame()
 
     return [
         DatabaseToSave(reduce_manifest(point.manifest, name), read_frames(point.list_rows(name)))
@@ -106,7 +107,7 @@ def save_snapshot_file(
 
 def _create_repository(store: FileStore, passphrase: str) -> Repository:
     protection = Protection(uuid.uuid4().hex, encrypted=bool(passphrase))
-    store.put_if_absent(storage.FORMAT, encode_format_file(protection))
+    store.put_if_absent(storage.FORMAT, encode_format_file(FormatFile(protection)))
     if not passphrase:
         return Repository(store, protection.id)
     master_keys = (generate_master_key(),)
@@ -133,7 +134,7 @@ def _write_packs(
                     builder = PackBuilder()
                 places[row.digest] = len(packs), builder.add(row.digest, frame, row.raw_length), len(frame)
             pack, offset, stored_length = places[row.digest]
-            rows.append(replace(row, database=number, pack=pack, offset=offset, stored_length=stored_length))
+            rows.append(replace(row, database=number, pack=pack, offset=offset, stored_length=stored_length, base=None))
             progress(len(rows), segment_count)
     packs.append(_put_pack(repository, builder))
     table_databases = [TableDatabase(summary.name, summary.id) for summary in summaries]
@@ -210,7 +211,7 @@ def open_snapshot_file(path: Path, passphrase: str = "", *, check_packs: bool = 
 
 def _read_protection(store: FileStore) -> Protection:
     try:
-        return parse_format_file(store, store.get(storage.FORMAT))
+        return parse_format_file(store, store.get(storage.FORMAT)).protection
     except FileNotFoundError:
         raise store.build_damage_error(f"it has no `{storage.FORMAT}`") from None
 

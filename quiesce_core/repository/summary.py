@@ -198,7 +198,7 @@ class RepositoryStatistics:
     stored_bytes: int
     # The records of all snapshots, as if each was restored.
     raw_bytes: int
-    # The records without repetitions: before compression, and after it.
+    # The records without repetitions: before compression, and after it. Deltas count as compression.
     unique_bytes: int
     compressed_bytes: int
     # What no snapshot needs: whole packs, and parts of packs.
@@ -244,8 +244,8 @@ def read_statistics(
     for done, manifest in enumerate(manifests, 1):
         table = repository.read_table(manifest)
         segments = [used_segments[pack.hex()] for pack in table.packs]
-        for row in table.rows:
-            segments[row.pack][row.offset] = row.raw_length, row.stored_length
+        for frame in (frame for row in table.rows for frame in row.frames):
+            segments[frame.pack][frame.offset] = frame.raw_length, frame.stored_length
         progress(done, len(manifests))
     lengths = [length for pack_segments in used_segments.values() for length in pack_segments.values()]
     needed_bytes = {

@@ -11,7 +11,7 @@ import math
 import struct
 import sys
 from collections.abc import Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar, get_args
 
 import lz4.frame
 import msgspec
@@ -23,6 +23,10 @@ else:
     from backports import zstd
 
 Document = TypeVar("Document", bound=msgspec.Struct)
+# How a repository compresses full segments.
+Compression = Literal["zstd", "lz4"]
+COMPRESSIONS: tuple[Compression, ...] = get_args(Compression)
+DEFAULT_COMPRESSION: Compression = "zstd"
 
 
 class MalformedObject(ValueError):
@@ -34,6 +38,7 @@ _MAGIC = b"QPK\x01"
 _TAIL_MAGIC = b"QPX\x01"
 # The first bytes of a Zstandard frame.
 _ZSTANDARD_MAGIC = b"\x28\xb5\x2f\xfd"
+_DELTA_ID_PREFIX = b"QDL\x01"
 _ENTRY = struct.Struct(">32sIII")
 # BLAKE3 of the entries, number of entries, magic.
 _TAIL = struct.Struct(">32sI4s")
@@ -44,7 +49,10 @@ MAX_PACK_BYTES = 64 << 20
 
 
 class PackEntry(NamedTuple):
-    """The place of a segment in a pack. Lengths and offset are bytes. `digest` is the digest of the raw bytes."""
+    """The place of a segment in a pack. Lengths and offset are bytes.
+
+    `digest` is the digest of the raw bytes, or for a delta the result of `compute_delta_id`.
+    """
 
     digest: bytes
     offset: int
@@ -57,38 +65,66 @@ def compute_digest(data: bytes) -> bytes:
     return blake3(data).digest()
 
 
-def compress(raw: bytes) -> bytes:
-    """Return `raw` as one Zstandard frame."""
+def compute_delta_id(base_digest: bytes, digest: bytes) -> bytes:
+    """Return the digest of a delta in the index of its pack. No segment has it, so no writer mistakes it for one."""
+    return compute_digest(_DELTA_ID_PREFIX + base_digest + digest)
+
+
+def compress(raw: bytes, compression: Compression = DEFAULT_COMPRESSION) -> bytes:
+    """Return `raw` as one frame."""
     # Level 1 stores 30 % less than LZ4: docs/decisions/0062-zstandard.md. There is a digest of each segment, so the
     # frames need no checksums.
-    return zstd.compress(raw, 1)
+    frame: bytes = lz4.frame.compress(raw) if compression == "lz4" else zstd.compress(raw, 1)
+    return frame
 
 
-def decompress(frame: bytes, raw_length: int) -> bytes:
-    """Return the content of exactly one frame.
+def compress_delta(raw: bytes, base: bytes) -> bytes:
+    """Return `raw` as one Zstandard frame that refers to the bytes of the segment `base`."""
+    # Without long-distance matching and a window that covers both, most of a large base is not found. Level 3
+    # takes as long here as level 1 takes for a full frame.
+    options: dict[int, int] = {
+        zstd.CompressionParameter.compression_level: 3,
+        zstd.CompressionParameter.enable_long_distance_matching: 1,
+        zstd.CompressionParameter.window_log: max((len(base) + len(raw) - 1).bit_length(), 10),
+    }
+    return zstd.compress(raw, options=options, zstd_dict=zstd.ZstdDict(base, is_raw=True).as_prefix)
+
+
+def decompress(frame: bytes, raw_length: int, base: bytes = b"") -> bytes:
+    """Return the content of exactly one frame. A delta needs the content of its `base`.
 
     Raises:
         MalformedObject: the frame is incomplete, or its content does not have `raw_length` bytes.
     """
     if not 0 <= raw_length <= MAX_SEGMENT_BYTES:
         raise MalformedObject(f"a length of {raw_length} bytes is over the limit of {MAX_SEGMENT_BYTES}")
-    raw, rest = decompress_frame(frame, raw_length)
+    raw, rest = decompress_frame(frame, raw_length, base)
     if rest or len(raw) != raw_length:
         raise MalformedObject(f"a frame holds {len(raw)} bytes, not {raw_length}, and {len(rest)} follow it")
     return raw
 
 
-def decompress_frame(data: bytes, limit: int) -> tuple[bytes, bytes]:
+def unpack_segment(frame: bytes, raw_length: int, digest: bytes, base: bytes = b"") -> bytes:
+    """Return the result of `decompress`. Raises MalformedObject also if it has another digest."""
+    raw = decompress(frame, raw_length, base)
+    if compute_digest(raw) != digest:
+        raise MalformedObject("the segment does not fit its digest")
+    return raw
+
+
+def decompress_frame(data: bytes, limit: int, base: bytes = b"") -> tuple[bytes, bytes]:
     """Return the content of the frame at the beginning of `data`, and the bytes after the frame.
 
-    The frame may be one of Zstandard or of LZ4, which older versions used for segments.
+    The frame may be one of Zstandard or of LZ4. With a `base`, it is a delta.
 
     Raises:
         MalformedObject: the frame is incomplete, or its content is longer than `limit`. At most `limit` bytes are
             decompressed.
     """
-    decompressor = zstd.ZstdDecompressor() if data.startswith(_ZSTANDARD_MAGIC) else lz4.frame.LZ4FrameDecompressor()
     try:
+        prefix = zstd.ZstdDict(base, is_raw=True).as_prefix if base else None
+        is_zstandard = base or data.startswith(_ZSTANDARD_MAGIC)
+        decompressor = zstd.ZstdDecompressor(prefix) if is_zstandard else lz4.frame.LZ4FrameDecompressor()
         raw: bytes = decompressor.decompress(data, max_length=max(limit, 1))
     except (zstd.ZstdError, RuntimeError, ValueError, MemoryError) as error:
         raise MalformedObject(f"it cannot be decompressed: {error}") from error
@@ -219,15 +255,16 @@ def unseal_json(data: bytes) -> dict[str, Any]:
     return document
 
 
-def unseal_json_as(document_type: type[Document], data: bytes, version: int | None = None) -> Document:
+def unseal_json_as(document_type: type[Document], data: bytes, *versions: int) -> Document:
     """Return the document as a value of type `document_type`.
 
     Raises:
-        MalformedObject: also if the document does not match the type, or if its format is not `version`.
+        MalformedObject: also if the document does not match the type, or if `versions` lack its format.
     """
     document = unseal_json(data)
-    if version is not None and document.get("format") != version:
-        raise MalformedObject(f"format {document.get('format')} is not known; this software knows {version}")
+    if versions and document.get("format") not in versions:
+        known = " and ".join(map(str, versions))
+        raise MalformedObject(f"format {document.get('format')} is not known; this software knows {known}")
     try:
         return msgspec.convert(document, document_type)
     except msgspec.ValidationError as error:

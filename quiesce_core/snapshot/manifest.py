@@ -45,7 +45,8 @@ def build_snapshot_id(time_ms: int, random_bits: int) -> str:
     return f"{timestamp:%Y%m%dT%H%M%SZ}-{random_bits & 0xFFFFFF:06x}"
 
 
-FORMAT_VERSION = 1
+# Only a snapshot with deltas has the second format. So version 0.2.0 reads all others.
+FORMAT_VERSION, FORMAT_WITH_DELTAS = 1, 2
 # In a manifest that only describes a state, and is never published.
 NO_DIGEST = "0" * 64
 
@@ -308,7 +309,7 @@ def decode_manifest(data: bytes) -> Manifest:
     Raises:
         MalformedObject: the object was changed, or the version of its format is unknown.
     """
-    manifest = unseal_json_as(Manifest, data, FORMAT_VERSION)
+    manifest = unseal_json_as(Manifest, data, FORMAT_VERSION, FORMAT_WITH_DELTAS)
     if not is_snapshot_id(manifest.snapshot_id):
         raise MalformedObject(f"`{manifest.snapshot_id}` is not the id of a snapshot")
     return manifest

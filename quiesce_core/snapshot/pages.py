@@ -212,10 +212,13 @@ def decode_key_owners(raw: bytes) -> list[KeyOwner]:
 # Used instead of a record cluster for the pages without records: page 0 describes the database, and the others are
 # owner pages. They sort before the records.
 DATABASE_PAGE = -1
-# The size before compression. A row takes about 100 bytes, so this is enough for 1.3 million pages.
+# The size before compression. A row takes about 100 bytes, so this is enough for 1.3 million pages. That of a delta
+# takes about 150.
 MAX_TABLE_BYTES = 128 << 20
 CHECKSUM_BYTES = 16
-_TABLE_MAGIC = b"QPT\x01"
+# From this level of the cluster on, a snapshot may have deltas. Version 0.2.0 cannot read them.
+DELTAS_LEVEL = 3
+_TABLE_MAGIC, _TABLE_WITH_DELTAS_MAGIC = b"QPT\x01", b"QPT\x02"
 _SKIPPABLE_FRAME = struct.Struct("<II")
 _SKIPPABLE_MAGIC = 0x184D2A50
 
@@ -230,11 +233,27 @@ class TableDatabase(msgspec.Struct, frozen=True, array_like=True):
     id: Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
 
 
+class DeltaBase(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The older segment that a delta refers to. It is stored in full. The fields are those of `SegmentRow`.
+
+    `delta_bytes` is the size of all deltas that successive snapshots have stored with this base. Only writers use it.
+    """
+
+    digest: Digest
+    raw_length: Annotated[int, msgspec.Meta(le=MAX_SEGMENT_BYTES)]
+    pack: int
+    offset: Annotated[int, msgspec.Meta(le=MAX_PACK_BYTES)]
+    stored_length: Annotated[int, msgspec.Meta(le=MAX_PACK_BYTES)]
+    delta_bytes: Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
+
+
 class SegmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True):
     """One segment. `database` and `pack` are indexes into the table's lists.
 
     `stamp` is the log index of the last change of the page. `checksum` is the sum of the hashes of the segment's
     records. It is empty for a database page, and in snapshots before version 0.3.0.
+
+    With a `base`, the frame at `offset` is a delta. `digest` and `raw_length` are still those of the segment.
     """
 
     database: int
@@ -249,6 +268,12 @@ class SegmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_de
     stored_length: Annotated[int, msgspec.Meta(le=MAX_PACK_BYTES)]
     stamp: Annotated[int, msgspec.Meta(le=(1 << 63) - 1)]
     checksum: bytes = b""
+    base: DeltaBase | None = None
+
+    @property
+    def frames(self) -> tuple[StoredFrame, ...]:
+        """The frames that a reader needs for the segment, in the order of their use."""
+        return (self,) if self.base is None else (self.base, self)
 
     @property
     def sort_key(self) -> tuple[int, int, int, int]:
@@ -261,12 +286,21 @@ class SegmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_de
         return self.cluster == DATABASE_PAGE and self.page > 0
 
 
+# The place of a frame in a pack, with the digest and the length of its content.
+StoredFrame = SegmentRow | DeltaBase
+
+
 class PageTable(msgspec.Struct, frozen=True, array_like=True):
     """Databases ordered by name, the digests of the packs, and one row per segment, ordered by place."""
 
     databases: list[TableDatabase]
     packs: list[Digest]
     rows: list[SegmentRow]
+
+    @property
+    def has_deltas(self) -> bool:
+        """Whether a segment is stored as a delta."""
+        return any(row.base for row in self.rows)
 
 
 def _validate_table(table: PageTable) -> None:
@@ -279,14 +313,19 @@ def _validate_table(table: PageTable) -> None:
         raise MalformedObject("the rows of a page table are not in order")
     databases, packs = len(names), len(table.packs)
     for row in table.rows:
-        if not 0 <= row.database < databases or not 0 <= row.pack < packs or len(row.digest) != 32:
-            raise MalformedObject(f"the row of {row.sort_key} names a database or pack that is not in the table")
-        if row.cluster < DATABASE_PAGE or min(row.page, row.segment, row.records, row.offset, row.stamp) < 0:
-            raise MalformedObject(f"the row of {row.sort_key} has a number below 0")
+        for frame in row.frames:
+            if not 0 <= row.database < databases or not 0 <= frame.pack < packs or len(frame.digest) != 32:
+                raise MalformedObject(f"the row of {row.sort_key} names a database or pack that is not in the table")
+            if row.cluster < DATABASE_PAGE or min(row.page, row.segment, row.records, frame.offset, row.stamp) < 0:
+                raise MalformedObject(f"the row of {row.sort_key} has a number below 0")
+            if frame.stored_length <= 0 or frame.raw_length <= 0:
+                raise MalformedObject(f"the row of {row.sort_key} is of an empty segment")
         if len(row.checksum) not in (0, CHECKSUM_BYTES):
             raise MalformedObject(f"the row of {row.sort_key} has a checksum of {len(row.checksum)} bytes")
-        if row.stored_length <= 0 or row.raw_length <= 0:
-            raise MalformedObject(f"the row of {row.sort_key} is of an empty segment")
+
+
+def _select_magic(table: PageTable) -> bytes:
+    return _TABLE_WITH_DELTAS_MAGIC if table.has_deltas else _TABLE_MAGIC
 
 
 def encode_table(table: PageTable, nonce: bytes = b"") -> bytes:
@@ -309,7 +348,7 @@ def encode_table(table: PageTable, nonce: bytes = b"") -> bytes:
         raise SnapshotUnreadable(object="page table", detail=error) from error
     frame: bytes = lz4.frame.compress(packed, content_checksum=True, store_size=True)
     nonce_frame = _SKIPPABLE_FRAME.pack(_SKIPPABLE_MAGIC, len(nonce)) + nonce if nonce else b""
-    return _TABLE_MAGIC + frame + nonce_frame
+    return _select_magic(table) + frame + nonce_frame
 
 
 def decode_table(data: bytes) -> PageTable:
@@ -318,14 +357,17 @@ def decode_table(data: bytes) -> PageTable:
     Raises:
         MalformedObject: its version is unknown, or its rows are out of order or refer to missing databases or packs.
     """
-    if data[: len(_TABLE_MAGIC)] != _TABLE_MAGIC:
-        raise MalformedObject(f"a page table begins with {data[:4].hex()}, not {_TABLE_MAGIC.hex()}")
+    if not data.startswith((_TABLE_MAGIC, _TABLE_WITH_DELTAS_MAGIC)):
+        known = f"{_TABLE_MAGIC.hex()} or {_TABLE_WITH_DELTAS_MAGIC.hex()}"
+        raise MalformedObject(f"a page table begins with {data[:4].hex()}, not {known}")
     try:
         packed, _ = decompress_frame(data[len(_TABLE_MAGIC) :], MAX_TABLE_BYTES)
         table = msgspec.msgpack.decode(packed, type=PageTable)
     except (ValueError, RecursionError) as error:
         raise MalformedObject(f"a page table cannot be read: {error}") from error
     _validate_table(table)
+    if not data.startswith(_select_magic(table)):
+        raise MalformedObject(f"a page table begins with {data[:4].hex()}, which does not fit its rows")
     return table
 
 

@@ -73,7 +73,9 @@ def build_snapshot_properties(summary: SnapshotSummary) -> dict[str, str]:
         "Databases": f"{'all' if summary.complete else 'only'}: {', '.join(summary.databases) or 'none'}",
         "Records": f"{summary.records:,} in {format_amount(summary.pages, 'pages')}, "
         f"{summary.pages_uploaded:,} of them uploaded",
-        "Size": f"{format_size(summary.bytes_raw)}, uploaded {format_size(summary.bytes_uploaded)}",
+        "Size": f"{format_size(summary.bytes_raw)}, uploaded {format_size(summary.bytes_uploaded)}, "
+        f"downloaded {format_size(summary.bytes_downloaded)}",
+        "Deltas": format_amount(summary.delta_pages, "pages") if summary.delta_pages else "",
         "Verified": format_time(summary.verified_ms) if summary.verified_ms else "never",
         "Trigger": f"policy {summary.policy}" if summary.policy else "manual",
         "Pinned": summary.pinned,

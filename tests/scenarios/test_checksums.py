@@ -40,7 +40,7 @@ NO_STAMP = bug(
 )
 WRONG_BASE = bug(
     "nodes.worker.reuse:BaseSnapshot.find_unchanged_segments",
-    {"not is_covered": "False", "any(row.stamp != stamp for row, _ in segments)": "False"},
+    {"not is_covered": "False", "row.stamp == stamp": "True"},
 )
 PAGE_LEFT_OUT = bug(
     "nodes.worker.walk:CheckpointWalk.visit_pages",

@@ -64,7 +64,8 @@ def test_the_next_snapshot_uploads_the_changed_pages_only(cluster: Cluster, peop
     changed = [*made[:40], *made[2 * PAGE_POSITIONS : 2 * PAGE_POSITIONS + 40], *made[-22:]]
     people.write(DATABASE, [update(rid, {"@class": "Person", **person(rid.position, seen=1)}) for rid in changed])
     second = backup(cluster)
-    assert second.pages_uploaded == 3
+    assert second.delta_pages >= second.pages_uploaded == 3
+    assert 0 < 2 * second.bytes_uploaded < second.bytes_downloaded
     assert second.pages >= 10
     people.write(DATABASE, [create(person(999_999), class_name="Person")])
     third = backup(cluster)

@@ -52,6 +52,7 @@ from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY
 from quiesce_core.server.signed_tokens import sign_token
 from quiesce_core.snapshot import Manifest
+from quiesce_core.snapshot.containers import COMPRESSIONS, DEFAULT_COMPRESSION, Compression
 from quiesce_core.snapshot.history import find_latest_snapshot, select_cluster_snapshots
 from quiesce_core.snapshot.manifest import LATEST
 from quiesce_tools.cli.options import DIRECTORY, REPOSITORY
@@ -112,6 +113,7 @@ class PreparedRepositories:
     metavar="DAYS",
     help="For this time, snapshots cannot be deleted.",
 )
+@click.option("--compression", type=click.Choice(COMPRESSIONS), help="Of the repositories (default: zstd).")
 @click.option(
     "--from-kit", "kit_path", type=click.Path(path_type=Path), metavar="FILE", help="Recover the cluster of this kit."
 )
@@ -126,6 +128,7 @@ def init_cluster(
     repository: str | None,
     repositories: str,
     lock_days: int | None,
+    compression: Compression | None,
     kit_path: Path | None,
     staging: bool,
     directory: Path | None,
@@ -149,6 +152,7 @@ def init_cluster(
         ),
         "--kubernetes and --host exclude each other.": kubernetes and host_texts,
         "The repositories of a kit keep their locks. Omit --lock-days.": own_kit is not None and lock_days,
+        "The repositories of a kit keep their compression. Omit --compression.": own_kit is not None and compression,
     }
     if messages := [message for message, applies in conflicts.items() if applies]:
         raise click.UsageError(" ".join(messages))
@@ -176,7 +180,7 @@ def init_cluster(
         else:
             if kit is not None:
                 _add_source_repository(prepared, kit, addresses.pop(_SOURCE_REPOSITORY, ""))
-            _create_repositories(prepared, addresses, new_keys, lock_days or 0)
+            _create_repositories(prepared, addresses, new_keys, lock_days or 0, compression or DEFAULT_COMPRESSION)
         keys = list(dict.fromkeys(filter(None, prepared.keys)))
         plan = ClusterPlan(name, hosts, prepared.addresses, keys, await_restore=kit is not None, staging=staging)
         authority = directory / CERTIFICATES_DIRECTORY
@@ -267,7 +271,11 @@ def _begin_directory(directory: Path, hosts: Sequence[Host]) -> list[str]:
 
 
 def _create_repositories(
-    prepared: PreparedRepositories, addresses: Mapping[str, str], keys: Sequence[str], lock_days: int
+    prepared: PreparedRepositories,
+    addresses: Mapping[str, str],
+    keys: Sequence[str],
+    lock_days: int,
+    compression: Compression,
 ) -> None:
     """Create encrypted repositories, unless an unfinished attempt has done so.
 
@@ -280,9 +288,10 @@ def _create_repositories(
         try:
             repository = open_repository(address, key=cluster_key)
             is_foreign = not repository.protection.satisfies(Protection(encrypted=True, lock_days=lock_days))
+            is_foreign |= repository.compression != compression
         except RepositoryMissing:
             create_repository(
-                address, {CLUSTER_LABEL: cluster_key, RECOVERY_LABEL: recovery_key}, clock_ms(), lock_days
+                address, {CLUSTER_LABEL: cluster_key, RECOVERY_LABEL: recovery_key}, clock_ms(), lock_days, compression
             )
             is_foreign = False
         except (RepositoryLocked, RepositoryNotEncrypted):

@@ -37,6 +37,7 @@ from quiesce_core.repository.protection import KEY_FILE_VARIABLE, Protection, fo
 from quiesce_core.repository.recovery_kit import format_write_command, has_current_master_keys, restore_key_objects
 from quiesce_core.repository.storage import KEYS
 from quiesce_core.repository.summary import read_statistics
+from quiesce_core.snapshot.containers import COMPRESSIONS, DEFAULT_COMPRESSION, Compression
 from quiesce_core.snapshot.history import select_cluster_snapshots
 from quiesce_tools.cli.formatting import format_properties
 from quiesce_tools.cli.options import (
@@ -91,9 +92,21 @@ def repository_group() -> None:
     metavar="DAYS",
     help="For this time, snapshots cannot be deleted from the bucket.",
 )
+@click.option(
+    "--compression",
+    type=click.Choice(COMPRESSIONS),
+    default=DEFAULT_COMPRESSION,
+    show_default=True,
+    help="lz4 is faster, and stores more bytes.",
+)
 @pass_output
 def init_repository(
-    output: Output, repository: str, key_file: Path | None, recovery_key_file: Path | None, lock_days: int | None
+    output: Output,
+    repository: str,
+    key_file: Path | None,
+    recovery_key_file: Path | None,
+    lock_days: int | None,
+    compression: Compression,
 ) -> None:
     """Create a repository. A plain one is also created by the first backup.
 
@@ -120,12 +133,17 @@ def init_repository(
             f"Move {recovery_key_file} to a safe place outside of the cluster. Without a key, the snapshots are lost.",
             f"A key needs the objects `format.json` and `keys/`. A recovery kit does not: `{write_command}`",
         ]
-    repository_keys.create_repository(repository, keys, clock_ms(), lock_days or 0)
+    repository_keys.create_repository(repository, keys, clock_ms(), lock_days or 0, compression)
     if lock_days:
         lines.append(
             f"A snapshot cannot be deleted from the bucket for {format_amount(lock_days, 'days')} after its backup."
         )
-    json_form = {"repository": repository, "encrypted": bool(keys), "lock_days": lock_days or 0}
+    json_form = {
+        "repository": repository,
+        "encrypted": bool(keys),
+        "lock_days": lock_days or 0,
+        "compression": compression,
+    }
     output.print_result(json_form, "\n".join(lines))
 
 
@@ -205,6 +223,7 @@ def show_repository_stats(output: Output, repository: str) -> None:
         "bytes_unused": statistics.unused_bytes,
         "change_files": statistics.change_files,
         "bytes_changes": statistics.change_bytes,
+        "compression": opened_repository.compression,
         **protection_to_json(opened_repository.protection.to_message()),
     }
     lines = {
@@ -212,7 +231,7 @@ def show_repository_stats(output: Output, repository: str) -> None:
         "Deduplication": f"{_format_savings(statistics.unique_bytes, statistics.raw_bytes)}, "
         f"{format_size(statistics.unique_bytes)} left",
         "Compression": f"{_format_savings(statistics.compressed_bytes, statistics.unique_bytes)}, "
-        f"{format_size(statistics.compressed_bytes)} left",
+        f"{format_size(statistics.compressed_bytes)} left ({opened_repository.compression} and deltas)",
         **_describe_change_files(statistics.change_files, statistics.change_bytes),
         "Stored": f"{format_size(statistics.stored_bytes)} in {format_amount(statistics.objects, 'objects')}",
         "Unused": format_size(statistics.unused_bytes),

@@ -42,11 +42,11 @@ from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import AdmissionController
-from quiesce_core.snapshot import decode_manifest
+from quiesce_core.snapshot import compress, decode_manifest
 from tests.unit.coordinator.fakes import FakeDocuments
 from tests.unit.coordinator.repositories.test_stalls import HangingMount
 from tests.unit.nodes.state.entries import alter, create, new_class, new_database, write
-from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, take_snapshot
+from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, take_snapshot, take_snapshot_with_delta
 from tests.unit.quiesce_core.repository.archived import ArchivedReplica
 from tests.waiting import until
 
@@ -87,7 +87,7 @@ class Site:
 async def site(tmp_path: Path) -> AsyncIterator[Site]:
     repository, other = (open_repository(tmp_path / name, create=True) for name in ("default", "other"))
     store, members = build_sample_store(), MemberList(cluster_id="c1")
-    take_snapshot(store, repository, "s1")
+    take_snapshot_with_delta(store, repository, "s1")
     configured = {"default": repository.location, "other": other.location}
 
     async def fetch_members() -> MemberList:
@@ -137,8 +137,8 @@ async def test_served_database_equals_that_in_the_repository(
         assert [
             (segment.cluster, segment.page, segment.digest, segment.frame) for segment in served.read_segments()
         ] == [
-            (row.cluster, row.page, row.digest, frame)
-            for row, frame, _ in point.read_segments(point.list_rows("world"))
+            (row.cluster, row.page, row.digest, compress(raw))
+            for row, _, raw in point.read_segments(point.list_rows("world"))
         ]
 
     await site.read(compare)

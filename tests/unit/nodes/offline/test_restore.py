@@ -37,7 +37,13 @@ from quiesce_core.snapshot.manifest import PolicyDocument, ProtectionDocument
 from quiesce_tools.cli.commands.restore import restore_snapshot
 from quiesce_tools.cli.main import cli, run
 from quiesce_tools.cli.output import Output
-from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, check_byte_flips, take_snapshot
+from tests.unit.nodes.worker.snapshots import (
+    MemoryStore,
+    build_sample_store,
+    check_byte_flips,
+    take_snapshot,
+    take_snapshot_with_delta,
+)
 
 MEMBERS = {1: "127.0.0.1:7101", 2: "127.0.0.1:7102"}
 
@@ -430,6 +436,7 @@ def test_load_from_many_increments_in_many_packs(tmp_path: Path, monkeypatch: py
             store.put(1 + number % 2, 3, page * 1024 + 500 + number, b"more" * number)
     manifest, _ = take_snapshot(store, tmp_path, "s99")
     assert len(manifest.packs) > 6
+    assert manifest.totals.delta_pages
     restored = load_into_memory(tmp_path)
     assert compute_store_content_id(restored) == manifest.content_id
     assert len(restored.records) == len(store.records)
@@ -438,7 +445,7 @@ def test_load_from_many_increments_in_many_packs(tmp_path: Path, monkeypatch: py
 
 def test_changed_byte_is_found_and_named_unless_the_restore_does_not_need_it(tmp_path: Path) -> None:
     """Verify finds the others: the ends of a pack, and bits of a frame that do not change its content."""
-    manifest, _ = take_snapshot(build_sample_store(pages=1, per_page=3), tmp_path, "s1")
+    manifest = take_snapshot_with_delta(build_sample_store(pages=1, per_page=3), tmp_path, "s1")
     unneeded_bytes = 0
 
     def load_and_verify(root: Path) -> None:
@@ -458,9 +465,10 @@ def test_loader_that_skips_records_is_detected(tmp_path: Path, monkeypatch: pyte
         load_into_memory(tmp_path)
 
 
-def test_missing_pack_fails_the_load(tmp_path: Path) -> None:
-    manifest, _ = take_snapshot(build_sample_store(), tmp_path, "s1")
-    pack = tmp_path / "packs" / manifest.packs[0].digest[:2] / f"{manifest.packs[0].digest}.pack"
+@pytest.mark.parametrize("number", [0, 1], ids=["base", "delta"])
+def test_missing_pack_fails_the_load(tmp_path: Path, number: int) -> None:
+    digest = take_snapshot_with_delta(build_sample_store(), tmp_path, "s1").packs[number].digest
+    pack = tmp_path / "packs" / digest[:2] / f"{digest}.pack"
     pack.unlink()
     with pytest.raises(DamagedObject, match="it is missing"):
         load_into_memory(tmp_path)

@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -26,7 +27,7 @@ from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordClust
 from quiesce.v1.peer_pb2 import Account, ComputeChecksums
 from quiesce_core._native import record_hash
 from quiesce_core.base.throttle import Throttle
-from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository import Repository, open_repository, storage
 from quiesce_core.repository.garbage import WriterLease
 from quiesce_core.snapshot import Manifest, ManifestPosition
 from quiesce_core.snapshot.checksums import RecordTally, add_to_checksum
@@ -155,6 +156,7 @@ def take_snapshot(
     node_id: int = 2,
     publish: bool = True,
     full: bool = False,
+    accepts_deltas: bool = True,
     warnings: list[str] | None = None,
 ) -> tuple[Manifest, SnapshotCounts]:
     """Make a snapshot of the store as it is, as the worker's main function does."""
@@ -166,11 +168,24 @@ def take_snapshot(
         opened, cluster_id, at, names, ([] if warnings is None else warnings).append, writing.excluded_names, full=full
     )
     maker = SnapshotBuilder(store, opened, known, Throttle(0), lambda counts: None)
-    request = SnapshotRequest(snapshot_id, cluster_id, node_id, at, databases, "test")
+    request = SnapshotRequest(snapshot_id, cluster_id, node_id, at, databases, "test", accepts_deltas)
     manifest = maker.run(request, started_ms=1_700_000_000_000 + store.index)
     if publish:
         opened.publish_manifest(manifest)
     return manifest, maker.counts
+
+
+def take_snapshot_with_delta(store: MemoryStore, repository: Repository | Path, snapshot_id: str) -> Manifest:
+    """Make the only snapshot of a repository. The first page of `world` gets a record, and is a delta."""
+    opened = repository if isinstance(repository, Repository) else open_repository(repository, create=True)
+    store.put(1, 3, 1, b'{"text":"%s"}' % Random(1).randbytes(100).hex().encode())
+    earlier, _ = take_snapshot(store, opened, "earlier")
+    store.put(1, 3, 1, store.records[1, 3, 1][2], version=2)
+    manifest, _ = take_snapshot(store, opened, snapshot_id)
+    opened.objects.delete(storage.format_manifest_name("earlier"))
+    opened.objects.delete(storage.format_table_name(earlier.table.digest))
+    assert manifest.totals.delta_pages == 1
+    return manifest
 
 
 def list_object_files(root: Path) -> list[Path]:

@@ -5,7 +5,6 @@ import tempfile
 import threading
 from pathlib import Path
 
-import lz4.frame
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -18,10 +17,11 @@ from nodes.worker.walk import CheckpointWalk, compute_content_id
 from quiesce.errors import DamagedStore, RepositoryFull, UnknownDatabase
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
 from quiesce_core.base.throttle import Throttle
-from quiesce_core.repository import open_repository, verify_snapshot
+from quiesce_core.repository import RecoveryPoint, open_repository, verify_snapshot
 from quiesce_core.repository.garbage import StoredPack
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.snapshot import ManifestPosition, PackBuilder, containers
+from quiesce_tools.cli.main import run
 from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, take_snapshot
 from tests.unit.quiesce_core.snapshot.reference import PAGE_POSITIONS
 
@@ -79,18 +79,16 @@ def test_only_what_changed_is_read_and_uploaded(tmp_path: Path) -> None:
     assert verify_snapshot(open_repository(tmp_path), "s2").records == len(store.records)
 
 
-def test_a_new_snapshot_shares_packs_that_older_versions_compressed_with_lz4(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize(("compression", "magic"), [("zstd", "28b52ffd"), ("lz4", "04224d18")])
+def test_repository_chooses_the_compression_of_full_segments(tmp_path: Path, compression: str, magic: str) -> None:
+    assert run(["repository", "init", str(tmp_path), "--compression", compression]) == 0
     store = build_sample_store()
-    with monkeypatch.context() as patch:
-        patch.setattr(snapshot_module, "compress", lz4.frame.compress)
-        old, _ = take_snapshot(store, tmp_path, "s1")
+    take_snapshot(store, tmp_path, "s1")
     store.put(1, 9, 7, b"changed")
-    new, _ = take_snapshot(store, tmp_path, "s2")
-    assert {pack.digest for pack in old.packs} < {pack.digest for pack in new.packs}
-    for snapshot_id in ("s1", "s2"):
-        assert verify_snapshot(open_repository(tmp_path), snapshot_id).records == len(store.records)
+    store.put(1, 9, 9 * PAGE_POSITIONS, b"new")
+    point = RecoveryPoint(open_repository(tmp_path), take_snapshot(store, tmp_path, "s2")[0])
+    kinds = {(bool(row.base), stored[:4].hex()) for row, stored, _ in point.read_whole_packs()}
+    assert kinds == {(False, magic), (True, "28b52ffd")}
 
 
 def test_incremental_snapshot_has_content_id_of_full_snapshot(tmp_path: Path) -> None:
@@ -296,13 +294,13 @@ def test_slow_repository_applies_backpressure(tmp_path: Path, monkeypatch: pytes
         return StoredPack(bytes(32), builder.size)
 
     known = find_reusable_content(open_repository(tmp_path, create=True), "c1", ManifestPosition(1, 1, 1, 1), [], print)
-    pipeline = SegmentPipeline(known, put)
+    pipeline = SegmentPipeline([], known, put, "zstd")
     for page in range(count):
         pipeline.add_segment((0, 3, page), 0, os.urandom(segment), 1, 1, b"")
         # Three packs, and the segments that wait for compression.
         if (page + 1 - stored) * segment > 3 * pack + 5 * segment:
             too_many.set()
-    pipeline.finish([])
+    pipeline.finish()
     pipeline.close()
     assert stored == count
     assert not too_many.is_set()

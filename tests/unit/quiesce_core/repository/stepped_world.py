@@ -72,6 +72,8 @@ def small_store() -> MemoryStore:
     )
     for page in range(2):
         store.put(1, 3, page * PAGE_POSITIONS, b'{"n":0}')
+    # With this record, the changes of the first page are stored as deltas. Those of the second page are not.
+    store.put(1, 3, 1, random.Random(1).randbytes(300))
     return store
 
 

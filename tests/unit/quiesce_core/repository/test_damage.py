@@ -22,8 +22,8 @@ from quiesce_core.repository.removal import pin_snapshot, pin_while_reading, rea
 from quiesce_core.repository.summary import read_verified_times, summarise_all_snapshots
 from quiesce_core.snapshot import Manifest, PageTable, compute_digest, encode_manifest
 from quiesce_core.snapshot.containers import seal_json
-from quiesce_core.snapshot.pages import MAX_TABLE_BYTES
-from tests.unit.nodes.worker.snapshots import build_sample_store, take_snapshot
+from quiesce_core.snapshot.pages import MAX_TABLE_BYTES, DeltaBase
+from tests.unit.nodes.worker.snapshots import build_sample_store, take_snapshot, take_snapshot_with_delta
 
 GIBIBYTE = 1 << 30
 
@@ -32,7 +32,7 @@ GIBIBYTE = 1 << 30
 def repository(tmp_path: Path) -> Repository:
     """A repository with the sound snapshot `good`."""
     opened = open_repository(tmp_path / "repository", create=True)
-    take_snapshot(build_sample_store(pages=1), opened, "good")
+    take_snapshot_with_delta(build_sample_store(pages=1), opened, "good")
     return opened
 
 
@@ -140,9 +140,14 @@ def table_of(repository: Repository, **fields: Any) -> bytes:
     return packed(msgspec.msgpack.encode(PageTable(table.databases, table.packs, rows)))
 
 
+def table_with_base(repository: Repository, **fields: Any) -> bytes:
+    """Return the table of `good` with a base for its last row."""
+    return table_of(repository, base=msgspec.structs.replace(DeltaBase(bytes(32), 9, 0, 4, 9, 0), **fields))
+
+
 def packed(raw: bytes) -> bytes:
     frame: bytes = lz4.frame.compress(raw, content_checksum=True)
-    return b"QPT\x01" + frame
+    return b"QPT\x02" + frame
 
 
 @pytest.mark.parametrize(
@@ -159,6 +164,12 @@ def packed(raw: bytes) -> bytes:
         lambda good: table_of(good, stored_length=GIBIBYTE),
         lambda good: table_of(good, stamp=1 << 63),
         lambda good: table_of(good, digest=b""),
+        lambda good: table_with_base(good, pack=2),
+        lambda good: table_with_base(good, offset=-1),
+        lambda good: table_with_base(good, raw_length=GIBIBYTE),
+        lambda good: table_with_base(good, raw_length=0),
+        lambda good: table_with_base(good, stored_length=GIBIBYTE),
+        lambda good: b"QPT\x01" + table_of(good)[4:],
     ],
 )
 def test_error_names_bad_page_table(

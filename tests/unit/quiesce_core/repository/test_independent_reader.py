@@ -108,17 +108,37 @@ def segment_bodies(segment: bytes) -> dict[int, bytes]:
     return bodies
 
 
+def read_frame(
+    objects: Objects, pack: bytes, offset: int, length: int, digest: bytes, raw_length: int, base: bytes
+) -> bytes:
+    """snapshot.md, "Pack", "Frames" and "Deltas"."""
+    data = objects.get("packs", pack.hex(), "pack")
+    frame, entry_digest = data[offset : offset + length], digest
+    if base:
+        segment: bytes = zstd.decompress(frame, zstd.ZstdDict(base, is_raw=True).as_prefix)
+        entry_digest = blake3(b"QDL\x01" + blake3(base).digest() + digest).digest()
+    else:
+        segment = {"28b52ffd": zstd.decompress, "04224d18": lz4.frame.decompress}[frame[:4].hex()](frame)
+    assert (len(segment), blake3(segment).digest()) == (raw_length, digest)
+    index = data[-40 - 44 * int.from_bytes(data[-8:-4]) : -40]
+    assert (entry_digest, offset, length, raw_length) in struct.iter_unpack(">32sIII", index)
+    return segment
+
+
 def read(objects: Objects, snapshot_id: str) -> Bodies:
     """snapshot.md: the records of a snapshot by database, record cluster and position."""
     name = f"snapshots/{snapshot_id}.manifest"
     manifest = unseal(objects.decrypt(name, (objects.root / name).read_bytes()))
     table = objects.get("tables", manifest["table"]["digest"], "table")
-    assert table[:4] == b"QPT\x01"
+    assert table[:4] == b"QPT" + bytes([manifest["format"]])
     databases, packs, rows = msgspec.msgpack.decode(lz4.frame.LZ4FrameDecompressor().decompress(table[4:]))
     leaves, bodies = [], {}
-    for number, cluster, page, index, digest, _, raw_length, pack, offset, length, *_ in rows:
-        segment = zstd.decompress(objects.get("packs", packs[pack].hex(), "pack")[offset : offset + length])
-        assert (len(segment), blake3(segment).digest()) == (raw_length, digest)
+    for number, cluster, page, index, digest, _, raw_length, pack, offset, length, *rest in rows:
+        base = b""
+        if len(rest) > 2 and rest[2]:
+            base_digest, base_length, base_pack, base_offset, base_stored, *_ = rest[2]
+            base = read_frame(objects, packs[base_pack], base_offset, base_stored, base_digest, base_length, b"")
+        segment = read_frame(objects, packs[pack], offset, length, digest, raw_length, base)
         database = databases[number][0]
         leaves.append(
             struct.pack(">I", len(database)) + database.encode() + struct.pack(">iQI", cluster, page, index) + digest
@@ -137,9 +157,10 @@ def read(objects: Objects, snapshot_id: str) -> Bodies:
 @pytest.mark.parametrize("key", ["", "a passphrase", generate_key()], ids=["plain", "passphrase", "random key"])
 def test_format_documentation_suffices_to_read_repository(tmp_path: Path, key: str) -> None:
     keys = {"one": key, "other": generate_key()} if key else {}
-    create_repository(str(tmp_path / "r"), keys, 1)
+    create_repository(str(tmp_path / "r"), keys, 1, compression="zstd" if key else "lz4")
     repository, store = open_repository(tmp_path / "r", key=key), build_sample_store(pages=2)
     take_snapshot(store, repository, "s1")
     store.put(1, 3, 5, b"x" * 100_000)
-    take_snapshot(store, repository, "s2")
+    store.put(1, 9, 7, b"changed")
+    assert take_snapshot(store, repository, "s2")[0].totals.delta_pages
     assert read(Objects(tmp_path / "r", key), "s2") == read_live_records(store)

@@ -29,7 +29,7 @@ from quiesce_core.repository.garbage import collect_garbage
 from quiesce_core.repository.keys import create_repository, generate_key, rotate_keys
 from quiesce_core.repository.lock_check import check_locks
 from quiesce_core.repository.removal import remove_snapshot
-from quiesce_core.repository.repository import compute_lock_end_ms, publish_snapshot
+from quiesce_core.repository.repository import compute_lock_end_ms, list_snapshot_objects, publish_snapshot
 from quiesce_core.repository.s3_connection import S3Connection
 from quiesce_core.repository.versions import BucketVersions
 from quiesce_core.snapshot import Manifest
@@ -197,8 +197,9 @@ def test_a_newer_snapshot_extends_the_locks_of_the_objects_that_it_shares(addres
     assert now_ms + DAYS * DAY_MS <= locked_until(repository, shared) <= now_ms + DAYS * DAY_MS * 5 // 4 + 60_000
     store.put(1, 9, 7, b"changed")
     later_ms = now_ms + 20 * DAY_MS
-    back_up(store, repository, "s2", later_ms)
-    for name in (shared, storage.FORMAT):
+    second = back_up(store, repository, "s2", later_ms)
+    assert second.totals.delta_pages
+    for name in (shared, *list_snapshot_objects(second), storage.FORMAT):
         assert locked_until(repository, name) >= later_ms + DAYS * DAY_MS
 
 

@@ -27,11 +27,12 @@ DAY_MS = 24 * 3_600_000
 
 @pytest.fixture
 def repository(address: str) -> Repository:
-    """A repository with five snapshots that share pages."""
+    """A repository with five snapshots that share pages, and have deltas."""
     opened, store = open_repository(address, create=True), build_sample_store(pages=2)
     for number in range(5):
         store.put(1, 3, number, b'{"n":%d}' % number * 100)
-        take_snapshot(store, opened, f"s{number}")
+        manifest, _ = take_snapshot(store, opened, f"s{number}")
+    assert manifest.totals.delta_pages
     return opened
 
 
@@ -59,8 +60,10 @@ def test_statistics_report_saved_and_unused_bytes(repository: Repository) -> Non
     assert before.raw_bytes > 2 * before.unique_bytes > 4 * before.compressed_bytes
     assert before.compressed_bytes < before.stored_bytes
     assert before.objects == len(list_object_names(repository))
-    # The pages that only the first snapshot has are in a pack with others.
+    # The first snapshot has nothing of its own: its changed page is the base of deltas.
     remove_snapshot(repository, "s0", lambda _: None, now_ms=1)
+    assert read_statistics(repository).unused_bytes == 0
+    remove_snapshot(repository, "s1", lambda _: None, now_ms=1)
     after = read_statistics(repository)
     lost = before.compressed_bytes - after.compressed_bytes
     assert 0 < lost < after.unused_bytes < lost + 1_000

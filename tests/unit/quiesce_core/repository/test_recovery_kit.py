@@ -85,7 +85,7 @@ def site(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPat
 def build_site() -> None:
     """Create an authority, the repositories `main` and `copy` with different keys and one snapshot, and a kit."""
     for name in ("main", "copy"):
-        run_ok(f"repository init {name} --key-file {name}.key --recovery-key-file {name}-recovery.key")
+        run_ok(f"repository init {name} --key-file {name}.key --recovery-key-file {name}-recovery.key --compression lz4")
     Path("cluster.key").write_text(Path("main.key").read_text() + Path("copy.key").read_text())
     back_up("s1")
     run_ok("repository copy main copy")
@@ -132,6 +132,7 @@ def test_repair_with_the_kit_lets_backups_continue(loss: str, capsys: Capture) -
     back_up("s2")
     run_ok("snapshots verify s2 --repository ./main", "main-recovery.key")
     assert find_kit_problems() == []
+    assert open_repository("main", key=read_key_file(KIT)).compression == "lz4"
 
 
 @pytest.mark.xdist_group("s3")

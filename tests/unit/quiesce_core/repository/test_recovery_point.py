@@ -5,6 +5,7 @@ points.py has the helpers that give a test a real repository with a snapshot of 
 
 from __future__ import annotations
 
+import copy
 import json
 import os
 import shutil
@@ -118,6 +119,17 @@ def test_requests_follow_the_packs_and_not_the_pages(aged: AgedSnapshot) -> None
     assert len(objects.requests) <= 3 * BACKUPS + 2 < PAGES / 3
 
 
+def test_requests_for_deltas_follow_the_packs_too(aged: AgedSnapshot, tmp_path: Path) -> None:
+    root, store = shutil.copytree(aged.root, tmp_path / "copy"), copy.deepcopy(aged.store)
+    for page in range(PAGES):
+        store.put(1, 3, page * PAGE_POSITIONS + 1, b"%d" % page)
+    manifest, _ = take_snapshot(store, open_repository(root, key=KEY), "s9")
+    point, objects = AgedSnapshot(root, store, manifest).open()
+    assert manifest.totals.delta_pages == PAGES
+    assert read_bodies(point.open_database("world")) == [body for _, (*_, body) in sorted(store.records.items())]
+    assert len(objects.requests) <= 3 * (BACKUPS + 1) + 2
+
+
 def test_requests_run_in_parallel(aged: AgedSnapshot) -> None:
     point, objects = aged.open()
     database, threads, enough = point.open_database("world"), set(), threading.Event()
@@ -215,8 +227,8 @@ def test_plan_has_each_row_once_in_a_bounded_request(places: list[tuple[int, int
     unit = pack_reads.MAX_GAP_BYTES
     window = [SegmentRow(0, 0, 0, 0, b"", 0, 1, pack, start * unit, size * unit, 0) for pack, start, size in places]
     reads = pack_reads.plan_reads(window)
-    assert sorted(entry for read in reads for entry in read.rows.items()) == list(enumerate(window))
+    assert sorted(entry for read in reads for entry in read.frames.items()) == list(enumerate(window))
     for read in reads:
-        rows = read.rows.values()
+        rows = read.frames.values()
         assert all(row.pack == read.pack and read.start <= row.offset <= read.end - row.stored_length for row in rows)
         assert read.end - read.start <= min(pack_reads.MAX_REQUEST_BYTES, 2 * sum(row.stored_length for row in rows))

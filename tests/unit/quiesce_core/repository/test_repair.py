@@ -11,12 +11,13 @@ from quiesce.errors import DamagedObject, SnapshotObjectGone
 from quiesce.text import clock_ms
 from quiesce_core.base.paths import build_past_address
 from quiesce_core.repository import Repository, markers, open_repository, storage, verify_snapshot
-from quiesce_core.repository.check import check_repository, repair_repository
+from quiesce_core.repository.check import RepairReport, check_repository, repair_repository
 from quiesce_core.repository.copying import copy_snapshot
 from quiesce_core.repository.garbage import collect_garbage
 from quiesce_core.repository.keys import create_repository
 from quiesce_core.repository.lock_check import check_locks
 from quiesce_core.repository.removal import remove_snapshot
+from quiesce_core.snapshot.containers import COMPRESSIONS, Compression
 from quiesce_tools.cli.main import run
 from tests.s3_server import LOCKED_BUCKET, S3Server
 from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, take_snapshot
@@ -33,20 +34,21 @@ def store() -> MemoryStore:
 
 @pytest.fixture
 def repository(address: str, store: MemoryStore) -> Repository:
-    """A repository with three snapshots that share pages."""
+    """A repository with three snapshots that share pages, and have deltas."""
     opened = open_repository(address, create=True)
     for number, snapshot_id in enumerate(SNAPSHOTS):
         store.put(1, 3, number, b'{"n":%d}' % number * 100)
-        take_snapshot(store, opened, snapshot_id)
+        manifest, _ = take_snapshot(store, opened, snapshot_id)
+    assert manifest.totals.delta_pages
     return opened
 
 
 def corrupt_object(repository: Repository, name: str) -> None:
-    """Change one byte in the middle of an object in the storage."""
+    """Change one byte of an object in the storage. In a small pack it belongs to a frame, not to the index."""
     objects, stored = repository.encrypted.inner if repository.encrypted else repository.objects, name
     stored = repository.objects.to_stored_name(name)
     data = bytearray(objects.get(stored, 1 << 20))
-    data[len(data) // 2] ^= 1
+    data[len(data) // 8] ^= 1
     objects.delete(stored)
     objects.put_if_absent(stored, bytes(data))
 
@@ -100,6 +102,23 @@ def test_after_the_next_backup_older_snapshots_are_repaired_with_its_pages(
     verify_snapshot(repository, "s6")
     [left] = repair_repository(repository, None, 0, 3).remaining_damages
     assert (left.name, "s6" in left.snapshots) == (old, False)
+
+
+@pytest.mark.parametrize("compression", COMPRESSIONS)
+def test_lost_frames_are_compressed_again_from_another_form(
+    store: MemoryStore, tmp_path: Path, compression: Compression
+) -> None:
+    create_repository(str(tmp_path), {}, 1, compression=compression)
+    repository = open_repository(tmp_path)
+    take_snapshot(store, repository, "s1")
+    store.put(1, 3, 0, b"{}")
+    [_, delta_pack] = take_snapshot(store, repository, "s2")[0].packs
+    [full_pack] = take_snapshot(store, repository, "s3", full=True)[0].packs
+    # Each of the two has the only other copy of the changed page.
+    for pack in (delta_pack, full_pack):
+        name = storage.format_pack_name(pack.digest)
+        overwrite_object(repository, name, None)
+        assert repair_repository(repository, None, 0, 1) == RepairReport([name], [])
 
 
 def test_no_snapshot_is_published_with_a_pack_that_is_known_to_be_damaged(

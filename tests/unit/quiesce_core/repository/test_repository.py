@@ -21,7 +21,12 @@ from quiesce_core.repository import RecoveryPoint, Repository, VerifyProgress, o
 from quiesce_core.repository.summary import DrillError, DrillRecord, put_drill_record, read_verified_times
 from quiesce_core.snapshot import MalformedObject, compute_digest
 from quiesce_core.snapshot.containers import seal_json, unseal_json_as
-from tests.unit.nodes.worker.snapshots import build_sample_store, check_byte_flips, take_snapshot
+from tests.unit.nodes.worker.snapshots import (
+    build_sample_store,
+    check_byte_flips,
+    take_snapshot,
+    take_snapshot_with_delta,
+)
 from tests.unit.quiesce_core.repository.conftest import list_object_names, overwrite_object
 
 
@@ -164,11 +169,11 @@ def test_a_manifest_with_the_name_of_another_is_refused(address: str) -> None:
 
 def test_verify_reads_everything_and_reports_progress(address: str) -> None:
     store = build_sample_store()
-    manifest, _ = take_snapshot(store, open_repository(address, create=True), "s1")
+    manifest = take_snapshot_with_delta(store, open_repository(address, create=True), "s1")
     steps: list[VerifyProgress] = []
     report = verify_snapshot(open_repository(address), "latest", steps.append)
     assert report.manifest == manifest
-    assert report.records == len(store.records) == 320
+    assert report.records == len(store.records) == 321
     assert report.segments == 2 * (1 + 2 * 4)
     assert report.bytes_read >= sum(pack.size for pack in manifest.packs)
     assert [step.pages_done for step in steps] == list(range(1, steps[-1].pages_total + 1))
@@ -179,13 +184,13 @@ def verified(root: Path) -> None:
 
 
 def test_any_changed_byte_is_detected_and_object_named(tmp_path: Path) -> None:
-    take_snapshot(build_sample_store(pages=1, per_page=3), tmp_path, "s1")
+    take_snapshot_with_delta(build_sample_store(pages=1, per_page=3), tmp_path, "s1")
     assert check_byte_flips(tmp_path, verified) > 400
 
 
 def test_error_names_missing_or_truncated_object(address: str) -> None:
     repository = open_repository(address, create=True)
-    take_snapshot(build_sample_store(pages=1), repository, "s1")
+    take_snapshot_with_delta(build_sample_store(pages=1), repository, "s1")
     for name in list_object_names(repository):
         data = repository.objects.get(name, 1 << 20)
         for wrong in (data[:-1], b"", data + b"x", None):

@@ -32,7 +32,7 @@ from quiesce_core.repository.snapshot_file import open_snapshot_file, save_snaps
 from quiesce_core.snapshot import Manifest, SegmentRow
 from quiesce_core.snapshot.manifest import PolicyDocument, ProtectionDocument
 from tests.sampling import sample
-from tests.unit.nodes.worker.snapshots import build_sample_store, take_snapshot
+from tests.unit.nodes.worker.snapshots import build_sample_store, take_snapshot_with_delta
 
 PASSPHRASE = "correct horse battery"  # noqa: S105
 BOTH_KINDS = pytest.mark.parametrize("passphrase", ["", PASSPHRASE], ids=["plain", "encrypted"])
@@ -48,7 +48,7 @@ def fast_passphrases(monkeypatch: pytest.MonkeyPatch) -> None:
 def point(tmp_path: Path) -> RecoveryPoint:
     """A snapshot of `world` and `atlas`, whose manifest has secrets of the cluster."""
     repository = open_repository(tmp_path / "repository", create=True)
-    manifest, _ = take_snapshot(build_sample_store(pages=2, per_page=3), repository, "s1")
+    manifest = take_snapshot_with_delta(build_sample_store(pages=2, per_page=3), repository, "s1")
     secrets: dict[str, Any] = {
         "policies": [PolicyDocument("secret", "{}")],
         "repositories": [ProtectionDocument("s3://secret", "")],
@@ -75,6 +75,8 @@ def test_file_has_the_same_content_in_several_packs(
     opened = open_snapshot_file(path, passphrase)
     assert opened.manifest == manifest
     assert len(manifest.packs) > 2
+    # The base of a delta has records that were changed or deleted since.
+    assert (manifest.format, opened.table.has_deltas) == (1, False)
     for field in ("snapshot_id", "content_id", "records_checksum", "databases", "cluster_id", "log_position"):
         assert getattr(manifest, field) == getattr(point.manifest, field)
     assert read_everything(opened) == read_everything(point)

@@ -37,9 +37,10 @@ def change(store: MemoryStore, random: Random) -> None:
 @pytest.mark.usefixtures("no_power_is_lost")
 @pytest.mark.parametrize("seed", range(20 if EXHAUSTIVE else 1))
 def test_each_snapshot_that_remains_restores_on_both_sites(tmp_path: Path, seed: int) -> None:
-    random, store, now_ms, key = Random(seed), build_sample_store(pages=3, per_page=3), clock_ms(), generate_key()
+    random, store, now_ms, key = Random(seed), build_sample_store(pages=3, per_page=8), clock_ms(), generate_key()
     create_repository(str(tmp_path / "second"), {"cluster": key}, 1)
-    sites = [open_repository(tmp_path / "first", create=True), open_repository(tmp_path / "second", key=key)]
+    create_repository(str(tmp_path / "first"), {}, 1, compression="lz4")
+    sites = [open_repository(tmp_path / "first"), open_repository(tmp_path / "second", key=key)]
     right: dict[str, Bodies] = {}
     for number in range(SNAPSHOTS):
         change(store, random)
@@ -64,6 +65,7 @@ def test_each_snapshot_that_remains_restores_on_both_sites(tmp_path: Path, seed:
             collect_garbage(site, now_ms)
         manifests = site.list_snapshots()
         assert len(manifests) > 3
+        assert any(manifest.totals.delta_pages for manifest in manifests)
         for manifest in manifests:
             assert read_snapshot_records(site, manifest.snapshot_id) == right[manifest.snapshot_id]
         report = check_repository(site, 1, now_ms)
