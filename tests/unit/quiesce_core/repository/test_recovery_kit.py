@@ -85,7 +85,9 @@ def site(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPat
 def build_site() -> None:
     """Create an authority, the repositories `main` and `copy` with different keys and one snapshot, and a kit."""
     for name in ("main", "copy"):
-        run_ok(f"repository init {name} --key-file {name}.key --recovery-key-file {name}-recovery.key --compression lz4")
+        run_ok(
+            f"repository init {name} --key-file {name}.key --recovery-key-file {name}-recovery.key --compression lz4"
+        )
     Path("cluster.key").write_text(Path("main.key").read_text() + Path("copy.key").read_text())
     back_up("s1")
     run_ok("repository copy main copy")
