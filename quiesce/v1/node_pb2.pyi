@@ -1089,6 +1089,7 @@ class TakeSnapshotRequest(_message.Message):
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     PROTECTION_FIELD_NUMBER: _builtins.int
     FULL_FIELD_NUMBER: _builtins.int
+    ACCEPTS_DELTAS_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     snapshot_id: _builtins.str
     repository: _builtins.str
@@ -1099,6 +1100,8 @@ class TakeSnapshotRequest(_message.Message):
     """The largest message that the caller accepts, in bytes. 0: 4 MiB. A manifest may need 24 MiB."""
     full: _builtins.bool
     """Read and upload all records, and share no object with other snapshots. See `SnapshotProgress.full`."""
+    accepts_deltas: _builtins.bool
+    """The caller can read snapshots with deltas. Coordinators before version 0.3.0 cannot, and never set this."""
     @_builtins.property
     def databases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Empty: all."""
@@ -1119,10 +1122,11 @@ class TakeSnapshotRequest(_message.Message):
         max_response_bytes: _builtins.int = ...,
         protection: Global___RepositoryProtection | None = ...,
         full: _builtins.bool = ...,
+        accepts_deltas: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["protection", b"protection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "epoch", b"epoch", "fence", b"fence", "full", b"full", "max_response_bytes", b"max_response_bytes", "protection", b"protection", "rate_limit", b"rate_limit", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_deltas", b"accepts_deltas", "databases", b"databases", "epoch", b"epoch", "fence", b"fence", "full", b"full", "max_response_bytes", b"max_response_bytes", "protection", b"protection", "rate_limit", b"rate_limit", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
