@@ -181,6 +181,7 @@ class BatchExecutor:
     ) -> None:
         """Propose small writes together."""
         self._writes.admit_call(context)
+        await self._reads.wait_for_session(max(request.session_id for request in writes.values()), context)
         encoded_writes: dict[int, bytes] = {}
         for part_index, request in writes.items():
             try:

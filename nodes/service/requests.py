@@ -302,17 +302,29 @@ class ViewProvider:
         """Return the schema of a database as this node knows it now, or None if there is no such database."""
         return self._state.store.state.databases.get(database)
 
+    async def wait_for_session(self, session_id: int, context: Context) -> None:
+        """Wait until this node knows the owner of each session up to this id that was opened before the call.
+
+        Raises:
+            NoLeader, DeadlineExceeded, Overloaded: this node could not catch up.
+        """
+        if CALLER.get() is not None and self._state.is_future_session(session_id):
+            await self._consensus.await_read_barrier(timeout_s=get_remaining_timeout_s(context))
+
     def check_session_owner(self, request: record_pb2.WriteRequest) -> None:
         """Check that the caller has opened the session of a write, because anyone can guess the ids of sessions.
 
+        Call `wait_for_session` first: a new leader may not have applied the opening yet.
+
         Raises:
-            SessionExpired: another user has opened it.
+            SessionExpired: another user has opened it, or may open it before the write is applied.
         """
-        caller = CALLER.get()
-        if caller is None or not request.session_id:
+        caller, session_id, state = CALLER.get(), request.session_id, self._state
+        if caller is None or not session_id:
             return
-        if self._state.get_session_owner(request.session_id) not in ("", caller.name):
-            raise SessionExpired(session_id=request.session_id)
+        # In this order, because the applier's thread may open the session in between.
+        if state.is_future_session(session_id) or state.get_session_owner(session_id) not in ("", caller.name):
+            raise SessionExpired(session_id=session_id)
 
     def _get_applied_index(self) -> int:
         # Use the index of a view. An entry becomes visible in views shortly after it was applied.

@@ -80,6 +80,7 @@ class WriteHandler:
         Raises:
             NotAllowed, LevelTooLow: it puts records back, and the caller or the cluster may not do that.
         """
+        await self._reads.wait_for_session(request.session_id, context)
         encoded = self.validate_and_encode(request)
         # The search is much faster than the loop over the operations.
         if _PUT_TAG not in encoded or not has_put(request):

@@ -19,7 +19,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 
 from nodes import levels
 from nodes.state import audit, change_log, checksums, databases, divergence, leases, membership, rebuilds, recovery
-from nodes.state.sessions import check_same_request, encode_canonical
+from nodes.state.sessions import SESSION_NUMBER_BITS, check_same_request, encode_canonical
 from nodes.state.working import WorkingState, WriteSet
 from nodes.state.writes import apply_write_request
 from nodes.store.engine import INDEXES
@@ -117,7 +117,7 @@ def apply_command(working: WorkingState, command: Command, position: CommandPosi
             return _apply_write_command(working, command, position)
         if kind == "open_session":
             # Commands of one entry share its index, so the number is part of the id.
-            session_id = (position.index << 16) + position.number
+            session_id = (position.index << SESSION_NUMBER_BITS) + position.number
             return Outcome(
                 open_session=working.sessions.open(session_id, command.open_session.client, working.state.log_time_ms)
             )

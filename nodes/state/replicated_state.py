@@ -16,6 +16,7 @@ from google.protobuf.message import DecodeError
 from nodes.raft.applier import CheckpointMetadata, CommittedEntry
 from nodes.state import change_log, membership
 from nodes.state.commands import CommandPosition, apply_command, decode_commands
+from nodes.state.sessions import SESSION_NUMBER_BITS
 from nodes.state.working import WorkingState
 from nodes.store.engine import close_on_error
 from nodes.store.store import Store, StoreFileSystem
@@ -88,6 +89,10 @@ class ReplicatedState:
     def get_session_owner(self, session_id: int) -> str:
         """Return the user that has opened a session; empty if this is not known."""
         return self._working.sessions.get_owner(session_id)
+
+    def is_future_session(self, session_id: int) -> bool:
+        """Return whether the id of a session belongs to an entry that is not applied yet."""
+        return session_id >> SESSION_NUMBER_BITS > self.applied[0]
 
     def compute_work_limit(self, user: str) -> int:
         """Return the `work_limit` for a write of a user that is proposed now."""

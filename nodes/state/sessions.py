@@ -26,6 +26,8 @@ from quiesce.v1.record_pb2 import OpenSessionResponse, WriteRequest
 EXPIRES_AFTER_MS = 3_600_000
 MAX_OUTCOMES = SESSION_OUTCOMES
 MAX_SESSIONS = SESSIONS
+# The id of a session is the index of the entry that opens it, followed by the number of the command in these bits.
+SESSION_NUMBER_BITS = 16
 _MAX_LABEL_BYTES = 256
 _OWNER_SEPARATOR = "\n"
 _DIGEST_BYTES = 16

@@ -1871,6 +1871,13 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         changes={"caller is None": "True"},
     ),
     Mutant(
+        "future-sessions-have-no-owner",
+        breaks="a writer guesses the id of the next session, and makes all writes in it fail",
+        kill="pytest tests/unit/nodes/service/test_users.py -k not_opened_yet",
+        where="nodes.service.requests:ViewProvider.check_session_owner",
+        changes={"state.is_future_session(session_id)": "False"},
+    ),
+    Mutant(
         "every-certificate-of-the-authority-is-a-daemon",
         breaks="each server of a company whose authority issues the certificates may read and delete everything",
         kill="pytest tests/unit/quiesce_core/server/test_access.py -k certificate_without_daemon",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -14,10 +15,10 @@ import pytest
 from quiesce import Client, create
 from quiesce.errors import InvalidSchemaChange
 from quiesce.rpc.credentials import build_auth_metadata
-from quiesce.v1.access_pb2 import ROLE_DEVELOPER, ROLE_READER, WhoAmIRequest
+from quiesce.v1.access_pb2 import ROLE_DEVELOPER, ROLE_READER, ROLE_WRITER, WhoAmIRequest
 from quiesce.v1.access_pb2_grpc import UsersStub
 from quiesce.v1.database_pb2 import CreateProperty, PropertyDefinition, SchemaChange
-from quiesce.v1.record_pb2 import READ_CONSISTENCY_STALE, GetRequest, OpenViewRequest
+from quiesce.v1.record_pb2 import READ_CONSISTENCY_STALE, CombineRequest, GetRequest, OpenViewRequest, WriteRequest
 from quiesce.v1.record_pb2_grpc import RecordsStub
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from tests.scenarios.bystanders import Bystanders
@@ -112,3 +113,38 @@ def test_node_that_is_cut_off_ends_the_reads_of_users(cluster: Cluster, bystande
             60,
             "the node accepts the token again",
         )
+
+
+def test_user_cannot_close_the_session_that_another_is_opening(cluster: Cluster, bystanders: Bystanders) -> None:
+    metadata = (("authorization", f"Bearer {bystanders.create_user('guesser', [ROLE_WRITER], database='guessed')}"),)
+    victim_token, stop = bystanders.create_user("victim", [ROLE_WRITER], database="wanted"), threading.Event()
+    with channel_to(cluster.members[cluster.leader()]) as leader:
+        records: Any = RecordsStub(leader)
+
+        def close_next_sessions() -> None:
+            request = CombineRequest()
+            while not stop.is_set():
+                index = records.Get(GetRequest(database="guessed"), metadata=metadata, timeout=60).index
+                del request.parts[:]
+                for guess in itertools.product(range(index + 1, index + 5), range(2)):
+                    request.parts.add().write.CopyFrom(
+                        WriteRequest(
+                            database="guessed",
+                            session_id=(guess[0] << 16) + guess[1],
+                            sequence=1 << 60,
+                            acknowledged_through=(1 << 60) - 1,
+                        )
+                    )
+                list(records.Combine(request, metadata=metadata, timeout=60))
+
+        with ThreadPoolExecutor(3) as threads:
+            attacks = [threads.submit(close_next_sessions) for _ in range(3)]
+            try:
+                for _ in range(30):
+                    with bystanders.connect(victim_token) as victim:
+                        for _ in range(2):
+                            victim.write("wanted", [create({}, class_name="V")])
+            finally:
+                stop.set()
+            for attack in attacks:
+                attack.result()

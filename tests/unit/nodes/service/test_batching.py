@@ -205,6 +205,9 @@ class FakeLog:
     def check_accepts_writes(self) -> None:
         pass
 
+    async def wait_for_session(self, session_id: int, context: Context) -> None:
+        pass
+
     def check_session_owner(self, request: WriteRequest) -> None:
         if request.session_id:
             raise SessionExpired(session_id=request.session_id)

@@ -191,6 +191,21 @@ async def test_a_session_belongs_to_the_user_who_has_opened_it(tmp_path: Path) -
     reads.check_session_owner(WriteRequest(session_id=opened[0]))
 
 
+async def test_session_that_is_not_opened_yet_is_refused_after_the_node_has_caught_up(tmp_path: Path) -> None:
+    replica, context = Replica(tmp_path), cast("Any", FakeCallContext())
+    opening = command(open_session=OpenSessionRequest(client="ada\nshop"))
+    next_id = replica.apply_ok(opening)[0].open_session.session_id + (1 << 16)
+    consensus = mock.Mock(await_read_barrier=mock.AsyncMock(side_effect=lambda **_: replica.apply_ok(opening)))
+    reads = ViewProvider(consensus, replica.state)
+    CALLER.set(Caller("ada", ALL_RIGHTS))
+    with pytest.raises(SessionExpired):
+        reads.check_session_owner(WriteRequest(session_id=next_id))
+    for _ in range(2):
+        await reads.wait_for_session(next_id, context)
+        reads.check_session_owner(WriteRequest(session_id=next_id))
+    assert consensus.await_read_barrier.await_count == 1
+
+
 _SCOPES = st.lists(st.sampled_from(["a", "b", "c"]), unique=True)
 _USERS = st.builds(User, roles=st.lists(st.sampled_from(sorted(ROLE_RIGHTS)), unique=True), databases=_SCOPES)
 _ADMINS = st.builds(
