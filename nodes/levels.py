@@ -31,7 +31,8 @@ RECOVERY_LEVEL = 3
 DATABASE_ID_LEVEL = 3
 # From this level on, the change log can be turned on, and the log may contain users and statement ids.
 CHANGE_LOG_LEVEL = 3
-# From this level on, each write has a budget of work, and may have a limit for the work of its user.
+# From this level on, each write has a budget of work, and may have a limit for the work of its user. At a limit
+# of sessions, the user who holds most loses one.
 BUDGET_LEVEL = 3
 # From this level on, each user has a share of the audit log.
 AUDIT_SHARES_LEVEL = 3

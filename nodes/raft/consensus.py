@@ -61,6 +61,8 @@ _MAX_BARRIERS = 2
 _BATCHING_THRESHOLD, _BATCHING_PERIOD_S = 8, 1.0
 _BATCH_DELAY_S = 0.01
 _MAX_BATCHED_BYTES = 8 << 10
+# The first waiting proposal of a principal counts as at most this part of the pool: 4 MiB by default.
+_FIRST_PROPOSAL_DIVISOR = 16
 # Without certificates, all callers are one user. Its writes must not keep out the commands of a backup.
 _SOLE_ADMINISTRATOR = Principal(CallerClass.ADMINISTRATOR, SOLE_USER.name)
 
@@ -304,6 +306,9 @@ class Consensus:
         if self._abandoned_slots:
             self._release_abandoned_slots()
         amount = max(size, commands * self._min_command_bytes)
+        if not self.proposal_bytes.get_held(principal):
+            # The largest write must also fit beside a user who holds a whole share.
+            amount = min(amount, self.proposal_bytes.capacity // _FIRST_PROPOSAL_DIVISOR)
         slot = self.proposal_bytes.acquire(principal, amount)
         if membership_event is None:
             self._enqueued_commands += commands

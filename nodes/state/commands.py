@@ -118,8 +118,9 @@ def apply_command(working: WorkingState, command: Command, position: CommandPosi
         if kind == "open_session":
             # Commands of one entry share its index, so the number is part of the id.
             session_id = (position.index << SESSION_NUMBER_BITS) + position.number
+            label, by_user = command.open_session.client, working.state.level.level >= levels.BUDGET_LEVEL
             return Outcome(
-                open_session=working.sessions.open(session_id, command.open_session.client, working.state.log_time_ms)
+                open_session=working.sessions.open(session_id, label, working.state.log_time_ms, by_user=by_user)
             )
         return _apply_atomically(working, command, kind, position)
     except QuiesceError as error:
@@ -198,7 +199,9 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
             gc.enable()
     working.user_work.add_work(command, budget.recurring_work)
     if request.session_id:
-        working.sessions.store_outcome(request, encoded, outcome, working.state.log_time_ms)
+        working.sessions.store_outcome(
+            request, encoded, outcome, working.state.log_time_ms, by_user=level >= levels.BUDGET_LEVEL
+        )
     return outcome
 
 

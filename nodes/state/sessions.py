@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import itertools
 from collections import OrderedDict
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from operator import attrgetter
 
 from blake3 import blake3
 
@@ -31,6 +33,15 @@ SESSION_NUMBER_BITS = 16
 _MAX_LABEL_BYTES = 256
 _OWNER_SEPARATOR = "\n"
 _DIGEST_BYTES = 16
+
+
+@dataclass(slots=True)
+class _Share:
+    """The sessions of one user, the least recently used first, and the number and size of their outcomes."""
+
+    sessions: OrderedDict[int, _Session] = field(default_factory=OrderedDict)
+    outcome_count: int = 0
+    outcome_bytes: int = 0
 
 
 @dataclass(slots=True)
@@ -88,13 +99,17 @@ def check_same_request(request: WriteRequest, digest: bytes) -> None:
 
 
 class Sessions:
-    """All open sessions, the least recently used first."""
+    """All open sessions, the least recently used first.
+
+    At a limit, the user who holds most loses a session, if the caller passes `by_user`. That is a rule of level 3.
+    """
 
     def __init__(self, pending: PendingChanges) -> None:
         self._pending = pending
         # Changes of sessions are never rolled back, so they need no record of the earlier values.
         self._changes = pending.families[META]
         self._sessions: OrderedDict[int, _Session] = OrderedDict()
+        self._shares: dict[str, _Share] = {}
         # Number and total size of the kept outcomes of all sessions.
         self._outcome_count, self._outcome_bytes = 0, 0
         self._load_sessions()
@@ -102,25 +117,31 @@ class Sessions:
     def __len__(self) -> int:
         return len(self._sessions)
 
-    def open(self, session_id: int, label: str, now_ms: int) -> OpenSessionResponse:
+    def open(self, session_id: int, label: str, now_ms: int, *, by_user: bool) -> OpenSessionResponse:
         """Open a session with a label from `encode_session_label`. At the limit, close the least recently used one."""
-        if len(self._sessions) >= MAX_SESSIONS and (evicted_id := self._find_least_recently_used()) is not None:
-            self._delete_session(evicted_id)
+        if len(self._sessions) >= MAX_SESSIONS:
+            candidates = self._find_largest_share(lambda share: len(share.sessions)) if by_user else self._sessions
+            if (evicted_id := _find_least_recently_used(candidates)) is not None:
+                self._delete_session(evicted_id)
         session = _Session(label.encode()[:_MAX_LABEL_BYTES], now_ms)
-        self._sessions[session_id] = session
+        self._add_session(session_id, session)
         self._store_session(session_id, session)
         return OpenSessionResponse(session_id=session_id, expires_after_ms=EXPIRES_AFTER_MS)
 
-    def _find_least_recently_used(self, *, exclude_id: int = 0) -> int | None:
-        """Return the least recently used session other than `exclude_id`, or None."""
-        others = (pair for pair in self._sessions.items() if pair[0] != exclude_id)
-        first = next(others, None)
-        if first is None:
-            return None
-        # Of several that were last used at the same time, take the oldest. Their order in memory may change with a
-        # restart.
-        ties = itertools.takewhile(lambda pair: pair[1].last_used_ms == first[1].last_used_ms, others)
-        return min((first[0], *(session_id for session_id, _ in ties)))
+    def _add_session(self, session_id: int, session: _Session) -> None:
+        share = self._shares.setdefault(session.owner, _Share())
+        self._sessions[session_id] = share.sessions[session_id] = session
+        self._count_outcomes(share, len(session.outcome_sizes), sum(session.outcome_sizes.values()))
+
+    def _count_outcomes(self, share: _Share, count: int, size_bytes: int) -> None:
+        share.outcome_count += count
+        share.outcome_bytes += size_bytes
+        self._outcome_count += count
+        self._outcome_bytes += size_bytes
+
+    def _find_largest_share(self, measure: Callable[[_Share], int]) -> Mapping[int, _Session]:
+        """Return the sessions of the user who holds most. The name decides a tie, as it would after a restart."""
+        return max(self._shares.items(), key=lambda pair: (measure(pair[1]), pair[0]))[1].sessions
 
     def get_owner(self, session_id: int) -> str:
         """Return the user that has opened a session. Any thread may call this.
@@ -160,7 +181,9 @@ class Sessions:
             raise OutcomeForgotten(session_id=request.session_id, sequence=request.sequence)
         return None
 
-    def store_outcome(self, request: WriteRequest, encoded: bytes, outcome: Outcome, now_ms: int) -> None:
+    def store_outcome(
+        self, request: WriteRequest, encoded: bytes, outcome: Outcome, now_ms: int, *, by_user: bool
+    ) -> None:
         """Store the outcome of a write with its digest. Delete the outcomes that the client has received.
 
         `encoded` is the request from `encode_canonical`.
@@ -168,7 +191,9 @@ class Sessions:
         # Each read of a message's field creates an object.
         session_id, sequence = request.session_id, request.sequence
         session = self._sessions[session_id]
+        share = self._shares[session.owner]
         self._sessions.move_to_end(session_id)
+        share.sessions.move_to_end(session_id)
         session.last_used_ms = now_ms
         key = keys.outcome_key(session_id, sequence)
         outcome.request_digest = compute_request_digest(encoded)
@@ -176,8 +201,7 @@ class Sessions:
         outcome.ClearField("request_digest")
         self._changes[key] = value
         session.outcome_sizes[sequence] = len(value)
-        self._outcome_count += 1
-        self._outcome_bytes += len(value)
+        self._count_outcomes(share, 1, len(value))
         # The client cannot have received the answer to this request yet.
         acknowledged = min(request.acknowledged_through, sequence - 1)
         if acknowledged > session.discarded_through:
@@ -186,11 +210,12 @@ class Sessions:
             self._discard_outcomes_through(session_id, session, min(session.outcome_sizes))
         self._store_session(session_id, session)
         while self._outcome_count > OUTCOMES or self._outcome_bytes > OUTCOMES_BYTES:
-            self._evict_outcomes(session_id)
+            measure = attrgetter("outcome_count" if self._outcome_count > OUTCOMES else "outcome_bytes")
+            self._evict_outcomes(self._find_largest_share(measure) if by_user else self._sessions, session_id)
 
-    def _evict_outcomes(self, writing_session_id: int) -> None:
+    def _evict_outcomes(self, candidates: Mapping[int, _Session], writing_session_id: int) -> None:
         """Close the least recently used other session. If there is none, delete the oldest outcome of this one."""
-        if (evicted_id := self._find_least_recently_used(exclude_id=writing_session_id)) is not None:
+        if (evicted_id := _find_least_recently_used(candidates, exclude_id=writing_session_id)) is not None:
             self._delete_session(evicted_id)
             return
         session = self._sessions[writing_session_id]
@@ -207,15 +232,20 @@ class Sessions:
         session.discarded_through = last_sequence
 
     def _delete_outcomes(self, session_id: int, session: _Session, sequences: list[int]) -> None:
+        size_bytes = 0
         for sequence in sequences:
-            self._outcome_bytes -= session.outcome_sizes.pop(sequence)
-            self._outcome_count -= 1
+            size_bytes += session.outcome_sizes.pop(sequence)
             self._changes[keys.outcome_key(session_id, sequence)] = None
+        self._count_outcomes(self._shares[session.owner], -len(sequences), -size_bytes)
 
     def _delete_session(self, session_id: int) -> None:
         session = self._sessions.pop(session_id)
         self._delete_outcomes(session_id, session, list(session.outcome_sizes))
         self._changes[keys.session_key(session_id)] = None
+        share = self._shares[session.owner]
+        del share.sessions[session_id]
+        if not share.sessions:
+            del self._shares[session.owner]
 
     def _store_session(self, session_id: int, session: _Session) -> None:
         value = keys.SESSION_VALUE.pack(session.last_used_ms, session.discarded_through) + session.label
@@ -232,6 +262,16 @@ class Sessions:
         for key, value in engine.scan(META, keys.OUTCOME_PREFIX, keys.get_prefix_end(keys.OUTCOME_PREFIX)):
             session_id, sequence = keys.parse_outcome_key(key)
             sessions[session_id].outcome_sizes[sequence] = len(value)
-            self._outcome_count += 1
-            self._outcome_bytes += len(value)
-        self._sessions.update(sorted(sessions.items(), key=lambda pair: (pair[1].last_used_ms, pair[0])))
+        for session_id, session in sorted(sessions.items(), key=lambda pair: (pair[1].last_used_ms, pair[0])):
+            self._add_session(session_id, session)
+
+
+def _find_least_recently_used(sessions: Mapping[int, _Session], *, exclude_id: int = 0) -> int | None:
+    """Return the least recently used of these sessions other than `exclude_id`, or None."""
+    others = (pair for pair in sessions.items() if pair[0] != exclude_id)
+    first = next(others, None)
+    if first is None:
+        return None
+    # Of several that were last used at the same time, take the oldest. Their order in memory may change with a restart.
+    ties = itertools.takewhile(lambda pair: pair[1].last_used_ms == first[1].last_used_ms, others)
+    return min((first[0], *(session_id for session_id, _ in ties)))

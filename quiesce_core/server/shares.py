@@ -257,6 +257,10 @@ class Pool:
         # The last free slot is for a principal that has none.
         return held <= _HELD_PER_FREE * (free - amount) or held == 1 <= free
 
+    def get_held(self, principal: Principal) -> int:
+        """Return the amount that a principal holds."""
+        return self._held.get(principal, 0)
+
     def refuse(self, principal: Principal) -> QuiesceError:
         """Count a refusal, and return its error."""
         self._count_refusal(principal)

@@ -586,10 +586,14 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="exactly once: after a restart, a write that is sent again is applied again",
         kill=_SIMULATION,
         where="nodes.state.sessions:Sessions._load_sessions",
-        changes={
-            "sessions[session_id].outcome_sizes[sequence] = len(value)": "pass",
-            "self._outcome_count += 1": "pass",
-        },
+        changes={"sessions[session_id].outcome_sizes[sequence] = len(value)": "pass"},
+    ),
+    Mutant(
+        "a-flood-evicts-the-sessions-of-others",
+        breaks="fair shares: one user ends the sessions of all others",
+        kill="pytest tests/unit/nodes/state/test_sessions.py -k who_holds_most",
+        where="nodes.state.sessions:Sessions._find_largest_share",
+        changes={"measure(pair[1])": "-measure(pair[1])"},
     ),
     Mutant(
         "sessions-of-a-checkpoint-are-forgotten",

@@ -275,7 +275,7 @@ async def test_user_who_floods_the_proposals_leaves_capacity_for_others(tmp_path
                 *(propose_as(flooder, "a", padding) for _ in range(70)),
                 check_as(flooder),
                 check_as(other),
-                propose_as(other, "b", 0),
+                propose_as(other, "b", 16_000),
                 propose_as(OWN_WORK, "c", 0),
                 return_exceptions=True,
             )

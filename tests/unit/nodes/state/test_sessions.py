@@ -9,6 +9,7 @@ from nodes.state.sessions import encode_session_label
 from nodes.store import keys
 from nodes.store.engine import META
 from quiesce.v1 import record_pb2
+from tests.unit.nodes.state.changes import LoggingReplica
 from tests.unit.nodes.state.entries import (
     BLOB,
     Replica,
@@ -246,6 +247,25 @@ def test_outcomes_of_all_sessions_are_bounded(
     again = write(create("Person"), session_id=opened[3], sequence=2)
     assert replica(again)[0].HasField("write")
     assert len(replica.read_bodies(6)) == 7
+
+
+@pytest.mark.parametrize(("name", "bound"), [("MAX_SESSIONS", 4), ("OUTCOMES", 5), ("OUTCOMES_BYTES", 200)])
+def test_user_who_holds_most_loses_sessions(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, bound: int
+) -> None:
+    monkeypatch.setattr(sessions, name, bound)
+    replica = LoggingReplica(tmp_path)
+    replica.apply_ok(new_database(), alter_schema(new_class("Person")))
+    writes = []
+    for number, owner in enumerate(["ada"] + ["flooder"] * 10):
+        request = record_pb2.OpenSessionRequest(client=encode_session_label(owner=owner, client="test"))
+        [opened] = replica.apply_ok(command(1000 + number, open_session=request))
+        writes.append(write(create("Person"), session_id=opened.open_session.session_id, sequence=1))
+        replica.apply_ok(writes[-1])
+        if number == 5:
+            replica.reopen()
+    assert [outcome.failure.reason for outcome in replica(*writes[:2])] == ["", "SESSION_EXPIRED"]
+    assert len(replica.read_bodies(6)) == 11
 
 
 def test_single_session_obeys_global_outcome_limit(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
