@@ -586,10 +586,14 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="exactly once: after a restart, a write that is sent again is applied again",
         kill=_SIMULATION,
         where="nodes.state.sessions:Sessions._load_sessions",
-        changes={
-            "sessions[session_id].outcome_sizes[sequence] = len(value)": "pass",
-            "self._outcome_count += 1": "pass",
-        },
+        changes={"sessions[session_id].outcome_sizes[sequence] = len(value)": "pass"},
+    ),
+    Mutant(
+        "a-flood-evicts-the-sessions-of-others",
+        breaks="fair shares: one user ends the sessions of all others",
+        kill="pytest tests/unit/nodes/state/test_sessions.py -k who_holds_most",
+        where="nodes.state.sessions:Sessions._find_largest_share",
+        changes={"measure(pair[1])": "-measure(pair[1])"},
     ),
     Mutant(
         "sessions-of-a-checkpoint-are-forgotten",
@@ -1981,6 +1985,13 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         kill="pytest tests/unit/nodes/service/test_users.py -k belongs_to",
         where="nodes.service.requests:ViewProvider.check_session_owner",
         changes={"caller is None": "True"},
+    ),
+    Mutant(
+        "future-sessions-have-no-owner",
+        breaks="a writer guesses the id of the next session, and makes all writes in it fail",
+        kill="pytest tests/unit/nodes/service/test_users.py -k not_opened_yet",
+        where="nodes.service.requests:ViewProvider.check_session_owner",
+        changes={"state.is_future_session(session_id)": "False"},
     ),
     Mutant(
         "every-certificate-of-the-authority-is-a-daemon",
