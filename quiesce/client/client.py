@@ -382,7 +382,7 @@ class AsyncClient:
         """Run a statement that changes records or the schema: INSERT, UPDATE, DELETE, CREATE CLASS, ...
 
         The arguments are those of `query`. docs/sql.md says what is atomic. A text that begins with BEGIN or LET is a
-        script, such as `BEGIN; ...; COMMIT RETRY 10`. The rows of its RETURN are `rows` of the result.
+        script, such as `BEGIN; ...; COMMIT RETRY 10`. The rows of RETURN are `rows` of the result.
 
         Raises:
             InvalidStatement, WrongParameters, UnfitValue, DuplicateKey, ...: nothing was changed.

@@ -8,13 +8,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import islice
 from typing import NamedTuple, Self
 
 from quiesce.errors import (
     BatchTooLarge,
+    DuplicateKey,
     InvalidRequest,
     PartlyApplied,
     QuiesceError,
@@ -34,6 +36,7 @@ from quiesce.sql.link_cache import fetch_records
 from quiesce.sql.planner import plan_target
 from quiesce.sql.queries import MemoryLimits, QueryExecutor
 from quiesce.sql.record_writes import CONFLICTS, MAX_CONFLICT_RETRIES, RecordWrite, back_off_after_conflict
+from quiesce.sql.returning import ReturnedRows
 from quiesce.sql.rows import ComputedRow, RecordRow, Row
 from quiesce.sql.syntax import (
     ClassTarget,
@@ -48,7 +51,9 @@ from quiesce.sql.syntax import (
     RecordTarget,
     Truncate,
     Update,
+    get_returning,
 )
+from quiesce.sql.upserts import KeyConflicts, plan_upsert
 from quiesce.unicode import to_lower_case
 
 # Records in one batch. Other writers wait for it, so the size is far below the limit of a write.
@@ -177,12 +182,34 @@ class WriteExecutor:
         self._own_versions: Counter[RID] = Counter()
         # Only the cluster knows the work of a write, so these shrink after it has refused one.
         self._max_records, self._max_edges = BATCH_RECORDS, MAX_DETACHED_EDGES
+        self._returned: ReturnedRows | None = None
+
+    def compute_returned_rows(self) -> list[Row]:
+        """Return the rows of RETURN, after the statement has run. Without RETURN there are none."""
+        return [] if self._returned is None else self._returned.compute_rows()
+
+    @contextmanager
+    def _open_statement_view(self, statement: object) -> Iterator[DatabaseView]:
+        """Open the view of a statement that may have RETURN."""
+        with self._database.open_view() as view:
+            if (returning := get_returning(statement)) is not None:
+                self._returned = ReturnedRows(returning, view.catalog, self._database)
+            yield view
+
+    def _send_writes(self, records: list[RecordRow], writes: list[RecordWrite]) -> Sequence[tuple[RID, int]]:
+        """Apply writes as one. `records` are those that RETURN shows."""
+        if self._returned is None:
+            return self._database.write_records(writes, self._progress.statement_id)
+        self._returned.check_memory(records, writes)
+        written = self._database.write_records(writes, self._progress.statement_id)
+        self._returned.add_written(records, writes, written)
+        return written
 
     # --- new records
 
     def insert(self, statement: Insert) -> list[RecordRow]:
         """Insert the rows of a statement in one write."""
-        with self._database.open_view() as view:
+        with self._open_statement_view(statement) as view:
             catalog = view.catalog
             context = QueryExecutor(view).build_context(statement)
             class_name, cluster = _resolve_class_and_cluster(statement.class_name, statement.cluster, catalog)
@@ -196,7 +223,7 @@ class WriteExecutor:
 
     def create_vertex(self, statement: CreateVertex) -> list[RecordRow]:
         """Create a vertex."""
-        with self._database.open_view() as view:
+        with self._open_statement_view(statement) as view:
             catalog = view.catalog
             _resolve_graph_class(statement.class_name, "V", "vertex", catalog)
             context = QueryExecutor(view).build_context(statement)
@@ -218,7 +245,7 @@ class WriteExecutor:
         """Apply writes that begin with those of the new records. Return these records with their ids."""
         if not records:
             return []
-        written = self._database.write_records(writes, self._progress.statement_id)
+        written = self._send_writes(records, writes)
         self._progress.applied, self._progress.batches = len(records), 1
         return [
             RecordRow(rid, version, record.document, size=len(write.body or b""))
@@ -243,23 +270,29 @@ class WriteExecutor:
 
     def update(self, statement: Update) -> int:
         """Change the records that match, and return their number."""
+        return self._write_in_batches(_BatchedStatement(statement, partial(_plan_update, statement)))
 
-        def plan_batch(records: list[RecordRow], reader: _StatementReader) -> _BatchPlan:
-            def build_write(record: RecordRow) -> RecordWrite:
-                if record.kind is RecordKind.BLOB:
-                    raise UnfitValue(detail=f"{record.rid} is a blob, and has no fields that UPDATE could change")
-                return RecordWrite.store(record, build_updated_document(record, statement.changes, reader.context))
+    def upsert(self, statement: Update) -> tuple[int, list[RecordRow]]:
+        """Change the record that matches, or create it. Return the number of records, and the new one."""
+        conflicts = KeyConflicts()
+        for _ in range(MAX_CONFLICT_RETRIES):
+            try:
+                return self._upsert_once(statement)
+            except DuplicateKey as error:
+                if not conflicts.note_race(error):
+                    raise
+        return self._upsert_once(statement)
 
-            writes: list[RecordWrite] = []
-            size_bytes = 0
-            for _, write in reader.queries.links.compute_for_each([records], build_write):
-                writes.append(write)
-                size_bytes += len(write.body or b"")
-                if size_bytes >= BATCH_BYTES:
-                    break
-            return _BatchPlan(writes, deferred_rids=frozenset(record.rid for record in records[len(writes) :]))
-
-        return self._write_in_batches(_BatchedStatement(statement, plan_batch))
+    def _upsert_once(self, statement: Update) -> tuple[int, list[RecordRow]]:
+        with self._open_statement_view(statement) as view:
+            plan, reader = plan_upsert(statement, view.catalog), _StatementReader(view, statement)
+            count = self._write_matching(_BatchedStatement(statement, partial(_plan_update, statement)), reader)
+            if count or statement.limit == 0:
+                return count, []
+            _, cluster = _resolve_class_and_cluster(plan.class_name, None, view.catalog)
+            context = reader.context
+            document = context.links.compute_with_links(lambda: plan.build_document(context))
+        return 1, self._create_records([document], cluster, by_class=True)
 
     def delete(self, statement: Delete) -> int:
         """Delete the records that match, and return their number.
@@ -310,19 +343,16 @@ class WriteExecutor:
 
     def _write_in_batches(self, batched: _BatchedStatement) -> int:
         """Change the records that match, batch by batch, and return their number."""
-        statement = batched.statement
-        count = 0
-        with self._database.open_view() as view:
-            reader = _StatementReader(view, statement)
+        with self._open_statement_view(batched.statement) as view:
+            return self._write_matching(batched, _StatementReader(view, batched.statement))
 
-            def count_writes(record: RecordRow) -> int:
-                links = list_edge_links(record.document, view.catalog) if batched.deletes_vertices else ()
-                return 1 + 2 * len(links)
+    def _write_matching(self, batched: _BatchedStatement, reader: _StatementReader) -> int:
+        def count_writes(record: RecordRow) -> int:
+            links = list_edge_links(record.document, reader.view.catalog) if batched.deletes_vertices else ()
+            return 1 + 2 * len(links)
 
-            records = islice(filter(batched.is_selected, reader.find_matching_records()), statement.limit)
-            for batch in _split_into_batches(records, count_writes):
-                count += self._write_batch(batched, batch, reader)
-        return count
+        records = islice(filter(batched.is_selected, reader.find_matching_records()), batched.statement.limit)
+        return sum(self._write_batch(batched, batch, reader) for batch in _split_into_batches(records, count_writes))
 
     def _write_batch(self, batched: _BatchedStatement, batch: list[RecordRow], reader: _StatementReader) -> int:
         """Change the records of a batch that still match, and return their number."""
@@ -337,7 +367,7 @@ class WriteExecutor:
             else:
                 records, plan = step, batched.plan_batch(step, reader)
             try:
-                count += self._write_plan(batched, plan, len(records))
+                count += self._write_plan(batched, plan, records)
             except CONFLICTS:
                 if retry == MAX_CONFLICT_RETRIES:
                     raise
@@ -353,19 +383,19 @@ class WriteExecutor:
                 batch, retry = [record for record in step if record.rid in plan.deferred_rids] + batch[len(step) :], 0
         return count
 
-    def _write_plan(self, batched: _BatchedStatement, plan: _BatchPlan, record_count: int) -> int:
+    def _write_plan(self, batched: _BatchedStatement, plan: _BatchPlan, records: list[RecordRow]) -> int:
         """Send the writes for some records, and return how many of these records are done."""
         if not plan.writes:
             return 0
-        written = self._database.write_records(plan.writes, self._progress.statement_id)
-        done_count = 0 if plan.detached_edges else record_count - len(plan.deferred_rids)
-        self._progress.applied += plan.detached_edges or done_count
+        done = [] if plan.detached_edges else [record for record in records if record.rid not in plan.deferred_rids]
+        written = self._send_writes(done, plan.writes)
+        self._progress.applied += plan.detached_edges or len(done)
         self._progress.batches += 1
         if batched.changes_neighbors:
             for write, (rid, version) in zip(plan.writes, written, strict=True):
                 if write.body is not None:
                     self._own_versions[rid] += version - write.version
-        return done_count
+        return len(done)
 
     def _try_shrink_writes(self, batched: _BatchedStatement, refused: _BatchPlan, record_count: int) -> bool:
         """Halve the next writes of the statement, because one was too large. Return False if that is not possible."""
@@ -395,6 +425,22 @@ class WriteExecutor:
             rid, version = rejected.popitem()
             raise StaleVersion(rid=rid, actual=version, expected=matched_versions[rid])
         return [record for record in records if record.rid not in rejected]
+
+
+def _plan_update(statement: Update, records: list[RecordRow], reader: _StatementReader) -> _BatchPlan:
+    def build_write(record: RecordRow) -> RecordWrite:
+        if record.kind is RecordKind.BLOB:
+            raise UnfitValue(detail=f"{record.rid} is a blob, and has no fields that UPDATE could change")
+        return RecordWrite.store(record, build_updated_document(record, statement.changes, reader.context))
+
+    writes: list[RecordWrite] = []
+    size_bytes = 0
+    for _, write in reader.queries.links.compute_for_each([records], build_write):
+        writes.append(write)
+        size_bytes += len(write.body or b"")
+        if size_bytes >= BATCH_BYTES:
+            break
+    return _BatchPlan(writes, deferred_rids=frozenset(record.rid for record in records[len(writes) :]))
 
 
 def _build_edges(statement: CreateEdge, view: DatabaseView) -> list[RecordRow]:

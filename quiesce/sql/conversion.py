@@ -20,7 +20,7 @@ from typing import Any, TypeAlias
 from quiesce.errors import QuiesceError
 from quiesce.records import RID, Byte, Document, EmbeddedSet, Float, Instant, Long, Short
 from quiesce.records.encoding import EPOCH, MILLISECOND
-from quiesce.sql.times import attach_time_zone
+from quiesce.sql.times import MONTH_NAMES, WEEKDAY_NAMES, attach_time_zone
 from quiesce.unicode import to_lower_case
 
 
@@ -88,8 +88,6 @@ _DATE_TEXT = re.compile(r" *(\d{1,4})-(\d\d?)-(\d\d?)", re.ASCII)
 _TIME_TEXT = re.compile(
     r"(?:[ T](\d\d?):(\d\d?)(?::(\d\d?)(?:[.:](\d{1,9}))?)? ?(Z|[+-]\d\d(?::?\d\d)?)?)? *", re.ASCII
 )
-_WEEKDAYS = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")
-_MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
 
 
 class InvalidTimeText(ValueError):
@@ -270,7 +268,7 @@ def _parse_time(text: str, target: ValueType, zone: tzinfo) -> Any:
 def _format_java_time(time: date) -> str:
     """Return a time in the format of Java's Date.toString."""
     clock = f"{time:%H:%M:%S} {time.tzname()}" if isinstance(time, datetime) else "00:00:00 UTC"
-    return f"{_WEEKDAYS[time.weekday()]} {_MONTHS[time.month - 1]} {time.day:02} {clock} {time.year}"
+    return f"{WEEKDAY_NAMES[time.weekday()][:3]} {MONTH_NAMES[time.month - 1][:3]} {time.day:02} {clock} {time.year}"
 
 
 # --- texts

@@ -8,6 +8,7 @@ from typing import Any
 
 from quiesce.errors import StatementNotSupported, UnfitValue
 from quiesce.records import RID, Document, LinkBag
+from quiesce.records.temporary_ids import NO_TARGET
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.conversion import (
     INTEGER_TYPES,
@@ -78,7 +79,26 @@ def build_updated_document(
         StatementNotSupported: a path leads into another record.
     """
     document = copy.deepcopy(record.document)
-    editor = _DocumentEditor(document, RecordRow(record.rid, record.version, document, record.kind), context)
+    _apply_changes(RecordRow(record.rid, record.version, document, record.kind), changes, context)
+    return document
+
+
+def build_upserted_document(
+    class_name: str, equalities: tuple[Assignment, ...], changes: tuple[UpdateAction, ...], context: EvaluationContext
+) -> Document:
+    """Return the document that UPSERT creates: the defaults, then the equalities of its WHERE, then its changes.
+
+    Raises:
+        UnfitValue, StatementNotSupported: as for a new document and for an updated one.
+    """
+    with PropertyConverter(context).build_document(class_name) as document:
+        _apply_changes(RecordRow(NO_TARGET, 0, document), (SetFields(equalities), *changes), context)
+    return document
+
+
+def _apply_changes(record: RecordRow, changes: tuple[UpdateAction, ...], context: EvaluationContext) -> None:
+    document = record.document
+    editor = _DocumentEditor(document, record, context)
     for change in changes:
         match change:
             case SetFields(assignments):
@@ -98,7 +118,6 @@ def build_updated_document(
                 for name in document.keys() - {"@class"}:
                     del document[name]
                 document.update(fields)
-    return document
 
 
 def _select_preserved_fields(document: Document, content: Mapping[str, Any], catalog: Catalog) -> dict[str, Any]:

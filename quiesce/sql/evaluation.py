@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from typing import Any, TypeAlias
 
@@ -36,6 +36,7 @@ from quiesce.sql.patterns import RegexMatcher
 from quiesce.sql.rows import ComputedRow, RecordRow, Row, SizeMeter
 from quiesce.sql.syntax import (
     CONDITIONS,
+    CURRENT,
     And,
     Arithmetic,
     Between,
@@ -55,6 +56,7 @@ from quiesce.sql.syntax import (
     Negative,
     Not,
     Or,
+    QueryVariable,
     Select,
     Star,
     Subquery,
@@ -79,6 +81,12 @@ class EvaluationContext:
     regexes: RegexMatcher = field(default_factory=RegexMatcher)
     # The time of the statement, in milliseconds since 1970.
     now_ms: int = field(default_factory=lambda: time.time_ns() // 1_000_000)
+    # The variables that each row has, with their definitions.
+    variables: Mapping[str, Expression] = field(default_factory=dict)
+
+    def add_variables(self, lets: Iterable[QueryVariable] = ()) -> EvaluationContext:
+        """Return a context whose rows have `$current`, and the variables of a LET."""
+        return replace(self, variables={CURRENT: Field("@this")} | {let.name: let.expression for let in lets})
 
 
 def compile_expression(expression: Expression, context: EvaluationContext) -> Evaluator:  # noqa: C901  one case for each form
@@ -98,7 +106,12 @@ def compile_expression(expression: Expression, context: EvaluationContext) -> Ev
         case MapLiteral(entries):
             return _compile_map(entries, context)
         case Field(name):
-            return _compile_field(name)
+            return _compile_field(name, context)
+        case MemberAccess(Field(base_name), name) if base_name == CURRENT and CURRENT in context.variables:
+            return _compile_field(name, context)
+        case MemberAccess(Field("@this"), name):
+            # Not through its id: a statement may have changed the record.
+            return lambda row: row.get(name)
         case MemberAccess(base, name):
             evaluate_operand = compile_expression(base, context)
             return lambda row: get_member(evaluate_operand(row), name, context)
@@ -154,11 +167,18 @@ def rows_to_value(rows: Iterable[Row]) -> list[Any]:
 
 def _compile_single_value(expression: Expression, context: EvaluationContext) -> Evaluator:
     """Compile an operand that is one value. A subquery with one row is its record or column; without a row, null."""
-    if not isinstance(expression, Subquery):
-        return compile_expression(expression, context)
-    values = [unwrap_column(item) for item in rows_to_value(context.subqueries[expression.select])]
-    value = values if len(values) > 1 else next(iter(values), None)
-    return lambda _: value
+    if isinstance(expression, Subquery):
+        value = _to_single_value(rows_to_value(context.subqueries[expression.select]))
+        return lambda _: value
+    evaluate = compile_expression(expression, context)
+    if isinstance(expression, Field) and isinstance(context.variables.get(expression.name), Subquery):
+        return lambda row: _to_single_value(evaluate(row) or ())
+    return evaluate
+
+
+def _to_single_value(rows: Iterable[Any]) -> Any:
+    values = list(map(unwrap_column, rows))
+    return values if len(values) > 1 else next(iter(values), None)
 
 
 def _compile_map(entries: tuple[tuple[str, Expression], ...], context: EvaluationContext) -> Evaluator:
@@ -168,11 +188,16 @@ def _compile_map(entries: tuple[tuple[str, Expression], ...], context: Evaluatio
     return lambda row: map_type((key, context.meter.count_value(evaluate(row))) for key, evaluate in evaluators)
 
 
-def _compile_field(name: str) -> Evaluator:
+def _compile_field(name: str, context: EvaluationContext) -> Evaluator:
+    if name[:1] == "$" and name not in context.variables:
+        raise StatementNotSupported(
+            what=f"The variable {name} in this place",
+            instead=": define it with LET first. A subquery reads the row of its query as $parent.$current",
+        )
+    if name in ("@this", CURRENT):
+        return lambda row: row.get("@this") or Document(row.items())
     if name[:1] == "$":
-        raise StatementNotSupported(what=f"The variable {name}", instead="")
-    if name == "@this":
-        return lambda row: row.get(name) or Document(row.items())
+        return lambda row: (row.variables or {}).get(name)
     return lambda row: row.get(name)
 
 
@@ -193,7 +218,7 @@ def get_member(value: Any, name: str, context: EvaluationContext) -> Any:
 def _compile_subscript(base: Expression, key: Expression, context: EvaluationContext) -> Evaluator:
     evaluate_base = compile_expression(base, context)
     if isinstance(key, CONDITIONS):
-        predicate = compile_condition(key, context)
+        predicate = _compile_item_condition(key, context)
 
         def filter_items(row: Row) -> Any:
             value = evaluate_base(row)
@@ -222,6 +247,11 @@ def _compile_subscript(base: Expression, key: Expression, context: EvaluationCon
         return items[int(subscript)] if -1 < subscript < len(items) else None
 
     return get_item
+
+
+def _compile_item_condition(condition: Expression, context: EvaluationContext) -> Callable[[Row], bool]:
+    # The items of a collection do not have the variables of the row.
+    return compile_condition(condition, replace(context, variables={}))
 
 
 def item_matches(item: Any, predicate: Callable[[Row], bool], context: EvaluationContext) -> bool:
@@ -289,7 +319,7 @@ def _compile_predicate(expression: Expression, context: EvaluationContext) -> Ev
             )
             return lambda row: is_between(evaluate(row), evaluate_low(row), evaluate_high(row))
         case ContainsWhere(operand, condition):
-            evaluate, predicate = compile_expression(operand, context), compile_condition(condition, context)
+            evaluate, predicate = compile_expression(operand, context), _compile_item_condition(condition, context)
             return lambda row: any_item_matches(evaluate(row), predicate, context)
         case Comparison():
             return _compile_comparison(expression, context)
@@ -297,7 +327,7 @@ def _compile_predicate(expression: Expression, context: EvaluationContext) -> Ev
 
 
 def _compile_is_defined(operand: Expression, negated: bool, context: EvaluationContext) -> Evaluator:
-    if isinstance(operand, Field):
+    if isinstance(operand, Field) and operand.name[:1] != "$":
         name = operand.name
         return lambda row: (name in row) is not negated
     evaluate = compile_expression(operand, context)

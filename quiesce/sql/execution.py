@@ -7,9 +7,10 @@ from dataclasses import dataclass, field, replace
 from typing import TypeAlias
 
 from quiesce.errors import InvalidRequest, QuiesceError
+from quiesce.sql.aggregates import AGGREGATE_NAMES
 from quiesce.sql.changes import StatementProgress, WriteExecutor
 from quiesce.sql.database_access import DatabaseAccess
-from quiesce.sql.functions import AGGREGATE_NAMES, get_builtin_function
+from quiesce.sql.functions import get_builtin_function
 from quiesce.sql.graph import GRAPH_FUNCTIONS
 from quiesce.sql.queries import QueryExecutor
 from quiesce.sql.rows import Row
@@ -48,7 +49,7 @@ class CommandResult:
     database: Database | None = None
     # The number of writes of records. If it is above 1, other clients and snapshots may have seen a part of them.
     batches: int = 0
-    # Only for a script: the rows of its last statement, for example of RETURN.
+    # The rows of RETURN. For a script, the rows of its last statement.
     rows: Sequence[Row] = ()
     # The id under which the change log has the written records. A script has one for each statement or transaction.
     statement_ids: Sequence[int] = field(default=(), compare=False)
@@ -129,7 +130,15 @@ def execute_write_statement(
 ) -> CommandResult:
     """Run a statement once, and count its writes in `progress`."""
     check_calls(statement)
+    if isinstance(statement, SchemaStatement):
+        with database.open_view() as view:
+            changes = plan_schema_changes(statement, view.catalog)
+        return CommandResult(database=database.alter_schema(changes) if changes else None)
     executor = WriteExecutor(database, progress)
+    return replace(_change_records(executor, statement), rows=executor.compute_returned_rows() or ())
+
+
+def _change_records(executor: WriteExecutor, statement: RecordStatement) -> CommandResult:
     match statement:
         case Insert():
             return _build_creation_result(executor.insert(statement))
@@ -137,6 +146,8 @@ def execute_write_statement(
             return _build_creation_result(executor.create_vertex(statement))
         case CreateEdge():
             return _build_creation_result(executor.create_edge(statement))
+        case Update(upsert=True):
+            return CommandResult(*executor.upsert(statement))
         case Update():
             return CommandResult(executor.update(statement))
         case Delete():
@@ -145,10 +156,6 @@ def execute_write_statement(
             return CommandResult(executor.delete_edges_between(statement))
         case Truncate():
             return CommandResult(executor.truncate(statement))
-        case _:
-            with database.open_view() as view:
-                changes = plan_schema_changes(statement, view.catalog)
-            return CommandResult(database=database.alter_schema(changes) if changes else None)
 
 
 def _build_creation_result(records: Sequence[Row]) -> CommandResult:

@@ -25,12 +25,14 @@ from quiesce.sql.syntax import (
     Literal,
     MapLiteral,
     MemberAccess,
+    MetadataTarget,
     MethodCall,
     Negative,
     Not,
     Or,
     Projection,
     QueryTarget,
+    QueryVariable,
     RecordTarget,
     Select,
     Star,
@@ -38,6 +40,7 @@ from quiesce.sql.syntax import (
     Subscript,
     Target,
     TraverseTarget,
+    ValueTarget,
 )
 
 _PLAIN_NAME = re.compile(r"[^\W\d][\w$]*\Z|\$[\w$]+\Z")
@@ -164,6 +167,8 @@ def format_select(select: Select) -> str:
         parts.append(", ".join(map(format_projection, select.projections)))
     if select.target is not None:
         parts.append(f"FROM {format_target(select.target)}")
+    if select.lets:
+        parts.append(format_lets(select.lets))
     if select.where is not None:
         parts.append(f"WHERE {format_expression(select.where)}")
     if select.group_by:
@@ -174,11 +179,18 @@ def format_select(select: Select) -> str:
             for ordering in select.order_by
         )
         parts.append(f"ORDER BY {', '.join(items)}")
+    if select.unwind:
+        parts.append(f"UNWIND {', '.join(map(quote_identifier, select.unwind))}")
     if select.skip:
         parts.append(f"SKIP {select.skip}")
     if select.limit is not None:
         parts.append(f"LIMIT {select.limit}")
     return " ".join(parts)
+
+
+def format_lets(lets: tuple[QueryVariable, ...]) -> str:
+    """Return the text of the LET of a query."""
+    return "LET " + ", ".join(f"{quote_identifier(let.name)} = {format_expression(let.expression)}" for let in lets)
 
 
 def format_projection(projection: Projection) -> str:
@@ -204,6 +216,10 @@ def format_target(target: Target) -> str:
             return f"cluster:{name}"
         case IndexTarget(name):
             return f"index:{name}"
+        case MetadataTarget(name):
+            return f"metadata:{name}"
+        case ValueTarget(value):
+            return format_expression(value)
         case RecordTarget(ids):
             return str(ids[0]) if len(ids) == 1 else f"[{', '.join(map(str, ids))}]"
         case QueryTarget(select):

@@ -58,8 +58,8 @@ _UNSUPPORTED_STATEMENTS = {
 }
 # Unsupported clauses, which can occur anywhere in a statement.
 _UNSUPPORTED_CLAUSES = frozenset(
-    ("LET", "UNWIND", "FETCHPLAN", "TIMEOUT", "LOCK", "PARALLEL", "NOCACHE", "UPSERT", "RETURN", "RETRY", "PUT", "ADD",
-     "ENGINE", "BATCH", "WHILE", "MAXDEPTH", "STRATEGY", "COLLATE", "RUNTIME", "BLOB", "CLUSTERS", "EDGE",)
+    ("FETCHPLAN", "TIMEOUT", "LOCK", "PARALLEL", "NOCACHE", "RETRY", "PUT", "ADD", "ENGINE", "BATCH", "WHILE",
+     "MAXDEPTH", "STRATEGY", "COLLATE", "RUNTIME", "BLOB", "CLUSTERS", "EDGE",)
 )  # fmt: skip
 _TOKEN_DESCRIPTIONS = {
     "NAME": "a name",
@@ -76,6 +76,7 @@ _TOKEN_DESCRIPTIONS = {
     "CLASS_REF": "",
     "CLUSTER_REF": "cluster:NAME",
     "INDEX_REF": "index:NAME",
+    "METADATA_REF": "",
     "COMPARATOR": "a comparison",
     "WORD_COMPARATOR": "LIKE, CONTAINS or the like",
     "SIGN": "+ or -",
@@ -258,6 +259,7 @@ _HOSTS = re.compile(r"[^\s/;]+(?:;[^\s/;]+)*/")
 _FIRST_WORD = re.compile(r"\s*([A-Za-z]+)")
 # OrientDB's clause of INSERT, UPDATE and DELETE. It belongs to the line above.
 _RETURN_CLAUSE = re.compile(r"\s*RETURN\s+(?:BEFORE\b|AFTER\b|COUNT\b|@)", re.IGNORECASE)
+_LET_CLAUSE = re.compile(r"\s*LET\s+\$", re.IGNORECASE)
 # Number of characters after a line end that are searched for the first word of the next statement.
 _LOOKAHEAD_CHARACTERS = 1_000
 
@@ -303,7 +305,14 @@ def _ends_at_line_break(parts: list[str], rest: str) -> bool:
     if word is None or word[1].upper() not in STATEMENT_KEYWORDS:
         return False
     text = "".join(parts)
+    if _LET_CLAUSE.match(rest) and _accepts_let_clause(text):
+        return False
     return bool(text.strip()) and not is_incomplete_statement(text)
+
+
+def _accepts_let_clause(text: str) -> bool:
+    """Return whether a text is a query that LET can continue. After the LET of a script, another one follows."""
+    return _extract_first_word(text).upper() in ("SELECT", "EXPLAIN") and is_incomplete_statement(f"{text} LET")
 
 
 def _advance_position(text: str, line: int, column: int) -> tuple[int, int]:

@@ -5,14 +5,22 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TypeAlias
 
-from quiesce.errors import IndexNotInSnapshot
+from quiesce.errors import IndexNotInSnapshot, StatementNotSupported
 from quiesce.indexing import check_usable
 from quiesce.records import RID
+from quiesce.sql.aggregates import has_aggregate
 from quiesce.sql.catalog import Catalog
-from quiesce.sql.formatting import format_expression, format_projection
-from quiesce.sql.functions import has_aggregate
+from quiesce.sql.formatting import format_expression, format_lets, format_projection
 from quiesce.sql.index_choice import explain_class_source, split_conjuncts
+from quiesce.sql.lets import (
+    check_row_steps,
+    extract_correlated_subqueries,
+    list_global_variables,
+    needs_row_variables,
+    uses_variables,
+)
 from quiesce.sql.syntax import (
+    And,
     ClassTarget,
     ClusterTarget,
     Comparator,
@@ -23,14 +31,20 @@ from quiesce.sql.syntax import (
     IndexTarget,
     ListLiteral,
     Literal,
+    MetadataTarget,
     Ordering,
+    Projection,
     QueryTarget,
+    QueryVariable,
     RecordTarget,
     Select,
     Star,
     Target,
     TraverseTarget,
+    ValueTarget,
+    replace_subexpressions,
 )
+from quiesce.sql.variables import find_variable_names
 from quiesce.text import format_amount
 from quiesce.unicode import to_lower_case
 
@@ -96,8 +110,48 @@ class EmptyRow:
     """One row without fields."""
 
 
+@dataclass(frozen=True, slots=True)
+class ReadMetadata:
+    """The row of `metadata:NAME`."""
+
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class GlobalVariables:
+    """Variables that are computed once. With their values, the query is planned again, so they can use indexes."""
+
+    lets: tuple[QueryVariable, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class RowVariables:
+    """The rows of another query, each with the variables of the LET of this query."""
+
+    plan: QueryPlan
+
+
+@dataclass(frozen=True, slots=True)
+class UnwoundRows:
+    """The rows of another query, once for each item in some of its columns."""
+
+    plan: QueryPlan
+    columns: tuple[str, ...]
+
+
 RowSource: TypeAlias = (
-    ScanClass | ScanCluster | ReadRecords | ReadIndex | CountRecords | SubqueryRows | FollowLinks | EmptyRow
+    ScanClass
+    | ScanCluster
+    | ReadRecords
+    | ReadIndex
+    | CountRecords
+    | SubqueryRows
+    | FollowLinks
+    | EmptyRow
+    | ReadMetadata
+    | GlobalVariables
+    | RowVariables
+    | UnwoundRows
 )
 
 
@@ -159,10 +213,59 @@ def plan_query(select: Select, catalog: Catalog) -> QueryPlan:
         UnknownClass, UnknownRecordCluster, UnknownIndex: the query names something that does not exist.
         IndexNotBuilt, IndexNotMaintained, IndexNotInSnapshot: the query reads an index that cannot be used.
     """
+    if global_variables := list_global_variables(select):
+        return QueryPlan(select, GlobalVariables(tuple(global_variables)))
+    if select.unwind:
+        return _plan_unwind(select, catalog)
+    if (argument := QueryPlan(select, EmptyRow()).expand_argument) is not None and has_aggregate(argument):
+        return _plan_expanded_aggregate(select, argument, catalog)
+    if needs_row_variables(select):
+        return _plan_row_variables(extract_correlated_subqueries(select), catalog)
     if select.target is None:
         return QueryPlan(select, EmptyRow())
     count_source = _plan_count(select, catalog)
     return QueryPlan(select, count_source or _choose_source(select.target, select.where, catalog))
+
+
+def _plan_unwind(select: Select, catalog: Catalog) -> QueryPlan:
+    """As in OrientDB: UNWIND comes after the columns, and before ORDER BY, SKIP and LIMIT."""
+    if select.distinct:
+        raise StatementNotSupported(what="DISTINCT with UNWIND", instead=": put one of them into a subquery")
+    check_row_steps(len(select.unwind))
+    rows = plan_query(replace(select, unwind=(), order_by=(), skip=0, limit=None), catalog)
+    outer = Select(order_by=select.order_by, skip=select.skip, limit=select.limit)
+    return QueryPlan(outer, UnwoundRows(rows, select.unwind))
+
+
+def _plan_expanded_aggregate(select: Select, argument: Expression, catalog: Catalog) -> QueryPlan:
+    """Plan `expand(set(links))` and the like: the aggregate comes first."""
+    values = Select(
+        (Projection(argument, "value"),), select.target, select.where, group_by=select.group_by, lets=select.lets
+    )
+    outer = replace(select, projections=_expand(Field("value")).projections, where=None, group_by=(), lets=())
+    return plan_query(replace(outer, target=QueryTarget(values)), catalog)
+
+
+def _expand(value: Expression) -> Select:
+    return Select((Projection(FunctionCall("expand", (value,))),))
+
+
+def _plan_row_variables(select: Select, catalog: Catalog) -> QueryPlan:
+    """Compute the variables for as few rows as possible: the clauses that do not use them come first."""
+    conditions = split_conjuncts(select.where)
+    early = Select(
+        target=select.target, where=_join_conjuncts([part for part in conditions if not uses_variables(part)])
+    )
+    late = QueryPlan(replace(select, where=_join_conjuncts(list(filter(uses_variables, conditions)))), EmptyRow())
+    aliases = {column.alias for column in select.projections}
+    keeps_rows = not (late.select.where or select.distinct or late.is_aggregating or late.expand_argument)
+    if keeps_rows and select.limit and not any(uses_variables(key.expression, aliases) for key in select.order_by):
+        early = replace(early, order_by=select.order_by, limit=select.skip + select.limit)
+    return replace(late, source=RowVariables(plan_query(early, catalog)))
+
+
+def _join_conjuncts(conditions: list[Expression]) -> Expression | None:
+    return And(tuple(conditions)) if len(conditions) > 1 else next(iter(conditions), None)
 
 
 def plan_target(target: Target, where: Expression | None, catalog: Catalog) -> QueryPlan:
@@ -188,6 +291,10 @@ def _choose_source(target: Target, where: Expression | None, catalog: Catalog) -
             return ReadIndex(index.name)
         case QueryTarget(select):
             return SubqueryRows(plan_query(select, catalog))
+        case ValueTarget(value):
+            return SubqueryRows(plan_query(_expand(value), catalog))
+        case MetadataTarget(name):
+            return ReadMetadata(name)
         case TraverseTarget(_, start):
             return FollowLinks(plan_target(start, None, catalog), target)
 
@@ -233,8 +340,10 @@ def explain_plan(plan: QueryPlan, catalog: Catalog, *, sort_rows: int) -> list[s
     """Return the lines that EXPLAIN prints, in OrientDB's wording."""
     select = plan.select
     lines = _explain_source(plan, catalog)
-    if isinstance(plan.source, CountRecords):
+    if isinstance(plan.source, CountRecords | GlobalVariables):
         return lines
+    if isinstance(plan.source, RowVariables):
+        lines += ["+ FOR EACH RECORD", f"  {format_lets(select.lets)}"]
     if select.where is not None:
         lines += ["+ FILTER ITEMS BY", f"  {format_expression(select.where)}"]
     if plan.is_aggregating:
@@ -260,7 +369,20 @@ def explain_plan(plan: QueryPlan, catalog: Catalog, *, sort_rows: int) -> list[s
     return lines
 
 
-def _explain_source(plan: QueryPlan, catalog: Catalog) -> list[str]:
+def _explain_global_variables(select: Select, lets: tuple[QueryVariable, ...], catalog: Catalog) -> list[str]:
+    lines = ["+ ONCE", f"  {format_lets(lets)}"]
+    if find_variable_names(select.target) & {let.name for let in lets}:
+        return [*lines, "+ FETCH FROM VARIABLE (the other steps are planned with its value)"]
+    # The values are not known yet. In the condition, the expressions show which index they can use.
+    constants = {Field(let.name): let.expression for let in lets if not find_variable_names(let.expression)}
+    where = select.where and replace_subexpressions(
+        select.where, lambda part: constants.get(part) if isinstance(part, Field) else None
+    )
+    rest = replace(select, where=where, lets=tuple(let for let in select.lets if let not in lets))
+    return lines + explain_plan(plan_query(rest, catalog), catalog, sort_rows=MAX_SORT_ROWS)
+
+
+def _explain_source(plan: QueryPlan, catalog: Catalog) -> list[str]:  # noqa: C901  one case for each source
     match plan.source:
         case ScanClass(name):
             can_stop_early = plan.needed_row_count > 0
@@ -280,6 +402,14 @@ def _explain_source(plan: QueryPlan, catalog: Catalog) -> list[str]:
                 "+ FETCH FROM SUBQUERY",
                 *(f"  {line}" for line in explain_plan(subquery_plan, catalog, sort_rows=MAX_SORT_ROWS)),
             ]
+        case RowVariables(rows_plan):
+            return explain_plan(rows_plan, catalog, sort_rows=MAX_SORT_ROWS)
+        case UnwoundRows(rows_plan, columns):
+            return [*explain_plan(rows_plan, catalog, sort_rows=MAX_SORT_ROWS), f"+ UNWIND {', '.join(columns)}"]
+        case ReadMetadata(name):
+            return [f"+ FETCH FROM metadata:{name}"]
+        case GlobalVariables(lets):
+            return _explain_global_variables(plan.select, lets, catalog)
         case FollowLinks(start, target):
             steps = ", ".join(map(format_expression, target.steps))
             return [*_explain_source(start, catalog), f"+ TRAVERSE {steps}, breadth first"]

@@ -4,42 +4,51 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial, reduce
 from itertools import count, islice
 from operator import itemgetter
 from typing import Any, TypeAlias, TypeVar
 
 from quiesce.errors import StatementNotSupported, StatementTooLarge
 from quiesce.records import RID, Document, Long, Record
+from quiesce.sql.aggregates import AggregateExtractor, RowGroup, group_rows
 from quiesce.sql.conversion import is_collection, list_items, to_hashable
 from quiesce.sql.database_access import DatabaseView, decode_index_key
-from quiesce.sql.evaluation import EvaluationContext, Evaluator, compile_condition, compile_expression
+from quiesce.sql.evaluation import EvaluationContext, Evaluator, compile_condition, compile_expression, rows_to_value
 from quiesce.sql.formatting import get_column_name
-from quiesce.sql.functions import AggregateExtractor, RowGroup, group_rows
 from quiesce.sql.index_choice import choose_indexes
 from quiesce.sql.index_reads import ClassReader
+from quiesce.sql.lets import is_correlated
 from quiesce.sql.link_cache import LinkCache
+from quiesce.sql.metadata import describe_metadata
 from quiesce.sql.patterns import RegexMatcher
 from quiesce.sql.planner import (
     MAX_SORT_ROWS,
     CountRecords,
     EmptyRow,
     FollowLinks,
+    GlobalVariables,
     QueryPlan,
     ReadIndex,
+    ReadMetadata,
     ReadRecords,
     RowSource,
+    RowVariables,
     ScanClass,
     ScanCluster,
     SubqueryRows,
+    UnwoundRows,
     plan_query,
 )
 from quiesce.sql.rows import ComputedRow, RecordRow, Row, SizeMeter
 from quiesce.sql.syntax import (
+    DEPTH,
     Expression,
     Field,
     FunctionCall,
     Literal,
     Projection,
+    QueryVariable,
     Select,
     Star,
     Subquery,
@@ -50,6 +59,7 @@ from quiesce.sql.syntax import (
 )
 from quiesce.sql.times import localize_times
 from quiesce.sql.values import make_sort_key
+from quiesce.sql.variables import Variable, bind_current_row, bind_variables
 from quiesce.unicode import to_lower_case
 
 Item = TypeVar("Item")
@@ -66,6 +76,8 @@ class MemoryLimits:
 
     rows: int = MAX_SORT_ROWS
     body_bytes: int = 256 << 20
+    # Why the rows are in memory, for the error.
+    purpose: str = "ordering, grouping or comparing them"
 
     def check(self, row_count: int, size_bytes: int = 0) -> None:
         """Check the number and the size of the rows in memory.
@@ -77,14 +89,14 @@ class MemoryLimits:
             raise StatementTooLarge(
                 limit=f"{self.rows:,}",
                 unit="rows",
-                purpose="ordering, grouping or comparing them",
+                purpose=self.purpose,
                 remedy="add a LIMIT or a narrower WHERE",
             )
         if size_bytes > self.body_bytes:
             raise StatementTooLarge(
                 limit=self.body_bytes >> 20,
                 unit="MiB of records",
-                purpose="ordering, grouping or comparing them",
+                purpose=self.purpose,
                 remedy="add a LIMIT or a narrower WHERE",
             )
 
@@ -223,6 +235,8 @@ class QueryExecutor:
         select = plan.select
         if select.limit == 0:
             return iter(())
+        if isinstance(plan.source, GlobalVariables):
+            return self.execute_select(self.bind_global_variables(select, plan.source.lets))
         if isinstance(plan.source, CountRecords):
             count = self._catalog.count_records(list(plan.source.clusters))
             return sort_and_limit_rows(
@@ -230,7 +244,7 @@ class QueryExecutor:
                 replace(select, order_by=()),
                 self._limits,
             )
-        context = self.build_context(_list_expressions(select))
+        context = self.build_context(_list_expressions(select)).add_variables(select.lets)
         rows = self.read_matching_batches(plan, context)
         if plan.expand_argument is not None:
             rows = self._expand_rows(rows, plan.expand_argument, context)
@@ -279,6 +293,12 @@ class QueryExecutor:
                     ]
             case SubqueryRows(subquery_plan):
                 yield from split_into_batches(self.execute_plan(subquery_plan))
+            case RowVariables(rows_plan):
+                yield from split_into_batches(self._add_row_variables(rows_plan, plan.select.lets))
+            case UnwoundRows(rows_plan, columns):
+                yield from split_into_batches(reduce(_unwind_column, columns, self.execute_plan(rows_plan)))
+            case ReadMetadata(name):
+                yield [describe_metadata(name, self._catalog)]
             case FollowLinks(start, target):
                 yield from self._traverse_links(start, target)
             case EmptyRow():
@@ -346,6 +366,52 @@ class QueryExecutor:
                 for rid in batch_ids
                 if rid in records_by_id
             ]
+
+    # --- variables
+
+    def bind_global_variables(self, select: Select, lets: Sequence[QueryVariable]) -> Select:
+        """Compute some variables of a query, and return the query with their values in their places."""
+        variables: dict[str, Variable] = {}
+        for let in lets:
+            expression = bind_variables(let.expression, variables)
+            if isinstance(expression, Subquery):
+                variable = Variable(self._limits.collect_rows(self.execute_select(expression.select)))
+            else:
+                evaluate = compile_expression(expression, self.build_context(expression))
+                variable = Variable(value=self.links.compute_with_links(partial(evaluate, ComputedRow({}))))
+            variables[let.name] = variable
+            self._subquery_bytes += variable.estimate_bytes()
+            self._limits.check(0, self._subquery_bytes)
+        return bind_variables(replace(select, lets=tuple(let for let in select.lets if let not in lets)), variables)
+
+    def _add_row_variables(self, plan: QueryPlan, lets: Sequence[QueryVariable]) -> Iterator[Row]:
+        context = self.build_context(tuple(let for let in lets if not is_correlated(let.expression)))
+        rows = self.execute_plan(plan)
+        if any(is_correlated(let.expression) for let in lets):
+            # A view runs one scan at a time, and each subquery may need one.
+            rows = iter(replace(self._limits, purpose="the subqueries with $parent").collect_rows(rows))
+        for position, let in enumerate(lets):
+            rows = self._add_row_variable(rows, let, context.add_variables(lets[:position]))
+        return rows
+
+    def _add_row_variable(self, rows: Iterator[Row], let: QueryVariable, context: EvaluationContext) -> Iterator[Row]:
+        values: Iterator[tuple[Row, Any]]
+        if isinstance(subquery := let.expression, Subquery) and is_correlated(subquery):
+            values = ((row, self._run_correlated(bind_current_row(subquery, row).select)) for row in rows)
+        else:
+            values = self.links.compute_for_each(split_into_batches(rows), compile_expression(let.expression, context))
+        for row, value in values:
+            # The variables of a row share one limit.
+            meter = SizeMeter()
+            variables = meter.count_value({**(row.variables or {}), let.name: value})
+            yield replace(row, variables=variables, size=max(row.size, meter.computed_bytes))  # type: ignore[type-var]
+
+    def _run_correlated(self, select: Select) -> list[Any]:
+        # The rows of its own subqueries are freed afterwards.
+        subquery_bytes = self._subquery_bytes
+        rows = self._limits.collect_rows(self.execute_select(select))
+        self._subquery_bytes = subquery_bytes
+        return rows_to_value(rows)
 
     # --- results
 
@@ -431,6 +497,20 @@ class QueryExecutor:
             yield self.links.compute_with_links(lambda: compute_result(no_rows))
 
 
+def _unwind_column(rows: Iterator[Row], name: str) -> Iterator[Row]:
+    """Yield a row for each item of a column. As in OrientDB, it is no record, and an empty collection gives null."""
+    for row in rows:
+        if not is_collection(collection := row.get(name)):
+            yield row
+            continue
+        meter = SizeMeter()
+        columns = meter.count_value(dict(row.items()) | {name: None})
+        shared_bytes = meter.computed_bytes
+        for item in list_items(collection) or [None]:
+            meter.computed_bytes = shared_bytes
+            yield ComputedRow(columns | {name: meter.count_value(item)}, meter.computed_bytes)
+
+
 def _require_traversable(row: Row) -> RecordRow:
     if not isinstance(row, RecordRow):
         raise StatementNotSupported(what="TRAVERSE from rows of columns", instead=": select records, or use expand()")
@@ -441,7 +521,7 @@ def _bind_depth(condition: Expression | None, depth: int) -> Expression | None:
     """Return the condition of a TRAVERSE with `$depth` replaced by its value."""
     if condition is None:
         return None
-    return replace_subexpressions(condition, lambda part: Literal(depth) if part == Field("$depth") else None)
+    return replace_subexpressions(condition, lambda part: Literal(depth) if part == Field(DEPTH) else None)
 
 
 def _list_field_values(row: Row) -> list[Any]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, tzinfo
 from typing import Any, TypeVar
@@ -33,6 +33,8 @@ class Row:
     version: int | None
     # Approximate size in bytes.
     size: int
+    # Inside a query: the values that its LET has computed for this row.
+    variables: Mapping[str, Any] | None
 
     @property
     def class_name(self) -> str | None:
@@ -81,6 +83,7 @@ class RecordRow(Row):
     kind: RecordKind = RecordKind.DOCUMENT
     # Size of the record's body in bytes. It serves as an estimate of the memory use.
     size: int = 0
+    variables: Mapping[str, Any] | None = None
 
     @classmethod
     def from_record(cls, record: Record, zone: tzinfo) -> RecordRow:
@@ -123,6 +126,7 @@ class ComputedRow(Row):
 
     columns: dict[str, Any]
     size: int = 0
+    variables: Mapping[str, Any] | None = None
 
     rid = None
     version = None

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeAlias
 
 from quiesce.errors import (
+    DuplicateKey,
     InvalidTransaction,
     QuiesceError,
     StatementNotSupported,
@@ -48,6 +49,7 @@ from quiesce.sql.schema_statements import (
     SchemaStatement,
 )
 from quiesce.sql.syntax import (
+    BUILTIN_VARIABLES,
     Begin,
     ClassTarget,
     Commit,
@@ -65,16 +67,17 @@ from quiesce.sql.syntax import (
     Select,
     Subquery,
     Truncate,
+    Update,
+    get_returning,
 )
 from quiesce.sql.transactions import StagedTransaction, build_schema_statement_error
-from quiesce.sql.variables import Variable, VariableStore, bind_variables, find_variable_names, walk_syntax_tree
+from quiesce.sql.upserts import KeyConflicts
+from quiesce.sql.variables import Variable, bind_variables, find_variable_names, walk_syntax_tree
 from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import Database
 
 # A statement, or a function that reads the database and returns the statement to run.
 ScriptStep: TypeAlias = Statement | Callable[[DatabaseAccess], Statement]
-# The variable of TRAVERSE.
-_DEPTH = "$depth"
 _CAMEL_CASE_BOUNDARY = re.compile(r"(?<!^)(?=[A-Z])")
 
 
@@ -104,15 +107,15 @@ def check_script(statements: Iterable[ScriptStep]) -> None:
 
 
 def _check_statement(statement: ScriptStep, *, in_transaction: bool, defined_names: Container[str]) -> None:
-    if unknown_names := [name for name in find_variable_names(statement) - {_DEPTH} if name not in defined_names]:
+    if unknown_names := [name for name in find_variable_names(statement) if name not in defined_names]:
         raise InvalidTransaction(detail=f"the variable {min(unknown_names)} has no LET before its use")
     match statement:
         case Begin() if in_transaction:
             raise InvalidTransaction(detail="a transaction is already open. End it with COMMIT or ROLLBACK")
         case Commit() | Rollback() if not in_transaction:
             raise InvalidTransaction(detail="no transaction is open. BEGIN opens one")
-        case Let(name) if name == _DEPTH:
-            raise InvalidTransaction(detail=f"{_DEPTH} belongs to TRAVERSE. Choose another name")
+        case Let(name) if name in BUILTIN_VARIABLES:
+            raise InvalidTransaction(detail=f"{name} belongs to SELECT or TRAVERSE. Choose another name")
     if in_transaction and isinstance(statement, SchemaStatement):
         raise build_schema_statement_error()
 
@@ -172,6 +175,27 @@ def _run_steps(database: DatabaseAccess, steps: Sequence[ScriptStep]) -> Command
         rows=result.rows,
         statement_ids=[statement_id for change in committed for statement_id in change.statement_ids],
     )
+
+
+class VariableStore:
+    """Variables by their names. Together they have the memory limits of one query."""
+
+    def __init__(self, variables: Mapping[str, Variable]) -> None:
+        self.by_name: dict[str, Variable] = {}
+        # The rows and the bytes of each variable when it was stored, and their sums.
+        self._sizes: dict[str, tuple[int, int]] = {}
+        self._row_count = self._size_bytes = 0
+        for name, variable in variables.items():
+            self.store(name, variable)
+
+    def store(self, name: str, variable: Variable) -> None:
+        """Add or replace a variable. Raises StatementTooLarge."""
+        old_rows, old_bytes = self._sizes.get(name, (0, 0))
+        new_rows, new_bytes = len(variable.rows or ()), variable.estimate_bytes()
+        row_count, size_bytes = self._row_count + new_rows - old_rows, self._size_bytes + new_bytes - old_bytes
+        MemoryLimits().check(row_count, size_bytes)
+        self.by_name[name], self._sizes[name] = variable, (new_rows, new_bytes)
+        self._row_count, self._size_bytes = row_count, size_bytes
 
 
 @dataclass(slots=True)
@@ -299,12 +323,18 @@ class ScriptSession:
         return result
 
     def _commit(self, retries: int) -> CommandResult:
+        key_conflicts = KeyConflicts()
         for retry in range(retries):
             try:
                 return self._run_in_transaction(self._commit_once, replay=retry > 0)
-            except CONFLICTS:
+            except (*CONFLICTS, DuplicateKey) as error:
+                steps = self._get_transaction().steps
+                if isinstance(error, DuplicateKey) and not (
+                    any(map(_is_upsert, steps)) and key_conflicts.note_race(error)
+                ):
+                    raise
                 # A new run gives the new records other temporary ids.
-                if any(map(_names_temporary_id, self._get_transaction().steps)):
+                if any(map(_names_temporary_id, steps)):
                     raise
             back_off_after_conflict(retry)
         return self._run_in_transaction(self._commit_once, replay=retries > 0)
@@ -407,6 +437,10 @@ class ScriptSession:
         return Variable(None if variable.rows is None else refresh(list(variable.rows)), refresh(variable.value))
 
 
+def _is_upsert(step: ScriptStep) -> bool:
+    return any(isinstance(node, Update) and node.upsert for node in walk_syntax_tree(step))
+
+
 def _names_temporary_id(step: ScriptStep) -> bool:
     nodes = list(walk_syntax_tree(step))
     rids = [rid for node in nodes if isinstance(node, RecordTarget) for rid in node.ids]
@@ -434,7 +468,9 @@ def build_result_rows(statement: WriteStatement, result: CommandResult) -> list[
     if isinstance(statement, Truncate) and isinstance(statement.target, ClassTarget):
         name = statement.target.name
         return [ComputedRow({"operation": "truncate class", "className": name, "count": result.count})]
-    if result.records or isinstance(statement, Insert | CreateVertex | CreateEdge):
+    if get_returning(statement) is not None:
+        return list(result.rows)
+    if isinstance(statement, Insert | CreateVertex | CreateEdge):
         return list(result.records)
     return [ComputedRow({"count": result.count})]
 

@@ -203,7 +203,7 @@ class Or:
 
 @dataclass(frozen=True, slots=True)
 class Subquery:
-    """`(SELECT ...)`. The rows are computed once, before the statement that contains the subquery."""
+    """`(SELECT ...)`. The rows are computed once, before its statement. With `$parent`, once for each row."""
 
     select: Select
 
@@ -275,7 +275,30 @@ class TraverseTarget:
     max_depth: int | None = None
 
 
-Target: TypeAlias = ClassTarget | ClusterTarget | RecordTarget | IndexTarget | QueryTarget | TraverseTarget
+@dataclass(frozen=True, slots=True)
+class ValueTarget:
+    """The records or documents in a part of a variable, such as `$parent.$current.friends`."""
+
+    value: Expression
+
+
+@dataclass(frozen=True, slots=True)
+class MetadataTarget:
+    """`metadata:schema` or `metadata:indexmanager`: one row that describes the database."""
+
+    name: str
+
+
+Target: TypeAlias = (
+    ClassTarget
+    | ClusterTarget
+    | RecordTarget
+    | IndexTarget
+    | QueryTarget
+    | TraverseTarget
+    | ValueTarget
+    | MetadataTarget
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -295,6 +318,14 @@ class Ordering:
 
 
 @dataclass(frozen=True, slots=True)
+class QueryVariable:
+    """`$name = expression` in the LET of a query."""
+
+    name: str
+    expression: Expression
+
+
+@dataclass(frozen=True, slots=True)
 class Select:
     """SELECT. Without projections, it returns the records themselves. Without a target, it reads one empty row."""
 
@@ -306,6 +337,17 @@ class Select:
     order_by: tuple[Ordering, ...] = ()
     skip: int = 0
     limit: int | None = None
+    lets: tuple[QueryVariable, ...] = ()
+    # The columns of UNWIND.
+    unwind: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Returning:
+    """RETURN of a change: its records before or after the change, or columns of them."""
+
+    projections: tuple[Projection, ...] = ()
+    before: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -325,6 +367,7 @@ class Insert:
     cluster: str | None = None
     rows: tuple[tuple[Assignment, ...], ...] = ()
     content: tuple[Expression, ...] = ()
+    returning: Returning | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -367,12 +410,14 @@ UpdateAction: TypeAlias = SetFields | Increment | RemoveFields | MergeContent | 
 
 @dataclass(frozen=True, slots=True)
 class Update:
-    """UPDATE."""
+    """UPDATE. With `upsert`, it creates a record if none matches."""
 
     target: Target
     changes: tuple[UpdateAction, ...]
     where: Expression | None = None
     limit: int | None = None
+    upsert: bool = False
+    returning: Returning | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -384,6 +429,7 @@ class Delete:
     where: Expression | None = None
     limit: int | None = None
     unsafe: bool = False
+    returning: Returning | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -405,6 +451,7 @@ class CreateVertex:
     cluster: str | None = None
     assignments: tuple[Assignment, ...] = ()
     content: Expression | None = None
+    returning: Returning | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -428,6 +475,11 @@ class Truncate:
 
 
 RecordStatement: TypeAlias = Insert | Update | Delete | DeleteEdgesBetween | CreateVertex | CreateEdge | Truncate
+
+
+def get_returning(statement: object) -> Returning | None:
+    """Return the RETURN clause of a statement, if it has one."""
+    return statement.returning if isinstance(statement, Insert | CreateVertex | Update | Delete) else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -474,6 +526,10 @@ class Return:
 
 ControlStatement: TypeAlias = Begin | Commit | Rollback | Let | Return
 
+
+# The variables that need no LET: the depth in TRAVERSE, the row of a query, and the query around a subquery.
+DEPTH, CURRENT, PARENT = "$depth", "$current", "$parent"
+BUILTIN_VARIABLES = frozenset((DEPTH, CURRENT, PARENT))
 
 Node = TypeVar("Node")
 

@@ -6,7 +6,8 @@ import math
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from functools import reduce
+from typing import Any, TypeVar, cast
 
 from lark import ParseTree, Token
 
@@ -48,6 +49,7 @@ from quiesce.sql.schema_statements import (
     IndexedField,
 )
 from quiesce.sql.syntax import (
+    BUILTIN_VARIABLES,
     CONDITIONS,
     And,
     Arithmetic,
@@ -79,6 +81,7 @@ from quiesce.sql.syntax import (
     MapLiteral,
     MemberAccess,
     MergeContent,
+    MetadataTarget,
     MethodCall,
     Negative,
     Not,
@@ -86,10 +89,12 @@ from quiesce.sql.syntax import (
     Ordering,
     Projection,
     QueryTarget,
+    QueryVariable,
     RecordTarget,
     RemoveFields,
     ReplaceContent,
     Return,
+    Returning,
     Rollback,
     Select,
     SetFields,
@@ -99,6 +104,7 @@ from quiesce.sql.syntax import (
     TraverseTarget,
     Truncate,
     Update,
+    ValueTarget,
 )
 from quiesce.sql.values import to_float32
 from quiesce.unicode import to_lower_case
@@ -295,12 +301,19 @@ class SyntaxBuilder:
     where = _make_value_clause_rule("where")
     group_by = _make_list_clause_rule("group_by")
     order_by = _make_list_clause_rule("order_by")
+    unwind = _make_list_clause_rule("unwind")
+    lets = _make_list_clause_rule("lets")
     query_target = QueryTarget
     cluster_target = _make_named_target_rule(ClusterTarget)
     index_target = _make_named_target_rule(IndexTarget)
 
     def select(self, *children: Any) -> Select:
         return _build_node(Select, *children)
+
+    def query_variable(self, name: str, expression: Expression) -> QueryVariable:
+        if not name.startswith("$") or to_lower_case(name) in BUILTIN_VARIABLES:
+            raise InvalidStatement(line=1, column=1, found=name, expected="a new name that begins with $ after LET")
+        return QueryVariable(name, expression)
 
     steps = _collect_children
     while_ = _make_value_clause_rule("condition")
@@ -333,6 +346,14 @@ class SyntaxBuilder:
 
     def class_target(self, name: str) -> ClassTarget:
         return ClassTarget(name.partition(":")[2] if isinstance(name, Token) else name)
+
+    def value_target(self, variable: str, *names: str) -> ValueTarget:
+        if not variable.startswith("$"):
+            raise InvalidStatement(line=1, column=1, found=f"{variable}.{names[0]}", expected="a class or a variable")
+        return ValueTarget(reduce(MemberAccess, names, cast("Expression", Field(variable))))
+
+    def metadata_target(self, token: Token) -> MetadataTarget:
+        return MetadataTarget(to_lower_case(token.partition(":")[2]))
 
     def record_target(self, *rids: Token) -> RecordTarget:
         return RecordTarget(tuple(RID.parse(str(rid)) for rid in rids))
@@ -375,6 +396,17 @@ class SyntaxBuilder:
     create_vertex = _make_statement_rule(CreateVertex)
     create_edge = _make_statement_rule(CreateEdge)
     truncate_record = Truncate
+    upsert = _make_flag_clause_rule("upsert")
+    return_count = _make_flag_clause_rule("returning", None)
+    return_deleted = _make_flag_clause_rule("returning", Returning(before=True))
+
+    def return_after(self, *projections: Clause) -> Clause:
+        return Clause("returning", _build_node(Returning, *projections))
+
+    def return_before(self, *projections: Clause) -> Clause:
+        return Clause("returning", _build_node(Returning, *projections, Clause("before", value=True)))
+
+    return_new = return_after
 
     def assignment(self, path: Expression, *operator_and_value: Any) -> Assignment:
         *operator, value = operator_and_value

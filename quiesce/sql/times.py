@@ -6,7 +6,7 @@ Records store milliseconds. Rows carry each time in the zone of their database, 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, tzinfo
 from typing import Any
@@ -25,6 +25,22 @@ _FIELD_SLICES = {
 }  # fmt: skip
 _NUMBER_TOKENS = frozenset(("yyyy", "MM", "M", "dd", "d", "HH", "H", "mm", "m", "ss", "s", "SSS"))
 _OFFSET_TOKENS = frozenset(("Z", "XXX"))
+MONTH_NAMES = (
+    "January", "February", "March", "April", "May", "June", "July", "August", "September", "October", "November",
+    "December",
+)  # fmt: skip
+WEEKDAY_NAMES = ("Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday")
+# Fields that can be written, but not read.
+_OUTPUT_FIELDS: dict[str, Callable[[datetime], str]] = {
+    "yy": lambda time: f"{time.year % 100:02}",
+    "MMM": lambda time: MONTH_NAMES[time.month - 1][:3],
+    "MMMM": lambda time: MONTH_NAMES[time.month - 1],
+    "EEE": lambda time: WEEKDAY_NAMES[time.weekday()][:3],
+    "EEEE": lambda time: WEEKDAY_NAMES[time.weekday()],
+    "h": lambda time: str(time.hour % 12 or 12),
+    "hh": lambda time: f"{time.hour % 12 or 12:02}",
+    "a": lambda time: "AM" if time.hour < 12 else "PM",
+}
 
 
 def load_time_zone(name: str) -> tzinfo:
@@ -67,12 +83,12 @@ def contains_time(value: Any) -> bool:
     return isinstance(value, datetime)
 
 
-def _split_pattern(pattern: str) -> Iterator[tuple[str, str]]:
+def _split_pattern(pattern: str, more_fields: Container[str] = ()) -> Iterator[tuple[str, str]]:
     """Yield each part of a pattern: a field such as `yyyy` and an empty text, or an empty text and literal text."""
     for token in _PATTERN_TOKEN.finditer(pattern):
         if token[2] is None:
             yield "", token[0] if token[1] is None else token[1].replace("''", "'") or "'"
-        elif token[0] in _NUMBER_TOKENS or token[0] in _OFFSET_TOKENS:
+        elif token[0] in _NUMBER_TOKENS or token[0] in _OFFSET_TOKENS or token[0] in more_fields:
             yield token[0], ""
         else:
             raise StatementNotSupported(
@@ -83,10 +99,11 @@ def _split_pattern(pattern: str) -> Iterator[tuple[str, str]]:
 def format_time_pattern(time: datetime, pattern: str) -> str:
     """Return a time as text. Raises StatementNotSupported for an unknown field of the pattern."""
     iso_text = time.isoformat(timespec="milliseconds")
-    offsets = {"Z": iso_text[23:].replace(":", ""), "XXX": iso_text[23:].replace("+00:00", "Z")}
+    texts = {"Z": iso_text[23:].replace(":", ""), "XXX": iso_text[23:].replace("+00:00", "Z")}
+    texts |= {field: format_field(time) for field, format_field in _OUTPUT_FIELDS.items()}
     return "".join(
-        literal or offsets.get(field) or str(int(iso_text[_FIELD_SLICES[field[0]]])).zfill(len(field))
-        for field, literal in _split_pattern(pattern)
+        literal or texts.get(field) or str(int(iso_text[_FIELD_SLICES[field[0]]])).zfill(len(field))
+        for field, literal in _split_pattern(pattern, _OUTPUT_FIELDS)
     )
 
 

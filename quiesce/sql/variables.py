@@ -1,16 +1,19 @@
-"""The variables of a script. Before a statement runs, each variable in its syntax tree is replaced by its value."""
+"""Variables of scripts and queries. Before a statement runs, they are replaced by their values in its syntax tree."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, is_dataclass, replace
 from typing import Any, TypeVar, cast
 
-from quiesce.errors import UnfitValue
+from quiesce.errors import InvalidRequest, UnfitValue
 from quiesce.records import RID, Document
-from quiesce.sql.queries import MemoryLimits
+from quiesce.sql.formatting import format_expression, get_column_name
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.sql.syntax import (
+    BUILTIN_VARIABLES,
+    CURRENT,
+    PARENT,
     Arithmetic,
     Assignment,
     Between,
@@ -25,11 +28,14 @@ from quiesce.sql.syntax import (
     Negative,
     Projection,
     QueryTarget,
+    QueryVariable,
     RecordTarget,
     Select,
     Subquery,
     Subscript,
     Target,
+    ValueTarget,
+    replace_subexpressions,
 )
 
 SyntaxNode = TypeVar("SyntaxNode")
@@ -49,27 +55,6 @@ class Variable:
         return len(repr(self.value)) + sum(row.size if row.rid else len(repr(row)) for row in self.rows or ())
 
 
-class VariableStore:
-    """Variables by their names. Together they have the memory limits of one query."""
-
-    def __init__(self, variables: Mapping[str, Variable]) -> None:
-        self.by_name: dict[str, Variable] = {}
-        # The rows and the bytes of each variable when it was stored, and their sums.
-        self._sizes: dict[str, tuple[int, int]] = {}
-        self._row_count = self._size_bytes = 0
-        for name, variable in variables.items():
-            self.store(name, variable)
-
-    def store(self, name: str, variable: Variable) -> None:
-        """Add or replace a variable. Raises StatementTooLarge."""
-        old_rows, old_bytes = self._sizes.get(name, (0, 0))
-        new_rows, new_bytes = len(variable.rows or ()), variable.estimate_bytes()
-        row_count, size_bytes = self._row_count + new_rows - old_rows, self._size_bytes + new_bytes - old_bytes
-        MemoryLimits().check(row_count, size_bytes)
-        self.by_name[name], self._sizes[name] = variable, (new_rows, new_bytes)
-        self._row_count, self._size_bytes = row_count, size_bytes
-
-
 def walk_syntax_tree(node: Any) -> Iterator[Any]:
     """Yield a statement and all of its parts, also those of its subqueries."""
     if type(node) is tuple:
@@ -82,9 +67,31 @@ def walk_syntax_tree(node: Any) -> Iterator[Any]:
 
 
 def find_variable_names(statement: object) -> set[str]:
-    """Return the variables that a statement uses, with their `$`."""
-    names = (node.name for node in walk_syntax_tree(statement) if isinstance(node, Field | ClassTarget))
-    return {name for name in names if name.startswith("$")}
+    """Return the variables that a statement uses but does not define, with their `$`."""
+    nodes = list(walk_syntax_tree(statement))
+    names = {
+        node.name
+        for node in nodes
+        if isinstance(node, Field | ClassTarget) or (isinstance(node, MemberAccess) and _count_parents(node.base))
+    }
+    defined_names = {node.name for node in nodes if isinstance(node, QueryVariable)}
+    return {name for name in names if name.startswith("$")} - defined_names - BUILTIN_VARIABLES
+
+
+def _count_parents(expression: Expression) -> int:
+    """Return 1 for `$parent`, 2 for `$parent.$parent`, and so on. Return 0 for other expressions."""
+    if isinstance(expression, MemberAccess) and expression.name in (PARENT, PARENT[1:]):
+        return (count := _count_parents(expression.base)) and count + 1
+    return int(expression == Field(PARENT))
+
+
+def _map_children(node: Any, convert_child: Callable[[Any], Any]) -> Any:
+    """Return a node of the syntax tree with each child converted."""
+    if type(node) is tuple:
+        return tuple(map(convert_child, node))
+    if not is_dataclass(node) or isinstance(node, type | Literal | RecordTarget):
+        return node
+    return replace(node, **{child.name: convert_child(getattr(node, child.name)) for child in fields(node)})
 
 
 def bind_variables(node: SyntaxNode, variables: Mapping[str, Variable], parent: object = None) -> SyntaxNode:
@@ -92,6 +99,7 @@ def bind_variables(node: SyntaxNode, variables: Mapping[str, Variable], parent: 
 
     Raises:
         UnfitValue: a variable is a target, and holds neither rows nor record ids.
+        InvalidRequest: a LET inside the statement defines one of the variables again.
     """
     bound: object
     match node:
@@ -99,20 +107,57 @@ def bind_variables(node: SyntaxNode, variables: Mapping[str, Variable], parent: 
             bound = _build_expression(name, variables[name], is_operand=isinstance(parent, _SINGLE_VALUE_PARENTS))
         case ClassTarget(name) if name in variables:
             bound = _build_target(name, variables[name])
+        case MemberAccess(base, name) if name in variables and _count_parents(base):
+            bound = bind_variables(Field(name), variables, parent)
         case MemberAccess(base, name):
             bound = MemberAccess(_bind_member_base(base, variables), name)
-        case Literal() | RecordTarget():
-            bound = node
-        case tuple():
-            bound = tuple(bind_variables(item, variables) for item in node)
-        case _ if is_dataclass(node) and not isinstance(node, type):
-            children = {
-                child.name: bind_variables(getattr(node, child.name), variables, node) for child in fields(node)
-            }
-            bound = replace(node, **children)
+        case QueryVariable(name) if name in variables:
+            raise InvalidRequest(detail=f"LET defines {name} again: choose another name")
+        case Projection(expression):
+            bound = replace_column(node, bind_variables(expression, variables))
         case _:
-            bound = node
+            bound = _map_children(node, lambda child: bind_variables(child, variables, node))
     return cast("SyntaxNode", bound)
+
+
+def replace_column(column: Projection, expression: Expression) -> Projection:
+    """Return a column with another expression, and the same name."""
+    name, replaced = get_column_name(column), replace(column, expression=expression)
+    return replaced if get_column_name(replaced) == name else Projection(expression, name)
+
+
+def bind_current_row(node: SyntaxNode, row: Row, distances: frozenset[int] = frozenset([0])) -> SyntaxNode:
+    """Return an expression of a query in whose subqueries `$parent.$current` is replaced by a row of this query.
+
+    `distances` are the numbers of `$parent` that lead from `node` to the query.
+    """
+
+    def names_row(expression: object) -> bool:
+        return (
+            isinstance(expression, MemberAccess)
+            and expression.name in (CURRENT, CURRENT[1:])
+            and _count_parents(expression.base) in distances - {0}
+        )
+
+    match node:
+        case MemberAccess(base, name) if names_row(base):
+            value = (row.variables or {}).get(name, row.get(name))
+            return cast("SyntaxNode", Literal(value, format_expression(node)))
+        case MemberAccess() if names_row(node):
+            return cast("SyntaxNode", Literal(row.rid or Document(row.items()), format_expression(node)))
+        case ClassTarget(name) if name == CURRENT and 1 in distances:
+            return bind_current_row(cast("SyntaxNode", ValueTarget(Field(name))), row, distances)
+        case ValueTarget(path) if 1 in distances:
+            # In a target, the query has no `$current` of its own yet.
+            outer_row = MemberAccess(Field(PARENT), CURRENT)
+            path = replace_subexpressions(path, lambda part: outer_row if part == Field(CURRENT) else None)
+            return cast("SyntaxNode", ValueTarget(bind_current_row(path, row, distances)))
+        case Subquery():
+            distances = frozenset(distance + 1 for distance in distances)
+        case QueryTarget():
+            # A query has no row yet while it reads its target, so `$parent` there means the next query too.
+            distances = frozenset(distance + 1 for distance in distances) | (distances & {1})
+    return cast("SyntaxNode", _map_children(node, lambda child: bind_current_row(child, row, distances)))
 
 
 def _bind_member_base(base: Expression, variables: Mapping[str, Variable]) -> Expression:

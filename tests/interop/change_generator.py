@@ -21,7 +21,12 @@ CHANGE_SCHEMA = (
     "CREATE PROPERTY T.named LINKMAP",
     "CREATE CLASS D CLUSTERS 1",
     *(f"CREATE PROPERTY D.{declaration}" for declaration in _DEFAULTS),
+    "CREATE CLASS K CLUSTERS 1",
+    "CREATE PROPERTY K.k INTEGER",
+    "CREATE PROPERTY K.l LONG (DEFAULT 7)",
 )
+# Only here. The engine has no indexes, because they change its answers.
+UPSERT_INDEX = "CREATE INDEX K.k UNIQUE"
 _COLLECTION_ITEMS = {"tags": "text", "labels": "text", "nums": "integer", "links": "link", "peers": "link"}
 # `{kind}` is as in sql_generator.py. `<` and `>` stand for the braces of a map.
 _PATH_ASSIGNMENTS = (
@@ -49,6 +54,15 @@ _DEFAULT_INSERTS = (
     "SET k = 1", "SET lang = {text!}, since = {time!}", "SET size = null, copy = state", "SET rate = rate + {number!}",
     "(flag, price) VALUES ({boolean!}, {number!}), (null, 1)",
 )  # fmt: skip
+_UPSERT_ACTIONS = (
+    "SET l = l + 1", "SET i = k * 2, s = {text!}", "SET i += {integer!} REMOVE s", 'MERGE <"x": {scalar!}>',
+    'CONTENT <"k": KEY, "s": {text!}>', "SET tags = tags || {text!}", "SET l = (SELECT count(*) FROM T)",
+)  # fmt: skip
+_UPSERT_CONDITIONS = (
+    "k = KEY", "k = KEY", "k = 'KEY'", "k = KEY + 0", "k = 1KEY AND s = 'a'", "(b = true AND k = 2KEY) AND k > 0",
+)  # fmt: skip
+# The id of a new record differs, and so does the version of a record that does not change.
+_RETURNED_COLUMNS = ("k", "k, @class, l + 1 AS v", "$current.l", "i, s, x, tags", "@this.s AS s, lk.k AS v")
 
 
 class ChangeGenerator(SqlGenerator):
@@ -114,7 +128,32 @@ class ChangeGenerator(SqlGenerator):
                 action = f"SET {self._generate_assignment()}, z = {choose(list(FIELDS))} REMOVE {choose(list(FIELDS))}"
             case keyword:
                 action = f"{keyword} {self._generate_content()}"
-        return f"UPDATE {target} {action}{clauses}"
+        return f"UPDATE {target} {action}{self._generate_return(('', '@rid', '@this')) * self._chance(0.25)}{clauses}"
+
+    def _generate_return(self, more_columns: tuple[str, ...] = ()) -> str:
+        choose = self._random.choice
+        columns = choose((*_RETURNED_COLUMNS, *more_columns))
+        return choose(
+            (f" RETURN AFTER {columns}",) * 3 + (f" RETURN BEFORE {columns or 'k'}",) * 2 + (" RETURN COUNT",)
+        )
+
+    def _generate_upsert(self) -> str:
+        choose = self._random.choice
+        action = self._fill(choose(_UPSERT_ACTIONS), 0).replace("<", "{").replace(">", "}")
+        # CONTENT names the key, so the condition must name the same one.
+        condition = "k = KEY" if action.startswith("CONTENT") else choose(_UPSERT_CONDITIONS)
+        text = f"UPDATE K {action} UPSERT{self._generate_return() * self._chance(0.6)} WHERE {condition}"
+        return text.replace("KEY", choose("12"))
+
+    def _generate_returning_change(self) -> str:
+        choose = self._random.choice
+        return choose(
+            (
+                f"INSERT INTO T {self._generate_body()} RETURN {choose(_RETURNED_COLUMNS)}, @version",
+                f"CREATE VERTEX U RETURN {choose(_RETURNED_COLUMNS)} {self._generate_body()}",
+                f"DELETE FROM {choose('DK')} RETURN BEFORE{choose(('', ' LIMIT 1', ' WHERE k = 1'))}",
+            )
+        )
 
     def _generate_insert(self) -> str:
         if self._chance(0.2):
@@ -146,5 +185,8 @@ class ChangeGenerator(SqlGenerator):
 
     def change(self) -> str:
         """Return a statement that changes records."""
-        generators = (self._generate_update, self._generate_insert, self._generate_graph_change)
-        return self._random.choices(generators, (13, 4, 3))[0]()
+        generators = (
+            self._generate_update, self._generate_insert, self._generate_graph_change, self._generate_upsert,
+            self._generate_returning_change,
+        )  # fmt: skip
+        return self._random.choices(generators, (13, 4, 3, 4, 2))[0]()

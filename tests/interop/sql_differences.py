@@ -17,8 +17,18 @@ from typing import Any, TypeAlias
 
 from quiesce.errors import QuiesceError
 from quiesce.records import RID, Document, Float, LinkBag
-from quiesce.sql.conversion import ValueType, get_type, is_collection, is_number, to_java_text, to_text, unwrap_column
-from quiesce.sql.functions import is_aggregate
+from quiesce.sql.aggregates import is_aggregate
+from quiesce.sql.collection_functions import build_intersection
+from quiesce.sql.conversion import (
+    ValueType,
+    convert,
+    get_type,
+    is_collection,
+    is_number,
+    to_java_text,
+    to_text,
+    unwrap_column,
+)
 from quiesce.sql.graph import GRAPH_FUNCTIONS
 from quiesce.sql.rows import Row
 from quiesce.sql.syntax import (
@@ -38,6 +48,7 @@ from quiesce.sql.syntax import (
     Star,
     Subquery,
     Subscript,
+    replace_subexpressions,
 )
 from quiesce.sql.values import is_multi_value, list_values
 
@@ -54,7 +65,10 @@ SINGLE_VALUES = "a single value after IN or CONTAINSANY"
 DOCUMENTS = "`=`, DISTINCT, `['name']` and `[condition]` of an embedded document; `['name']` of a link"
 ORDER_OF_SETS = "order of the items of a set or a map, and of edges"
 TEXT_OF_OBJECTS = "text of a set, a map, a document, a link or bytes"
-BYTES = "BINARY with `=`, `<=`, IN, CONTAINS, `\\|\\|`, `['name']`, `expand`, `.out()` and aggregates"
+BYTES = (
+    "BINARY with `=`, `<=`, IN, CONTAINS, `\\|\\|`, `['name']`, `expand`, UNWIND, `.out()`, aggregates and the "
+    "collection functions"
+)
 EXTRA_DIGITS = "some numbers from 10⁷, such as `3e10`"
 BLANK_LINKS = "a blank text or a document compared with a link"
 DECIMAL_TEXTS = "a DECIMAL equal to a text with more or fewer zeros"
@@ -71,27 +85,32 @@ GRAPH_OPERANDS = "`out()` and the like before IN"
 ORDERED_THIS = "`SELECT @this` or `SELECT *, …` with ORDER BY"
 LOADED_LINKS = "a computed link next to CONTAINS, before IN and a subquery, or compared with a text or a list"
 LINKED_DOCUMENTS = "`keys()`, `size()` and `@rid` of a document in a linked record"
+COLLECTED_EDGES = "`out()` and the like, a LINKBAG, or a record and its id in the collection functions"
+AFTERNOONS = "`.asDate()` of a time in the afternoon"
 ALL_DIFFERENCES = (
     FRACTIONS, NUMBER_TYPES, OVERFLOW, NEGATIVE_ZERO, TIME_TEXTS, SUBQUERIES, SINGLE_VALUES, DOCUMENTS, ORDER_OF_SETS,
     TEXT_OF_OBJECTS, BYTES, SURROGATES, NULL_IN_METHODS, SMALL_AVERAGE, MIXED_ORDER, DEFINED_PATHS, BAGS, ORDERED_THIS,
     NULL_CHAINS, GRAPH_OPERANDS, LOADED_LINKS, LINKED_DOCUMENTS, EXTRA_DIGITS, BLANK_LINKS, EMBEDDED_VERTICES,
-    DECIMAL_TEXTS, LOST_COLLATION,
+    DECIMAL_TEXTS, LOST_COLLATION, COLLECTED_EDGES, AFTERNOONS,
 )  # fmt: skip
 
 _ORDERING = ("<", "<=", ">", ">=", "BETWEEN")
 _SINGLE = ("=", "<>", *_ORDERING)
 _MEMBERSHIP = ("IN", "NOT IN", "CONTAINS", "CONTAINSALL", "CONTAINSANY", "CONTAINSVALUE")
 _BY_POSITION = ("length", "left", "right", "substring", "charat", "indexof", "replace")
-_ON_TEXTS = (*_BY_POSITION, "touppercase", "tolowercase", "trim", "append", "prefix", "asstring", "+", "LIKE")
+_ON_TEXTS = (*_BY_POSITION, "touppercase", "tolowercase", "trim", "append", "prefix", "asstring", "format", "+", "LIKE")
 # They return one of their arguments.
 _CHOOSING_FUNCTIONS = ("coalesce", "ifnull", "if")
 _AGGREGATES = ("min", "max", "sum", "avg")
+_SET_FUNCTIONS = ("set", "intersect", "difference", "symmetricdifference")
+_COLLECTION_OPERATIONS = (*_SET_FUNCTIONS, "unionall", "list", "first", "last", "UNWIND")
 _TIMES = (ValueType.DATE, ValueType.DATETIME)
 OTHER_TIME_TEXT = re.compile(r"\d+-\d+-\d+(T.*| \d+:\d+| \d+:\d+:\d+\..*)")
 
 
 def find_known_differences(statement: Any, run_select: RunSelect) -> set[str]:
     """Return the documented differences that can change the result of a statement on the class T."""
+    statement = _inline_variables(statement)
     differences = {
         ORDERED_THIS
         for node in _walk(statement)
@@ -125,7 +144,18 @@ def find_known_differences(statement: Any, run_select: RunSelect) -> set[str]:
             differences.add(BAGS)
         if operator in (*_AGGREGATES, "GROUP", "ORDER"):
             differences.update(_inspect_column(operator, [values[0] for values in rows]))
+        differences.update(_inspect_collections(operator, operands, rows))
     return differences
+
+
+def _inline_variables(statement: Any) -> Any:
+    """Return a query with the expressions of its LET in the place of their names. The rules can evaluate these."""
+    if not isinstance(statement, Select):
+        return statement
+    expressions: dict[Any, Any] = {}
+    for let in statement.lets:
+        expressions[Field(let.name)] = replace_subexpressions(let.expression, expressions.get)
+    return replace_subexpressions(statement, expressions.get) if expressions else statement  # type: ignore[arg-type]
 
 
 def _walk(node: Any) -> Iterator[Any]:
@@ -179,6 +209,8 @@ def _list_keys(select: Select) -> Iterator[tuple[str, tuple[Any, ...]]]:
             yield "GROUP", (projection.expression,)
         if any(ordering.expression == Field(projection.alias or "") for ordering in select.order_by):
             yield "ORDER", (projection.expression,)
+        if projection.alias in select.unwind:
+            yield "UNWIND", (projection.expression,)
     yield from (("ORDER", (ordering.expression,)) for ordering in select.order_by)
 
 
@@ -259,6 +291,10 @@ def is_unordered(value: Any) -> bool:
     return get_type(value) in (ValueType.SET, ValueType.MAP, ValueType.DOCUMENT) and len(value) > 1
 
 
+def _is_afternoon(value: Any) -> bool:
+    return (get_type(value) in _TIMES or is_number(value)) and convert(value, ValueType.LONG) // 43_200_000 % 2 == 1
+
+
 def _has_upper_case(value: Any) -> bool:
     return isinstance(value, str) and value != value.lower()
 
@@ -282,6 +318,8 @@ def _inspect_values(operator: str, values: list[Any]) -> Iterator[str]:
         yield NULL_CHAINS
     if operator == "replace" and any(value is None for value in values):
         yield NULL_IN_METHODS
+    if operator == "asdate" and _is_afternoon(first):
+        yield AFTERNOONS
     if operator == "asdatetime" and isinstance(first, str) and re.match(r"\d+-\d+-\d+(?! \d+:\d+:\d+$)", first):
         yield TIME_TEXTS
     if operator in ("=", "<>", *_MEMBERSHIP, *_AGGREGATES, "||", "expand") and any(
@@ -423,6 +461,24 @@ def _inspect_numbers(left: Any, right: Any, *, is_nested: bool) -> Iterator[str]
     kinds = {type(left), type(right)}
     if are_close and len(kinds) == 2 and kinds <= {Float, float, Decimal}:
         yield FRACTIONS
+
+
+def _inspect_collections(operator: str, operands: tuple[Any, ...], rows: list[list[Any]]) -> Iterator[str]:
+    if operator not in _COLLECTION_OPERATIONS:
+        return
+    parts = list(flatten_value(rows))
+    if any(isinstance(part, bytes) for part in parts):
+        yield BYTES
+    if any(map(follows_edges, operands)) or any(isinstance(part, LinkBag) for part in parts):
+        yield from [COLLECTED_EDGES] * (operator != "UNWIND")
+    if operator not in _SET_FUNCTIONS:
+        yield from (ORDER_OF_SETS for part in parts if is_unordered(part) and not isinstance(part, Document))
+        return
+    # An aggregate compares the values of all rows.
+    for values in [rows] if len(operands) == 1 else rows:
+        yield from _inspect_column("GROUP", values)
+        if operator == "intersect" and len(operands) > 1 and len(build_intersection(*values)) > 1:
+            yield ORDER_OF_SETS
 
 
 def _inspect_column(operator: str, values: list[Any]) -> Iterator[str]:

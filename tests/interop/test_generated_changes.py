@@ -20,11 +20,12 @@ from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue, 
 from quiesce.records import RID, Record, RecordKind, encode_document
 from quiesce.sql.execution import run_command, run_query
 from quiesce.sql.parser import parse_statement
+from quiesce.sql.syntax import get_returning
 from quiesce.sql.times import TIME_ZONE_SECTION
 from quiesce.v1.database_pb2 import Database
 from quiesce_core.orientdb.survey import survey_export
 from tests.interop.change_differences import find_change_differences
-from tests.interop.change_generator import CHANGE_SCHEMA, ChangeGenerator
+from tests.interop.change_generator import CHANGE_SCHEMA, UPSERT_INDEX, ChangeGenerator
 from tests.interop.engine import EngineFailed, OrientDbEngine
 from tests.interop.sql_pair import create_engine_records
 from tests.interop.sql_rows import decode_engine_row, describe_records, format_engine_row, format_row, run_on_orientdb
@@ -37,7 +38,7 @@ CHANGES_PER_ROUND = 25
 MAX_REFUSED_SHARE = 0.05
 # More would mean that the documented differences hide too much.
 MAX_EXCUSED_SHARE = 0.1
-_SELECT_RECORDS = "SELECT FROM cluster:[t, u, l, d]"
+_SELECT_RECORDS = "SELECT FROM cluster:[t, u, l, d, k]"
 
 
 class DatabasePair:
@@ -51,6 +52,7 @@ class DatabasePair:
         survey = survey_export(directory / "schema.json.gz")
         self.memory = MemoryDatabase()
         self.memory.message = Database(name=name, clusters=survey.clusters, classes=survey.schema.classes)
+        self.memory.run(UPSERT_INDEX)
 
     def read_engine_records(self) -> dict[RID, Record]:
         """Return the records of the engine as Quiesce would store them."""
@@ -65,7 +67,7 @@ class DatabasePair:
         self.memory.load_records(before)
         try:
             statement: Any = parse_statement(text)
-            count = run_command(self.memory, statement).count
+            result = run_command(self.memory, statement)
         except (InvalidStatement, StatementNotSupported, UnfitValue, UnknownRecord) as error:
             assert self.memory.records == before, text
             statement, refusal = None, str(error)
@@ -77,7 +79,13 @@ class DatabasePair:
         if statement is None:
             return "refused", refusal, after
         expected, stored = describe_records(after, before), describe_records(self.memory.records, before)
-        expected["count"], stored["count"] = run_on_orientdb(statement, engine_rows), count
+        if get_returning(statement) is None:
+            expected["count"], stored["count"] = run_on_orientdb(statement, engine_rows), result.count
+        else:
+            expected["rows"], stored["rows"] = (
+                list(map(format_engine_row, engine_rows)),
+                list(map(format_row, result.rows)),
+            )
         if stored == expected:
             return "equal", "", after
         details = "".join(
@@ -104,7 +112,7 @@ def compare_changes(pair: DatabasePair, seed: int, count: int) -> Iterator[tuple
     for number in range(count):
         # The engine does not show all links to deleted records, so they could not be copied.
         if number % CHANGES_PER_ROUND == 0 or not records.keys() >= set(rids):
-            for class_name in "LTD":
+            for class_name in "LTDK":
                 pair.run_on_engine(f"DELETE FROM {class_name} UNSAFE")
             rids = create_engine_records(pair.run_on_engine, random)
             records = pair.read_engine_records()
@@ -124,6 +132,21 @@ def test_generated_changes_are_right_or_refused(pair: DatabasePair) -> None:
     assert accepted >= 0.8 * CHANGE_COUNT, verdicts
     assert verdicts["refused"] <= MAX_REFUSED_SHARE * accepted, verdicts
     assert verdicts["documented"] <= MAX_EXCUSED_SHARE * accepted, verdicts
+
+
+def test_metadata_is_that_of_the_engine(pair: DatabasePair) -> None:
+    pair.run_on_engine(UPSERT_INDEX)
+    classes = "(SELECT expand(classes) FROM metadata:schema)"
+    properties = f"(SELECT expand(properties) FROM {classes} WHERE name IN ['T', 'Address'])"
+    indexes = "(SELECT expand(indexes) FROM metadata:indexmanager)"
+    for text in (
+        f"SELECT FROM {classes} WHERE name = 'U'",
+        f"SELECT name, superClass, abstract, clusterIds, defaultClusterId FROM {classes} ORDER BY name",
+        f"SELECT name, type, linkedType, linkedClass, collate, defaultValue, notNull FROM {properties} ORDER BY name",
+        f"SELECT name, type, clusters, indexDefinition FROM {indexes} WHERE indexDefinition.className = 'K'",
+    ):
+        rows = [format_row(row) for row in run_query(pair.memory, parse_statement(text))]
+        assert rows == [format_engine_row(row) for row in pair.run_on_engine(text)] != [], text
 
 
 def test_times_follow_the_time_zone_of_the_database(pair: DatabasePair) -> None:

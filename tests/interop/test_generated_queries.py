@@ -25,6 +25,7 @@ from quiesce.sql.parser import parse_statement
 from quiesce.sql.scripts import build_plan_row
 from quiesce.sql.syntax import Select
 from quiesce.sql.variables import walk_syntax_tree
+from tests.interop.clause_generator import ClauseQueryGenerator
 from tests.interop.engine import EngineFailed, OrientDbEngine
 from tests.interop.index_generator import IndexQueryGenerator
 from tests.interop.sql_differences import RunSelect, find_known_differences
@@ -38,9 +39,7 @@ QUERY_COUNT = int(os.environ.get("QUERIES") or 300)
 FIRST_SEED = int(os.environ.get("SEED") or 1)
 QUERIES_PER_SEED = 1_000
 # Of the queries that use no index, one of so many runs on the node.
-NODE_SAMPLE_STEP = 10
-# One query of so many has a form that indexes answer.
-INDEX_QUERY_STEP = 3
+NODE_SAMPLE_STEP = 9
 MAX_REFUSED_SHARE = 0.05
 # More would mean that the documented differences hide too much. The share is about 5 %, but it depends on the records,
 # so a sample of one seed can reach 10 %.
@@ -56,9 +55,12 @@ def run_or_refuse(text: str, run_select: RunSelect) -> list[str] | None:
 
 
 def uses_index(text: str, catalog: Catalog) -> bool:
-    """Return whether a query, or one of its subqueries, reads an index."""
+    """Return whether a query, or one of its subqueries, may read an index."""
     selects = [node for node in walk_syntax_tree(parse_statement(text)) if isinstance(node, Select)]
-    return any("FROM INDEX" in build_plan_row(select, catalog)["executionPlanAsString"] for select in selects)
+    # A subquery with variables has no plan of its own.
+    return any(select.lets for select in selects) or any(
+        "FROM INDEX" in build_plan_row(select, catalog)["executionPlanAsString"] for select in selects
+    )
 
 
 def judge_query(text: str, engine_rows: list[dict[str, Any]] | None, rows: list[str] | None, run: RunSelect) -> str:
@@ -77,7 +79,9 @@ def compare_queries(
 ) -> Iterator[tuple[str, str]]:
     """Yield the verdict on each query of a seed, with the details."""
     with engine.database(f"queries{seed}", storage="MEMORY") as name, cluster.client(timeout_s=60) as client:
-        generator = IndexQueryGenerator(Random(seed), load_databases(engine, cluster, directory, name, seed))
+        random, rids = Random(seed), load_databases(engine, cluster, directory, name, seed)
+        generator, clauses = IndexQueryGenerator(random, rids), ClauseQueryGenerator(random, rids)
+        generators = (generator.index_query, generator.query, generator.query, clauses.clause_query)
         memory = MemoryDatabase()
         memory.message = client.database(name)
         memory.load_records({record.rid: record for record in client.scan(name)})
@@ -86,7 +90,7 @@ def compare_queries(
         run_select, run_indexed = partial(run_query, memory), partial(client.query, name)
         catalog = Catalog(client.database(name))
         for number in range(count):
-            text = generator.query() if number % INDEX_QUERY_STEP else generator.index_query()
+            text = generators[number % len(generators)]()
             try:
                 engine_rows = engine.sql(name, text)
             except EngineFailed:

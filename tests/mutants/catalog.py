@@ -852,6 +852,20 @@ self._working.sessions._sessions = sessions._sessions
         changes={"transaction.staged.savepoint()": "contextlib.nullcontext()"},
     ),
     Mutant(
+        "upsert-trusts-any-index",
+        breaks="P18: two clients both create the record of an UPSERT, because its index is not unique",
+        kill="pytest tests/unit/quiesce/sql/test_upsert_and_return.py",
+        where="quiesce.sql.upserts:plan_upsert",
+        changes={"if is_unique and all(key)": "if all(key)"},
+    ),
+    Mutant(
+        "upsert-fails-after-lost-race",
+        breaks="P18: UPSERT fails because another client has just created its record",
+        kill="pytest tests/unit/quiesce/sql/test_upsert_and_return.py",
+        where="quiesce.sql.upserts:KeyConflicts.note_race",
+        changes={"return is_new": "return False"},
+    ),
+    Mutant(
         "transaction-commits-to-replaced-database",
         breaks="P1: a transaction overwrites the records of another database that has got the same name",
         kill="pytest tests/unit/quiesce/client/test_statements.py -k replaced",

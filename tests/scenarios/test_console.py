@@ -71,8 +71,10 @@ def test_script_runs_to_completion(cluster: Cluster, tmp_path: Path) -> None:
         "CREATE EDGE Knows\n  FROM (SELECT FROM Person WHERE name = 'Ada')\n"
         "  TO (SELECT FROM Person WHERE name = 'Bob')\n"
         "UPDATE Person SET seen = true WHERE in('Knows').size() > 0;\n"
+        "UPDATE Person SET seen = true UPSERT\n  RETURN AFTER name.toUpperCase()\n  WHERE name = 'Bob'\n"
     )
     output = run(cluster, str(script))
+    assert "|BOB" in output
     assert "Created edge 'Knows#7:0{out:#6:0,in:#6:1} v1'" in output
     assert rows(cluster, "SELECT name, out().name AS knows, seen FROM Person ORDER BY name", "graph") == [
         {"name": "Ada", "knows": ["Bob"], "seen": None},

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import grpc
 import pytest
@@ -110,7 +111,11 @@ def test_sql_over_grpc_has_the_rights_of_its_token(web: Web, cluster: Cluster) -
         assert (len(batches), sum(map(len, batches))) == (2, 100)
         script = "BEGIN; LET a = INSERT INTO Counter SET n = ?; DELETE FROM $a; COMMIT; RETURN $a[0].n"
         assert [json.loads(row.body) for row in command(ada, script, "[7]").rows] == [{"value": 7}]
+        returned = command(ada, "UPDATE Counter SET n = 6 RETURN BEFORE n WHERE at IS NOT NULL")
+        assert [json.loads(row.body) for row in returned.rows] == [{"n": 5}]
         for call, reason in (
+            (lambda: command(bob, "DELETE FROM Counter RETURN BEFORE"), "NOT_ALLOWED"),
+            (lambda: select(ada, "DELETE FROM Counter RETURN BEFORE"), "INVALID_REQUEST"),
             (lambda: command(ada, "BEGIN; DELETE FROM Counter"), "INVALID_TRANSACTION"),
             (lambda: command(bob, "BEGIN; DELETE FROM Counter; COMMIT"), "NOT_ALLOWED"),
             (lambda: command(bob, "DELETE FROM Counter"), "NOT_ALLOWED"),
@@ -157,6 +162,39 @@ def test_exactly_one_concurrent_update_wins_per_version(web: Web) -> None:
     with ThreadPoolExecutor(4) as pool:
         assert sum(pool.map(count, range(4))) == 40
     assert web.ask("GET", path)[1]["n"] == 40
+
+
+@pytest.mark.long
+def test_concurrent_upserts_create_each_record_once_and_lose_no_change(web: Web) -> None:
+    for statement in ("CREATE CLASS Page", "CREATE PROPERTY Page.url INTEGER", "CREATE INDEX Page.url UNIQUE"):
+        web.rows(statement)
+    upsert = "UPDATE Page SET hits += 1 UPSERT RETURN AFTER hits WHERE url = {}"
+    forms = (upsert, f"BEGIN; LET page = {upsert}; COMMIT RETRY 100; RETURN $page")
+    with ThreadPoolExecutor(4) as pool:
+        for url in range(10):
+            answers = pool.map(web.rows, [form.format(url) for form in forms * 2])
+            assert sorted(row["hits"] for [row] in answers) == [1, 2, 3, 4]
+    assert web.rows("SELECT count(*) AS n, min(hits) AS hits FROM Page") == [{"n": 10, "hits": 4}]
+    assert web.ask("GET", f"/query/shop/sql/{quote(upsert.format(0))}")[0] >= 400
+
+
+@pytest.mark.long
+def test_subqueries_of_each_row_scan_the_view_of_their_query(web: Web) -> None:
+    web.rows("CREATE CLASS Step")
+    # The answer of a scan has several messages, so a LIMIT ends it early.
+    for first in range(0, 3_000, 500):
+        web.rows(
+            "INSERT INTO Step (n, text) VALUES "
+            + ", ".join(f"({n}, '{'x' * 1_000}')" for n in range(first, first + 500))
+        )
+    following = "(SELECT n FROM Step WHERE n > $parent.$current.n LIMIT 2)"
+    rows = web.rows(
+        f"SELECT $next.n AS n FROM Step LET $next = {following} WHERE n > 4 AND $next.size() > 0 AND n < 8 UNWIND n"
+    )
+    assert [row["n"] for row in rows] == [6, 7, 7, 8, 8, 9]
+    assert web.rows(f"SELECT {following}.n AS n FROM Step WHERE n > 0 LIMIT 1") == [{"n": [2, 3]}]
+    [schema] = web.rows("SELECT FROM metadata:schema")
+    assert "Step" in [definition["name"] for definition in schema["classes"]]
 
 
 def test_a_batch_with_a_transaction_is_applied_completely_or_not_at_all(web: Web) -> None:

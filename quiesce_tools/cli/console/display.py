@@ -430,26 +430,30 @@ _HELP_TOPICS: dict[str, tuple[str, str]] = {
     "SELECT": (
         (
             "SELECT [DISTINCT] [columns] FROM class | cluster:name | #1:2 | [#1:2, #1:3] | index:name | (SELECT ...)\n"
-            "    [WHERE condition] [GROUP BY ...] [ORDER BY ... [ASC | DESC]] [SKIP n] [LIMIT n]"
+            "    [LET $name = ...] [WHERE condition] [GROUP BY ...] [ORDER BY ... [ASC | DESC]] [UNWIND columns]\n"
+            "    [SKIP n] [LIMIT n]"
         ),
         "Read records.",
     ),
     "EXPLAIN": ("EXPLAIN SELECT ...", "Show how a query runs, and which index it uses."),
     "INSERT": (
-        "INSERT INTO class | cluster:name  SET field = value, ... | (fields) VALUES (values), ... | CONTENT {...}",
+        (
+            "INSERT INTO class | cluster:name  SET field = value, ... | (fields) VALUES (values), ... | CONTENT {...}\n"
+            "    [RETURN columns]"
+        ),
         "Create records.",
     ),
     "UPDATE": (
         (
             "UPDATE class | cluster:name | #1:2  SET ... | INCREMENT ... | REMOVE ... | MERGE {...} | CONTENT {...}\n"
-            "    [WHERE condition] [LIMIT n]"
+            "    [UPSERT] [RETURN BEFORE | AFTER [columns]] [WHERE condition] [LIMIT n]"
         ),
-        "Change records.",
+        "Change records. UPSERT creates one if none matches, and needs a unique index.",
     ),
     "DELETE": (
         (
-            "DELETE FROM target [WHERE condition] [LIMIT n] [UNSAFE]; DELETE VERTEX | EDGE target ...;\n"
-            "    DELETE EDGE [class] FROM #1:2 TO #1:3"
+            "DELETE FROM target [RETURN BEFORE] [WHERE condition] [LIMIT n] [UNSAFE];\n"
+            "    DELETE VERTEX | EDGE target ...; DELETE EDGE [class] FROM #1:2 TO #1:3"
         ),
         "Delete records. Edges of deleted vertices are deleted too.",
     ),

@@ -82,6 +82,7 @@ from quiesce.sql.syntax import (
     Select,
     Truncate,
     Update,
+    get_returning,
 )
 from quiesce.sql.transactions import build_schema_statement_error
 from quiesce_core.orientdb.options import parse_import_options
@@ -118,7 +119,9 @@ class Interpreter:
         if is_destructive(statement):
             self._output.confirm_loss(lambda: describe_statement_loss(statement, self._session))
         if isinstance(statement, _RECORD_STATEMENTS):
-            run_dml_statement(cast("RecordStatement", statement), self._session, self._output)
+            run_dml_statement(
+                cast("RecordStatement", statement), self._session, self._output, self._print_returned_rows
+            )
         elif isinstance(statement, ControlStatement):
             self._run_control_statement(statement)
         elif isinstance(statement, _SCHEMA_STATEMENTS):
@@ -197,6 +200,11 @@ class Interpreter:
             more_text = f"LIMIT EXCEEDED: resultset contains more items not displayed (limit={count})"
             text = f"\n{more_text}; SET LIMIT changes that.{text}"
         self._output.print_result({"rows": count, "more": has_more}, text)
+
+    def _print_returned_rows(self, rows: Sequence[Row]) -> None:
+        count, has_more = self._print_rows(iter(rows))
+        if has_more:
+            self._output.print_text(f"\nLIMIT EXCEEDED: {count} of {len(rows)} rows displayed; SET LIMIT changes that.")
 
     def _print_rows(self, rows: Iterator[Row]) -> tuple[int, bool]:
         """Show rows up to the limit. Return their number, and whether there are more. Output for programs has all."""
@@ -403,8 +411,10 @@ _VERBS: dict[type, str] = {
 }
 
 
-def run_dml_statement(statement: RecordStatement, session: ConsoleSession, output: Output) -> None:
-    """Execute a statement that changes records.
+def run_dml_statement(
+    statement: RecordStatement, session: ConsoleSession, output: Output, print_rows: Callable[[Sequence[Row]], None]
+) -> None:
+    """Execute a statement that changes records. `print_rows` shows the rows of its RETURN.
 
     Raises:
         PartlyApplied: the statement failed after it had changed some records.
@@ -414,7 +424,9 @@ def run_dml_statement(statement: RecordStatement, session: ConsoleSession, outpu
     result = session.script.execute(statement)
     seconds = f"{time.monotonic() - started_s:.3f} sec(s)."
     verb = _VERBS[type(statement)]
-    if isinstance(statement, Insert | CreateVertex | CreateEdge):
+    if get_returning(statement) is not None:
+        print_rows(result.rows)
+    if isinstance(statement, Insert | CreateVertex | CreateEdge) and get_returning(statement) is None:
         lines = [f"{verb} '{format_record(record)}' in {seconds}" for record in result.records[:_MAX_LISTED_RECORDS]]
         if result.count != 1:
             lines.append(f"{verb}(s) {result.count} in {seconds}")

@@ -42,6 +42,8 @@ def point(live: MemoryDatabase) -> MemoryPointDatabase:
         "SELECT count(*) FROM City",
         "SELECT twin.n FROM Capital",
         "SELECT FROM [#-1:-1, #999:0]",
+        "SELECT n, $a.n AS v FROM Capital LET $a = (SELECT FROM City WHERE n = $parent.$current.twin.n) UNWIND v",
+        "SELECT set(name) FROM (SELECT expand(classes) FROM metadata:schema)",
     ],
 )
 def test_query_gives_the_rows_of_the_live_database(live: MemoryDatabase, point: MemoryPointDatabase, text: str) -> None:

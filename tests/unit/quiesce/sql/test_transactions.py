@@ -25,7 +25,7 @@ from quiesce.errors import (
     UnfitValue,
 )
 from quiesce.records import RID, Record
-from quiesce.sql import changes, transactions, variables
+from quiesce.sql import changes, scripts, transactions
 from quiesce.sql.execution import CommandResult, run_command
 from quiesce.sql.parser import is_script, parse_script, parse_statement, split_script
 from quiesce.sql.queries import MemoryLimits
@@ -375,7 +375,7 @@ def test_variables_hold_rows_or_values(bank: FailingDatabase, script: str, rows:
 def test_the_variables_of_a_script_share_one_memory_limit(
     bank: FailingDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(variables, "MemoryLimits", lambda: MemoryLimits(rows=3, body_bytes=1_000))
+    monkeypatch.setattr(scripts, "MemoryLimits", lambda: MemoryLimits(rows=3, body_bytes=1_000))
     run(bank, "let a = select from Account;" * 3)
     for script in ("let a = select from Account; let b = $a", "let a = 'x';" + "let a = $a + $a;" * 10):
         with pytest.raises(StatementTooLarge):

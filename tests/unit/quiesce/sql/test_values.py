@@ -13,8 +13,9 @@ import pytest
 
 from quiesce.errors import AnswerTooLarge, InvalidRequest, InvalidStatement, StatementNotSupported, UnfitValue
 from quiesce.records import RID, Byte, Document, EmbeddedSet, Float, Instant, LinkBag, Long, Short
+from quiesce.sql.aggregates import Aggregate
 from quiesce.sql.conversion import ValueType, convert, get_type
-from quiesce.sql.functions import FUNCTIONS, METHODS, Aggregate
+from quiesce.sql.functions import FUNCTIONS, METHODS
 from quiesce.sql.operators import COMPARISONS, apply_arithmetic, is_between
 from quiesce.sql.parser import get_parser, parse_statement
 from quiesce.sql.values import are_equal, compare_values, make_sort_key

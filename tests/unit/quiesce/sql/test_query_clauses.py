@@ -1,0 +1,138 @@
+"""LET, UNWIND, the collection functions and the metadata targets. `make interop` compares more with OrientDB."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from quiesce.errors import (
+    InvalidRequest,
+    InvalidStatement,
+    QuiesceError,
+    StatementNotSupported,
+    StatementTooLarge,
+    UnfitValue,
+)
+from quiesce.sql.formatting import format_select
+from quiesce.sql.parser import parse_script, parse_statement, split_script
+from quiesce.sql.queries import MemoryLimits, QueryExecutor
+from quiesce.sql.scripts import build_plan_row, check_script, run_script
+from quiesce.sql.syntax import Select
+from tests.unit.quiesce.sql.memory_database import MemoryDatabase, MemoryView
+
+LATER = "(select from P where k > $parent.$current.k)"
+
+
+@pytest.fixture(scope="module")
+def memory() -> MemoryDatabase:
+    database = MemoryDatabase()
+    for text in (
+        "create class P",
+        "create property P.k integer",
+        "create index P.k unique",
+        "insert into P (k, a, b) values (1, [1, 2, 2], [2, 3]), (2, [], [3]), (3, 5, null)",
+    ):
+        database.run(text)
+    return database
+
+
+def parse_select(text: str) -> Select:
+    select = parse_statement(text)
+    assert isinstance(select, Select)
+    return select
+
+
+@pytest.mark.parametrize(
+    ("text", "values"),
+    [
+        ("select $b from P let $a = k + 1, $b = $a * 2 where $a > 2 order by $b desc", [8, 6]),
+        ("select k from P let $a = (select max(k) from P) where k = $a", [3]),
+        ("select sum($a) from P let $a = k % 2 group by $a", [2, 0]),
+        (f"select $a.k from P let $a = {LATER}", [[2, 3], [3], []]),
+        (f"select k from P let $a = {LATER} where $a.size() < 2 limit 1", [2]),
+        (f"select {LATER}.size() from P order by k desc skip 1 limit 1", [1]),
+        (f"select k from P order by {LATER}.size() limit 1", [3]),
+        (f"select $a as k from P let $a = {LATER}.size() order by k limit 1", [0]),
+        ("select k from P where k + 1 = (select max(k) from P where k <= $parent.$current.b[0])", [1, 2]),
+        ("select $a[0].k from P let $a = (select k from $current)", [1, 2, 3]),
+        ("select $b.k from P let $a = k + 1, $b = (select from P where k = $parent.$current.$a)", [[2], [3], []]),
+        (f"select $a.n from P let $a = (select {LATER}.size() as n from P where k = 2)", [[1]] * 3),
+        ("select $a.n from P let $a = (select (select $parent.$parent.$current.k as k)[0].k as n)", [[1], [2], [3]]),
+        ("select k from (select expand($c) let $a = (select from P where k = 3), $c = unionAll($a, $a))", [3, 3]),
+        ("select a from P unwind a", [1, 2, 2, None, 5]),
+        ("select a from P order by a desc unwind a skip 1 limit 3", [2, 2, 1]),
+        ("select count(*) from (select from P unwind a, b)", [8]),
+        ("select set(a) from P", [[1, 2, 5]]),
+        ("select list(a) from P group by k % 2", [[1, 2, 2, 5], []]),
+        ("select intersect(b) from P", [[3]]),
+        ("select map(k.asString(), b) from P", [{"1": [2, 3], "2": [3]}]),
+        ("select expand(set(b)) from P", [2, 3]),
+        ("select unionAll(a, b), intersect(a, b), difference(a, b) from P limit 1", [[1, 2, 2, 2, 3], [2], [1]]),
+        ("select format('%03d|%-3s|%.2f', k, 'x', 0.125) from P limit 1", ["001|x  |0.13"]),
+        ("select date('2020-01-02 15:04:05').asDate().format('EEE d MMM yy, HH', 'Asia/Tokyo')", ["Thu 2 Jan 20, 09"]),
+        ("select properties.type from (select expand(classes) from metadata:schema) where name = 'P'", [[1]]),
+        ("select indexDefinition.field from (select expand(indexes) from metadata:indexmanager)", ["k"]),
+    ],
+)  # fmt: skip
+def test_query_gives_its_values(memory: MemoryDatabase, text: str, values: list[Any]) -> None:
+    assert [value for row in memory.run(text) for value in row.values()] == values
+    select = parse_select(text)
+    assert parse_statement(format_select(select)) == select
+    assert build_plan_row(select, memory.catalog())["executionPlanAsString"]
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ("select from P let a = 1", InvalidStatement),
+        ("select from P let $a = k, $a = 2", InvalidRequest),
+        ("select from P let $a = 1, $b = (select from P let $a = 2)", InvalidRequest),
+        ("select from P let $a = $b, $b = k", StatementNotSupported),
+        ("select from P let $a = k, $b = (select from P where k = $a)", StatementNotSupported),
+        ("select from P let $a = k where b contains (x = $a)", StatementNotSupported),
+        ("select from P let $a = (select from P where k = $parent.k)", StatementNotSupported),
+        ("select $parent.$current from P", StatementNotSupported),
+        (f"update P set x = {LATER}", StatementNotSupported),
+        ("select distinct a from P unwind a", StatementNotSupported),
+        ("select from P unwind " + ", ".join(["a"] * 51), StatementTooLarge),
+        ("select from metadata:storage", StatementNotSupported),
+        ("update metadata:schema set x = 1", InvalidRequest),
+        ("select format('%x', 1)", StatementNotSupported),
+        ("select format('%d', 'a')", UnfitValue),
+        ("select map(k, a) from P", UnfitValue),
+    ],
+)
+def test_statement_is_refused(memory: MemoryDatabase, text: str, error: type[QuiesceError]) -> None:
+    with pytest.raises(error):
+        memory.run(text)
+
+
+def test_variables_and_rows_of_the_outer_query_are_index_keys(
+    memory: MemoryDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(MemoryView, "scan")
+    text = "select $b.k as v from P let $a = 1 + 1, $b = (select from P where k = $parent.$current.b[0]) where k = $a"
+    assert memory.run(text) == [{"v": [3]}]
+    assert "FROM INDEX P.k" in build_plan_row(parse_select(text), memory.catalog())["executionPlanAsString"]
+
+
+@pytest.mark.parametrize(
+    ("text", "limits"),
+    [
+        ("select list(a) from P", MemoryLimits(body_bytes=500)),
+        (f"select k from P let $a = {LATER}", MemoryLimits(rows=2)),
+        ("select a from P order by a unwind a", MemoryLimits(rows=4)),
+        ("select $a let $a = format('%900s', 1)", MemoryLimits(body_bytes=500)),
+    ],
+)
+def test_memory_is_bounded(memory: MemoryDatabase, text: str, limits: MemoryLimits) -> None:
+    with pytest.raises(StatementTooLarge):
+        list(QueryExecutor(MemoryView(memory), limits).execute_select(parse_select(text)))
+
+
+def test_let_on_a_new_line_continues_a_query_but_not_a_let(memory: MemoryDatabase) -> None:
+    script = "let $low = select from P\nlet $n = 1\nselect k, $a + $n from P\nlet $a = k * 2\nwhere k = 3"
+    assert len(list(split_script(script))) == 3
+    check_script(statements := parse_script(script))
+    assert [dict(row) for row in run_script(memory, statements).rows] == [{"k": 3, "$a + $n": 7}]
