@@ -22,25 +22,30 @@ from quiesce.sql.syntax import (
     replace_subexpressions,
     walk_expression,
 )
-from quiesce.sql.variables import bind_current_row, replace_column
+from quiesce.sql.variables import bind_current_row, replace_column, walk_syntax_tree
 from quiesce.unicode import to_lower_case
 
-# Each variable of a row, and each column of UNWIND, is one more step that holds a batch of rows.
-MAX_ROW_STEPS = 50
+# Each variable, column of UNWIND and subquery is one more step that holds a batch of rows, and frames on the stack.
+MAX_QUERY_STEPS = 100
 
 
-def check_row_steps(count: int) -> None:
-    """Check the number of variables of a row, or of the columns of UNWIND. Raises StatementTooLarge."""
-    if count > MAX_ROW_STEPS:
-        raise StatementTooLarge(limit=MAX_ROW_STEPS, unit="names", purpose="LET or UNWIND", remedy="use fewer")
+def check_query_steps(select: Select) -> None:
+    """Check the size of a query with LET, UNWIND or `$parent`. Raises StatementTooLarge."""
+    selects = (node for node in walk_syntax_tree(select) if isinstance(node, Select))
+    if sum(1 + len(part.lets) + len(part.unwind) for part in selects) > MAX_QUERY_STEPS:
+        raise StatementTooLarge(
+            limit=MAX_QUERY_STEPS, unit="steps", purpose="LET, UNWIND and subqueries", remedy="split it into a script"
+        )
 
 
 def is_correlated(expression: Expression) -> bool:
     """Return whether an expression is a subquery that reads the row of its query."""
-    return isinstance(expression, Subquery) and bind_current_row(expression, ComputedRow({})) != expression
+    return (
+        isinstance(expression, Subquery) and bind_current_row(expression.select, ComputedRow({})) != expression.select
+    )
 
 
-def needs_row_variables(select: Select) -> bool:
+def has_query_variables(select: Select) -> bool:
     """Return whether a query has a LET or a correlated subquery."""
     subqueries = find_subqueries((select.projections, select.where, select.group_by, select.order_by))
     return bool(select.lets) or any(is_correlated(Subquery(subquery)) for subquery in subqueries)
@@ -51,9 +56,7 @@ def list_global_variables(select: Select) -> list[QueryVariable]:
 
     Raises:
         InvalidRequest: two variables have the same name.
-        StatementTooLarge: there are too many variables.
     """
-    check_row_steps(len(select.lets))
     by_name: dict[str, QueryVariable] = {}
     for position, let in enumerate(select.lets):
         if any(earlier.name == let.name for earlier in select.lets[:position]):
@@ -73,7 +76,7 @@ def _reads_row(part: Expression, global_names: Container[str]) -> bool:
 
 
 def extract_correlated_subqueries(select: Select) -> Select:
-    """Return a query in which each correlated subquery is a variable of its own. Raises StatementTooLarge."""
+    """Return a query in which each correlated subquery is a variable of its own."""
     lets: list[QueryVariable] = []
 
     def define_variable(part: Expression) -> Expression | None:
@@ -97,7 +100,6 @@ def extract_correlated_subqueries(select: Select) -> Select:
         group_by=tuple(map(extract, select.group_by)),
         order_by=tuple(replace(key, expression=extract(key.expression)) for key in select.order_by),
     )
-    check_row_steps(len(lets))
     return replace(select, lets=tuple(lets))
 
 

@@ -13,10 +13,10 @@ from quiesce.sql.catalog import Catalog
 from quiesce.sql.formatting import format_expression, format_lets, format_projection
 from quiesce.sql.index_choice import explain_class_source, split_conjuncts
 from quiesce.sql.lets import (
-    check_row_steps,
+    check_query_steps,
     extract_correlated_subqueries,
+    has_query_variables,
     list_global_variables,
-    needs_row_variables,
     uses_variables,
 )
 from quiesce.sql.syntax import (
@@ -213,13 +213,16 @@ def plan_query(select: Select, catalog: Catalog) -> QueryPlan:
         UnknownClass, UnknownRecordCluster, UnknownIndex: the query names something that does not exist.
         IndexNotBuilt, IndexNotMaintained, IndexNotInSnapshot: the query reads an index that cannot be used.
     """
+    has_variables = has_query_variables(select)
+    if has_variables or select.unwind:
+        check_query_steps(select)
     if global_variables := list_global_variables(select):
         return QueryPlan(select, GlobalVariables(tuple(global_variables)))
     if select.unwind:
         return _plan_unwind(select, catalog)
     if (argument := QueryPlan(select, EmptyRow()).expand_argument) is not None and has_aggregate(argument):
         return _plan_expanded_aggregate(select, argument, catalog)
-    if needs_row_variables(select):
+    if has_variables:
         return _plan_row_variables(extract_correlated_subqueries(select), catalog)
     if select.target is None:
         return QueryPlan(select, EmptyRow())
@@ -231,7 +234,6 @@ def _plan_unwind(select: Select, catalog: Catalog) -> QueryPlan:
     """As in OrientDB: UNWIND comes after the columns, and before ORDER BY, SKIP and LIMIT."""
     if select.distinct:
         raise StatementNotSupported(what="DISTINCT with UNWIND", instead=": put one of them into a subquery")
-    check_row_steps(len(select.unwind))
     rows = plan_query(replace(select, unwind=(), order_by=(), skip=0, limit=None), catalog)
     outer = Select(order_by=select.order_by, skip=select.skip, limit=select.limit)
     return QueryPlan(outer, UnwoundRows(rows, select.unwind))

@@ -397,7 +397,7 @@ class QueryExecutor:
     def _add_row_variable(self, rows: Iterator[Row], let: QueryVariable, context: EvaluationContext) -> Iterator[Row]:
         values: Iterator[tuple[Row, Any]]
         if isinstance(subquery := let.expression, Subquery) and is_correlated(subquery):
-            values = ((row, self._run_correlated(bind_current_row(subquery, row).select)) for row in rows)
+            values = ((row, self._run_correlated(bind_current_row(subquery.select, row))) for row in rows)
         else:
             values = self.links.compute_for_each(split_into_batches(rows), compile_expression(let.expression, context))
         for row, value in values:
@@ -497,7 +497,7 @@ class QueryExecutor:
             yield self.links.compute_with_links(lambda: compute_result(no_rows))
 
 
-def _unwind_column(rows: Iterator[Row], name: str) -> Iterator[Row]:
+def _unwind_column(rows: Iterable[Row], name: str) -> Iterator[Row]:
     """Yield a row for each item of a column. As in OrientDB, it is no record, and an empty collection gives null."""
     for row in rows:
         if not is_collection(collection := row.get(name)):

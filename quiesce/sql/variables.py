@@ -85,13 +85,25 @@ def _count_parents(expression: Expression) -> int:
     return int(expression == Field(PARENT))
 
 
+def _count_parents_of_row(expression: object) -> int:
+    """Return 1 for `$parent.$current`, 2 for `$parent.$parent.$current`, and so on. Return 0 for other expressions."""
+    if isinstance(expression, MemberAccess) and expression.name in (CURRENT, CURRENT[1:]):
+        return _count_parents(expression.base)
+    return 0
+
+
 def _map_children(node: Any, convert_child: Callable[[Any], Any]) -> Any:
     """Return a node of the syntax tree with each child converted."""
     if type(node) is tuple:
         return tuple(map(convert_child, node))
     if not is_dataclass(node) or isinstance(node, type | Literal | RecordTarget):
         return node
-    return replace(node, **{child.name: convert_child(getattr(node, child.name)) for child in fields(node)})
+    # No comprehension and no call for a tuple: the deepest statement must stay below Python's limit of recursion.
+    children = {}
+    for child in fields(node):
+        value = getattr(node, child.name)
+        children[child.name] = tuple(map(convert_child, value)) if type(value) is tuple else convert_child(value)
+    return replace(node, **children)
 
 
 def bind_variables(node: SyntaxNode, variables: Mapping[str, Variable], parent: object = None) -> SyntaxNode:
@@ -107,7 +119,7 @@ def bind_variables(node: SyntaxNode, variables: Mapping[str, Variable], parent: 
             bound = _build_expression(name, variables[name], is_operand=isinstance(parent, _SINGLE_VALUE_PARENTS))
         case ClassTarget(name) if name in variables:
             bound = _build_target(name, variables[name])
-        case MemberAccess(base, name) if name in variables and _count_parents(base):
+        case MemberAccess(base, name) if name in variables and (_count_parents(base) or _count_parents_of_row(base)):
             bound = bind_variables(Field(name), variables, parent)
         case MemberAccess(base, name):
             bound = MemberAccess(_bind_member_base(base, variables), name)
@@ -126,24 +138,16 @@ def replace_column(column: Projection, expression: Expression) -> Projection:
     return replaced if get_column_name(replaced) == name else Projection(expression, name)
 
 
-def bind_current_row(node: SyntaxNode, row: Row, distances: frozenset[int] = frozenset([0])) -> SyntaxNode:
-    """Return an expression of a query in whose subqueries `$parent.$current` is replaced by a row of this query.
+def bind_current_row(node: SyntaxNode, row: Row, distances: frozenset[int] = frozenset([1])) -> SyntaxNode:
+    """Return the SELECT of a subquery in which `$parent.$current` is replaced by a row of the query around it.
 
-    `distances` are the numbers of `$parent` that lead from `node` to the query.
+    `distances` are the numbers of `$parent` that lead from `node` to that query.
     """
-
-    def names_row(expression: object) -> bool:
-        return (
-            isinstance(expression, MemberAccess)
-            and expression.name in (CURRENT, CURRENT[1:])
-            and _count_parents(expression.base) in distances - {0}
-        )
-
     match node:
-        case MemberAccess(base, name) if names_row(base):
+        case MemberAccess(base, name) if _count_parents_of_row(base) in distances:
             value = (row.variables or {}).get(name, row.get(name))
             return cast("SyntaxNode", Literal(value, format_expression(node)))
-        case MemberAccess() if names_row(node):
+        case MemberAccess() if _count_parents_of_row(node) in distances:
             return cast("SyntaxNode", Literal(row.rid or Document(row.items()), format_expression(node)))
         case ClassTarget(name) if name == CURRENT and 1 in distances:
             return bind_current_row(cast("SyntaxNode", ValueTarget(Field(name))), row, distances)

@@ -59,7 +59,7 @@ _UPSERT_ACTIONS = (
     'CONTENT <"k": KEY, "s": {text!}>', "SET tags = tags || {text!}", "SET l = (SELECT count(*) FROM T)",
 )  # fmt: skip
 _UPSERT_CONDITIONS = (
-    "k = KEY", "k = KEY", "k = 'KEY'", "k = KEY + 0", "k = 1KEY AND s = 'a'", "(b = true AND k = 2KEY) AND k > 0",
+    "k = KEY", "k = KEY", "k = 'KEY'", "k = KEY + 0", "k = 1KEY AND z = 'a'", "(b = true AND k = 2KEY) AND k > 0",
 )  # fmt: skip
 # The id of a new record differs, and so does the version of a record that does not change.
 _RETURNED_COLUMNS = ("k", "k, @class, l + 1 AS v", "$current.l", "i, s, x, tags", "@this.s AS s, lk.k AS v")

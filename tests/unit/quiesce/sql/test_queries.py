@@ -218,7 +218,7 @@ def test_errors_name_the_unknown_identifier(people: MemoryDatabase) -> None:
         ("select name.frobnicate() from Person", ".frobnicate()"),
         ("select $depth from Person", "$depth"),
         ("traverse out() from Person strategy depth_first", "STRATEGY"),
-        ("select from Person let $a = 1", "LET"),
+        ("select from Person fetchplan *:1", "FETCHPLAN"),
         ("rebuild index x", "REBUILD INDEX"),
         ("grant read on x to y", "GRANT"),
     ):

@@ -60,6 +60,7 @@ def parse_select(text: str) -> Select:
         (f"select $a.n from P let $a = (select {LATER}.size() as n from P where k = 2)", [[1]] * 3),
         ("select $a.n from P let $a = (select (select $parent.$parent.$current.k as k)[0].k as n)", [[1], [2], [3]]),
         ("select k from (select expand($c) let $a = (select from P where k = 3), $c = unionAll($a, $a))", [3, 3]),
+        ("select $b.n from P let $a = 1 + 1, $b = (select $parent.$current.$a as n) limit 1", [[2]]),
         ("select a from P unwind a", [1, 2, 2, None, 5]),
         ("select a from P order by a desc unwind a skip 1 limit 3", [2, 2, 1]),
         ("select count(*) from (select from P unwind a, b)", [8]),
@@ -95,7 +96,7 @@ def test_query_gives_its_values(memory: MemoryDatabase, text: str, values: list[
         ("select $parent.$current from P", StatementNotSupported),
         (f"update P set x = {LATER}", StatementNotSupported),
         ("select distinct a from P unwind a", StatementNotSupported),
-        ("select from P unwind " + ", ".join(["a"] * 51), StatementTooLarge),
+        ("select from P unwind " + ", ".join(["a"] * 100), StatementTooLarge),
         ("select from metadata:storage", StatementNotSupported),
         ("update metadata:schema set x = 1", InvalidRequest),
         ("select format('%x', 1)", StatementNotSupported),
@@ -129,6 +130,12 @@ def test_variables_and_rows_of_the_outer_query_are_index_keys(
 def test_memory_is_bounded(memory: MemoryDatabase, text: str, limits: MemoryLimits) -> None:
     with pytest.raises(StatementTooLarge):
         list(QueryExecutor(MemoryView(memory), limits).execute_select(parse_select(text)))
+
+
+def test_largest_query_stays_below_the_limit_of_recursion(memory: MemoryDatabase) -> None:
+    lets = ", ".join(f"$v{number} = k" for number in range(62))
+    nested = "(select $parent.$current.k as k, " * 35 + "1" + " as a)" * 35
+    assert len(memory.run(f"select $v0 from P let $a = {nested}, {lets} where k = 1")) == 1
 
 
 def test_let_on_a_new_line_continues_a_query_but_not_a_let(memory: MemoryDatabase) -> None:
