@@ -97,13 +97,13 @@ ALL_DIFFERENCES = (
 _ORDERING = ("<", "<=", ">", ">=", "BETWEEN")
 _SINGLE = ("=", "<>", *_ORDERING)
 _MEMBERSHIP = ("IN", "NOT IN", "CONTAINS", "CONTAINSALL", "CONTAINSANY", "CONTAINSVALUE")
-_BY_POSITION = ("length", "left", "right", "substring", "charat", "indexof", "replace")
-_ON_TEXTS = (*_BY_POSITION, "touppercase", "tolowercase", "trim", "append", "prefix", "asstring", "format", "+", "LIKE")
+_BY_POSITION = ("length", "left", "right", "substring", "charat", "indexof", "replace", "format")
+_ON_TEXTS = (*_BY_POSITION, "touppercase", "tolowercase", "trim", "append", "prefix", "asstring", "+", "LIKE")
 # They return one of their arguments.
 _CHOOSING_FUNCTIONS = ("coalesce", "ifnull", "if")
 _AGGREGATES = ("min", "max", "sum", "avg")
 _SET_FUNCTIONS = ("set", "intersect", "difference", "symmetricdifference")
-_COLLECTION_OPERATIONS = (*_SET_FUNCTIONS, "unionall", "list", "first", "last", "UNWIND")
+_COLLECTION_OPERATIONS = (*_SET_FUNCTIONS, "unionall", "list", "map", "first", "last", "UNWIND")
 _TIMES = (ValueType.DATE, ValueType.DATETIME)
 OTHER_TIME_TEXT = re.compile(r"\d+-\d+-\d+(T.*| \d+:\d+| \d+:\d+:\d+\..*)")
 
