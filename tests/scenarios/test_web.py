@@ -192,7 +192,9 @@ def test_subqueries_of_each_row_scan_the_view_of_their_query(web: Web) -> None:
         f"SELECT $next.n AS n FROM Step LET $next = {following} WHERE n > 4 AND $next.size() > 0 AND n < 8 UNWIND n"
     )
     assert [row["n"] for row in rows] == [6, 7, 7, 8, 8, 9]
-    assert web.rows(f"SELECT {following}.n AS n FROM Step WHERE n > 0 LIMIT 1") == [{"n": [2, 3]}]
+    query = f"SELECT {following}.n AS n FROM Step WHERE n > 0 LIMIT 2"
+    for statement in (query, f"BEGIN; LET rows = {query}; COMMIT; RETURN $rows"):
+        assert web.rows(statement) == [{"n": [2, 3]}, {"n": [3, 4]}]
     [schema] = web.rows("SELECT FROM metadata:schema")
     assert "Step" in [definition["name"] for definition in schema["classes"]]
 
