@@ -156,7 +156,7 @@ class CommandResponse(_message.Message):
 
     @_builtins.property
     def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___Row]:
-        """Only for a script: the rows of its last statement, for example of RETURN."""
+        """The rows of RETURN. For a script, the rows of its last statement."""
 
     def __init__(
         self,
