@@ -35,6 +35,7 @@ from quiesce.sql.syntax import (
     Subquery,
     Subscript,
     Update,
+    get_returning,
     walk_expression,
 )
 from quiesce.sql.values import is_multi_value
@@ -60,10 +61,12 @@ REPEATED_ITEMS = "`REMOVE list = [a, b]`"
 REMOVED_DOCUMENTS = "REMOVE of a document, a number or a row of columns from a collection"
 FILTERED_SETS = "`REMOVE links[condition]` on a LINKSET"
 GRAPH_VALUES = "`SET links = out()`, and other functions that follow edges"
+RETURNED_DAYS = "a DATE in RETURN"
 CHANGE_DIFFERENCES = (
     OWN_CHANGES, NEW_RECORDS, SINGLE_ITEMS, ITEM_TYPES, PATH_INCREMENTS, REPEATED_ITEMS, REMOVED_DOCUMENTS,
-    FILTERED_SETS, GRAPH_VALUES,
+    FILTERED_SETS, GRAPH_VALUES, RETURNED_DAYS,
 )  # fmt: skip
+_WHOLE_RECORD = ((), (Projection(Field("@this")),))
 
 
 def find_change_differences(statement: Any, run_select: RunSelect, catalog: Catalog) -> set[str]:
@@ -73,6 +76,9 @@ def find_change_differences(statement: Any, run_select: RunSelect, catalog: Cata
         name = _get_root_name(assignment.path)
         declared = catalog.find_property(_find_class_name(statement), name) or PropertyDefinition()
         differences.update(_inspect_assignment(assignment, declared, run_select))
+        returning = get_returning(statement)
+        if declared.type == "DATE" and returning and not returning.before and returning.projections in _WHOLE_RECORD:
+            differences.add(RETURNED_DAYS)
     for node in walk_syntax_tree(statement):
         for path, expression in node.removals if isinstance(node, RemoveFields) else ():
             for container, value in _evaluate_on_records(run_select, path, expression) if expression else ():
