@@ -856,7 +856,7 @@ self._working.sessions._sessions = sessions._sessions
         breaks="P18: two clients both create the record of an UPSERT, because its index is not unique",
         kill="pytest tests/unit/quiesce/sql/test_upsert_and_return.py",
         where="quiesce.sql.upserts:plan_upsert",
-        changes={"if is_unique and all(key)": "if all(key)"},
+        changes={"index.type.upper().startswith('UNIQUE')": "True"},
     ),
     Mutant(
         "upsert-fails-after-lost-race",
