@@ -61,6 +61,7 @@ from quiesce.sql.syntax import (
     Let,
     Literal,
     Projection,
+    QueryVariable,
     RecordTarget,
     Return,
     Rollback,
@@ -425,7 +426,11 @@ class ScriptSession:
 
     def _bind_variables(self, statement: Any) -> Any:
         variables = self._variables.by_name
-        names = [name for name in find_variable_names(statement) if name in variables] if variables else []
+        if not variables:
+            return statement
+        # A LET inside the statement must not hide a variable of the script, so binding refuses these names.
+        own_names = {node.name for node in walk_syntax_tree(statement) if isinstance(node, QueryVariable)}
+        names = (find_variable_names(statement) | own_names) & variables.keys()
         if not names:
             return statement
         return bind_variables(statement, {name: self._refresh_variable(variables[name]) for name in names})

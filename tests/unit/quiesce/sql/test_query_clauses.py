@@ -143,3 +143,15 @@ def test_let_on_a_new_line_continues_a_query_but_not_a_let(memory: MemoryDatabas
     assert len(list(split_script(script))) == 3
     check_script(statements := parse_script(script))
     assert [dict(row) for row in run_script(memory, statements).rows] == [{"k": 3, "$a + $n": 7}]
+
+
+def test_query_cannot_hide_a_variable_of_its_script(memory: MemoryDatabase) -> None:
+    with pytest.raises(InvalidRequest, match="again"):
+        run_script(memory, parse_script("let a = 1; select $a from P let $a = k"))
+
+
+def test_results_of_collection_functions_can_be_stored() -> None:
+    memory = MemoryDatabase()
+    [row] = memory.run("insert into V set links = set(#1:2, #1:2), a = list(1, [2]), m = map('k', set('x'))")
+    [stored] = memory.run("select links.size() as n, links[0] as link, a, m.k[0] as x from V")
+    assert stored == {"n": 1, "link": row["links"][0], "a": [1, 2], "x": "x"}
