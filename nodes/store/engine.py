@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import resource
 import shutil
 import weakref
 from collections import deque
@@ -35,7 +36,7 @@ from rocksdict import (
 
 from nodes.store.rocksdb_files import check_manifest, find_manifest
 from quiesce.errors import DamagedStore, DirectoryInUse, DiskFailed, DiskOutOfSpace, build_disk_error
-from quiesce.limits import MEBIBYTE
+from quiesce.limits import CONNECTIONS, MEBIBYTE, RESERVED_FILES
 from quiesce_core.base.durable_files import remove_tree, sync_directory
 
 RECORDS = "records"
@@ -54,6 +55,8 @@ MEMTABLE_BYTES = 32 * MEBIBYTE
 FULL_WORKSPACE_BYTES = 1 << 30
 # RocksDB's defaults: at these numbers of tables in level 0, it slows down writes and stops them.
 _LEVEL_0_SLOWDOWN_TABLES, _LEVEL_0_STOP_TABLES = 20, 36
+# The minimum is a part of RESERVED_FILES.
+_MIN_OPEN_FILES, _MAX_OPEN_FILES = 512, 16_384
 _LINK_ATTEMPTS = 5
 _READ_AHEAD_BYTES = 128 << 10
 # Between the number of a linked WAL and the length that belongs to the checkpoint, as in `000008.first-512.log`.
@@ -588,6 +591,16 @@ def _compute_memtable_bytes(workspace_bytes: int) -> int:
     return min(MEMTABLE_BYTES, workspace_bytes // 4)
 
 
+def _compute_max_open_files() -> int:
+    """Return how many tables stay open. New records stay in the small tables of their flush, so there are thousands."""
+    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    if limit == resource.RLIM_INFINITY:
+        return _MAX_OPEN_FILES
+    # A state transfer opens a second store.
+    spare_files = max(0, limit - CONNECTIONS - RESERVED_FILES) // 2
+    return min(_MIN_OPEN_FILES + spare_files, _MAX_OPEN_FILES)
+
+
 def _build_options(cache: Cache | None, workspace_bytes: int, *, large_memtable: bool) -> Options:
     memtable_bytes = _compute_memtable_bytes(workspace_bytes)
     options = Options(raw_mode=True)
@@ -607,7 +620,7 @@ def _build_options(cache: Cache | None, workspace_bytes: int, *, large_memtable:
     options.set_max_manifest_file_size(MEBIBYTE)
     options.set_max_background_jobs(2)
     options.set_level_compaction_dynamic_level_bytes(True)
-    options.set_max_open_files(512)
+    options.set_max_open_files(_compute_max_open_files())
     options.set_bytes_per_sync(MEBIBYTE)
     options.set_keep_log_file_num(2)
     options.set_max_log_file_size(memtable_bytes // 8)
