@@ -211,7 +211,8 @@ class ScaleRun:
 def run(directory: Path) -> None:
     """Run the steps that are missing, and print all results."""
     runs = [ScaleRun(directory.absolute(), records) for records in SIZES]
-    # `timeout` sends this signal. The cluster is stopped in order then, as after Ctrl-C.
+    # `timeout` sends SIGTERM, which works like Ctrl-C. A shell starts background jobs with SIGINT ignored.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
     try:
         for scale_run in runs:
