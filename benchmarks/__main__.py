@@ -28,6 +28,7 @@ from benchmarks import (
     request_rates,
     scale,
     scattered_changes,
+    sql_statements,
 )
 from benchmarks.etcd.cluster import require_etcd
 from benchmarks.go_programs import build_load_generator
@@ -56,6 +57,7 @@ CASES = {
     "backup-speed": Case(backup_speed.measure, 8, ["etcd", "postgresql"]),
     "scattered-changes": Case(scattered_changes.measure_uploads, 5),
     "aged-restore": Case(scattered_changes.measure_aged_restores, 6),
+    "sql": Case(sql_statements.measure, 15, ["orientdb"]),
     "orientdb": Case(orientdb_cases.measure, 8, ["orientdb"]),
 }
 # The others run only by name.

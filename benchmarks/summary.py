@@ -70,6 +70,19 @@ def _compare_p99(text: str, requests: str, kind: str, goal: float | None = None)
     return Row(text, f"{requests} {kind} p99_ms", f"{requests} baseline p99_ms", "no backup", Ratio.FACTOR, goal)
 
 
+def _compare_statements(text: str, kind: str, goal: float | None = None) -> Row:
+    return Row(text, f"quiesce {kind} processor_ms", f"orientdb {kind} processor_ms", "OrientDB", Ratio.FACTOR, goal)
+
+
+def _compare_index_statements(text: str, kind: str) -> list[Row]:
+    small, large = (f"quiesce {size} {kind} processor_ms" for size in ("small", "large"))
+    return [
+        _compare_statements(text, f"small {kind}", 5),
+        _compare_statements("The same among {records} records", f"large {kind}", 5),
+        Row("The same", large, small, "small database", Ratio.FACTOR, 2),
+    ]
+
+
 NAMES = {
     "quiesce": "Quiesce",
     "etcd": "etcd",
@@ -158,6 +171,24 @@ GROUPS = [
             ),
         ],
         "Each request waits 30 ms, but the bandwidth is not limited. The bucket uses the same cores.",
+    ),
+    Group(
+        "sql",
+        "Processor time of SQL statements",
+        [
+            _compare_statements("One of {small_records} records by its key", "small point"),
+            *_compare_index_statements("Range of 100 keys", "range"),
+            *_compare_index_statements("ORDER BY an indexed field, LIMIT 10", "order"),
+            *_compare_index_statements("Prefix of a composite key, 100 rows", "prefix"),
+            *_compare_index_statements("Two keys with OR", "or"),
+            _compare_statements("Scan with a condition", "small scan"),
+            _compare_statements("GROUP BY", "small group"),
+            _compare_statements("Two hops to 100 ends", "small hops"),
+            _compare_statements("CREATE EDGE between small vertices", "small edge"),
+            _compare_statements("CREATE EDGE from a vertex with edges to a tenth of all", "small hub"),
+        ],
+        "One client sends one statement at a time over HTTP. Quiesce counts `quiesce web` and three nodes, with their "
+        "idle work in that time. OrientDB is one server without replicas.",
     ),
     Group(
         "orientdb",
