@@ -70,7 +70,7 @@ class StatementKind(NamedTuple):
 
     build: Callable[[int, int, Sequence[str]], str]
     # Statements in each round, if the small database has 100,000 records.
-    count: int
+    repeats: int
 
 
 def _pick_id(number: int, records: int) -> int:
@@ -119,13 +119,13 @@ async def measure(plan: Plan, directory: Path) -> Findings:
         for round_number in range(plan.rounds + 1):
             for database, (records, kinds) in databases.items():
                 for name, kind in kinds.items():
-                    count = max(1, kind.count * min(plan.small_records + 10_000, 100_000) // 100_000)
+                    count = max(1, kind.repeats * min(plan.small_records + 10_000, 100_000) // 100_000)
                     numbers = range(round_number * count, (round_number + 1) * count)
                     answers = []
                     for system, server in servers.items():
                         texts = [kind.build(number, records, rids[system]) for number in numbers]
-                        has_profile = plan.profiles and system == "quiesce" and round_number == plan.rounds
-                        target = plan.profiles / f"sql.{database}.{name}.profile" if has_profile else None
+                        profiles = plan.profiles if system == "quiesce" and round_number == plan.rounds else None
+                        target = profiles / f"sql.{database}.{name}.profile" if profiles else None
                         with profiled(web_pid, target):
                             processor_ms, rows = _time_statements(server, database, texts)
                         answers.append(rows)
