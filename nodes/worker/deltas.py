@@ -17,10 +17,10 @@ from nodes.worker.reuse import BaseSnapshot
 from quiesce.errors import DamagedObject, SnapshotUnreadable
 from quiesce_core.repository.request_pool import RequestPool
 from quiesce_core.snapshot.containers import Compression, compress, compress_delta, decompress
-from quiesce_core.snapshot.pages import DeltaBase
+from quiesce_core.snapshot.pages import SEGMENT_BYTES, DeltaBase
 
 # The bases of so many bytes of segments are fetched together. A request for each would be slow with a distant bucket.
-BATCH_BYTES = 16 << 20
+BATCH_BYTES = 8 << 20
 # One batch is fetched while the other is compressed.
 PARALLEL_BATCHES = 2
 # A delta has at most this part of the size of a full frame. So a restore fetches little more than without deltas.
@@ -72,7 +72,8 @@ class DeltaEncoder:
         or does not answer.
         """
         base = self._snapshot.find_delta_base(*place)
-        if base is None or _is_base_exhausted(base):
+        # Only a single large record makes a longer segment. Its delta would exceed the memory of a worker.
+        if base is None or max(len(raw), base.raw_length) > SEGMENT_BYTES or _is_base_exhausted(base):
             return None
         task = _Task(raw, base, Future())
         self._batch.append(task)

@@ -56,6 +56,8 @@ from quiesce_core.snapshot.pages import DELTAS_LEVEL
 _MAX_PENDING = 4
 # More may wait after a segment whose base is being fetched, up to so many bytes. Each counts with a minimum.
 _MAX_PENDING_BYTES, _MIN_SEGMENT_BYTES = PARALLEL_BATCHES * BATCH_BYTES, 1 << 10
+# A pack of deltas is filled beside a pack of full segments. It is smaller, to save memory.
+_DELTA_PACK_BYTES = 8 << 20
 # Digest, number of records, raw length and checksum of a segment.
 _Content = tuple[bytes, int, int, bytes]
 
@@ -357,7 +359,10 @@ class PackUploader:
         if is_delta not in self._builders:
             self._builders[is_delta] = next(self._numbers), PackBuilder()
         number, builder = self._builders[is_delta]
-        return number, builder.add(digest, frame, raw_length)
+        offset = builder.add(digest, frame, raw_length)
+        if is_delta and builder.size >= _DELTA_PACK_BYTES:
+            self._submit_pack(*self._builders.pop(is_delta))
+        return number, offset
 
     def finish(self) -> dict[int, bytes]:
         """Return the digests of all packs, by number, after they are stored. Raises the errors of `add_frame`."""
