@@ -39,7 +39,11 @@ def find_reusable_content(
 ) -> ReusableContent:
     """Return the content that a snapshot of `database_names` may reuse, except the objects in `excluded_names`.
 
-    This is the base (see `find_base_snapshot`) and packs without a manifest. A `full` snapshot may reuse nothing.
+    This is the base, and packs without a manifest. A `full` snapshot may reuse nothing.
+
+    The base is the newest snapshot of the same cluster up to that log position that has most of those databases. If
+    there is none, a snapshot of another cluster still saves uploads, for example the one that this cluster was restored
+    from. Damaged or missing objects are reported to `warn` and uploaded again.
     """
     if full:
         # Equal content would get the name of an existing object, and so share it.
@@ -62,24 +66,6 @@ def find_reusable_content(
         pack: info.size for pack, info in packs.items() if info.modified_ms >= since_ms and pack not in referenced_packs
     }
     return ReusableContent(base, OrphanPacks(repository, orphan_sizes, warn), excluded_names, warn)
-
-
-def find_base_snapshot(
-    repository: Repository,
-    cluster_id: str,
-    log_position: ManifestPosition,
-    database_names: Collection[str],
-    warn: Callable[[str], None],
-) -> BaseSnapshot | None:
-    """Return the base for a snapshot of the databases `database_names` at a log position.
-
-    The base is the newest snapshot of the same cluster up to that log position that has most of those databases. If
-    there is none, a snapshot of another cluster still saves uploads, for example the one that this cluster was restored
-    from. Damaged or missing objects are reported to `warn` and uploaded again.
-    """
-    return _read_manifests_until_base(
-        repository, repository.list_pack_sizes(), (cluster_id, log_position, database_names), warn
-    )[1]
 
 
 def _read_manifests_until_base(
