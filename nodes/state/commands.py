@@ -174,7 +174,8 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
         earlier_outcome.ClearField("request_digest")
         return earlier_outcome
     encoded, outcome, level = encode_canonical(request), Outcome(), working.state.level.level
-    budget = WriteBudget(enforced=level >= levels.BUDGET_LEVEL)
+    has_budget = level >= levels.BUDGET_LEVEL
+    budget = WriteBudget(enforced=has_budget)
     # The garbage collector would take half the time of a large write, and find nothing.
     was_collecting = gc.isenabled()
     gc.disable()
@@ -199,9 +200,7 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
             gc.enable()
     working.user_work.add_work(command, budget.recurring_work)
     if request.session_id:
-        working.sessions.store_outcome(
-            request, encoded, outcome, working.state.log_time_ms, by_user=level >= levels.BUDGET_LEVEL
-        )
+        working.sessions.store_outcome(request, encoded, outcome, working.state.log_time_ms, by_user=has_budget)
     return outcome
 
 
