@@ -311,11 +311,12 @@ class ReplicaVerification:
         return await self._ask_nodes(math.inf)
 
     async def _ask_nodes(self, timeout_s: float) -> tuple[ReplicaContentId, ...]:
-        deadline, last_progress = time.monotonic() + timeout_s, dict(self._progress)
+        loop = asyncio.get_running_loop()
+        deadline, last_progress = loop.time() + timeout_s, dict(self._progress)
         tasks = {node: asyncio.create_task(self._request_content_id(node)) for node in self._node_ids}
         pending = set(tasks.values())
         try:
-            while pending and (remaining_s := deadline - time.monotonic()) > 0:
+            while pending and (remaining_s := deadline - loop.time()) > 0:
                 _, pending = await asyncio.wait(pending, timeout=min(PROGRESS_POLL_S, remaining_s))
                 if self._progress != last_progress:
                     last_progress = dict(self._progress)
