@@ -342,8 +342,8 @@ class ReplicaVerification:
         )
 
     async def _request_content_id(self, node_id: int) -> ReplicaContentId:
-        retry_window_s = self._stall_s / 2
-        deadline = time.monotonic() + retry_window_s
+        loop, retry_window_s = asyncio.get_running_loop(), self._stall_s / 2
+        deadline = loop.time() + retry_window_s
         while True:
             try:
                 return await self._read_content_id_stream(node_id)
@@ -352,7 +352,7 @@ class ReplicaVerification:
             except ChecksumMismatch as error:
                 return ReplicaContentId(node_id, reason=error.message(), mismatched=True)
             except QuiesceError as error:
-                if not error.retryable or time.monotonic() >= deadline:
+                if not error.retryable or loop.time() >= deadline:
                     log.warning("verification of a replica failed", node=node_id, error=error.message())
                     return ReplicaContentId(node_id, reason=error.message())
             except Exception as error:  # any error: a backup must not fail because of verification
