@@ -95,7 +95,10 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
         """Read records by the keys of an index."""
         validate_lookup_request(request)
         async with self._views.acquire_view(request, context) as view:
-            inline = 0 < len(request.keys) * request.limit <= _INLINE_READS
+            # In an index that is not unique, each key needs a seek, which may step over many deleted entries.
+            inline = 0 < len(request.keys) * request.limit <= _INLINE_READS and (
+                len(request.keys) == 1 or view.has_unique_index(request.database, request.index_name)
+            )
             return await self._run_read(context, view, _look_up_keys, request, inline=inline)
 
     async def ReadRanges(

@@ -534,19 +534,33 @@ def scan_range(cursor: Cursor, begin: bytes, end: bytes, directory: Path) -> Ite
         raise translate_rocksdb_error(error, "reading", directory) from error
 
 
-def scan_range_backwards(cursor: Cursor, begin: bytes, end: bytes, directory: Path) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the same entries as `scan_range`, the last one first."""
+def scan_ranges(
+    cursor: Cursor, ranges: Iterable[tuple[bytes, bytes]], directory: Path, *, descending: bool
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the entries of several ranges, as `scan_range` does. The ranges must be in the order of the scan.
+
+    Each seek steps over all deleted entries up to the next entry, also beyond its range. So a range that the cursor has
+    already reached gets no seek: otherwise each range could step over the same entries again.
+    """
     try:
-        cursor.rows.seek_for_prev(end)
-        while cursor.rows.valid():
-            current_key = cursor.rows.key()
-            if current_key < begin:
+        # Where the cursor is. It is empty before the first seek.
+        key = b""
+        for begin, end in ranges:
+            if descending and (not key or key >= end):
+                cursor.rows.seek_for_prev(end)
+                if cursor.rows.valid() and cursor.rows.key() == end:
+                    cursor.rows.prev()
+            elif not descending and (not key or key < begin):
+                cursor.rows.seek(begin)
+            while cursor.rows.valid() and begin <= (key := cursor.rows.key()) < end:
+                yield key, cursor.rows.value()
+                if descending:
+                    cursor.rows.prev()
+                else:
+                    cursor.rows.next()
+            if not cursor.rows.valid():
+                cursor.rows.status()
                 return
-            entry = current_key, cursor.rows.value()
-            cursor.rows.prev()
-            if current_key != end:
-                yield entry
-        cursor.rows.status()
     except Exception as error:
         raise translate_rocksdb_error(error, "reading", directory) from error
 

@@ -22,7 +22,7 @@ from nodes.store.engine import (
     Cursor,
     get_from_snapshot,
     scan_range,
-    scan_range_backwards,
+    scan_ranges,
     translate_rocksdb_error,
 )
 from nodes.store.metadata import StoreState
@@ -31,6 +31,7 @@ from quiesce.errors import (
     DamagedStore,
     DatabaseImporting,
     IndexNotBuilt,
+    QuiesceError,
     StoreClosed,
     UnknownDatabase,
     UnknownRecordCluster,
@@ -288,6 +289,13 @@ class StoreView:
             matches.append(match)
         return matches
 
+    def has_unique_index(self, database: str, index_name: str) -> bool:
+        """Return whether an index can be queried, and has at most one record for each key."""
+        try:
+            return plan_index(0, self.get_schema(database).get_queryable_index(index_name)).unique
+        except QuiesceError:
+            return False
+
     def read_ranges(self, request: ReadRangesRequest, max_bytes: int) -> ReadRangesResponse:
         """Return one page of the entries in some ranges of an index.
 
@@ -330,18 +338,21 @@ class StoreView:
             if is_suspect and has_unicode_16_letters(index, key):
                 raise IndexNotBuilt(index=index.name, detail="its keys with letters of Unicode 16 are not rebuilt yet")
 
+        ranges = []
+        for key_range in reversed(request.ranges) if request.descending else request.ranges:
+            begin, end = index.prefix + key_range.begin, index.prefix + key_range.end
+            check_key(begin + end)
+            if request.after and request.descending:
+                end = min(end, index.prefix + request.after)
+            elif request.after:
+                begin = max(begin, index.prefix + request.after + b"\x00")
+            if begin < end:
+                ranges.append((begin, end))
+
         def scan_rows(rows: RdictIter) -> Iterator[tuple[bytes, bytes]]:
-            scan = scan_range_backwards if request.descending else scan_range
-            for key_range in reversed(request.ranges) if request.descending else request.ranges:
-                begin, end = index.prefix + key_range.begin, index.prefix + key_range.end
-                check_key(begin + end)
-                if request.after and request.descending:
-                    end = min(end, index.prefix + request.after)
-                elif request.after:
-                    begin = max(begin, index.prefix + request.after + b"\x00")
-                for key, value in scan(Cursor(rows), begin, end, self._directory) if begin < end else ():
-                    check_key(key)
-                    yield key[len(index.prefix) :], value
+            for key, value in scan_ranges(Cursor(rows), ranges, self._directory, descending=request.descending):
+                check_key(key)
+                yield key[len(index.prefix) :], value
 
         return self._scan_with_iterator(INDEXES, scan_rows)
 

@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from nodes.service.validation import validate_ranges_request
+from nodes.store.engine import Cursor
 from quiesce.client import statements as client_statements
 from quiesce.errors import (
     AnswerTooLarge,
@@ -25,10 +26,12 @@ from quiesce.errors import (
     StatementNotSupported,
     UnfitValue,
 )
+from quiesce.indexing import KeyField, encode_key
 from quiesce.records import RID, Float, encode_document
 from quiesce.sql import index_reads
 from quiesce.sql.database_access import DatabaseAccess
 from quiesce.sql.execution import run_command, run_query
+from quiesce.sql.key_ranges import build_prefix_range
 from quiesce.sql.parameters import Parameters
 from quiesce.sql.parser import parse_statement
 from quiesce.sql.scripts import build_plan_row
@@ -159,6 +162,31 @@ def test_values_at_the_edges_of_the_rules_give_equal_rows(database: StoreDatabas
             answers.append(run_or_refuse(database, f"SELECT FROM T {clause}", *values))
         assert answers[0] == answers[1], clause
         assert answers[0] not in (None, "[]"), clause
+
+
+@pytest.mark.parametrize("order", ["ASC", "DESC"])
+def test_the_ranges_of_one_request_step_over_deleted_entries_once(
+    database: StoreDatabase, monkeypatch: pytest.MonkeyPatch, order: str
+) -> None:
+    database.run("CREATE CLASS T", "CREATE PROPERTY T.a INTEGER", "CREATE INDEX T.a NOTUNIQUE")
+    database.run(f"INSERT INTO T (a) VALUES {', '.join(f'({a})' for a in range(40))}")
+    database.run("DELETE FROM T WHERE a > 1 AND a < 38")
+    calls: list[str] = []
+
+    class RecordingIterator:
+        def __init__(self, rows: Any) -> None:
+            self._rows = rows
+
+        def __getattr__(self, name: str) -> Any:
+            calls.append(name)
+            return getattr(self._rows, name)
+
+    ranges = [build_prefix_range(encode_key([KeyField("INTEGER")], [a])) for a in range(1, 39)]
+    with database.open_view() as view:
+        monkeypatch.setattr("nodes.store.view.Cursor", lambda rows: Cursor(RecordingIterator(rows)))  # type: ignore[arg-type]
+        (page,) = view.read_ranges("T.a", ranges, descending=order == "DESC")
+    assert [rid.position for _, rid in page.entries] == sorted([1, 38], reverse=order == "DESC")
+    assert sum(name.startswith("seek") for name in calls) == 1
 
 
 @pytest.fixture(scope="module")
