@@ -130,9 +130,11 @@ impl ValueArray {
             (ValueType::Double, _) => self.push(&to_double(value, code)?.to_ne_bytes()),
             (ValueType::Decimal, _) => self.push(&to_decimal(value, code)?.to_ne_bytes()),
             (ValueType::DateTime, _) => self.push(&to_time(value, code)?.to_ne_bytes()),
-            (ValueType::Date, _) => {
-                self.push(&calendar.to_day(to_time(value, code)?, code)?.to_ne_bytes())
-            }
+            (ValueType::Date, _) => self.push(
+                &calendar
+                    .compute_day(to_time(value, code)?, code)?
+                    .to_ne_bytes(),
+            ),
             (ValueType::Text, "") => self.push(unquote(value)?.as_bytes()),
             (ValueType::Binary, "" | "b") => self.push(&decode_base64(&unquote(value)?)?),
             (ValueType::Link, "" | "x") => {
@@ -183,7 +185,7 @@ pub struct Calendar {
 }
 
 impl Calendar {
-    fn to_day(&mut self, time_ms: i64, code: &str) -> Option<i32> {
+    fn compute_day(&mut self, time_ms: i64, code: &str) -> Option<i32> {
         // In every time zone, clients may store a date as the midnight of UTC.
         if time_ms % DAY_MS == 0 && (code != "t" || self.find_day.is_none()) {
             return i32::try_from(time_ms / DAY_MS).ok();
