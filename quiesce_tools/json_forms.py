@@ -18,10 +18,10 @@ from quiesce.v1.snapshot_pb2 import SnapshotSummary
 # The fields that are points in time. Other fields in milliseconds are durations.
 TIMESTAMP_FIELDS = frozenset(
     (
-        "acquired_ms", "at_ms", "authority_expires_ms", "certificate_expires_ms", "clock_ms", "created_ms",
-        "delete_before_ms", "end_ms", "ended_ms", "expires_ms", "first_ms", "last_ms", "last_success_ms",
-        "last_verified_ms", "log_time_ms", "next_ms", "recorded_ms", "since_ms", "sole_base_end_ms", "start_ms",
-        "started_ms", "time_ms", "until_ms", "verified_ms", "written_ms",
+        "acquired_ms", "at_ms", "authority_expires_ms", "certificate_expires_ms", "clock_ms", "completed_ms",
+        "created_ms", "deadline_ms", "delete_before_ms", "end_ms", "ended_ms", "expires_ms", "first_ms", "last_ms",
+        "last_success_ms", "last_verified_ms", "log_time_ms", "next_ms", "recorded_ms", "since_ms", "sole_base_end_ms",
+        "start_ms", "started_ms", "time_ms", "until_ms", "verified_ms", "written_ms",
     )
 )  # fmt: skip
 
