@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice
 
 from google.protobuf.message import DecodeError
 
@@ -36,6 +37,8 @@ _INDEX_KEY_PREFIX = struct.Struct(">II")
 AddFinding = Callable[[str, str], None]
 _KINDS = (RecordKind.RECORD_KIND_DOCUMENT, RecordKind.RECORD_KIND_BLOB)
 _PROGRESS_EVERY = 4096
+# The entries of a record with so many keys are remembered, in about 20 MiB for all records.
+_MANY_KEYS, _MAX_PROVEN_ENTRIES = 64, 1 << 18
 _STATE_KEYS = (
     keys.APPLIED, keys.CLOCK, keys.LEASE, keys.MEMBERSHIP, keys.LEVEL, keys.FORMAT, keys.NEXT_DATABASE, keys.AUDIT,
     keys.CHECKSUMMED_FROM, keys.DIVERGED, keys.CHANGE_LOG,
@@ -320,6 +323,8 @@ class IndexCheck:
         self._progress = progress
         self._expected: dict[IdPair, _EntryChecksum] = {}
         self._plans: dict[IdPair, ClassPlan | None] = {}
+        # Hashes of later entries of records that were read. Without them, n keys of a record would cost n * n.
+        self._proven_entries: set[int] = set()
         # The key is (database id, index id).
         self._indexes: dict[IdPair, IndexPlan] = {}
         self._maintained = {
@@ -442,6 +447,9 @@ class IndexCheck:
             return
 
     def _find_entry_problem(self, database: int, index: IndexPlan, key: bytes, value: bytes) -> str | None:
+        if (entry_hash := hash((key, value))) in self._proven_entries:
+            self._proven_entries.remove(entry_hash)
+            return None
         if self._awaits_correction(index, key):
             return None
         encoded_rid = value if index.unique else key[-ENTRY_RID.size :]
@@ -452,16 +460,19 @@ class IndexCheck:
         record = self._engine.get(RECORDS, keys.RECORD.pack(database, cluster, position))
         if record is None:
             return f"it names {rid}, which is not there"
+        entries: list[bytes] = []
         try:
             plan = self._get_class_plan(database, cluster)
-            record_entries = (
-                _compute_expected_entries(plan, cluster, position, record[keys.RECORD_HEADER.size :]) if plan else ()
-            )
-            if any(other.id == index.id and key in entries for other, entries, _ in record_entries):
-                return None
+            # Only this index counts. The record may not fit another one, whose build has not reached it yet.
+            if plan is not None and plan.read_fields and any(other.id == index.id for other in plan.indexes):
+                values = plan.read_fields(record[keys.RECORD_HEADER.size :])[1]
+                entries = build_index_entries(index, values, plan.field_positions, encoded_rid, rid)
         except QuiesceError as error:
             return f"it names {rid}: {error}"
-        return f"it names {rid}, which does not have that key"
+        if len(entries) >= _MANY_KEYS:
+            later_entries = (hash((other, value)) for other in entries if other > key)
+            self._proven_entries.update(islice(later_entries, _MAX_PROVEN_ENTRIES - len(self._proven_entries)))
+        return None if key in entries else f"it names {rid}, which does not have that key"
 
     def _awaits_correction(self, index: IndexPlan, key: bytes) -> bool:
         """Return whether a wrong entry under this key is no damage, because the rebuild of the index corrects it."""

@@ -238,6 +238,7 @@ class CheckpointSender:
         except (QuiesceError, OSError) as error:
             _log.warning("checkpoint not sent", to=peer_id, **checkpoint.log_fields, sent=sent_bytes, error=str(error))
             if isinstance(error, DiskFull):
+                self.pacer.record_disk_full(peer_id)
                 # It would hold old tables for ever. A later checkpoint may be smaller, because of a drop.
                 await self._remove_checkpoint(checkpoint)
                 await asyncio.sleep(_PAUSE_AFTER_DISK_FULL_S)

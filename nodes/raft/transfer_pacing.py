@@ -32,7 +32,8 @@ class _TransferRound:
     # Bytes of writes per second.
     write_limit: float
     started_at_s: float
-    last_sent_at_s: float
+    # The last chunk or attempt. So a follower whose attempts keep failing counts as slow.
+    last_active_at_s: float
     # Without further progress, the round is forgotten at this time.
     expires_at_s: float = 0.0
     sent_bytes: int = 0
@@ -56,13 +57,15 @@ class TransferPacer:
         if previous is None or previous.checkpoint_id != checkpoint_id:
             limit = math.inf if previous is None else self._compute_next_limit(peer, previous, missing_bytes, now_s)
             self._rounds[peer] = _TransferRound(checkpoint_id, missing_bytes, limit, now_s, now_s)
+        else:
+            previous.last_active_at_s = now_s
         self.extend_round(peer, self._options.checkpoint_stall_s)
 
     def record_sent(self, peer: int, size_bytes: int) -> None:
         """Record that a chunk was sent."""
         if (current := self._rounds.get(peer)) is not None:
             current.sent_bytes += size_bytes
-            current.last_sent_at_s = self._options.monotonic()
+            current.last_active_at_s = self._options.monotonic()
             self.extend_round(peer, self._options.checkpoint_stall_s)
 
     def extend_round(self, peer: int, timeout_s: float) -> None:
@@ -74,6 +77,10 @@ class TransferPacer:
         """Lift the limit of a follower. The round is kept briefly, because the log may have been too short for it."""
         if (current := self._rounds.get(peer)) is not None:
             current.is_installed = True
+
+    def record_disk_full(self, peer: int) -> None:
+        """Forget the round of a follower, and its limit. Its next attempt has a new checkpoint, and gains nothing."""
+        self._rounds.pop(peer, None)
 
     @property
     def write_limit(self) -> float:
@@ -105,7 +112,7 @@ class TransferPacer:
         if ended.missing_bytes - missing_bytes >= ended.sent_bytes * _MIN_GAIN:
             return ended.write_limit
         min_speed = min(options.checkpoint_rate or math.inf, DEFAULT_CHECKPOINT_RATE) * _MIN_SPEED
-        is_slow = ended.sent_bytes < min_speed * (ended.last_sent_at_s - ended.started_at_s)
+        is_slow = ended.sent_bytes < min_speed * (ended.last_active_at_s - ended.started_at_s)
         loses_files = ended.sent_bytes > 2 * ended.missing_bytes
         if is_slow or loses_files:
             _log.warning("a state transfer makes no progress: check the disk and the network of the receiver", to=peer)

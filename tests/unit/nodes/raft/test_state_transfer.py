@@ -14,7 +14,7 @@ import pytest
 import structlog
 
 from nodes.raft.applier import CheckpointMetadata
-from nodes.raft.checkpoint_receiver import CheckpointReceiver, CheckpointStagingArea
+from nodes.raft.checkpoint_receiver import CheckpointReceiver, CheckpointStagingArea, CheckpointWriter
 from nodes.raft.checkpoint_sender import find_shared_files, list_files, read_missing_chunks, sum_file_sizes
 from nodes.raft.disk import Disk
 from nodes.raft.options import ConsensusOptions
@@ -202,6 +202,22 @@ async def test_transfer_ends_although_writes_are_faster(tmp_path, logged):
             assert max(sizes) < options["memory_bytes"]
         await cluster.wait_until_settled()
         assert node.state.values == leader.state.values
+
+
+@pytest.mark.long
+async def test_follower_whose_disk_fills_in_each_attempt_slows_no_write(tmp_path, logged, monkeypatch):
+    def refuse(*_: object) -> None:
+        raise DiskFull(node_id=LATE, path="p", free=1, reserve=2)
+
+    monkeypatch.setattr(CheckpointWriter, "_finish_checkpoint", refuse)
+    monkeypatch.setattr("nodes.raft.checkpoint_sender._PAUSE_AFTER_DISK_FULL_S", 0)
+    monkeypatch.setattr("nodes.raft.checkpoint_sender._PAUSE_AFTER_FAILURE_S", 0)
+    monkeypatch.setattr("nodes.raft.transfer_pacing._MIN_SPEED", 0)
+    async with InProcessCluster(tmp_path, state=TableStateMachine, late=[LATE], **OPTIONS) as cluster:
+        leader = cluster.nodes[await fill_and_compact_leader(cluster)]
+        await cluster.start(LATE)
+        await until(lambda: len(logged.of("checkpoint not sent")) >= 3)
+        assert leader.consensus.get_write_limit() == math.inf
 
 
 async def test_released_checkpoint_is_replaced_and_follower_keeps_its_files(tmp_path, logged):

@@ -88,6 +88,19 @@ def test_limit_ends_if_follower_loses_its_files():
     assert model.pacer.write_limit == math.inf
 
 
+@pytest.mark.parametrize("sent_bytes", [0, RATE])
+def test_follower_whose_attempts_keep_failing_slows_no_write(sent_bytes: int):
+    model = TransferModel(1 << 30, RATE, 1)
+    for number in range(3):
+        model.pacer.begin_attempt(PEER, str(number), RATE + number)
+        assert model.pacer.write_limit == math.inf
+        model.now_s += sent_bytes / RATE
+        model.pacer.record_sent(PEER, sent_bytes)
+        for _ in range(10):
+            model.now_s += 2
+            model.pacer.begin_attempt(PEER, str(number), RATE + number - sent_bytes)
+
+
 def test_limit_returns_if_log_was_too_short_for_installation():
     model = make_paced_model()
     model.pacer.record_installed(PEER)

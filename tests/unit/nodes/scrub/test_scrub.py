@@ -20,8 +20,9 @@ from nodes.scrub.progress import ScrubPosition, ScrubProgress, ScrubReport, Scru
 from nodes.scrub.scheduler import Scrubber
 from nodes.scrub.worker import run_scrub_step
 from nodes.service.watermark import Watermark
-from nodes.store.engine import RECORDS, Batch, Engine
+from nodes.store.engine import INDEXES, RECORDS, Batch, Engine
 from quiesce.text import DAY_MS
+from quiesce.v1.database_pb2 import IndexField
 from quiesce.v1.peer_pb2 import Command
 from tests.unit.nodes.offline import test_check as damages
 from tests.unit.nodes.offline.directories import make_killed_node
@@ -84,6 +85,38 @@ def test_changes_between_steps_are_no_damage(commands: list[Command], steps_per_
                     assert not report.damage
                     position = report.position or ScrubPosition()
             assert run_pass(replica.state.store.engine)[-1] == ScrubReport(None)
+
+
+def test_record_that_will_fail_the_build_of_an_index_is_no_damage(tmp_path: Path) -> None:
+    replica, fields = Replica(tmp_path), [IndexField(name="age", key_type="INTEGER")]
+    with contextlib.closing(replica.state):
+        replica.apply_ok(entries.new_database(), entries.alter(entries.new_class("Person")))
+        replica.write(entries.create("Person", name="a", age="unknown"))
+        replica.apply_ok(entries.alter_in_steps(entries.new_index("Person", "age", fields=fields)))
+        replica.apply_ok(entries.alter(entries.new_index("Person", "name")))
+        assert run_pass(replica.state.store.engine)[-1] == ScrubReport(None)
+
+
+def test_record_with_many_keys_is_not_read_for_each_of_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    replica, fields = Replica(tmp_path), [IndexField(name="tags", key_type="STRING", by=IndexField.BY_ITEM)]
+    with contextlib.closing(replica.state):
+        index = entries.new_index("Person", "tags", fields=fields)
+        replica.apply_ok(entries.new_database(), entries.alter(entries.new_class("Person"), index))
+        replica.write(*(entries.create("Person", tags=[f"{tag}{name}" for tag in range(100)]) for name in "ab"))
+        engine, families = replica.state.store.engine, list[str]()
+
+        def count_reads(family: str, key: bytes) -> bytes | None:
+            families.append(family)
+            return Engine.get(engine, family, key)
+
+        monkeypatch.setattr(engine, "get", count_reads)
+        assert run_scrub_step(engine, ScrubPosition(), lambda: False, print) == ScrubReport(None)
+        assert families.count(RECORDS) == 2
+        (_, owner), *_, (last_key, _) = engine.scan(INDEXES, b"", b"\xff")
+        batch = engine.create_batch()
+        engine.add_changes(batch, {INDEXES: {last_key: owner}})
+        engine.write(batch)
+        assert run_scrub_step(engine, ScrubPosition(ScrubStage.INDEX_ENTRIES), lambda: False, print).damage
 
 
 @given(st.lists(st.integers(0, PERIOD_MS // 2), min_size=2, max_size=6))
