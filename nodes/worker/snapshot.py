@@ -414,4 +414,15 @@ class TableBuilder:
     def build(self, databases: Iterable[Database], uploaded_digests: Mapping[int, bytes]) -> PageTable:
         """Return the table. `uploaded_digests` has the digests of the packs of this run, by number."""
         packs = [uploaded_digests[pack] if isinstance(pack, int) else pack for pack in self._packs]
-        return PageTable([TableDatabase(database.name, database.id) for database in databases], packs, self._rows)
+        numbers = {pack: number for number, pack in enumerate(dict.fromkeys(packs))}
+        rows = self._rows
+        if len(numbers) < len(packs):
+            # A new pack can equal one that has a base: another page may get the old content of a delta's page.
+            new_numbers = [numbers[pack] for pack in packs]
+            rows = [_renumber_packs(row, new_numbers) for row in rows]
+        return PageTable([TableDatabase(database.name, database.id) for database in databases], list(numbers), rows)
+
+
+def _renumber_packs(row: SegmentRow, new_numbers: Sequence[int]) -> SegmentRow:
+    base = row.base and replace(row.base, pack=new_numbers[row.base.pack])
+    return replace(row, pack=new_numbers[row.pack], base=base)

@@ -177,3 +177,13 @@ def test_pack_with_one_tiny_delta_is_not_sparse(tmp_path: Path) -> None:
     store.put(1, 3, 0, store.records[1, 3, 0][2], version=2)
     second, _ = take_snapshot(store, tmp_path, "s2")
     assert take_snapshot(store, tmp_path, "s3")[0].table == second.table
+
+
+def test_new_pack_may_equal_the_pack_of_a_base(tmp_path: Path) -> None:
+    store, body = build_store(0, 0), Random(1).randbytes(400)
+    for number, (position, version) in enumerate([(None, 0), (0, 1), (0, 2), (PAGE_POSITIONS, 1)]):
+        if position is not None:
+            store.put(1, 3, position, body, version=version)
+        manifest, _ = take_snapshot(store, tmp_path, f"s{number}")
+    assert (len(manifest.packs), manifest.totals.delta_pages, manifest.totals.bytes_uploaded) == (3, 1, 0)
+    assert_restorable(tmp_path, manifest, store)
