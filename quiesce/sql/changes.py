@@ -30,7 +30,7 @@ from quiesce.sql.catalog import Catalog
 from quiesce.sql.conversion import is_collection, to_rid
 from quiesce.sql.database_access import DatabaseAccess, DatabaseView
 from quiesce.sql.documents import build_new_document, build_updated_document
-from quiesce.sql.evaluation import EvaluationContext, compile_condition, compile_expression
+from quiesce.sql.evaluation import EvaluationContext, compile_condition, compile_expression, read_clock_ms
 from quiesce.sql.graph import GRAPH_FUNCTIONS, GraphChange, list_edge_links
 from quiesce.sql.link_cache import fetch_records
 from quiesce.sql.planner import plan_target
@@ -89,9 +89,9 @@ class StatementProgress:
 class _StatementReader:
     """A statement on one view."""
 
-    def __init__(self, view: DatabaseView, statement: Update | Delete) -> None:
+    def __init__(self, view: DatabaseView, statement: Update | Delete, now_ms: int) -> None:
         self.view = view
-        self.queries = QueryExecutor(view)
+        self.queries = QueryExecutor(view, now_ms=now_ms)
         self._statement = statement
 
     @cached_property
@@ -178,6 +178,7 @@ class WriteExecutor:
     def __init__(self, database: DatabaseAccess, progress: StatementProgress) -> None:
         self._database = database
         self._progress = progress
+        self._now_ms = read_clock_ms()
         # The versions that this statement has added to vertices, by deleting their edges.
         self._own_versions: Counter[RID] = Counter()
         # Only the cluster knows the work of a write, so these shrink after it has refused one.
@@ -193,7 +194,7 @@ class WriteExecutor:
         """Open the view of a statement that may have RETURN."""
         with self._database.open_view() as view:
             if (returning := get_returning(statement)) is not None:
-                self._returned = ReturnedRows(returning, view.catalog, self._database)
+                self._returned = ReturnedRows(returning, view.catalog, self._database, self._now_ms)
             yield view
 
     def _send_writes(self, records: list[RecordRow], writes: list[RecordWrite]) -> Sequence[tuple[RID, int]]:
@@ -211,7 +212,7 @@ class WriteExecutor:
         """Insert the rows of a statement in one write."""
         with self._open_statement_view(statement) as view:
             catalog = view.catalog
-            context = QueryExecutor(view).build_context(statement)
+            context = QueryExecutor(view, now_ms=self._now_ms).build_context(statement)
             class_name, cluster = _resolve_class_and_cluster(statement.class_name, statement.cluster, catalog)
             documents = context.links.compute_with_links(
                 lambda: [
@@ -226,7 +227,7 @@ class WriteExecutor:
         with self._open_statement_view(statement) as view:
             catalog = view.catalog
             _resolve_graph_class(statement.class_name, "V", "vertex", catalog)
-            context = QueryExecutor(view).build_context(statement)
+            context = QueryExecutor(view, now_ms=self._now_ms).build_context(statement)
             class_name, cluster = _resolve_class_and_cluster(statement.class_name, statement.cluster, catalog)
             document = context.links.compute_with_links(
                 lambda: build_new_document(class_name, statement.assignments, statement.content, context)
@@ -255,7 +256,7 @@ class WriteExecutor:
     def create_edge(self, statement: CreateEdge) -> list[RecordRow]:
         """Create an edge from each source to each destination, in one write of at most BATCH_RECORDS edges."""
         with self._database.open_view() as view:
-            edges = _build_edges(statement, view)
+            edges = _build_edges(statement, view, self._now_ms)
             writes = _plan_edge_writes(edges, view)
         for retry in range(MAX_CONFLICT_RETRIES):
             try:
@@ -285,7 +286,7 @@ class WriteExecutor:
 
     def _upsert_once(self, statement: Update) -> tuple[int, list[RecordRow]]:
         with self._open_statement_view(statement) as view:
-            plan, reader = plan_upsert(statement, view.catalog), _StatementReader(view, statement)
+            plan, reader = plan_upsert(statement, view.catalog), _StatementReader(view, statement, self._now_ms)
             count = self._write_matching(_BatchedStatement(statement, partial(_plan_update, statement)), reader)
             if count or statement.limit == 0:
                 return count, []
@@ -324,7 +325,7 @@ class WriteExecutor:
         with self._database.open_view() as view:
             catalog = view.catalog
             class_name = _resolve_graph_class(statement.class_name, "E", "edge", catalog)
-            queries = QueryExecutor(view)
+            queries = QueryExecutor(view, now_ms=self._now_ms)
             context = queries.build_context(statement)
             sources, destinations = (
                 None if endpoint is None else _evaluate_edge_endpoints(endpoint, context, queries)
@@ -344,7 +345,7 @@ class WriteExecutor:
     def _write_in_batches(self, batched: _BatchedStatement) -> int:
         """Change the records that match, batch by batch, and return their number."""
         with self._open_statement_view(batched.statement) as view:
-            return self._write_matching(batched, _StatementReader(view, batched.statement))
+            return self._write_matching(batched, _StatementReader(view, batched.statement, self._now_ms))
 
     def _write_matching(self, batched: _BatchedStatement, reader: _StatementReader) -> int:
         def count_writes(record: RecordRow) -> int:
@@ -361,7 +362,7 @@ class WriteExecutor:
             # Earlier writes of the statement may have changed the vertices of this batch.
             if retry or (batched.changes_neighbors and self._progress.batches):
                 with self._database.open_view() as current_view:
-                    current_reader = _StatementReader(current_view, batched.statement)
+                    current_reader = _StatementReader(current_view, batched.statement, self._now_ms)
                     records = self._recheck_batch(batched, step, current_reader, must_match=is_vertex_detached)
                     plan = batched.plan_batch(records, current_reader)
             else:
@@ -443,13 +444,13 @@ def _plan_update(statement: Update, records: list[RecordRow], reader: _Statement
     return _BatchPlan(writes, deferred_rids=frozenset(record.rid for record in records[len(writes) :]))
 
 
-def _build_edges(statement: CreateEdge, view: DatabaseView) -> list[RecordRow]:
+def _build_edges(statement: CreateEdge, view: DatabaseView, now_ms: int) -> list[RecordRow]:
     """Return the edges of CREATE EDGE, with temporary ids."""
     class_name = _resolve_graph_class(statement.class_name, "E", "edge", view.catalog)
     _, cluster = _resolve_class_and_cluster(class_name, None, view.catalog)
     if any(assignment.path in (Field("out"), Field("in")) for assignment in statement.assignments):
         raise UnfitValue(detail="SET cannot assign `out` or `in` of a new edge: FROM and TO give them")
-    queries = QueryExecutor(view)
+    queries = QueryExecutor(view, now_ms=now_ms)
     context = queries.build_context(statement)
     sources = _evaluate_edge_endpoints(statement.source, context, queries)
     destinations = _evaluate_edge_endpoints(statement.destination, context, queries)

@@ -92,8 +92,15 @@ def build_upserted_document(
         UnfitValue, StatementNotSupported: as for a new document and for an updated one.
     """
     with PropertyConverter(context).build_document(class_name) as document:
-        _apply_changes(RecordRow(NO_TARGET, 0, document), (SetFields(equalities), *changes), context)
+        _apply_changes(_UnsavedRecordRow(NO_TARGET, 0, document), (SetFields(equalities), *changes), context)
     return document
+
+
+class _UnsavedRecordRow(RecordRow):
+    """A record that has no id yet. As in INSERT, `@rid` is null."""
+
+    def get(self, name: str, default: Any = None) -> Any:
+        return default if name in ("@rid", "@this") else super().get(name, default)
 
 
 def _apply_changes(record: RecordRow, changes: tuple[UpdateAction, ...], context: EvaluationContext) -> None:

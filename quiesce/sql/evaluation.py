@@ -70,6 +70,11 @@ Evaluator: TypeAlias = Callable[[Row], Any]
 _SMALLEST_INTEGERS = {1 << 31: -(1 << 31), 1 << 63: Long(-(1 << 63))}
 
 
+def read_clock_ms() -> int:
+    """Return the time in milliseconds since 1970. A statement reads it once, for all of its parts."""
+    return time.time_ns() // 1_000_000
+
+
 @dataclass(frozen=True, slots=True)
 class EvaluationContext:
     """The inputs of expressions besides the row: linked records, the schema, and the rows of subqueries."""
@@ -80,13 +85,24 @@ class EvaluationContext:
     subqueries: Mapping[Select, list[Row]] = field(default_factory=dict)
     regexes: RegexMatcher = field(default_factory=RegexMatcher)
     # The time of the statement, in milliseconds since 1970.
-    now_ms: int = field(default_factory=lambda: time.time_ns() // 1_000_000)
+    now_ms: int = field(default_factory=read_clock_ms)
     # The variables that each row has, with their definitions.
     variables: Mapping[str, Expression] = field(default_factory=dict)
 
     def add_variables(self, lets: Iterable[QueryVariable] = ()) -> EvaluationContext:
         """Return a context whose rows have `$current`, and the variables of a LET."""
-        return replace(self, variables={CURRENT: Field("@this")} | {let.name: let.expression for let in lets})
+        variables: dict[str, Expression] = {CURRENT: Field("@this")}
+        for let in lets:
+            variables[let.name] = _get_definition(let.expression, variables)
+        return replace(self, variables=variables)
+
+
+def _get_definition(expression: Expression, variables: Mapping[str, Expression]) -> Expression:
+    """Return the definition of `$name` or `$current.$name`. Return other expressions as they are."""
+    match expression:
+        case Field(name) | MemberAccess(Field("$current"), name):
+            return variables.get(name, expression)
+    return expression
 
 
 def compile_expression(expression: Expression, context: EvaluationContext) -> Evaluator:  # noqa: C901  one case for each form
@@ -122,13 +138,13 @@ def compile_expression(expression: Expression, context: EvaluationContext) -> Ev
         case MethodCall(base, name, arguments):
             return _compile_call(name, [compile_expression(base, context)], arguments, context)
         case Arithmetic(operator, left, right):
-            compile_operand = compile_expression if operator == "||" else _compile_single_value
+            compile_operand = compile_expression if operator == "||" else compile_single_value
             evaluate_left, evaluate_right = compile_operand(left, context), compile_operand(right, context)
             return lambda row: count_value(apply_arithmetic(operator, evaluate_left(row), evaluate_right(row)))
         case Negative(Literal(Long(magnitude))) if magnitude in _SMALLEST_INTEGERS:
             return lambda _: _SMALLEST_INTEGERS[magnitude]
         case Negative(operand):
-            evaluate_operand = _compile_single_value(operand, context)
+            evaluate_operand = compile_single_value(operand, context)
             return lambda row: negate_number(evaluate_operand(row))
         case Subquery(select):
             rows = rows_to_value(context.subqueries[select])
@@ -165,13 +181,13 @@ def rows_to_value(rows: Iterable[Row]) -> list[Any]:
     return [row.rid if isinstance(row, RecordRow) else Document(row.items()) for row in rows]
 
 
-def _compile_single_value(expression: Expression, context: EvaluationContext) -> Evaluator:
+def compile_single_value(expression: Expression, context: EvaluationContext) -> Evaluator:
     """Compile an operand that is one value. A subquery with one row is its record or column; without a row, null."""
     if isinstance(expression, Subquery):
         value = _to_single_value(rows_to_value(context.subqueries[expression.select]))
         return lambda _: value
     evaluate = compile_expression(expression, context)
-    if isinstance(expression, Field) and isinstance(context.variables.get(expression.name), Subquery):
+    if isinstance(_get_definition(expression, context.variables), Subquery):
         return lambda row: _to_single_value(evaluate(row) or ())
     return evaluate
 
@@ -231,7 +247,7 @@ def _compile_subscript(base: Expression, key: Expression, context: EvaluationCon
             ]
 
         return filter_items
-    evaluate_key = _compile_single_value(key, context)
+    evaluate_key = compile_single_value(key, context)
 
     def get_item(row: Row) -> Any:
         value, subscript = evaluate_base(row), evaluate_key(row)
@@ -315,7 +331,7 @@ def _compile_predicate(expression: Expression, context: EvaluationContext) -> Ev
             return _compile_is_defined(operand, negated, context)
         case Between(operand, low, high):
             evaluate, evaluate_low, evaluate_high = (
-                _compile_single_value(part, context) for part in (operand, low, high)
+                compile_single_value(part, context) for part in (operand, low, high)
             )
             return lambda row: is_between(evaluate(row), evaluate_low(row), evaluate_high(row))
         case ContainsWhere(operand, condition):
@@ -345,7 +361,7 @@ def any_item_matches(value: Any, predicate: Callable[[Row], bool], context: Eval
 
 def _compile_comparison(expression: Comparison, context: EvaluationContext) -> Evaluator:
     operator = expression.operator
-    compile_operand = _compile_single_value if operator in SINGLE_VALUE_OPERATORS else compile_expression
+    compile_operand = compile_single_value if operator in SINGLE_VALUE_OPERATORS else compile_expression
     left, right = compile_operand(expression.left, context), compile_operand(expression.right, context)
     if operator is Comparator.INSTANCEOF:
         return lambda row: _is_instance_of(left(row), right(row), context)

@@ -14,7 +14,15 @@ from quiesce.records import RID, Document, Long, Record
 from quiesce.sql.aggregates import AggregateExtractor, RowGroup, group_rows
 from quiesce.sql.conversion import is_collection, list_items, to_hashable
 from quiesce.sql.database_access import DatabaseView, decode_index_key
-from quiesce.sql.evaluation import EvaluationContext, Evaluator, compile_condition, compile_expression, rows_to_value
+from quiesce.sql.evaluation import (
+    EvaluationContext,
+    Evaluator,
+    compile_condition,
+    compile_expression,
+    compile_single_value,
+    read_clock_ms,
+    rows_to_value,
+)
 from quiesce.sql.formatting import get_column_name
 from quiesce.sql.index_choice import choose_indexes
 from quiesce.sql.index_reads import ClassReader
@@ -202,7 +210,8 @@ _GET_BATCH_SIZE = 1_000
 class QueryExecutor:
     """Executes the queries of one statement, all on one view."""
 
-    def __init__(self, view: DatabaseView, limits: MemoryLimits | None = None) -> None:
+    def __init__(self, view: DatabaseView, limits: MemoryLimits | None = None, now_ms: int | None = None) -> None:
+        self._now_ms = read_clock_ms() if now_ms is None else now_ms
         self._view = view
         self._catalog = view.catalog
         self._limits = limits or MemoryLimits()
@@ -218,7 +227,7 @@ class QueryExecutor:
             rows = subquery_rows[select] = self._limits.collect_rows(self.execute_select(select))
             self._subquery_bytes += sum(row.size for row in rows)
             self._limits.check(0, self._subquery_bytes)
-        return EvaluationContext(self.links, self._meter, self._catalog, subquery_rows, self._regexes)
+        return EvaluationContext(self.links, self._meter, self._catalog, subquery_rows, self._regexes, self._now_ms)
 
     def execute_select(self, select: Select) -> Iterator[Row]:
         """Yield the rows of a query.
@@ -373,7 +382,7 @@ class QueryExecutor:
         """Compute some variables of a query, and return the query with their values in their places."""
         variables: dict[str, Variable] = {}
         for let in lets:
-            expression = bind_variables(let.expression, variables)
+            expression = bind_variables(let.expression, variables, parent=let)
             if isinstance(expression, Subquery):
                 variable = Variable(self._limits.collect_rows(self.execute_select(expression.select)))
             else:
@@ -397,7 +406,8 @@ class QueryExecutor:
     def _add_row_variable(self, rows: Iterator[Row], let: QueryVariable, context: EvaluationContext) -> Iterator[Row]:
         values: Iterator[tuple[Row, Any]]
         if isinstance(subquery := let.expression, Subquery) and is_correlated(subquery):
-            values = ((row, self._run_correlated(bind_current_row(subquery.select, row))) for row in rows)
+            names = {name for name, definition in context.variables.items() if isinstance(definition, Subquery)}
+            values = ((row, self._run_correlated(bind_current_row(subquery.select, row, names))) for row in rows)
         else:
             values = self.links.compute_for_each(split_into_batches(rows), compile_expression(let.expression, context))
         for row, value in values:
@@ -446,9 +456,7 @@ class QueryExecutor:
             return ((row, []) for batch in rows for row in batch)
         project = compile_projections(select.projections, context)
         aliases = _collect_aliases(select)
-        orders = [
-            compile_expression(_resolve_aliases(ordering.expression, aliases), context) for ordering in select.order_by
-        ]
+        orders = [compile_single_value(_resolve_aliases(key.expression, aliases), context) for key in select.order_by]
 
         def compute_result(row: Row) -> KeyedRow:
             result, keys = project(row), [make_sort_key(self._meter.count_value(order(row))) for order in orders]
@@ -469,7 +477,7 @@ class QueryExecutor:
             extractor.extract_aggregates(_resolve_aliases(sort_key.expression, aliases)) for sort_key in select.order_by
         ]
         results = [(name, compile_expression(expression, context)) for name, expression in columns]
-        orders = [compile_expression(expression, context) for expression in ordering]
+        orders = [compile_single_value(expression, context) for expression in ordering]
         keys = [compile_expression(_resolve_aliases(expression, aliases), context) for expression in select.group_by]
         input_evaluators = [_compile_aggregate_input(call.arguments[0], context) for call in extractor.calls]
         aggregate_columns = [(to_lower_case(call.name), column) for call, column in extractor.calls.items()]

@@ -26,7 +26,7 @@ class ReturnedRows:
         StatementNotSupported: a column has a subquery, an aggregate or an unknown variable.
     """
 
-    def __init__(self, returning: Returning, catalog: Catalog, database: DatabaseAccess) -> None:
+    def __init__(self, returning: Returning, catalog: Catalog, database: DatabaseAccess, now_ms: int) -> None:
         if find_subqueries(returning) or any(has_aggregate(column.expression) for column in returning.projections):
             raise StatementNotSupported(what="A subquery or an aggregate in RETURN", instead=": use LET in a script")
         self._before = returning.before
@@ -38,7 +38,7 @@ class ReturnedRows:
         open_view = cache(lambda: self._cleanup.enter_context(database.open_view()))
         self._meter = SizeMeter()
         self._links = LinkCache(lambda rids: open_view().get(rids), self._meter, self._zone)
-        context = EvaluationContext(self._links, self._meter, catalog).add_variables()
+        context = EvaluationContext(self._links, self._meter, catalog, now_ms=now_ms).add_variables()
         self._project = compile_projections(returning.projections, context)
 
     def check_memory(self, records: Sequence[RecordRow], writes: Sequence[RecordWrite]) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, is_dataclass, replace
 from typing import Any, TypeVar, cast
 
@@ -39,8 +39,8 @@ from quiesce.sql.syntax import (
 )
 
 SyntaxNode = TypeVar("SyntaxNode")
-# In these nodes, a subquery with one row can stand for a single value.
-_SINGLE_VALUE_PARENTS = (Comparison, Between, Arithmetic, Negative, Assignment)
+# In these nodes, a subquery with one row can stand for a single value. A variable passes this on.
+_SINGLE_VALUE_PARENTS = (Comparison, Between, Arithmetic, Negative, Assignment, QueryVariable)
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,9 +127,22 @@ def bind_variables(node: SyntaxNode, variables: Mapping[str, Variable], parent: 
             raise InvalidRequest(detail=f"LET defines {name} again: choose another name")
         case Projection(expression):
             bound = replace_column(node, bind_variables(expression, variables))
+        case Select() if (separated := _separate_aliases(node, variables))[0] is not node:
+            bound = bind_variables(*separated)
         case _:
             bound = _map_children(node, lambda child: bind_variables(child, variables, node))
     return cast("SyntaxNode", bound)
+
+
+def _separate_aliases(select: Select, variables: Mapping[str, Variable]) -> tuple[Select, Mapping[str, Variable]]:
+    """Move each `LET $new = $known` from a query to the variables. So it keeps records that were deleted since."""
+    known, lets = dict(variables), []
+    for let in select.lets:
+        if isinstance(let.expression, Field) and let.expression.name in known and let.name not in known:
+            known[let.name] = known[let.expression.name]
+        else:
+            lets.append(let)
+    return select if len(lets) == len(select.lets) else replace(select, lets=tuple(lets)), known
 
 
 def replace_column(column: Projection, expression: Expression) -> Projection:
@@ -138,30 +151,42 @@ def replace_column(column: Projection, expression: Expression) -> Projection:
     return replaced if get_column_name(replaced) == name else Projection(expression, name)
 
 
-def bind_current_row(node: SyntaxNode, row: Row, distances: frozenset[int] = frozenset([1])) -> SyntaxNode:
+def bind_current_row(
+    node: SyntaxNode,
+    row: Row,
+    subquery_names: Container[str] = (),
+    distances: frozenset[int] = frozenset([1]),
+    parent: object = None,
+) -> SyntaxNode:
     """Return the SELECT of a subquery in which `$parent.$current` is replaced by a row of the query around it.
 
+    `subquery_names` are the variables of the row that hold the rows of a subquery.
     `distances` are the numbers of `$parent` that lead from `node` to that query.
     """
     match node:
         case MemberAccess(base, name) if _count_parents_of_row(base) in distances:
-            value = (row.variables or {}).get(name, row.get(name))
-            return cast("SyntaxNode", Literal(value, format_expression(node)))
+            value = Literal((row.variables or {}).get(name, row.get(name)), format_expression(node))
+            is_subquery = name in subquery_names and isinstance(parent, _SINGLE_VALUE_PARENTS)
+            return cast("SyntaxNode", Subquery(_select_items(value)) if is_subquery else value)
+        case Projection(expression) if subquery_names:
+            expression = bind_current_row(expression, row, subquery_names, distances)
+            return cast("SyntaxNode", replace_column(node, expression))
         case MemberAccess() if _count_parents_of_row(node) in distances:
             return cast("SyntaxNode", Literal(row.rid or Document(row.items()), format_expression(node)))
         case ClassTarget(name) if name == CURRENT and 1 in distances:
-            return bind_current_row(cast("SyntaxNode", ValueTarget(Field(name))), row, distances)
+            return bind_current_row(cast("SyntaxNode", ValueTarget(Field(name))), row, subquery_names, distances)
         case ValueTarget(path) if 1 in distances:
             # In a target, the query has no `$current` of its own yet.
             outer_row = MemberAccess(Field(PARENT), CURRENT)
             path = replace_subexpressions(path, lambda part: outer_row if part == Field(CURRENT) else None)
-            return cast("SyntaxNode", ValueTarget(bind_current_row(path, row, distances)))
+            return cast("SyntaxNode", ValueTarget(bind_current_row(path, row, subquery_names, distances)))
         case Subquery():
             distances = frozenset(distance + 1 for distance in distances)
         case QueryTarget():
             # A query has no row yet while it reads its target, so `$parent` there means the next query too.
             distances = frozenset(distance + 1 for distance in distances) | (distances & {1})
-    return cast("SyntaxNode", _map_children(node, lambda child: bind_current_row(child, row, distances)))
+    bound = _map_children(node, lambda child: bind_current_row(child, row, subquery_names, distances, node))
+    return cast("SyntaxNode", bound)
 
 
 def _bind_member_base(base: Expression, variables: Mapping[str, Variable]) -> Expression:
@@ -199,4 +224,8 @@ def _build_target(name: str, variable: Variable) -> Target:
     if all(isinstance(row, RecordRow) for row in variable.rows):
         return RecordTarget(tuple(row.rid for row in variable.rows if row.rid is not None))
     documents = Literal([Document(row.items()) for row in variable.rows], name)
-    return QueryTarget(Select((Projection(FunctionCall("expand", (documents,))),)))
+    return QueryTarget(_select_items(documents))
+
+
+def _select_items(items: Literal) -> Select:
+    return Select((Projection(FunctionCall("expand", (items,))),))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import count
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,6 +16,7 @@ from quiesce.errors import (
     StatementTooLarge,
     UnfitValue,
 )
+from quiesce.sql import evaluation
 from quiesce.sql.formatting import format_select
 from quiesce.sql.parser import parse_script, parse_statement, split_script
 from quiesce.sql.queries import MemoryLimits, QueryExecutor
@@ -22,6 +25,7 @@ from quiesce.sql.syntax import Select
 from tests.unit.quiesce.sql.memory_database import MemoryDatabase, MemoryView
 
 LATER = "(select from P where k > $parent.$current.k)"
+COUNT_LATER = "(select count(*) from P where k > $parent.$current.k)"
 
 
 @pytest.fixture(scope="module")
@@ -61,6 +65,16 @@ def parse_select(text: str) -> Select:
         ("select $a.n from P let $a = (select (select $parent.$parent.$current.k as k)[0].k as n)", [[1], [2], [3]]),
         ("select k from (select expand($c) let $a = (select from P where k = 3), $c = unionAll($a, $a))", [3, 3]),
         ("select $b.n from P let $a = 1 + 1, $b = (select $parent.$current.$a as n) limit 1", [[2]]),
+        ("select $w + 1 let $v = (select max(k) from P), $w = $v", [4]),
+        ("select $w.k let $v = (select from P), $w = $v", [[1, 2, 3]]),
+        (f"select $x + $current.$v from P let $v = {COUNT_LATER}, $w = $v, $x = $current.$w", [4, 2, 0]),
+        (f"select $b[0].n from P let $v = {COUNT_LATER}, $b = (select $parent.$current.$v + 1 as n)", [3, 2, 1]),
+        (f"select $b + 1 from P let $v = {COUNT_LATER}, $b = (select -$w let $w = $parent.$current.$v)", [-1, 0, 1]),
+        (f"select $b[0].k from P let $v = {LATER}, $b = (select from P where @rid in $parent.$current.$v)",
+         [2, 3, None]),
+        (f"select k from P order by {COUNT_LATER} limit 2", [3, 2]),
+        (f"select max(k) from P let $v = {COUNT_LATER} group by k order by $v", [3, 2, 1]),
+        ("select k, $a from P let $a = 1 group by $a", [1, 1]),
         ("select a from P unwind a", [1, 2, 2, None, 5]),
         ("select a from P order by a desc unwind a skip 1 limit 3", [2, 2, 1]),
         ("select count(*) from (select from P unwind a, b)", [8]),
@@ -143,6 +157,34 @@ def test_let_on_a_new_line_continues_a_query_but_not_a_let(memory: MemoryDatabas
     assert len(list(split_script(script))) == 3
     check_script(statements := parse_script(script))
     assert [dict(row) for row in run_script(memory, statements).rows] == [{"k": 3, "$a + $n": 7}]
+
+
+def test_subquery_of_a_script_stays_a_single_value_in_other_variables(memory: MemoryDatabase) -> None:
+    script = parse_script("let v = select max(k) from P; let w = $v; select $x + 1 as n let $x = $w")
+    assert [dict(row) for row in run_script(memory, script).rows] == [{"n": 4}]
+
+
+def test_variable_that_is_passed_on_keeps_deleted_records() -> None:
+    script = parse_script(
+        "insert into V set k = 1; let v = delete vertex V return before; select $w.k as k let $w = $v"
+    )
+    assert [dict(row) for row in run_script(MemoryDatabase(), script).rows] == [{"k": [1]}]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "select sysdate() as a, $b as b, (select sysdate() as t)[0].t as c let $b = sysdate()",
+        "insert into V set a = sysdate(), b = (select sysdate() as t)[0].t return a, b, sysdate() as c",
+        "update V set a = sysdate(), b = (select sysdate() as t)[0].t return after a, b, sysdate() as c",
+    ],
+)
+def test_statement_has_one_time(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
+    memory = MemoryDatabase()
+    memory.run("insert into V set a = 1")
+    monkeypatch.setattr(evaluation, "time", SimpleNamespace(time_ns=count(10**18, 10**9).__next__))
+    [row] = run_script(memory, parse_script(text)).rows
+    assert row["a"] == row["b"] == row["c"] is not None
 
 
 def test_query_cannot_hide_a_variable_of_its_script(memory: MemoryDatabase) -> None:

@@ -52,6 +52,11 @@ def test_upsert_creates_the_record_from_its_condition_and_then_changes_it(memory
     assert memory.run("select url, lang, hits from Page") == [{"url": "a", "lang": "en", "hits": 2}]
 
 
+def test_record_that_upsert_creates_has_no_id_yet(memory: MemoryDatabase) -> None:
+    text = "update Page set me = @rid, copy = @this.url upsert return after me, copy where url = 'a'"
+    assert read_returned(memory, text) == [{"me": None, "copy": "a"}]
+
+
 def test_upsert_changes_the_record_that_another_client_has_just_created(memory: MemoryDatabase) -> None:
     run_before_next_write(memory, lambda: memory.run(COUNT_HIT))
     assert read_returned(memory, COUNT_HIT) == [{"hits": 2}]
