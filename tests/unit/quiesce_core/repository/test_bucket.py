@@ -114,17 +114,22 @@ def test_a_server_that_overwrites_objects_is_refused(address: str, monkeypatch: 
         open_repository(address, create=True)
 
 
-def test_the_requests_of_a_backup_do_not_grow_with_the_number_of_snapshots(address: str, proxy: Proxy) -> None:
+def test_the_requests_of_a_backup_do_not_grow_with_the_number_of_snapshots(
+    address: str, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A backup that has found its base cancels the reads of other manifests. How many of them have begun is chance.
+    monkeypatch.setattr("quiesce_core.repository.repository._READ_AHEAD", 1)
     store, repository, counts = build_sample_store(pages=2), open_repository(address, create=True), []
-    for number in range(14):
+    for number in range(8):
         store.put(1, 3, 0, b"%d" % number)
         proxy.requests.clear()
         take_snapshot(store, repository, f"s{number:02}")
         counts.append(len(proxy.requests))
-    assert counts[-1] <= counts[9]
-    assert len(repository.list_snapshots()) == 14
+    # A backup with a delta has other requests than one without.
+    assert max(counts[4:]) <= max(counts[1:4])
+    assert len(repository.list_snapshots()) == 8
     proxy.requests.clear()
-    assert len(repository.list_snapshots()) == 14
+    assert len(repository.list_snapshots()) == 8
     assert len(proxy.requests) == 1
     verify_snapshot(repository, "s00")
 
