@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import compileall
 import shutil
 import signal
 import time
@@ -38,6 +39,7 @@ from benchmarks.postgresql import require_postgresql
 from benchmarks.profile import require_profiler
 from benchmarks.report import write_json
 from benchmarks.summary import render_summary
+from tests.paths import ROOT
 
 PEERS = {"etcd": require_etcd, "postgresql": require_postgresql, "orientdb": orientdb_cases.require_orientdb}
 
@@ -146,6 +148,9 @@ def _interrupt_once(number: int, _frame: object) -> None:
 
 def _prepare_programs(cases: Sequence[Case], without: Sequence[str], profile: bool) -> dict[str, str]:
     """Find or build all programs before the first measurement. Return the versions of the peers."""
+    # As an installation does. With PYTHONDONTWRITEBYTECODE, each new process would compile all its modules.
+    for package in ("quiesce", "quiesce_core", "quiesce_tools", "nodes", "coordinator"):
+        compileall.compile_dir(ROOT / package, quiet=1)
     versions = {}
     for peer in sorted({peer for case in cases for peer in case.peers} - set(without)):
         try:

@@ -12,7 +12,7 @@ import shutil
 import subprocess
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -24,11 +24,9 @@ from benchmarks.load import Target
 from benchmarks.measure import Backup, closed_loop
 from benchmarks.records import CLASS, DATABASE, body, key
 from quiesce import RID, AsyncBackups, AsyncClient, AsyncSnapshots
-from quiesce.errors import Unavailable
 from quiesce.records import create, update
 from quiesce.v1.backup_pb2 import DRAIN_AUTO, Drain
 from tests.scenarios.cluster import Cluster
-from tests.scenarios.daemon import until
 
 BATCH = 100
 BATCHES_IN_FLIGHT = 16
@@ -128,16 +126,10 @@ class QuiesceSystem:
 
 def _restore_quiesce(new: Cluster, snapshot_id: str) -> None:
     new.start()
+    # This asks through a new connection each time, as the wait for etcd does. An older one would add gRPC's back-off.
+    new.wait_for_coordinators()
     new.wait_until_awaiting_restore()
     with new.snapshots() as snapshots:
-
-        def found() -> bool:
-            # The coordinator may start later than the nodes.
-            with suppress(Unavailable):
-                return bool(snapshots.get(snapshot_id))
-            return False
-
-        until(found, TIMEOUT_S, "the coordinator answers")
         for _ in snapshots.restore(snapshot_id, new.members):
             pass
     new.wait_until_serving()
