@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from itertools import groupby, islice
+from operator import attrgetter
 from pathlib import Path
 from typing import Protocol
 
@@ -25,11 +26,11 @@ import structlog
 
 from nodes.data_directory import DataDirectory, NodeIdentity, require_identity, write_identity
 from nodes.offline.cluster_layout import CLUSTER_FILE, LOCK_FILE, ClusterLayout, lock_cluster_directory, write_layout
-from nodes.offline.read_back import read_back_store
 from nodes.raft import INDEX_STEP, initialise_log
 from nodes.store import CheckpointReader, StoreLoader, keys
 from nodes.store.loader import UnfitIndex
-from nodes.store.restore_workers import PageSegment, RestoreWorkers
+from nodes.store.restore_workers import PageSegment, RestoreWorkers, digest_record_pages
+from nodes.worker.walk import compute_store_table
 from quiesce.errors import (
     ChangesDoNotFit,
     DamagedObject,
@@ -187,7 +188,7 @@ def load_store(
         with CheckpointReader(loader.directory) as reader:
             if reader.list_accounts() != accounts:
                 raise DamagedStore(path=data.store, detail="its users differ from those of the snapshot")
-            table = read_back_store(reader, loader.directory, pool, load.report_check_progress)
+            table = read_back_store(reader, pool, load.report_check_progress)
     load.compare_store(data.store, table)
     if load.point.has_changes:
         manifest = msgspec.structs.replace(manifest, content_id=compute_table_content_id(table))
@@ -216,6 +217,13 @@ def _fill_store(loader: StoreLoader, load: SnapshotLoad, index: int, term: int) 
         raise IndexNotRestored(index=error.index, database=error.database, detail=error.detail, option=option) from None
     # The report is about the snapshot's databases. Each document of `system` has one entry.
     load.report_index_progress(entries - len(snapshot.policies or ()) - len(snapshot.repositories or ()))
+
+
+def read_back_store(reader: CheckpointReader, workers: RestoreWorkers, on_progress: Callable[[int], None]) -> PageTable:
+    """Read a restored store as a backup would, and return its digests. `on_progress` gets the records so far."""
+    table = compute_store_table(reader, lambda _: on_progress(0), with_records=False)
+    rows = [*table.rows, *digest_record_pages(reader, table.databases, workers, on_progress)]
+    return PageTable(table.databases, [], sorted(rows, key=attrgetter("sort_key")))
 
 
 def _format_exclusion_options(databases: Sequence[str]) -> str:

@@ -196,6 +196,7 @@ class CheckpointReader(SnapshotReader):
     """
 
     def __init__(self, directory: Path, *, strict_wal: bool = True) -> None:
+        self.directory = directory
         engine = Engine(directory, read_only=True, strict_wal=strict_wal)
         with close_on_error(engine.close):
             super().__init__(engine)

@@ -15,27 +15,29 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache
+from itertools import islice
 from multiprocessing.connection import Connection, Pipe, wait
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from nodes.store.checkpoint_reader import CheckpointReader, SnapshotReader
+from nodes.store.checkpoint_reader import CheckpointReader
 from nodes.store.engine import write_table
 from quiesce.errors import QuiesceError, RestoreWorkerFailed, build_disk_error, build_error_from_reason
 from quiesce_core._native import segment_rows
 from quiesce_core.base import parent_death
-from quiesce_core.snapshot import compute_digest
+from quiesce_core.snapshot import SegmentRow, TableDatabase, compute_digest
 
 # With a second task in its queue, a process does not wait while the restoring process does a task itself.
 _QUEUED_TASKS = 2
+_TASK_PAGES = 16
 _TASK_TIMEOUT_S, _POLL_INTERVAL_S = 3600.0, 0.5
 # Page and length of a segment in a temporary file.
 _SPOOL_HEADER = struct.Struct(">QI")
 
 # The number of a page, and one of its segments. Format: docs/formats/snapshot.md.
 PageSegment = tuple[int, bytes]
-# Record cluster, page, number in the page, digest, number of records, and length.
-SegmentDigest = tuple[int, int, int, bytes, int, int]
+# The fields of a `SegmentRow` up to its length.
+_SegmentDigest = tuple[int, int, int, int, bytes, int, int]
 
 
 class _WorkerProcess(NamedTuple):
@@ -134,6 +136,40 @@ def serve_tasks() -> None:
                 connection.send((None, (error.reason(), dict(error.fields))))
 
 
+def digest_record_pages(
+    reader: CheckpointReader,
+    databases: Iterable[TableDatabase],
+    workers: RestoreWorkers,
+    on_progress: Callable[[int], None],
+) -> list[SegmentRow]:
+    """Let all workers read the pages with records. Return the rows of their segments, in any order.
+
+    `on_progress` gets the number of records so far.
+
+    Raises:
+        DamagedStore, DiskFailed, RestoreWorkerFailed: the store cannot be read.
+    """
+    rows: list[SegmentRow] = []
+    record_count = 0
+
+    def add_rows(digests: list[_SegmentDigest]) -> None:
+        nonlocal record_count
+        new_rows = [SegmentRow(*digest, 0, 0, 0, 0) for digest in digests]
+        rows.extend(new_rows)
+        record_count += sum(row.records for row in new_rows)
+        on_progress(record_count)
+
+    for number, database in enumerate(databases):
+        stamps = reader.iter_page_stamps(database.id)
+        while pages := list(islice(stamps, _TASK_PAGES)):
+            if workers.has_capacity():
+                workers.submit(add_rows, _digest_stored_pages, reader.directory, number, database.id, pages)
+            else:
+                add_rows(_digest_pages(reader, number, database.id, pages))
+    workers.wait_for_results()
+    return rows
+
+
 # --- tasks
 
 
@@ -166,18 +202,20 @@ def write_spooled_table(path: Path, key_prefix: bytes, spool_path: Path) -> None
         raise build_disk_error("read", spool_path, error) from error
 
 
-def digest_pages(reader: SnapshotReader, database_id: int, pages: Iterable[tuple[int, int]]) -> list[SegmentDigest]:
-    """Read pages, each given by its record cluster and its number, and return the digests of their segments."""
+def _digest_pages(
+    reader: CheckpointReader, database_number: int, database_id: int, pages: Iterable[tuple[int, int, int]]
+) -> list[_SegmentDigest]:
+    """Read pages, as `iter_page_stamps` yields them, and return the digests of their segments."""
     return [
-        (cluster, page, number, compute_digest(raw), records, len(raw))
-        for cluster, page in pages
+        (database_number, cluster, page, number, compute_digest(raw), records, len(raw))
+        for cluster, page, _ in pages
         for number, (raw, records) in enumerate(reader.iter_page_segments(database_id, cluster, page))
     ]
 
 
-def digest_stored_pages(directory: Path, database_id: int, pages: Iterable[tuple[int, int]]) -> list[SegmentDigest]:
-    """Call `digest_pages` for a closed store. It stays open in this process."""
-    return digest_pages(_open_reader(directory), database_id, pages)
+def _digest_stored_pages(directory: Path, *arguments: Any) -> list[_SegmentDigest]:
+    """Call `_digest_pages` for a closed store. It stays open in this process."""
+    return _digest_pages(_open_reader(directory), *arguments)
 
 
 _open_reader = cache(CheckpointReader)

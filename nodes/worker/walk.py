@@ -66,6 +66,8 @@ class CheckpointWalk:
         self.full_state = source.level >= FULL_STATE_LEVEL
         # False: the records alone say which pages exist, and no page is taken from the base.
         self.trusts_stamps = True
+        # False: the pages with records are left out.
+        self.with_records = True
 
     def begin(self, log_position: ManifestPosition, database_names: tuple[str, ...]) -> list[Database]:
         """Check the log position of the checkpoint, and return the databases to read; without names, all of them.
@@ -125,6 +127,8 @@ class CheckpointWalk:
         self._progress(self.counts)
 
     def _iter_pages(self, database: Database) -> Iterable[tuple[int, int, int]]:
+        if not self.with_records:
+            return ()
         return (
             self._source.iter_page_stamps(database.id)
             if self.trusts_stamps
@@ -234,14 +238,19 @@ def compute_store_content_id(
 
 
 def compute_store_table(
-    source: SnapshotSource, progress: Callable[[SnapshotCounts], None], database_names: tuple[str, ...] = ()
+    source: SnapshotSource,
+    progress: Callable[[SnapshotCounts], None],
+    database_names: tuple[str, ...] = (),
+    *,
+    with_records: bool = True,
 ) -> PageTable:
     """Return the digests that a snapshot of the named databases, or of all, would have at the highest level.
 
     The level of the store does not count: a restored store begins at the lowest level, whatever its snapshot had.
+    Without `with_records`, the table has only the definitions and the owner pages.
     """
     walk = CheckpointWalk(source, None, Throttle(0), progress)
-    walk.full_state = True
+    walk.full_state, walk.with_records = True, with_records
     return _build_digest_table(walk, select_databases(source.list_databases(), database_names))
 
 
