@@ -91,6 +91,8 @@ from quiesce_core.server.shares import Pool
 
 _POLL_INTERVAL_S = 0.1
 _WARNING_INTERVAL_S = 10.0
+# After this time without a call of a client, workers make no more pauses.
+_CLIENTS_GONE_S = 1.0
 # Threads for long reads. Short reads run on the event loop. More threads would only wait for the interpreter lock.
 _CHANGES = "quiesce.v1.Changes"
 _READ_THREADS = 4
@@ -299,7 +301,8 @@ class RunningNode:
             self._consensus, clock, lambda: self._state.level, self._state.stopwatch.seconds
         )
         proposals.compute_work_limit = self._state.compute_work_limit
-        worker_rate = WorkerRateControl(self._get_cluster_lease_id)
+        latencies = self._latencies = ClientLatencies(server.requests)
+        worker_rate = WorkerRateControl(self._get_cluster_lease_id, self._has_clients)
         self._snapshots = SnapshotRunner(
             node_id=identity.node_id,
             cluster_id=identity.cluster_id,
@@ -315,6 +318,7 @@ class RunningNode:
             watermark,
             period_ms=config.scrub_period,
             list_addresses=self._list_client_addresses,
+            has_clients=self._has_clients,
         )
         self._verification = VerificationWorker(
             node_id=identity.node_id,
@@ -360,7 +364,6 @@ class RunningNode:
         )
         proposals.admit_command = self._free_space.admit_command
         reads = ViewProvider(self._consensus, self._state)
-        latencies = ClientLatencies(server.requests)
         self._node_service = NodeService(
             identity=identity,
             address=to_client_address(config.advertise),
@@ -525,6 +528,11 @@ class RunningNode:
 
     def _list_client_addresses(self) -> list[str]:
         return [to_client_address(self._config.advertise), *self._consensus.get_client_addresses().values()]
+
+    def _has_clients(self) -> bool:
+        """Return whether clients read from this node, or write to the cluster."""
+        last_call_s = max(self._latencies.reads.last_call_s, self._state.last_client_write_s)
+        return bool(self._calls.scans) or time.monotonic() < last_call_s + _CLIENTS_GONE_S
 
     def _get_own_lease_id(self) -> LeaseId | None:
         """Return the lease on this node, if there is one."""

@@ -54,6 +54,7 @@ class Scrubber:
     Args:
         period_ms: the time within which damage is found.
         list_addresses: returns the addresses of the members, for clients.
+        has_clients: returns whether the worker must pause for clients.
     """
 
     def __init__(
@@ -65,6 +66,7 @@ class Scrubber:
         *,
         period_ms: int,
         list_addresses: Callable[[], list[str]],
+        has_clients: Callable[[], bool] = lambda: True,
     ) -> None:
         self._identity = identity
         self._data = data
@@ -72,6 +74,7 @@ class Scrubber:
         self._watermark = watermark
         self._period_ms = period_ms
         self._list_addresses = list_addresses
+        self._has_clients = has_clients
         self._retry_pause_s = min(period_ms / 20_000, _MAX_RETRY_PAUSE_S)
         self._progress_path = data.scrub / "progress"
         self._saved_progress = self._load_progress()
@@ -138,7 +141,7 @@ class Scrubber:
             f"--rate-limit={self._choose_rate()}",
             f"--parent={os.getpid()}",
         ]
-        worker = await WorkerProcess.start(self._identity.node_id, arguments, SCRUB)
+        worker = await WorkerProcess.start(self._identity.node_id, arguments, SCRUB, self._has_clients)
         self._obstacle = ""
         reader = asyncio.create_task(_read_report(worker, max(self._period_ms, DAY_MS) / 1000))
         try:

@@ -156,7 +156,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = _parse_arguments(arguments)
     reporter, throttle = WorkerReporter(sys.stdout), YieldingThrottle(options.rate_limit)
     try:
-        install_stop_handlers(options.parent, throttle.set_rate)
+        install_stop_handlers(options.parent, throttle)
         lower_disk_priority()
         reporter.report_result(msgspec.to_builtins(_check_checkpoint(options, throttle, reporter.report_warning)))
     except QuiesceError as error:

@@ -39,7 +39,7 @@ from quiesce_core.base.failpoints import hit_failpoint
 _PRIORITY, _LOW_PRIORITY = 0, -1
 _POLL_INTERVAL_S = 0.1
 # While the node does not serve, clients or a restore may wait for it.
-_CLOSED_POLL_INTERVAL_S = 0.02
+_CATCH_UP_PAUSE_S = 0.02
 _ADVANCE_S = 1.0
 _MIN_ADVANCE_S = 0.02
 _TRANSFER_INTERVAL_S = 0.5
@@ -219,7 +219,7 @@ class ServingControl:
                 notified_lease = self.own_lease
                 await self._on_lease(notified_lease)
             try:
-                async with asyncio.timeout(_POLL_INTERVAL_S if reported_serving else _CLOSED_POLL_INTERVAL_S):
+                async with asyncio.timeout(_POLL_INTERVAL_S):
                     await self._wake.wait()
             except TimeoutError:
                 continue
@@ -291,7 +291,7 @@ class ServingControl:
                 await self._consensus.await_read_barrier(timeout_s=_CONSENSUS_TIMEOUT_S)
             except QuiesceError as error:
                 _log.debug("not caught up yet", error=str(error))
-                await asyncio.sleep(_CLOSED_POLL_INTERVAL_S)
+                await asyncio.sleep(_CATCH_UP_PAUSE_S)
             else:
                 # The entries that the node has caught up with may contain a lease.
                 self.refresh_lease()

@@ -104,7 +104,7 @@ class CheckpointWorker(Generic[Report]):
     async def _start_worker(self, arguments: list[str], report_format: ReportFormat[Report]) -> WorkerProcess[Report]:
         if self._stopping:
             raise self._build_stopping_error()
-        return await WorkerProcess.start(self._node_id, arguments, report_format)
+        return await WorkerProcess.start(self._node_id, arguments, report_format, self._rate.has_clients)
 
     async def remove_checkpoint(self, epoch: int) -> None:
         """Remove a checkpoint, and stop the worker that reads it."""
@@ -387,9 +387,11 @@ class WorkerRateControl:
 
     Args:
         lease: returns the lease in the applied state, whichever node it is on.
+        has_clients: returns whether workers must pause for clients.
     """
 
-    def __init__(self, lease: Callable[[], LeaseId | None]) -> None:
+    def __init__(self, lease: Callable[[], LeaseId | None], has_clients: Callable[[], bool] = lambda: True) -> None:
+        self.has_clients = has_clients
         self._lease = lease
         self._last_rate: tuple[LeaseId, int] | None = None
         self._workers: dict[WorkerProcess[Any], int] = {}

@@ -6,6 +6,7 @@ taken.
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Container, Sequence
@@ -24,6 +25,7 @@ from quiesce.errors import DamagedStore
 from quiesce.v1.node_pb2 import CheckpointPosition, ClusterLevel, ReplicaLease
 from quiesce.v1.peer_pb2 import DivergedNodes, Membership, Outcome
 from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.schema.system import SYSTEM
 
 # After this many bytes of entries, the changes are written to the store. rocksdict holds the interpreter lock during a
 # write, about 10 ms for each MiB.
@@ -53,6 +55,8 @@ class ReplicatedState:
         self.on_lease_changed: Callable[[ReplicaLease | None], None] = lambda _: None
         self.on_checkpoint: Callable[[int, CheckpointPosition], None] = lambda _, __: None
         self.stopwatch = UserStopwatch()
+        # When the last write of a client was applied, on the monotonic clock. No replicated state depends on it.
+        self.last_client_write_s = -math.inf
         # Whether there is enough free space for a checkpoint that verifies another node's snapshot. A checkpoint for
         # the node's own lease is always taken.
         self.may_verify: Callable[[], bool] = lambda: True
@@ -206,6 +210,8 @@ class ReplicatedState:
             commands = decode_commands(entry.data, entry.index, self.node_id) if entry.data else ()
         except DecodeError as error:
             raise DamagedStore(path=self.store.directory, detail=f"entry {entry.index}: {error}") from error
+        if any(command.write.database not in ("", SYSTEM) for command in commands):
+            self.last_client_write_s = time.monotonic()
         after_drain = False
         for number, command in enumerate(commands):
             position = CommandPosition(entry.index, entry.term, number, after_drain)

@@ -15,14 +15,14 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from types import FrameType
 
 import msgspec
 
 from nodes.store import CheckpointReader
-from nodes.worker.messages import RateLimitReader, SnapshotCounts, WorkerReporter
+from nodes.worker.messages import OrderReader, SnapshotCounts, WorkerReporter
 from nodes.worker.priority import CheckpointCache, YieldingThrottle, lower_disk_priority
 from nodes.worker.reuse import find_reusable_content
 from nodes.worker.snapshot import SnapshotBuilder, SnapshotRequest
@@ -42,12 +42,12 @@ class WorkerStopped(BaseException):
     """The worker must stop, because of SIGTERM or SIGINT, or because the daemon has ended."""
 
 
-def install_stop_handlers(parent_pid: int | None, change_rate: Callable[[int], None]) -> None:
+def install_stop_handlers(parent_pid: int | None, throttle: YieldingThrottle) -> None:
     """Raise Stopped in the main thread on SIGTERM or SIGINT. Arrange for SIGTERM when the parent process ends.
 
     Args:
         parent_pid: the process id of the parent, if known.
-        change_rate: called on another thread with each read rate that the parent sends.
+        throttle: gets the orders that the parent sends, on another thread.
 
     Raises:
         WorkerStopped: the parent has already ended.
@@ -60,7 +60,7 @@ def install_stop_handlers(parent_pid: int | None, change_rate: Callable[[int], N
     if parent_pid is not None and os.getppid() != parent_pid:
         raise WorkerStopped
     if _is_pipe(sys.stdin.fileno()):
-        threading.Thread(target=_watch_stdin, args=(RateLimitReader(change_rate),), name="stdin", daemon=True).start()
+        threading.Thread(target=_watch_stdin, args=(OrderReader(throttle),), name="stdin", daemon=True).start()
 
 
 def _handle_stop_signal(_number: int, _frame: FrameType | None) -> None:
@@ -78,11 +78,11 @@ def _is_pipe(descriptor: int) -> bool:
     return stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
 
 
-def _watch_stdin(rate_reader: RateLimitReader) -> None:
+def _watch_stdin(orders: OrderReader) -> None:
     while True:
         try:
             if chunk := os.read(sys.stdin.fileno(), 4096):
-                rate_reader.feed(chunk)
+                orders.feed(chunk)
                 continue
         except OSError:
             pass
@@ -144,7 +144,7 @@ def _create_snapshot(
     log_position = ManifestPosition(options.log_term, options.log_index, options.log_time_ms, options.epoch)
     expected = Protection(options.repository_id, options.encrypted, options.lock_days)
     repository = open_repository(
-        options.repository, expected=expected, has_waiting_clients=throttle.node_load.is_serving_clients
+        options.repository, expected=expected, has_waiting_clients=lambda: throttle.has_clients
     )
     # Announce the snapshot before reading the repository. From then on, objects found there are not removed.
     writer_lease = WriterLease(repository, options.snapshot_id, clock_ms)
@@ -195,7 +195,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = _parse_arguments(arguments)
     reporter, throttle = WorkerReporter(sys.stdout), YieldingThrottle(options.rate_limit)
     try:
-        install_stop_handlers(options.parent, throttle.set_rate)
+        install_stop_handlers(options.parent, throttle)
         lower_disk_priority()
         cache = CheckpointCache(options.checkpoint)
         try:

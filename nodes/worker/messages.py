@@ -7,8 +7,10 @@ The worker writes to its standard output:
 * at the end `{"type": "done", …, "manifest": "…"}`, with `"content_id"` instead of the manifest for a verification, or
   with the fields of a `ScrubReport`; or `{"type": "error", "reason", "fields"}`.
 
-The daemon writes to the worker's standard input: `{"rate_limit": 1000000}` sets the maximum bytes read per second; 0:
-no limit. The last order counts.
+The daemon writes orders to the worker's standard input. The last one of each kind counts:
+
+* `{"rate_limit": 1000000}` sets the maximum bytes read per second; 0: no limit;
+* `{"has_clients": false}` ends the pauses that protect clients, and `true` resumes them. A worker begins with pauses.
 
 After an upgrade of the package, a node that was not restarted yet starts workers of the new version. So later versions
 may add optional arguments and fields, but must not remove or change any. `make upgrade` tests this.
@@ -16,12 +18,14 @@ may add optional arguments and fields, but must not remove or change any. `make 
 
 from __future__ import annotations
 
+import contextlib
 import json
 import time
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from typing import Any, TextIO
 
+from nodes.worker.priority import YieldingThrottle
 from quiesce.errors import QuiesceError, build_error_from_reason
 from quiesce.v1.node_pb2 import SnapshotProgress
 from quiesce.v1.verify_pb2 import ContentIdProgress
@@ -158,16 +162,16 @@ def decode_message(line: bytes | str) -> dict[str, Any] | QuiesceError | str:
 _MAX_LINE_BYTES = 1_000
 
 
-def encode_rate_limit(rate_limit: int) -> bytes:
+def encode_order(**order: int) -> bytes:
     """Return the line for an order."""
-    return json.dumps({"rate_limit": rate_limit}).encode() + b"\n"
+    return json.dumps(order).encode() + b"\n"
 
 
-class RateLimitReader:
-    """Splits the input into lines, and calls `change_rate` with each rate. Other lines are ignored."""
+class OrderReader:
+    """Splits the input of a worker into lines, and passes the orders to its throttle. Other lines are ignored."""
 
-    def __init__(self, change_rate: Callable[[int], None]) -> None:
-        self._change_rate = change_rate
+    def __init__(self, throttle: YieldingThrottle) -> None:
+        self._throttle = throttle
         self._partial_line = b""
 
     def feed(self, chunk: bytes) -> None:
@@ -175,15 +179,9 @@ class RateLimitReader:
         *lines, self._partial_line = (self._partial_line + chunk).split(b"\n")
         self._partial_line = self._partial_line[:_MAX_LINE_BYTES]
         for line in lines:
-            rate_limit = _parse_rate_limit(line)
-            if rate_limit is not None:
-                self._change_rate(rate_limit)
-
-
-def _parse_rate_limit(line: bytes) -> int | None:
-    try:
-        message = json.loads(line)
-    except ValueError:
-        return None
-    rate_limit = message.get("rate_limit") if isinstance(message, dict) else None
-    return rate_limit if isinstance(rate_limit, int) and rate_limit >= 0 else None
+            with contextlib.suppress(ValueError):
+                match json.loads(line):
+                    case {"rate_limit": int(rate_limit)} if rate_limit >= 0:
+                        self._throttle.set_rate(rate_limit)
+                    case {"has_clients": bool(has_clients)}:
+                        self._throttle.has_clients = has_clients

@@ -1,7 +1,7 @@
 """How workers leave processor, disk and memory to the clients of the node.
 
-A worker begins at idle priority: it gets the processor time that no other process wants. It also pauses while others
-want the processors, because its work slows them down even then: they share the caches and the memory.
+A worker begins at idle priority: it gets the processor time that no other process wants. If its node has clients, it
+also pauses while others want the processors. Its work slows them down even then: they share the caches and the memory.
 
 On a machine that is always busy a worker gets almost nothing, and an unprivileged process cannot leave idle priority.
 So the daemon measures what the worker gets. If it is too little, another worker with a higher priority continues
@@ -20,7 +20,6 @@ import os
 import platform
 import re
 import sys
-import threading
 import time
 from pathlib import Path
 
@@ -71,30 +70,6 @@ _PAUSE_FACTOR = 2
 _MAX_PAUSE_FACTOR = 9
 # Measuring takes 0.1 ms.
 _SAMPLE_INTERVAL_S = 0.01
-# A node without clients needs 0.01 to 0.03 of a processor. With 50 requests per second it needs 0.04 or more.
-_SERVING_SHARE = 0.03
-_SERVING_WINDOW_S = 0.1
-
-
-class NodeLoad:
-    """Tells from the processor time of a worker's node whether the node serves clients. Threads may share it."""
-
-    def __init__(self, pid: int) -> None:
-        self._pid = pid
-        self._measured_at, self._run_ns = time.monotonic(), read_processor_time_ns(pid)[0]
-        self._is_serving = True
-        self._lock = threading.Lock()
-
-    def is_serving_clients(self) -> bool:
-        """Return whether the node served clients a moment ago, or True if that is not known."""
-        with self._lock:
-            elapsed_s = time.monotonic() - self._measured_at
-            if elapsed_s >= _SERVING_WINDOW_S:
-                run_ns = read_processor_time_ns(self._pid)[0]
-                # Some systems do not measure the processor time. It is always 0 there.
-                self._is_serving = not run_ns or run_ns - self._run_ns > _SERVING_SHARE * elapsed_s * 1e9
-                self._measured_at, self._run_ns = time.monotonic(), run_ns
-            return self._is_serving
 
 
 class YieldingThrottle(Throttle):
@@ -102,11 +77,14 @@ class YieldingThrottle(Throttle):
 
     A worker at idle priority waits for a processor only if another process uses it. So on a machine with a free
     processor there are no pauses. A worker with a higher priority never pauses, because it must end.
+
+    Attributes:
+        has_clients: the last order of the node. Any thread may set it.
     """
 
     def __init__(self, bytes_per_s: int) -> None:
         super().__init__(bytes_per_s)
-        self.node_load = NodeLoad(os.getppid())
+        self.has_clients = True
         self._measured_at = time.monotonic()
         self._run_ns, self._wait_ns = read_processor_time_ns(os.getpid())
 
@@ -123,7 +101,7 @@ class YieldingThrottle(Throttle):
             (run_ns - self._run_ns, run_ns),
             (wait_ns - self._wait_ns, wait_ns),
         )
-        should_yield = wait_ns > 0 and os.sched_getscheduler(0) == os.SCHED_IDLE and self.node_load.is_serving_clients()
+        should_yield = wait_ns > 0 and os.sched_getscheduler(0) == os.SCHED_IDLE and self.has_clients
         return min(_PAUSE_FACTOR * wait_ns, _MAX_PAUSE_FACTOR * run_ns) / 1e9 if should_yield else 0.0
 
 

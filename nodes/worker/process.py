@@ -9,13 +9,14 @@ import sys
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from importlib.metadata import distributions
 from pathlib import Path
 from typing import Generic, TypeVar
 
 import structlog
 
-from nodes.worker.messages import encode_rate_limit, parse_content_id_line, parse_snapshot_line
+from nodes.worker.messages import encode_order, parse_content_id_line, parse_snapshot_line
 from nodes.worker.priority import NICE, ProcessorShare, lower_priority
 from quiesce import __version__
 from quiesce.errors import QuiesceError, SnapshotWorkerFailed
@@ -26,6 +27,8 @@ from quiesce_core.base.paths import resolve_shared_repository
 _STDERR_LINES = 5
 _STOP_TIMEOUT_S = 2.0
 _POLL_S = 1.0
+# A client that arrives meets a worker without pauses for this long at most.
+_CLIENTS_POLL_S = 0.1
 _log = structlog.get_logger("worker")
 Report = TypeVar("Report")
 
@@ -54,8 +57,15 @@ VERIFICATION: ReportFormat[verify_pb2.ContentIdProgress] = ReportFormat(
 class WorkerProcess(Generic[Report]):
     """Starts the worker, and makes sure that it ends when it is no longer needed."""
 
-    def __init__(self, node_id: int, arguments: Sequence[str], report_format: ReportFormat[Report]) -> None:
+    def __init__(
+        self,
+        node_id: int,
+        arguments: Sequence[str],
+        report_format: ReportFormat[Report],
+        has_clients: Callable[[], bool],
+    ) -> None:
         self._node_id = node_id
+        self._has_clients = has_clients
         self._arguments = arguments
         self._report_format = report_format
         self._name = f"{report_format.name} worker"
@@ -70,14 +80,18 @@ class WorkerProcess(Generic[Report]):
 
     @classmethod
     async def start(
-        cls, node_id: int, arguments: Sequence[str], report_format: ReportFormat[Report]
+        cls,
+        node_id: int,
+        arguments: Sequence[str],
+        report_format: ReportFormat[Report],
+        has_clients: Callable[[], bool] = lambda: True,
     ) -> WorkerProcess[Report]:
-        """Start the module of `report_format` with these arguments.
+        """Start the module of `report_format` with these arguments. It makes pauses while `has_clients` returns True.
 
         Raises:
             SnapshotWorkerFailed: it cannot be started.
         """
-        worker = cls(node_id, arguments, report_format)
+        worker = cls(node_id, arguments, report_format, has_clients)
         await worker._spawn_process(idle=True)
         return worker
 
@@ -104,6 +118,15 @@ class WorkerProcess(Generic[Report]):
         self._process, self._share = process, ProcessorShare(process.pid) if is_idle else None
         self._stderr_task = asyncio.create_task(self._read_stderr(process))
         _log.info(f"{self._name} started", pid=process.pid, priority="idle" if is_idle else f"nice {NICE}")
+        self._report_clients(process, reported=True)
+
+    def _report_clients(self, process: asyncio.subprocess.Process, *, reported: bool) -> None:
+        """Tell a worker of each change of `has_clients`, until it ends. `reported` is the value that it knows."""
+        if process.returncode is None:
+            if self._has_clients() != reported and _send_order(process, has_clients=not reported):
+                reported = not reported
+            report_again = partial(self._report_clients, process, reported=reported)
+            asyncio.get_running_loop().call_later(_CLIENTS_POLL_S, report_again)
 
     async def iter_reports(self) -> AsyncGenerator[Report]:
         """Yield the reports of the worker until it ends. A worker that replaces another one counts from 0 again.
@@ -171,14 +194,7 @@ class WorkerProcess(Generic[Report]):
 
     def change_rate(self, rate_limit: int) -> bool:
         """Change the maximum bytes read per second; 0: no limit. Return False if the worker cannot be told now."""
-        pipe = self._process.stdin
-        if pipe is None or pipe.is_closing() or self._process.returncode is not None:
-            return False
-        # A worker that hangs does not read its input. Further orders must not accumulate.
-        if pipe.transport.get_write_buffer_size():
-            return False
-        pipe.write(encode_rate_limit(rate_limit))
-        return True
+        return _send_order(self._process, rate_limit=rate_limit)
 
     def kill(self, reason: QuiesceError) -> None:
         """Stop the worker. `iter_reports` then raises `reason`. The next run can reuse what was uploaded."""
@@ -197,6 +213,18 @@ class WorkerProcess(Generic[Report]):
             for line in chunk.decode(errors="replace").splitlines():
                 self._stderr.append(line[:500])
                 _log.warning(f"{self._name} output", text=line[:500])
+
+
+def _send_order(process: asyncio.subprocess.Process, **order: int) -> bool:
+    """Write an order to a worker. Return False if it cannot be told now."""
+    pipe = process.stdin
+    if pipe is None or pipe.is_closing() or process.returncode is not None:
+        return False
+    # A worker that hangs does not read its input. Further orders must not accumulate.
+    if pipe.transport.get_write_buffer_size():
+        return False
+    pipe.write(encode_order(**order))
+    return True
 
 
 async def _terminate_process(process: asyncio.subprocess.Process) -> None:

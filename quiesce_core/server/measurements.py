@@ -93,6 +93,8 @@ class RecentLatencies:
     """
 
     def __init__(self) -> None:
+        # When the last call ended.
+        self.last_call_s = -math.inf
         self._second = 0
         self._counts: dict[int, int] = {}
         # Seconds without calls have no entry.
@@ -100,7 +102,7 @@ class RecentLatencies:
 
     def record_latency(self, seconds: float, now_s: float, calls: int = 1) -> None:
         """Count calls that took `seconds` and ended at `now_s`."""
-        second = int(now_s)
+        self.last_call_s, second = now_s, int(now_s)
         if second != self._second:
             self._second, self._counts = second, {}
             self._seconds.append((second, self._counts))

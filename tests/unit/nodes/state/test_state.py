@@ -1,5 +1,6 @@
 """Applying entries: once each, as a whole, with the same result on every replica; marks, checkpoints, installing."""
 
+import math
 import os
 import random
 import signal
@@ -458,3 +459,11 @@ def test_store_is_synced_after_byte_threshold(
     replica.state.sync_applied_entries()
     replica.apply_ok(write(create("Person", text="x" * 9000)))
     assert len(syncs) == 2
+
+
+def test_only_writes_of_clients_make_workers_pause(tmp_path: Path) -> None:
+    replica = Replica(tmp_path)
+    replica(tick(1), write(create("Job"), database="system"))
+    assert replica.state.last_client_write_s == -math.inf
+    replica(tick(2), write(create("Person")))
+    assert replica.state.last_client_write_s > -math.inf

@@ -7,12 +7,11 @@ import os
 import subprocess
 import sys
 import tempfile
-from concurrent.futures import Future, ThreadPoolExecutor, wait
 
 import pytest
 
 from nodes.worker import priority
-from nodes.worker.priority import NICE, SHARE_WINDOW_S, NodeLoad, ProcessorShare, YieldingThrottle, lower_priority
+from nodes.worker.priority import NICE, SHARE_WINDOW_S, ProcessorShare, YieldingThrottle, lower_priority
 from quiesce.v1.node_pb2 import SnapshotProgress
 from tests.paths import ROOT
 from tests.unit.nodes.worker import busy_machine
@@ -86,8 +85,8 @@ def test_a_worker_pauses_while_clients_want_the_processors(
     monkeypatch.setattr(priority.time, "sleep", pauses.append)
     monkeypatch.setattr(priority.os, "sched_getscheduler", lambda _: scheduler)
     monkeypatch.setattr(priority, "read_processor_time_ns", lambda _: times)
-    monkeypatch.setattr(priority.NodeLoad, "is_serving_clients", lambda _: serves)
     throttle = YieldingThrottle(0)
+    throttle.has_clients = serves
     times = (times[0] + int(ran_s * 1e9), times[1] + int(waited_s * 1e9))
     now += ran_s + waited_s
     throttle.consume(1000)
@@ -96,46 +95,6 @@ def test_a_worker_pauses_while_clients_want_the_processors(
     now += 1.0
     throttle.consume(1000)
     assert sum(pauses) == pytest.approx(pause_s)
-
-
-def test_busy_node_counts_as_serving_clients(monkeypatch: pytest.MonkeyPatch) -> None:
-    now, ran_s = 100.0, 7.0
-    monkeypatch.setattr(priority.time, "monotonic", lambda: now)
-    monkeypatch.setattr(priority, "read_processor_time_ns", lambda _: (int(ran_s * 1e9), 0))
-    node = NodeLoad(1)
-    # Clients may be there, until a measurement shows that there are none.
-    assert node.is_serving_clients()
-    for worked_s, serves in ((0.01, False), (0.1, True), (0.0, False)):
-        now, ran_s = now + 1.0, ran_s + worked_s
-        assert node.is_serving_clients() is serves
-
-
-def test_node_load_is_consistent_across_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    now, answers = 100.0, list[Future[bool]]()
-
-    def measured(_: int) -> tuple[int, int]:
-        if now > 100.0 and not answers:
-            answers.append(pool.submit(node.is_serving_clients))
-            # The other thread must wait for this measurement. Without a lock, it would measure at the same time.
-            wait(answers, timeout=0.1)
-        return int(now * 1e9), 0
-
-    monkeypatch.setattr(priority.time, "monotonic", lambda: now)
-    monkeypatch.setattr(priority, "read_processor_time_ns", measured)
-    node = NodeLoad(1)
-    now += 1.0
-    with ThreadPoolExecutor(1) as pool:
-        assert node.is_serving_clients()
-        assert answers[0].result()
-
-
-def test_without_measurements_a_node_may_serve_clients(monkeypatch: pytest.MonkeyPatch) -> None:
-    now = 100.0
-    monkeypatch.setattr(priority.time, "monotonic", lambda: now)
-    monkeypatch.setattr(priority, "read_processor_time_ns", lambda _: (0, 0))
-    node = NodeLoad(1)
-    now += 1.0
-    assert node.is_serving_clients()
 
 
 def test_without_measurements_there_is_no_idle_priority(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -20,8 +20,8 @@ import pytest
 from nodes.service.snapshots import CheckpointDigests, WorkerRateControl
 from nodes.state.leases import LeaseId
 from nodes.store import Store
-from nodes.worker.messages import RateLimitReader, encode_rate_limit, parse_content_id_line, parse_snapshot_line
-from nodes.worker.priority import ProcessorShare
+from nodes.worker.messages import OrderReader, encode_order, parse_content_id_line, parse_snapshot_line
+from nodes.worker.priority import ProcessorShare, YieldingThrottle
 from nodes.worker.process import SNAPSHOT, WorkerProcess
 from quiesce.errors import (
     DamagedStore,
@@ -143,7 +143,7 @@ def test_daemon_changes_rate_of_running_worker(checkpoint: Path, repository: Pat
         process = start(checkpoint, repository, "--rate-limit=1000", *more)
         assert process.stdin is not None
         for rate in (2_000, 2_000, 10**9):
-            process.stdin.write(encode_rate_limit(rate).decode())
+            process.stdin.write(encode_order(rate_limit=rate).decode())
             process.stdin.flush()
         assert process.stdout is not None
         *_, last = process.stdout
@@ -286,18 +286,22 @@ def test_rate_change_wakes_waiting_thread() -> None:
     assert ended.wait(20), "it would have waited for thirty years"
 
 
-def test_rate_reader_joins_partial_lines_and_skips_invalid_ones() -> None:
-    heard: list[int] = []
-    orders = RateLimitReader(heard.append)
+def test_order_reader_joins_partial_lines_and_skips_invalid_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    heard, throttle = list[int](), YieldingThrottle(0)
+    monkeypatch.setattr(throttle, "set_rate", heard.append)
+    orders = OrderReader(throttle)
+    assert throttle.has_clients, "a node of an older version never sends this order"
     text = (
-        encode_rate_limit(5)
-        + encode_rate_limit(7)
+        encode_order(rate_limit=5)
+        + encode_order(rate_limit=7)
+        + encode_order(has_clients=False)
         + b"nonsense\n[1]\n{}\n"
-        + b'{"rate_limit": "8"}\n{"rate_limit": -1}\n'
-        + encode_rate_limit(9)
+        + b'{"rate_limit": "8"}\n{"rate_limit": -1}\n{"has_clients": "yes"}\n'
+        + encode_order(rate_limit=9)
     )
     for first in range(0, len(text), 3):
         orders.feed(text[first : first + 3])
+    assert throttle.has_clients is False
     assert heard == [5, 7, 9]
     orders.feed(b"x" * 10**6)
     assert len(orders._partial_line) <= 1_000
@@ -398,6 +402,18 @@ async def test_rate_is_not_sent_to_exited_worker(monkeypatch: pytest.MonkeyPatch
     worker = await WorkerProcess.start(2, [], SNAPSHOT)
     await worker._process.wait()
     assert not worker.change_rate(5)
+    await until_closed(worker)
+
+
+async def test_worker_hears_when_clients_leave_and_return(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    replace_worker(tmp_path, monkeypatch, "exec head -n 3")
+    monkeypatch.setattr("nodes.worker.process._CLIENTS_POLL_S", 0.001)
+    answers = iter([True, False, False, True, True])
+    worker = await WorkerProcess.start(2, [], SNAPSHOT, lambda: next(answers, False))
+    assert worker._process.stdout is not None
+    orders = await asyncio.wait_for(worker._process.stdout.read(), _DEADLINE_S)
+    assert [json.loads(line)["has_clients"] for line in orders.splitlines()] == [False, True, False]
+    await worker._process.wait()
     await until_closed(worker)
 
 
