@@ -45,7 +45,7 @@ def lower_priority(pid: int, *, idle: bool) -> bool:
     not say how much processor time a process gets.
     """
     with contextlib.suppress(OSError):
-        if idle and any(read_processor_time_ns(os.getpid())):
+        if idle and any(ProcessorTimer(os.getpid()).measure_ns()):
             os.sched_setscheduler(pid, os.SCHED_IDLE, os.sched_param(0))
             return True
     with contextlib.suppress(OSError):
@@ -86,7 +86,8 @@ class YieldingThrottle(Throttle):
         super().__init__(bytes_per_s)
         self.has_clients = True
         self._measured_at = time.monotonic()
-        self._run_ns, self._wait_ns = read_processor_time_ns(os.getpid())
+        self._timer = ProcessorTimer(os.getpid())
+        self._timer.measure_ns()
 
     def consume(self, size_bytes: int) -> None:
         """Wait until `size_bytes` more bytes are within the rate, and pause if clients want the processors."""
@@ -96,11 +97,7 @@ class YieldingThrottle(Throttle):
             self._measured_at = time.monotonic()
 
     def _compute_pause_s(self) -> float:
-        run_ns, wait_ns = read_processor_time_ns(os.getpid())
-        (run_ns, self._run_ns), (wait_ns, self._wait_ns) = (
-            (run_ns - self._run_ns, run_ns),
-            (wait_ns - self._wait_ns, wait_ns),
-        )
+        run_ns, wait_ns = self._timer.measure_ns()
         should_yield = wait_ns > 0 and os.sched_getscheduler(0) == os.SCHED_IDLE and self.has_clients
         return min(_PAUSE_FACTOR * wait_ns, _MAX_PAUSE_FACTOR * run_ns) / 1e9 if should_yield else 0.0
 
@@ -109,8 +106,7 @@ class ProcessorShare:
     """Measures how much processor time a process gets, of the time that it could use."""
 
     def __init__(self, pid: int) -> None:
-        self._pid = pid
-        self._run_ns = self._wait_ns = 0
+        self._timer = ProcessorTimer(pid)
         self._next_check_s = time.monotonic() + SHARE_WINDOW_S
 
     def is_starved(self) -> bool:
@@ -121,24 +117,43 @@ class ProcessorShare:
         if time.monotonic() < self._next_check_s:
             return False
         self._next_check_s = time.monotonic() + SHARE_WINDOW_S
-        run_ns, wait_ns = read_processor_time_ns(self._pid)
-        (run_ns, self._run_ns), (wait_ns, self._wait_ns) = (
-            (run_ns - self._run_ns, run_ns),
-            (wait_ns - self._wait_ns, wait_ns),
-        )
+        run_ns, wait_ns = self._timer.measure_ns()
         return wait_ns > SHARE_WINDOW_S / 2 * 1e9 and run_ns < _MIN_CPU_SHARE * (run_ns + wait_ns)
 
 
-def read_processor_time_ns(pid: int) -> tuple[int, int]:
-    """Return how long the threads of a process have run, and how long they have waited for a processor."""
-    run_ns = wait_ns = 0
+class ProcessorTimer:
+    """Measures how long the threads of a process run, and how long they wait for a processor.
+
+    The system forgets the times of a thread that has ended, so their sum can fall. Therefore each thread is compared
+    with its own earlier times.
+    """
+
+    def __init__(self, pid: int) -> None:
+        self._pid = pid
+        self._times_ns: dict[int, tuple[int, int]] = {}
+
+    def measure_ns(self) -> tuple[int, int]:
+        """Return both times since the last call, or since the start of the process. They are never negative."""
+        earlier_ns, self._times_ns = self._times_ns, read_thread_times_ns(self._pid)
+        run_ns = wait_ns = 0
+        for thread, (thread_run_ns, thread_wait_ns) in self._times_ns.items():
+            earlier_run_ns, earlier_wait_ns = earlier_ns.get(thread, (0, 0))
+            # A new thread may have the id of an old one.
+            run_ns += max(0, thread_run_ns - earlier_run_ns)
+            wait_ns += max(0, thread_wait_ns - earlier_wait_ns)
+        return run_ns, wait_ns
+
+
+def read_thread_times_ns(pid: int) -> dict[int, tuple[int, int]]:
+    """Return how long each thread of a process has run, and how long it has waited for a processor, by its id."""
+    times_ns = {}
     # A thread, or the process, may have ended.
     with contextlib.suppress(OSError):
         for thread in Path(f"/proc/{pid}/task").iterdir():
             with contextlib.suppress(OSError):
-                thread_run_ns, thread_wait_ns, _ = (thread / "schedstat").read_text().split()
-                run_ns, wait_ns = run_ns + int(thread_run_ns), wait_ns + int(thread_wait_ns)
-    return run_ns, wait_ns
+                run_ns, wait_ns, _ = (thread / "schedstat").read_text().split()
+                times_ns[int(thread.name)] = int(run_ns), int(wait_ns)
+    return times_ns
 
 
 # Drop pages whenever this much was read, or a 64th of the store if that is more: each time costs a call for each gap.

@@ -55,7 +55,7 @@ def test_only_worker_waiting_for_cpu_is_starved(
     now = 100.0
     times = (5 * 10**9, 7 * 10**9)
     monkeypatch.setattr(priority.time, "monotonic", lambda: now)
-    monkeypatch.setattr(priority, "read_processor_time_ns", lambda _: times)
+    monkeypatch.setattr(priority, "read_thread_times_ns", lambda _: {1: times})
     share = ProcessorShare(1)
     now += SHARE_WINDOW_S
     share.is_starved()
@@ -84,7 +84,7 @@ def test_a_worker_pauses_while_clients_want_the_processors(
     monkeypatch.setattr(priority.time, "monotonic", lambda: now)
     monkeypatch.setattr(priority.time, "sleep", pauses.append)
     monkeypatch.setattr(priority.os, "sched_getscheduler", lambda _: scheduler)
-    monkeypatch.setattr(priority, "read_processor_time_ns", lambda _: times)
+    monkeypatch.setattr(priority, "read_thread_times_ns", lambda _: {1: times})
     throttle = YieldingThrottle(0)
     throttle.has_clients = serves
     times = (times[0] + int(ran_s * 1e9), times[1] + int(waited_s * 1e9))
@@ -97,8 +97,23 @@ def test_a_worker_pauses_while_clients_want_the_processors(
     assert sum(pauses) == pytest.approx(pause_s)
 
 
+def test_a_thread_that_ends_does_not_change_the_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Threads of requests end during a backup. The sum of all times then fell, and the pause was negative."""
+    now, pauses = 100.0, list[float]()
+    times_ns = {1: (5 * 10**9, 7 * 10**9), 2: (10**9, 0)}
+    monkeypatch.setattr(priority.time, "monotonic", lambda: now)
+    monkeypatch.setattr(priority.time, "sleep", pauses.append)
+    monkeypatch.setattr(priority.os, "sched_getscheduler", lambda _: os.SCHED_IDLE)
+    monkeypatch.setattr(priority, "read_thread_times_ns", lambda _: times_ns)
+    throttle = YieldingThrottle(0)
+    times_ns = {1: (5_020_000_000, 7_030_000_000)}
+    now += 0.05
+    throttle.consume(1000)
+    assert pauses == [pytest.approx(0.06)]
+
+
 def test_without_measurements_there_is_no_idle_priority(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(priority, "read_processor_time_ns", lambda _: (0, 0))
+    monkeypatch.setattr(priority, "read_thread_times_ns", lambda _: {1: (0, 0)})
     with subprocess.Popen(["sleep", "60"]) as process:
         try:
             assert not lower_priority(process.pid, idle=True)
