@@ -68,7 +68,7 @@ def lower_disk_priority() -> None:
 _PAUSE_FACTOR = 2
 # The longest pause, relative to the time that the worker has run. It limits how much longer a backup takes.
 _MAX_PAUSE_FACTOR = 9
-# Measuring takes 0.1 ms.
+# Measuring reads a file for each thread. So a worker does it rarely, and only if there are clients.
 _SAMPLE_INTERVAL_S = 0.01
 
 
@@ -88,6 +88,7 @@ class YieldingThrottle(Throttle):
         self._measured_at = time.monotonic()
         self._timer = ProcessorTimer(os.getpid())
         self._timer.measure_ns()
+        self._had_clients = True
 
     def consume(self, size_bytes: int) -> None:
         """Wait until `size_bytes` more bytes are within the rate, and pause if clients want the processors."""
@@ -97,8 +98,12 @@ class YieldingThrottle(Throttle):
             self._measured_at = time.monotonic()
 
     def _compute_pause_s(self) -> float:
+        had_clients, self._had_clients = self._had_clients, self.has_clients
+        if not self._had_clients:
+            return 0.0
         run_ns, wait_ns = self._timer.measure_ns()
-        should_yield = wait_ns > 0 and os.sched_getscheduler(0) == os.SCHED_IDLE and self.has_clients
+        # The first measurement after a time without clients covers all that time.
+        should_yield = had_clients and wait_ns > 0 and os.sched_getscheduler(0) == os.SCHED_IDLE
         return min(_PAUSE_FACTOR * wait_ns, _MAX_PAUSE_FACTOR * run_ns) / 1e9 if should_yield else 0.0
 
 

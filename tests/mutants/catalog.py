@@ -1503,6 +1503,13 @@ self._working.sessions._sessions = sessions._sessions
         changes={"_PAUSE_FACTOR * wait_ns": "0 * wait_ns"},
     ),
     Mutant(
+        "workers-make-up-for-all-pauses",
+        breaks="a long backup stalls when the first client arrives: its worker pauses for all earlier waits",
+        kill="pytest tests/unit/nodes/worker/test_priority.py -k before_clients",
+        where="nodes.worker.priority:YieldingThrottle._compute_pause_s",
+        changes={"had_clients and wait_ns > 0 and os.sched_getscheduler(0) == os.SCHED_IDLE": "True"},
+    ),
+    Mutant(
         "idle-nodes-seem-busy",
         breaks="a backup pauses although there are no clients, because its coordinator writes",
         kill="pytest tests/unit/nodes/state/test_state.py -k writes_of_clients",

@@ -97,6 +97,20 @@ def test_a_worker_pauses_while_clients_want_the_processors(
     assert sum(pauses) == pytest.approx(pause_s)
 
 
+def test_the_time_before_clients_arrive_causes_no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    now_s, pauses = 100, list[float]()
+    monkeypatch.setattr(priority.time, "monotonic", lambda: now_s)
+    monkeypatch.setattr(priority.time, "sleep", pauses.append)
+    monkeypatch.setattr(priority.os, "sched_getscheduler", lambda _: os.SCHED_IDLE)
+    monkeypatch.setattr(priority, "read_thread_times_ns", lambda _: {1: (now_s * 10**9 // 2, now_s * 10**9 // 2)})
+    throttle = YieldingThrottle(0)
+    for elapsed_s, has_clients in ((3600, False), (1, True), (1, True)):
+        throttle.has_clients = has_clients
+        now_s += elapsed_s
+        throttle.consume(1000)
+    assert pauses == [0, 0, 1]
+
+
 def test_a_thread_that_ends_does_not_change_the_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     """Threads of requests end during a backup. The sum of all times then fell, and the pause was negative."""
     now, pauses = 100.0, list[float]()
