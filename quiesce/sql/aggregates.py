@@ -172,10 +172,10 @@ def group_rows(
             check_memory(len(groups) + 1, size_bytes)
             group = groups[key] = row, [_start_aggregate(name) for name, _ in aggregate_columns]
         for aggregate, value in zip(group[1], values, strict=True):
-            if (kept := aggregate.add(value)) is not None:
+            if (stored_value := aggregate.add(value)) is not None:
                 meter = SizeMeter()
-                meter.count_value(kept)
-                size_bytes += meter.computed_bytes + len(kept) * _COLLECTED_ITEM_BYTES
+                meter.count_value(stored_value)
+                size_bytes += meter.computed_bytes + len(stored_value) * _COLLECTED_ITEM_BYTES
                 check_memory(len(groups), size_bytes)
     for row, aggregates in groups.values():
         results = {

@@ -38,6 +38,7 @@ from quiesce.sql.queries import MemoryLimits, QueryExecutor
 from quiesce.sql.record_writes import CONFLICTS, MAX_CONFLICT_RETRIES, RecordWrite, back_off_after_conflict
 from quiesce.sql.returning import ReturnedRows
 from quiesce.sql.rows import ComputedRow, RecordRow, Row
+from quiesce.sql.stored_values import RowDecoder
 from quiesce.sql.syntax import (
     ClassTarget,
     ClusterTarget,
@@ -414,11 +415,9 @@ class WriteExecutor:
         Raises:
             StaleVersion: with `must_match`, a record no longer matches.
         """
+        decoder = RowDecoder(reader.view.catalog)
         matched_versions = {record.rid: record.version + self._own_versions[record.rid] for record in batch}
-        records = [
-            RecordRow.from_record(record, reader.view.catalog.time_zone)
-            for record in fetch_records(reader.view.get, list(matched_versions))
-        ]
+        records = [decoder.decode_row(record) for record in fetch_records(reader.view.get, list(matched_versions))]
         changed = [record for record in records if record.version != matched_versions[record.rid]]
         matching_rids = reader.select_matching_rids(list(filter(batched.is_selected, changed)))
         rejected = {record.rid: record.version for record in changed if record.rid not in matching_rids}

@@ -192,6 +192,21 @@ def compile_single_value(expression: Expression, context: EvaluationContext) -> 
     return evaluate
 
 
+def compile_sort_value(expression: Expression, context: EvaluationContext) -> Evaluator:
+    """Compile a key of ORDER BY. The function raises UnfitValue if the key is a subquery with several rows."""
+    evaluate = compile_single_value(expression, context)
+    if not isinstance(_get_definition(expression, context.variables), Subquery):
+        return evaluate
+    evaluate_rows = compile_expression(expression, context)
+
+    def evaluate_only_row(row: Row) -> Any:
+        if (count := len(evaluate_rows(row) or ())) > 1:
+            raise UnfitValue(detail=f"a subquery in ORDER BY has {count:,} rows: use LIMIT 1, or min() or max()")
+        return evaluate(row)
+
+    return evaluate_only_row
+
+
 def _to_single_value(rows: Iterable[Any]) -> Any:
     values = list(map(unwrap_column, rows))
     return values if len(values) > 1 else next(iter(values), None)

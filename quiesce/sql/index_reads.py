@@ -18,13 +18,16 @@ from quiesce.records.types import MAX_CLUSTER_ID
 from quiesce.sql.database_access import UNORDERED_KEY, DatabaseView, IndexPage
 from quiesce.sql.index_choice import IndexChoice, IndexOrder, IndexRanges
 from quiesce.sql.key_ranges import FRACTION_KEY_TYPES, build_prefix_range, widen_number
-from quiesce.sql.rows import RecordRow, Row
+from quiesce.sql.rows import Row
+from quiesce.sql.stored_values import RowDecoder
 
 # Returns those rows that match the condition of the query.
 RowFilter: TypeAlias = Callable[[list[Row]], list[Row]]
 # A node reads a page of this size without a thread.
 _FIRST_PAGE_ENTRIES = 256
 _BATCH_RECORDS = 1_000
+# The entries after the last row show whether its ties have ended. A second page would need a view, and a new start.
+_TIE_ENTRIES = 5
 # With more entries than this, an index for the order of a query is preferred to an index for its condition. With more
 # ties than this, a scan is preferred, because it keeps only the best rows.
 _MAX_CANDIDATES_TO_SORT = 10_000
@@ -48,6 +51,7 @@ class ClassReader:
 
     def __init__(self, view: DatabaseView, class_name: str, filter_rows: RowFilter, row_count: int) -> None:
         self._view = view
+        self._decoder = RowDecoder(view.catalog)
         self._class_name = class_name
         self._filter_rows = filter_rows
         self._row_count = row_count
@@ -78,10 +82,9 @@ class ClassReader:
         yield from self._scan(limit=0)
 
     def _select_rows(self, records: Iterable[Record]) -> list[Row]:
-        zone = self._view.catalog.time_zone
         return self._filter_rows(
             [
-                RecordRow.from_record(record, zone)
+                self._decoder.decode_row(record)
                 for record in records
                 if record.rid.cluster in self._cluster_ids and record.rid not in self._scanned_rids
             ]
@@ -193,8 +196,7 @@ class ClassReader:
             order.source,
             self._count_affordable_entries(),
             descending=order.descending,
-            # One more shows whether the ties have ended.
-            first_entries=self._row_count + 1,
+            first_entries=self._row_count + _TIE_ENTRIES,
         ):
             matching_rows = {row.rid: row for row in self._select_rows(page.records)}
             for key, rid in page.entries:

@@ -166,8 +166,8 @@ def find_type_problem(index_field: IndexField, class_name: str, catalog: Catalog
             return f"{index_field.name} has no property, so its values may have any type"
         if index_field.by == IndexField.BY_VALUE and declared.type.upper() not in _TYPE_GROUPS[index_field.key_type]:
             return f"{index_field.name} is a {declared.type}, but its keys are of type {index_field.key_type}"
-        # Keys of other types refuse the items that do not fit, but this type converts them.
-        if index_field.by == IndexField.BY_ITEM and index_field.key_type == "STRING" != declared.linked_type.upper():
+        item_type = "LINK" if declared.type.upper().startswith("LINK") else declared.linked_type.upper()
+        if index_field.by == IndexField.BY_ITEM and item_type not in _TYPE_GROUPS[index_field.key_type]:
             return f"the items of {index_field.name} may have any type"
     return None
 
@@ -226,6 +226,8 @@ class KeyRangeBuilder:
             case Comparison(operator, Field(field), operand) if field == name:
                 if _INDEXED_BY.get(operator) != index_field.by:
                     return None
+                if operator is Comparator.CONTAINS_VALUE:
+                    raise _UnusableCondition("it omits the values of names that begin with @")
                 if operator is not Comparator.IN:
                     return self._build_comparison_ranges(index_field, operator, self._evaluate(operand))
                 values = self._evaluate(operand, is_list=True)

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from datetime import UTC, tzinfo
 from typing import TypeVar
 
 from quiesce.errors import AnswerTooLarge, StatementTooLarge
 from quiesce.limits import GET_IDS
 from quiesce.records import RID, Record
+from quiesce.sql.catalog import Catalog
 from quiesce.sql.rows import COMPUTED_BYTES, RecordRow, SizeMeter
+from quiesce.sql.stored_values import RowDecoder
+from quiesce.v1.database_pb2 import Database
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -30,10 +32,12 @@ class LinkCache:
     `meter` starts at 0 for each run. The results that wait for an earlier row have the limit of one row.
     """
 
-    def __init__(self, fetch: Fetch, meter: SizeMeter, zone: tzinfo = UTC, *, cache_bytes: int = CACHE_BYTES) -> None:
+    def __init__(
+        self, fetch: Fetch, meter: SizeMeter, catalog: Catalog | None = None, *, cache_bytes: int = CACHE_BYTES
+    ) -> None:
         self._fetch = fetch
         self._meter = meter
-        self._zone = zone
+        self._decoder = RowDecoder(catalog or Catalog(Database()))
         self._cache_bytes = cache_bytes
         self._records: dict[RID, RecordRow | None] = {}
         self._missing_rids: dict[RID, None] = {}
@@ -132,7 +136,7 @@ class LinkCache:
         records = list(fetch_records(self._fetch, rids))
         self._records.update(dict.fromkeys(rids))
         for record in records:
-            self._records[record.rid] = RecordRow.from_record(record, self._zone)
+            self._records[record.rid] = self._decoder.decode_row(record)
             self._size_bytes += len(record.body)
 
 

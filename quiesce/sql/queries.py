@@ -19,7 +19,7 @@ from quiesce.sql.evaluation import (
     Evaluator,
     compile_condition,
     compile_expression,
-    compile_single_value,
+    compile_sort_value,
     read_clock_ms,
     rows_to_value,
 )
@@ -49,6 +49,7 @@ from quiesce.sql.planner import (
     plan_query,
 )
 from quiesce.sql.rows import ComputedRow, RecordRow, Row, SizeMeter
+from quiesce.sql.stored_values import RowDecoder
 from quiesce.sql.syntax import (
     DEPTH,
     Expression,
@@ -218,7 +219,8 @@ class QueryExecutor:
         self._subquery_bytes = 0
         self._meter = SizeMeter()
         self._regexes = RegexMatcher()
-        self.links = LinkCache(view.get, self._meter, view.catalog.time_zone)
+        self.links = LinkCache(view.get, self._meter, view.catalog)
+        self._decoder = RowDecoder(view.catalog)
 
     def build_context(self, node: Any) -> EvaluationContext:
         """Return the context for the expressions of a statement. This executes its subqueries."""
@@ -359,7 +361,7 @@ class QueryExecutor:
     def _decode_batches(self, batches: Iterator[list[Record]]) -> Batches:
         try:
             for records in batches:
-                yield [RecordRow.from_record(record, self._catalog.time_zone) for record in records]
+                yield list(map(self._decoder.decode_row, records))
         finally:
             # An open scan keeps a view of the node's store open.
             close = getattr(batches, "close", None)
@@ -370,11 +372,7 @@ class QueryExecutor:
         for start in range(0, len(ids), _GET_BATCH_SIZE):
             batch_ids = ids[start : start + _GET_BATCH_SIZE]
             records_by_id = {record.rid: record for record in self._view.get(batch_ids)}
-            yield [
-                RecordRow.from_record(records_by_id[rid], self._catalog.time_zone)
-                for rid in batch_ids
-                if rid in records_by_id
-            ]
+            yield [self._decoder.decode_row(records_by_id[rid]) for rid in batch_ids if rid in records_by_id]
 
     # --- variables
 
@@ -456,7 +454,7 @@ class QueryExecutor:
             return ((row, []) for batch in rows for row in batch)
         project = compile_projections(select.projections, context)
         aliases = _collect_aliases(select)
-        orders = [compile_single_value(_resolve_aliases(key.expression, aliases), context) for key in select.order_by]
+        orders = [compile_sort_value(_resolve_aliases(key.expression, aliases), context) for key in select.order_by]
 
         def compute_result(row: Row) -> KeyedRow:
             result, keys = project(row), [make_sort_key(self._meter.count_value(order(row))) for order in orders]
@@ -477,7 +475,7 @@ class QueryExecutor:
             extractor.extract_aggregates(_resolve_aliases(sort_key.expression, aliases)) for sort_key in select.order_by
         ]
         results = [(name, compile_expression(expression, context)) for name, expression in columns]
-        orders = [compile_single_value(expression, context) for expression in ordering]
+        orders = [compile_sort_value(expression, context) for expression in ordering]
         keys = [compile_expression(_resolve_aliases(expression, aliases), context) for expression in select.group_by]
         input_evaluators = [_compile_aggregate_input(call.arguments[0], context) for call in extractor.calls]
         aggregate_columns = [(to_lower_case(call.name), column) for call, column in extractor.calls.items()]

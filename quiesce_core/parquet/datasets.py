@@ -120,15 +120,15 @@ def _plan_column(name: str, declared: PropertyDefinition) -> PropertyColumn:
 
 def _name_columns(property_names: Collection[str]) -> Iterable[str]:
     """Yield names that differ in more than case, because DuckDB and Spark ignore it."""
-    taken = {RID_COLUMN, VERSION_COLUMN, CLASS_COLUMN, JSON_COLUMN}
+    used_names = {RID_COLUMN, VERSION_COLUMN, CLASS_COLUMN, JSON_COLUMN}
     declared = set(map(_fold_case, property_names))
     for property_name in property_names:
         name = property_name
-        if _fold_case(name) in taken:
+        if _fold_case(name) in used_names:
             candidates = (f"{property_name}_{number}" for number in itertools.count(2))
-            unavailable = taken | declared
+            unavailable = used_names | declared
             name = next(candidate for candidate in candidates if _fold_case(candidate) not in unavailable)
-        taken.add(_fold_case(name))
+        used_names.add(_fold_case(name))
         yield name
 
 

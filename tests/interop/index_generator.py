@@ -7,6 +7,8 @@ from tests.interop.sql_generator import FIELDS, SqlGenerator
 # The fields of the composite indexes in `INDEXES`, and a field alone.
 _FIELD_GROUPS = (("i", "s"), ("b", "h", "t"), ("y", "d"), ("tags", "l"), *[()] * 5)
 _SCALAR_FIELDS = ("k", "k", "b", "y", "h", "i", "l", "f", "d", "m", "s", "ci", "day", "t", "lk")
+# Other clients may store items that match these, but whose keys differ or are missing.
+_COLLECTION_CONDITIONS = ("map CONTAINSVALUE 1", "map CONTAINSVALUE 2", "tags CONTAINS '02'", "tags CONTAINS 'TRUE'")
 _ORDER_COMPARATORS = ("<", "<=", ">", ">=")
 
 
@@ -53,6 +55,8 @@ class IndexQueryGenerator(SqlGenerator):
 
     def index_condition(self) -> str:
         """Return a condition that names indexed fields."""
+        if self._chance(0.1):
+            return self._random.choice(_COLLECTION_CONDITIONS)
         forms = ("{0}", "{0}", "{0}", "{0} OR {1}", "{0} AND {1}", "({0} OR {1}) AND {2}", "{0} OR {1} AND {2}")
         last = self.condition(0) if self._chance(0.3) else self._generate_index_use()[0]
         return self._random.choice(forms).format(self._generate_index_use()[0], self._generate_index_use()[0], last)

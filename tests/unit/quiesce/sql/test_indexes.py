@@ -51,14 +51,16 @@ QUERY_COUNT = 400 if EXHAUSTIVE else 80
 # Values that SQL would convert, but that other clients may store in these properties.
 UNCONVERTED_VALUES: dict[str, list[Any]] = {
     "f": [0.1, 0.1000000001, 1, 19.99],
-    "d": [Float(0.1), 0.1000000001, 0.1, 1, 12, 16777217],
+    "d": [Float(0.1), 0.1000000001, 0.1, 1, 12, 16777217, "NaN", "-Infinity"],
     "m": [0.1, Float(19.99), 1],
     "t": [1577941200000, 5, date(2020, 1, 2)],
     "day": [date(2020, 1, 2), date(2020, 1, 1), datetime(2020, 1, 2, 5, tzinfo=UTC)],
     "l": [16777217, 16777216, datetime(2020, 1, 2, 5, tzinfo=UTC)],
-    "s": ["\uffff", "😀", "😀b", "a\0"],
+    "s": ["\uffff", "😀", "😀b", "a\0", RID(6, 1), RID(6, 10)],
     "ci": ["ẞ", "SS", "st"],
     "lk": ["#6:1", "#6:10"],
+    "tags": [[2, "a"], [12, 1], [True], [RID(6, 1)]],
+    "map": [{"@a": 1}, {"@a": 2, "b": 3}],
 }
 
 
@@ -227,9 +229,9 @@ def explain(database: StoreDatabase, clauses: str) -> str:
         ("WHERE id IN (SELECT b FROM P WHERE a = 1)", range(6), 12, "P.id\n  keys of id"),
         ("WHERE t < '1970-01-01 00:00:02'", [0, 1], 2, "P.t\n  1 range of t"),
         ("WHERE t > sysdate() - 1000", [], 0, "P.t\n  1 range of t"),
-        ("ORDER BY t LIMIT 2", [0, 1], 3, "P.t\n  all keys, ascending"),
-        ("ORDER BY rank DESC LIMIT 2", [599, 598], 3, "P.rank\n  1 range of rank, descending"),
-        ("WHERE a = 7 ORDER BY b DESC SKIP 1 LIMIT 1", [407], 3, "ab\n  1 range of a, descending"),
+        ("ORDER BY t LIMIT 2", [0, 1], 7, "P.t\n  all keys, ascending"),
+        ("ORDER BY rank DESC LIMIT 2", [599, 598], 7, "P.rank\n  1 range of rank, descending"),
+        ("WHERE a = 7 ORDER BY b DESC SKIP 1 LIMIT 1", [407], 6, "ab\n  1 range of a, descending"),
         ("WHERE a = 7 ORDER BY id DESC LIMIT 1", [507], 6, "MANY RECORDS, FETCH FROM INDEX P.id"),
     ],
 )
