@@ -11,12 +11,12 @@ import math
 from contextlib import suppress
 from datetime import date, datetime
 from decimal import Decimal
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 from quiesce.indexing import KeyField, decode_key, encode_value
-from quiesce.records import Byte, Float, Instant, Long, Record, RecordKind, Short
+from quiesce.records import Byte, EmbeddedSet, Float, Instant, Long, Record, RecordKind, Short
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.conversion import INTEGER_TYPES, NUMBER_TYPES, TIME_TYPES, ValueType, convert, is_collection
 from quiesce.sql.rows import RecordRow
@@ -32,46 +32,54 @@ _FITTING_CLASSES: dict[str, frozenset[type]] = {
 _decode_exact_json = msgspec.json.Decoder(float_hook=Decimal).decode
 
 
+class _CheckedProperty(NamedTuple):
+    name: str
+    # Its type, or that of its items.
+    type_name: str
+    has_items: bool
+    # A value of one of these classes needs no further check.
+    plain_classes: frozenset[type]
+
+
 class RowDecoder:
     """Decodes the records of one database for a statement."""
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
-        # By record cluster: the name of each property, its type or that of its items, and whether it has items.
-        self._properties: dict[int, list[tuple[str, str, bool]]] = {}
+        self._properties_by_cluster: dict[int, list[_CheckedProperty]] = {}
 
     def decode_row(self, record: Record) -> RecordRow:
         """Return the row of a record. Raises InvalidDocument if its body is damaged."""
         row = RecordRow.from_record(record, self._catalog.time_zone)
-        document = row.document
-        for name, type_name, has_items in self._list_properties(record) if row.kind is RecordKind.DOCUMENT else ():
+        if row.kind is not RecordKind.DOCUMENT:
+            return row
+        document, json_fields = row.document, None
+        for name, type_name, has_items, plain_classes in self._list_properties(record.rid.cluster):
             value = document.get(name)
-            if not has_items:
-                if not _fits_type(value, type_name):
-                    document[name] = self._read_as_key(_decode_exact_json(record.body).get(name), type_name, value)
-            elif is_collection(value) and not all(_fits_type(item, type_name) for item in value):
-                # One item that is no key rules out an index, so the collection then stays as it is.
-                with suppress(ValueError):
-                    items = [self._convert_key(item, type_name) for item in _decode_exact_json(record.body)[name]]
-                    document[name] = set(items) if isinstance(value, set) else items
+            if type(value) in plain_classes or (has_items and not is_collection(value)):
+                continue
+            if _fit_type(value if has_items else (value,), type_name):
+                continue
+            # If a value or one of its items is no key, no index has the field. So it stays as it is.
+            with suppress(ValueError, ArithmeticError):
+                json_fields = json_fields or _decode_exact_json(record.body)
+                if has_items:
+                    items = [self._convert_key(item, type_name) for item in json_fields[name]]
+                    document[name] = set(items) if isinstance(value, set | EmbeddedSet) else items
+                else:
+                    document[name] = self._convert_key(json_fields[name], type_name)
         return row
 
-    def _list_properties(self, record: Record) -> list[tuple[str, str, bool]]:
-        cluster_id = record.rid.cluster
-        if cluster_id not in self._properties:
+    def _list_properties(self, cluster_id: int) -> list[_CheckedProperty]:
+        if cluster_id not in self._properties_by_cluster:
             owner = self._catalog.cluster_owners.get(cluster_id)
-            properties = self._properties[cluster_id] = []
+            properties = self._properties_by_cluster[cluster_id] = []
             for declared in self._catalog.list_properties(owner.name) if owner else ():
                 has_items = declared.type.upper() in ("EMBEDDEDLIST", "EMBEDDEDSET")
                 if (type_name := (declared.linked_type if has_items else declared.type).upper()) in _FITTING_CLASSES:
-                    properties.append((declared.name, type_name, has_items))
-        return self._properties[cluster_id]
-
-    def _read_as_key(self, json_value: Any, type_name: str, default: Any) -> Any:
-        try:
-            return self._convert_key(json_value, type_name)
-        except ValueError:
-            return default
+                    plain_classes = frozenset[type]() if has_items else _FITTING_CLASSES[type_name] - {Float}
+                    properties.append(_CheckedProperty(declared.name, type_name, has_items, plain_classes))
+        return self._properties_by_cluster[cluster_id]
 
     def _convert_key(self, json_value: Any, type_name: str) -> Any:
         """Return the value that an index has for some JSON. Raises ValueError if an index refuses it."""
@@ -84,6 +92,10 @@ class RowDecoder:
         return convert(value, ValueType(target), self._catalog.time_zone)
 
 
-def _fits_type(value: Any, type_name: str) -> bool:
-    # A number that is too large for a FLOAT is decoded as infinity, but its key is finite.
-    return type(value) in _FITTING_CLASSES[type_name] and not (type(value) is Float and math.isinf(value))
+def _fit_type(values: Any, type_name: str) -> bool:
+    fitting_classes = _FITTING_CLASSES[type_name]
+    for value in values:
+        # A number that is too large for a FLOAT is decoded as infinity, but its key is finite.
+        if type(value) not in fitting_classes or (type(value) is Float and math.isinf(value)):
+            return False
+    return True

@@ -803,6 +803,13 @@ self._working.sessions._sessions = sessions._sessions
         changes={"abs(center) * 2**-22": "0"},
     ),
     Mutant(
+        "scan-ignores-declared-type",
+        breaks="P18: a scan compares a value by another type than its index does",
+        kill="pytest tests/unit/quiesce/sql/test_indexes.py -k contradicts",
+        where="quiesce.sql.stored_values:_fit_type",
+        changes={"type(value) not in fitting_classes": "False"},
+    ),
+    Mutant(
         "index-range-ignores-transaction",
         breaks="P18: a range misses the changes of its transaction",
         kill="pytest tests/unit/quiesce/sql/test_indexes.py -k generated",

@@ -166,6 +166,23 @@ def test_values_at_the_edges_of_the_rules_give_equal_rows(database: StoreDatabas
         assert answers[0] not in (None, "[]"), clause
 
 
+def test_a_value_that_contradicts_its_property_is_read_as_its_key(database: StoreDatabase) -> None:
+    types = {"s": "STRING", "d": "DOUBLE", "tags": "EMBEDDEDLIST STRING", "map": "EMBEDDEDMAP INTEGER"}
+    database.run("CREATE CLASS T", *(f"CREATE PROPERTY T.{name} {declared}" for name, declared in types.items()))
+    database.run(*(f"CREATE INDEX T.{name} NOTUNIQUE" for name in ("s", "d", "tags")))
+    database.run("CREATE INDEX by_value ON T (map BY VALUE) NOTUNIQUE")
+    fields = {"s": RID(6, 10), "d": "-Infinity", "tags": [2, True], "map": {"@a": 1}}
+    database.apply(entries.write(entries.create_in(6, encode_document({"@class": "T", **fields}))))
+    expected = {"s": "#6:10", "d": float("-inf"), "tags": ["2", "true"], "map": {"@a": 1}}
+    for database.uses_indexes in (False, True):
+        for condition in ("s < '#6:9'", "d < 0", "tags CONTAINS '2'", "map CONTAINSVALUE 1"):
+            assert database.query(f"SELECT FROM T WHERE {condition}") == [expected], condition
+        assert database.query("SELECT FROM T WHERE tags CONTAINS '02'") == []
+    database.run("UPDATE T SET other = 1")
+    with database.open_view() as view:
+        assert view.get([RID(6, 0)])[0].document() == {"@class": "T", **expected, "other": 1}
+
+
 @pytest.mark.parametrize("order", ["ASC", "DESC"])
 def test_the_ranges_of_one_request_step_over_deleted_entries_once(
     database: StoreDatabase, monkeypatch: pytest.MonkeyPatch, order: str

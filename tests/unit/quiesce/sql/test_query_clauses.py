@@ -116,6 +116,9 @@ def test_query_gives_its_values(memory: MemoryDatabase, text: str, values: list[
         ("select format('%x', 1)", StatementNotSupported),
         ("select format('%d', 'a')", UnfitValue),
         ("select map(k, a) from P", UnfitValue),
+        ("select from P order by (select k from P)", UnfitValue),
+        (f"select from P order by {LATER}", UnfitValue),
+        (f"select max(k) from P let $v = {LATER} group by k order by $v", UnfitValue),
     ],
 )
 def test_statement_is_refused(memory: MemoryDatabase, text: str, error: type[QuiesceError]) -> None:
