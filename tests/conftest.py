@@ -7,13 +7,16 @@ import signal
 import sys
 import tempfile
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import structlog
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from tests.graph_export import write_graph_export
 from tests.paths import ROOT
+from tests.sampling import EXHAUSTIVE
 
 # Tests start processes: gRPC would wait for its threads to be idle before each, up to a minute.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
@@ -24,11 +27,15 @@ _PLAIN = structlog.dev.ConsoleRenderer(exception_formatter=structlog.dev.plain_t
 structlog.configure(processors=[*structlog.get_config()["processors"][:-1], _PLAIN])
 # In the background of a shell Ctrl-C is ignored, and would be by all that tests start.
 signal.signal(signal.SIGINT, signal.default_int_handler)
-# A build that was green stays green: elsewhere each run tries other examples.
-settings.register_profile("ci", derandomize=True, deadline=None)
-# How long an example takes says what else the machine does.
-settings.register_profile("here", deadline=None)
-settings.load_profile("ci" if os.environ.get("CI") else "here")
+# Only `make exhaustive` tries other examples in each run. How long an example takes says what else the machine does.
+settings.register_profile(
+    "quiesce", derandomize=not EXHAUSTIVE, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+)
+settings.load_profile("quiesce")
+if not EXHAUSTIVE:
+    # Hypothesis also draws the constants of all imported modules, and has no setting for that. The examples would
+    # change with each edit of the product, and with the tests that ran earlier in the process.
+    mock.patch.object(providers, "_get_local_constants", providers.Constants).start()
 
 
 def _parse_without_collection(*arguments, _parse=ast.parse, **options):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import random
 from collections.abc import Iterable
 from typing import TypeVar
 
@@ -13,6 +14,12 @@ Case = TypeVar("Case")
 def sample(cases: Iterable[Case], one_in: int) -> list[Case]:
     """Return one case in so many, the same in each process of pytest-xdist; with EXHAUSTIVE=1, all of them."""
     return list(cases)[:: 1 if EXHAUSTIVE else one_in]
+
+
+def choose_seeds(count: int) -> range:
+    """Return the same seeds in each run; with EXHAUSTIVE=1, new ones."""
+    first = random.randrange(1 << 32) if EXHAUSTIVE else 0
+    return range(first, first + count)
 
 
 def examples(count: int) -> int:

@@ -56,7 +56,8 @@ def copied(cluster: Cluster, name: str) -> bool:
 
 
 def test_policy_lifecycle(cluster: Cluster) -> None:
-    answer = policies(cluster, "create", "nightly", "--cron", "30 2 * * *", "--zone", "Europe/Berlin")
+    # No run is due during the test.
+    answer = policies(cluster, "create", "nightly", "--cron", "30 2 29 2 *", "--zone", "Europe/Berlin")
     assert answer.code == 0, answer.error
     assert policies(cluster, "create", "nightly", "--every", "1h").failure is PolicyExists
     assert policies(cluster, "create", "other", "--cron", "at noon").failure is InvalidRequest
@@ -65,7 +66,7 @@ def test_policy_lifecycle(cluster: Cluster) -> None:
     runs = json.loads(policies(cluster, "next", "nightly", "--count", "3", "--output", "json").output)["runs"]
     assert len(runs) == 3
     assert all(later["at_ms"] > earlier["at_ms"] for earlier, later in itertools.pairwise(runs))
-    assert "30 2 * * *  Europe/Berlin" in policies(cluster, "list", "--output", "wide").output
+    assert "30 2 29 2 *  Europe/Berlin" in policies(cluster, "list", "--output", "wide").output
 
     assert policies(cluster, "run", "nightly").code == 0
     until(lambda: not shown(cluster, "nightly")["running"], 60, "the run has ended")
@@ -84,7 +85,7 @@ def test_policy_lifecycle(cluster: Cluster) -> None:
     assert policies(cluster, "resume", "nightly").code == 0
     refused = policies(cluster, "delete", "nightly")
     assert refused.code == ConfirmationRequired.exit_code
-    assert "30 2 * * * Europe/Berlin" in refused.error
+    assert "30 2 29 2 * Europe/Berlin" in refused.error
     assert policies(cluster, "delete", "nightly", "--yes").code == 0
     assert json.loads(policies(cluster, "list", "--output", "json").output)["policies"] == []
 
@@ -110,7 +111,7 @@ def test_killed_coordinator_resumes_policy_run_after_restart(cluster: Cluster) -
         expected = contents(client)
     # Empty: in the usual one the pages are there already. At this pace the snapshot takes seconds.
     slowly = ("--rate-limit", "30k", "--repository", "fresh", "--copy-to", "offsite")
-    created = policies(cluster, "create", "daily", "--cron", "0 3 * * *", "--retry-pause", "1s", *slowly)
+    created = policies(cluster, "create", "daily", "--cron", "0 3 29 2 *", "--retry-pause", "1s", *slowly)
     assert created.code == 0, created.error
     assert policies(cluster, "run", "daily").code == 0
 

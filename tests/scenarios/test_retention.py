@@ -25,6 +25,8 @@ from tests.scenarios.daemon import until
 from tests.scenarios.people import DATABASE, contents, make_database, person
 
 PEOPLE = 2_000
+# No run is due during a test.
+LEAP_DAY = "0 3 29 2 *"
 
 
 @pytest.fixture(scope="module")
@@ -59,7 +61,7 @@ def write(cluster: Cluster, first: int, count: int) -> None:
 
 
 def test_retention_applies_rules_and_respects_pins(cluster: Cluster, tmp_path: Path) -> None:
-    command(cluster, "policies", "create", "nightly", "--cron", "0 3 * * *", "--keep-last", "2")
+    command(cluster, "policies", "create", "nightly", "--cron", LEAP_DAY, "--keep-last", "2")
     assert "Keeps:        last 2" in command(cluster, "policies", "show", "nightly").output
     run(cluster, "nightly")
     (first,) = snapshots(cluster)
@@ -165,13 +167,13 @@ def test_objects_reusable_by_paused_worker_are_not_collected(cluster: Cluster) -
 
 @pytest.mark.long
 def test_coordinator_killed_during_removal(cluster: Cluster) -> None:
-    command(cluster, "policies", "create", "daily", "--cron", "0 3 * * *")
+    command(cluster, "policies", "create", "daily", "--cron", LEAP_DAY)
     for number in range(5):
         write(cluster, 30_000 + number, 1)
         run(cluster, "daily")
     command(cluster, "policies", "delete", "daily", "--yes")
     # The same name: it owns what the one before it has left.
-    command(cluster, "policies", "create", "daily", "--cron", "0 3 * * *", "--keep-last", "1")
+    command(cluster, "policies", "create", "daily", "--cron", LEAP_DAY, "--keep-last", "1")
     kill = threading.Timer(0.6, cluster.coordinator.kill)
     kill.start()
     quiesce("snapshots", "prune", "--policy", "daily", "--yes", "--coordinator", cluster.coordinator_address)

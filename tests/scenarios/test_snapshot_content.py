@@ -12,7 +12,7 @@ from quiesce import Client, Retention
 from quiesce.errors import DamagedObject, InvalidRequest
 from quiesce.records import create, update
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
-from quiesce_core.repository import open_repository
+from quiesce_core.repository import open_repository, storage
 from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import STABLE_LEADER, Cluster
 from tests.scenarios.daemon import until
@@ -111,8 +111,10 @@ def test_restore_matches_log_position_and_refuses_damaged_snapshot(
 
 
 def check_damage(tmp_path: Path, repository: Path, snapshot_id: str) -> None:
-    """Flip one byte in each object in turn."""
-    objects = sorted(path for path in repository.rglob("*") if path.is_file())
+    """Flip one byte in each object in turn. A restore needs no list of garbage, which a collection may have left."""
+    objects = sorted(
+        path for path in repository.rglob("*") if path.is_file() and path.parent != repository / storage.GARBAGE
+    )
     assert len(objects) >= 4, "a format file, a manifest, a table and a pack at least"
     for path in objects:
         copy = tmp_path / "damaged"

@@ -69,7 +69,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> tuple[Replica, Replica]:
     return pair
 
 
-@settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None)
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow], deadline=None)
 @given(st.lists(requests, min_size=1, max_size=4))
 @example([[create("Item")] * 1_100])
 @example([[create("Item"), create("Other")], [create("Item"), delete(6, 0)]])

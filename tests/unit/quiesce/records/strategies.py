@@ -86,7 +86,14 @@ def collections(documents: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
 def documents_of(inner: st.SearchStrategy[Any]) -> st.SearchStrategy[Document]:
     fields = st.dictionaries(names, scalars | links | collections(inner) | inner, max_size=5)
     named = st.builds(lambda name, rest: {"@class": name, **rest}, text.filter(bool), fields)
-    return st.builds(Document, fields | named)
+    any_document = st.builds(Document, fields | named)
+
+    # Hypothesis describes a composite by its name. The description of the nested strategies has hundreds of kilobytes.
+    @st.composite
+    def document(draw: st.DrawFn) -> Document:
+        return draw(any_document)
+
+    return document()
 
 
 documents = st.recursive(documents_of(st.nothing()), documents_of, max_leaves=4)

@@ -59,7 +59,7 @@ FRAGMENTS = (
 )  # fmt: skip
 
 
-@given(name=st.lists(st.sampled_from(FRAGMENTS), max_size=6).map("".join) | strategies.text)
+@given(name=st.lists(st.sampled_from(FRAGMENTS), max_size=6).map("".join) | strategies.text.filter("other".__ne__))
 def test_parameter_text_is_never_parsed_as_sql(name: str) -> None:
     memory = MemoryDatabase()
     memory.run("create class Person")

@@ -44,6 +44,7 @@ from quiesce_core.orientdb import (
 )
 from tests.comparison import compare_with_database
 from tests.paths import EXAMPLES, SMALL_EXPORTS, WORLD
+from tests.sampling import choose_seeds
 from tests.unit.quiesce_core.orientdb.cluster_in_memory import IMPORTING, ONLINE, ClusterInMemory, StoredDatabase
 from tests.unit.quiesce_core.orientdb.export_builder import CLUSTERS, INDEXES, SCHEMA, build_record_json, write_export
 
@@ -476,8 +477,7 @@ def corrupt_randomly(data: bytes, chance: random.Random) -> bytes:
 
 
 def generate_corruptions(data: bytes) -> Iterator[tuple[int, bytes]]:
-    first = random.randrange(2**32)
-    for seed in range(first, first + DAMAGES):
+    for seed in choose_seeds(DAMAGES):
         yield seed, corrupt_randomly(data, random.Random(seed))
 
 

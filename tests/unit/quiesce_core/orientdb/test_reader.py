@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from quiesce.errors import FileUnusable, MalformedExport, OrientDbBackupFile, QuiesceError, TruncatedExport
 from quiesce_core.orientdb.reader import ExportReader
 from tests.paths import EXAMPLES, SMALL_EXPORTS, WORLD
-from tests.sampling import examples
+from tests.sampling import choose_seeds, examples
 from tests.unit.quiesce_core.orientdb.reference_parser import assert_same_as_reference, read_sections_and_records
 
 # --- files as an engine might write them
@@ -346,9 +346,8 @@ def get_read_error(path: Path, chunk_bytes: int) -> QuiesceError | None:
 @pytest.mark.timeout(600)
 def test_corrupt_file_raises_typed_error_or_parses_correctly(tmp_path: Path) -> None:
     path = tmp_path / "damaged.json"
-    first = random.randrange(2**32)
     read = 0
-    for seed in range(first, first + DAMAGES):
+    for seed in choose_seeds(DAMAGES):
         dice = random.Random(seed)
         data = corrupt_randomly(dice)
         path.write_bytes(gzip.compress(data, 1) if dice.random() < 0.1 else data)
