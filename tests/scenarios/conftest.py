@@ -33,6 +33,10 @@ FIRST = (
     "test_tls.py",
     "test_studio.py",
     "test_coordinator_failover.py",
+    "test_node_daemon.py",
+    "test_web.py",
+    "test_snapshot_content.py",
+    "test_up.py",
 )
 
 

@@ -234,7 +234,8 @@ def reads_of_one_node(stack: contextlib.ExitStack, address: str, client: Client)
     return read
 
 
-def test_short_requests_succeed_while_follower_and_leader_are_backed_up(cluster: Cluster, web: Web) -> None:
+@pytest.mark.parametrize("role", ["follower", pytest.param("leader", marks=pytest.mark.long)])
+def test_short_requests_succeed_during_a_backup(cluster: Cluster, web: Web, role: str) -> None:
     leader, follower = cluster.leader(), cluster.followers()[0]
     with contextlib.ExitStack() as stack:
         client = stack.enter_context(cluster.client())
@@ -249,8 +250,7 @@ def test_short_requests_succeed_while_follower_and_leader_are_backed_up(cluster:
             "leader": reads_of_one_node(stack, cluster.members[leader], client),
         }
         with repeating(requests):
-            back_up(cluster, follower)
-            back_up(cluster, leader)
+            back_up(cluster, leader if role == "leader" else follower)
 
 
 def test_haproxy_keeps_old_connections_and_sends_new_ones_elsewhere(cluster: Cluster, haproxy: HAProxy) -> None:

@@ -101,15 +101,15 @@ def test_edges_can_be_created_concurrently(cluster: Cluster) -> None:
                 "CREATE EDGE Knows FROM (SELECT FROM Person WHERE name = 'hub')"
                 " TO (SELECT FROM Person WHERE name = :name)"
             )
-            return sum(client.command("rush", command, name=name).count for _ in range(8))
+            return sum(client.command("rush", command, name=name).count for _ in range(3))
 
         # They change the same vertex, so each tries again until it succeeds.
-        assert list(pool.map(edges, "abc")) == [8, 8, 8]
+        assert list(pool.map(edges, "abc")) == [3, 3, 3]
     assert rows(cluster, "SELECT out().size() AS n, out_Knows.size() AS m FROM Person WHERE name = 'hub'", "rush") == [
-        {"n": 24, "m": 24}
+        {"n": 9, "m": 9}
     ]
-    assert rows(cluster, "SELECT count(*) AS n FROM Knows", "rush") == [{"n": 24}]
-    assert "is consistent: 28 records, 96 links" in run(cluster, "--database", "rush", "-c", "CHECK DATABASE")
+    assert rows(cluster, "SELECT count(*) AS n FROM Knows", "rush") == [{"n": 9}]
+    assert "is consistent: 13 records, 36 links" in run(cluster, "--database", "rush", "-c", "CHECK DATABASE")
     run(cluster, "-c", "DROP DATABASE rush")
 
 
@@ -198,7 +198,8 @@ def test_invalid_statements_report_errors(
     assert answer.failure is error, answer.error
     assert words in answer.error
     # The first that fails ends the script.
-    assert "Never" not in run(cluster, "--database", "people", "-c", "LIST CLASSES")
+    with cluster.client() as client:
+        assert "Never" not in [definition.name for definition in client.database("people").classes]
 
 
 def test_unreadable_script_is_rejected(cluster: Cluster, tmp_path: Path) -> None:

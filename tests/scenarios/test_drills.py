@@ -149,6 +149,7 @@ def test_good_snapshot_is_verified_and_drill_cleans_up(cluster: Cluster) -> None
     assert drills(cluster, "run", "--policy", "nobody").failure is UnknownPolicy
 
 
+@pytest.mark.long
 def test_corrupt_pack_is_named_and_snapshot_becomes_unverified(
     cluster: Cluster,
 ) -> None:

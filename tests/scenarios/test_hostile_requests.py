@@ -304,6 +304,7 @@ async def test_other_clients_are_served(attack: Attack, cluster: Cluster, method
     assert memory.growth < REQUESTS_MEMORY
 
 
+@pytest.mark.long
 def test_the_cluster_serves_after_a_restart(cluster: Cluster) -> None:
     cluster.stop()
     cluster.start()

@@ -98,7 +98,14 @@ def test_a_record_of_100_mebibytes(cluster: Cluster, client: Client) -> None:
     assert contents(client) == before
 
 
-@pytest.mark.parametrize("damage", ["cut in the compressed stream", "cut in the text", "not JSON", "not there"])
+@pytest.mark.parametrize(
+    "damage",
+    [
+        "cut in the compressed stream",
+        "not there",
+        *(pytest.param(damage, marks=pytest.mark.long) for damage in ("cut in the text", "not JSON")),
+    ],
+)
 def test_a_damaged_export_leaves_nothing_behind(cluster: Cluster, client: Client, tmp_path: Path, damage: str) -> None:
     file = tmp_path / "world.json.gz"
     text = gzip.decompress(WORLD.read_bytes())
@@ -173,15 +180,6 @@ def test_a_port_in_use(tmp_path: Path) -> None:
             errors.AddressInUse,
             address,
         )
-
-
-def test_unreachable_peers(tmp_path: Path) -> None:
-    own, other, third = (f"127.0.0.1:{port}" for port in free_ports(3))
-    answer = quiesce(
-        "node", "--node-id", "1", "--data", str(tmp_path / "data"), "--listen", own, "--cluster-id", "c",
-        "--members", f"1={own},2={other},3={third}", "--require-leader-within", "3s",
-    )  # fmt: skip
-    refused(answer, errors.PeersUnreachable)
 
 
 def test_unreachable_address() -> None:

@@ -144,7 +144,14 @@ def test_rate_change_applies_immediately_and_only_from_lease_holder(cluster: Clu
     assert len(manifest.replica_content_ids) == 3
 
 
-@pytest.mark.parametrize("text", ["-50ms", "0ms", "0s", "50", "soon", "0.2ms", "2m", "ms", ""])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "0ms",
+        "2m",
+        *(pytest.param(text, marks=pytest.mark.long) for text in ("-50ms", "0s", "50", "soon", "0.2ms", "ms", "")),
+    ],
+)
 def test_invalid_budget_is_rejected_before_backup_starts(cluster: Cluster, text: str) -> None:
     address = ("--coordinator", cluster.coordinator_address)
     answer = quiesce("backup", f"--latency-budget={text}", *address)
@@ -158,6 +165,7 @@ def test_invalid_budget_is_rejected_before_backup_starts(cluster: Cluster, text:
         assert "latency_budget" in answer.error
 
 
+@pytest.mark.long
 def test_policy_accepts_latency_budget(cluster: Cluster) -> None:
     address = ("--coordinator", cluster.coordinator_address)
     made = quiesce("policies", "create", "gentle", "--cron", "@yearly", "--latency-budget", "1ms", *address)

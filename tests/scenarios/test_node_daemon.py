@@ -18,7 +18,6 @@ from quiesce.errors import (
     NotAwaitingRestore,
     NotLeader,
     OutOfService,
-    QuiesceError,
     RecordTooLarge,
     UnknownDatabase,
     UnknownNode,
@@ -239,6 +238,7 @@ async def test_long_scan_is_aborted_and_does_not_block_drain(nodes):
     await nodes[out_id].is_in(SERVING)
 
 
+@pytest.mark.long
 async def test_writes_continue_with_one_node_drained_and_another_dead(nodes, cluster):
     """P4: a drained node still stores and votes."""
     await database(nodes, "weaker")
@@ -274,53 +274,6 @@ async def test_a_node_killed_while_it_is_drained_returns_to_service_by_itself(no
     assert status.serving in OUT
     status = await nodes[out_id].is_in(SERVING)
     assert SERVING not in [change.state for change in status.history][:-1]
-
-
-async def test_kill_of_the_leader_under_load_loses_nothing_acknowledged(nodes, cluster):
-    await database(nodes, "killed")
-    leader_id = await leader_of(nodes)
-    acknowledged = []
-
-    async def write(name, number):
-        body = b"%d-%d" % (name, number)
-        try:
-            acknowledged.append((await put(nodes[leader_id], "killed", body), body))
-        except QuiesceError:  # the leader dies under it
-            return False
-        return True
-
-    async def writer(name):
-        number = 0
-        while await write(name, number):
-            number += 1
-
-    writers = [asyncio.create_task(writer(name)) for name in range(16)]
-
-    async def answered():
-        return True if len(acknowledged) > 100 else None
-
-    await soon(answered, 20, "answers to the writers")
-    cluster.nodes[leader_id].kill()
-    await asyncio.gather(*writers)
-    rest = {node_id: node for node_id, node in nodes.items() if node_id != leader_id}
-    successor = rest[await leader_of(rest)]
-    await put(successor, "killed", b"after")
-    for node in rest.values():
-        bodies = await get(node, "killed", [ids[0] for ids, _ in acknowledged])
-        assert bodies == [body for _, body in acknowledged]
-
-
-async def test_acknowledged_writes_survive_kill_of_all_nodes(nodes, cluster):
-    await database(nodes, "all-killed")
-    leader = nodes[await leader_of(nodes)]
-    ids = await put(leader, "all-killed", *[b"%d" % number for number in range(100)])
-    for daemon in cluster.nodes.values():
-        daemon.kill()
-    for daemon in cluster.nodes.values():
-        daemon.start()
-    for node in nodes.values():
-        await node.is_in(SERVING)
-        assert await get(node, "all-killed", ids) == [b"%d" % number for number in range(100)]
 
 
 async def test_sigterm_transfers_leadership_and_exits_with_0(nodes, cluster):

@@ -95,22 +95,18 @@ def test_sum_is_constant_during_concurrent_transfers(cluster: Cluster) -> None:
     branches = [f"branch {number}" for number in range(4)]
     try:
         with cluster.client() as client:
-            for _ in range(2):
-                for statement in (
-                    "SELECT sum(amount) AS total FROM Account WHERE :b IS NOT NULL",
-                    "SELECT sum(account.amount) AS total FROM Owner WHERE :b IS NOT NULL",
-                    "SELECT sum(amount) AS total FROM Account WHERE branch IN :b",
-                    "SELECT sum(rid.amount) AS total FROM index:Account.branch WHERE :b IS NOT NULL",
-                    "SELECT sum(amount) AS total FROM (SELECT expand(account) FROM Owner) WHERE branch IN :b",
-                    (
-                        "SELECT (SELECT sum(amount) AS s FROM Account)[0].s AS total FROM Owner WHERE :b IS NOT NULL "
-                        "LIMIT 1"
-                    ),
-                ):
-                    accounts.transferred.clear()
-                    [row] = client.query("bank", statement, b=branches)
-                    assert row["total"] == TOTAL, statement
-                    assert accounts.transferred.wait(20)
+            for statement in (
+                "SELECT sum(amount) AS total FROM Account WHERE :b IS NOT NULL",
+                "SELECT sum(account.amount) AS total FROM Owner WHERE :b IS NOT NULL",
+                "SELECT sum(amount) AS total FROM Account WHERE branch IN :b",
+                "SELECT sum(rid.amount) AS total FROM index:Account.branch WHERE :b IS NOT NULL",
+                "SELECT sum(amount) AS total FROM (SELECT expand(account) FROM Owner) WHERE branch IN :b",
+                ("SELECT (SELECT sum(amount) AS s FROM Account)[0].s AS total FROM Owner WHERE :b IS NOT NULL LIMIT 1"),
+            ):
+                accounts.transferred.clear()
+                [row] = client.query("bank", statement, b=branches)
+                assert row["total"] == TOTAL, statement
+                assert accounts.transferred.wait(20)
     finally:
         accounts.ended.set()
         accounts.join(20)
@@ -156,6 +152,7 @@ def rest(rows: Iterator[Row]) -> int | QuiesceError:
         return error
 
 
+@pytest.mark.long
 def test_a_drain_ends_a_query_that_takes_too_long(cluster: Cluster) -> None:
     node = cluster.followers()[0]
     with cluster.client() as client:

@@ -141,7 +141,8 @@ def test_every_voter_keeps_its_checkpoint_as_long_as_the_lease(cluster: Cluster,
     assert not log_position.index
 
 
-def test_a_silently_diverged_replica_is_named_and_its_snapshot_refused(cluster: Cluster, tmp_path: Path) -> None:
+def back_up_diverged_replica(cluster: Cluster) -> tuple[int, list[RID]]:
+    """Let a backup find a changed record on the replica that it reads. Return that node, and the ids of all people."""
     with cluster.client() as client:
         people = make_database(client, PEOPLE)
         database_id = client.database(DATABASE).id
@@ -170,9 +171,21 @@ def test_a_silently_diverged_replica_is_named_and_its_snapshot_refused(cluster: 
     assert any("quiesce check" in event["text"] for event in second["events"])  # type: ignore[attr-defined]
     manifest = repository.read_manifest(str(second["snapshot_id"]))
     assert manifest.replica_content_ids == {str(n): manifest.content_id for n in cluster.members if n != chosen}
-
-    # It serves no reads, also after a restart. `quiesce check` finds the cause.
     until(lambda: refuses_reads(cluster, chosen), 30, "the diverged node is out of service")
+    return chosen, people
+
+
+def test_a_silently_diverged_replica_is_named_and_its_snapshot_refused(tmp_path: Path) -> None:
+    with Cluster(tmp_path, node_options=STABLE_LEADER) as cluster:
+        back_up_diverged_replica(cluster)
+
+
+@pytest.mark.long
+def test_diverged_replica_stays_out_of_service_until_it_agrees(cluster: Cluster, tmp_path: Path) -> None:
+    chosen, people = back_up_diverged_replica(cluster)
+    repository = open_repository(str(cluster.repository))
+
+    # It serves no reads after a restart either. `quiesce check` finds the cause.
     cluster.nodes[chosen].stop()
     checked = quiesce("check", str(cluster.data(chosen)))
     assert checked.code == DamagedStore.exit_code
@@ -180,7 +193,7 @@ def test_a_silently_diverged_replica_is_named_and_its_snapshot_refused(cluster: 
     cluster.nodes[chosen].start()
     until(lambda: refuses_reads(cluster, chosen), 30, "the diverged node is out of service after its restart")
     with cluster.client() as client:
-        right = contents(client)
+        right, database_id = contents(client), client.database(DATABASE).id
     assert not any(b"Qerson" in body for _, body in right.values())
 
     # Each backup reports it again, and drains no further replica.

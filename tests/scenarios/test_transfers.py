@@ -120,6 +120,7 @@ def test_transfer_errors_reach_caller_unchanged(cluster: Cluster, tmp_path: Path
     assert "bad" not in names(cluster)
 
 
+@pytest.mark.long
 def test_options_and_skip_report_are_forwarded(cluster: Cluster, tmp_path: Path) -> None:
     path, skipped = tmp_path / "x.json.gz", tmp_path / "skipped"
     text = gzip.decompress(WORLD.read_bytes()).replace(b'"iso":"AF"', b'"iso":"AD"')
@@ -143,6 +144,7 @@ def begun(cluster: Cluster, log: Path) -> Daemon:
     return running
 
 
+@pytest.mark.long
 def test_a_caller_that_is_killed_leaves_nothing(cluster: Cluster, tmp_path: Path) -> None:
     running = begun(cluster, tmp_path / "import.log")
     running.kill()

@@ -286,6 +286,7 @@ def test_an_import_fills_an_empty_database(web: Web) -> None:
     assert web.ask("POST", "/import/orders", export)[0] == 500
 
 
+@pytest.mark.long
 def test_exports_of_disconnected_clients_release_their_slots(web: Web, cluster: Cluster) -> None:
     with cluster.client() as client:
         client.create_database("large")

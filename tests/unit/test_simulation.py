@@ -16,9 +16,11 @@ from tests.simulation.simulator import simulate
 
 ROOT = Path("/disk")
 SEEDS = range(1, 201 if EXHAUSTIVE else 26)
+# pytest-xdist starts the larger groups first. Otherwise these tests would run alone at the end.
+pytestmark = pytest.mark.xdist_group("simulation")
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def counts() -> Counter[str]:
     total: Counter[str] = Counter()
     for seed in SEEDS:

@@ -297,7 +297,8 @@ async def test_replica_that_died_at_log_position_is_not_awaited(
 async def test_retry_waits_for_healthy_cluster_then_reports_first_error(
     running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
 ) -> None:
-    _, client = running
+    coordinator, client = running
+    coordinator.jobs._timeouts = replace(POLICY, move_ms=1_000)
     cluster.worker_may_end.clear()
     creating = asyncio.create_task(collect(client.create(drain=backup_pb2.DRAIN_ALWAYS)))
     await until(lambda: "take_snapshot" in cluster.calls)

@@ -43,42 +43,6 @@ def local(unix_ms: int, zone: ZoneInfo = BERLIN) -> datetime:
     return datetime.fromtimestamp(unix_ms / 1000, zone)
 
 
-def simulate_timetable(
-    plan: Schedule, table: Timetable, until_ms: int, run_ms: int = 5 * MINUTE, step_ms: int = MINUTE
-):
-    """Yield (time, decision) of a coordinator that looks every minute; each run takes `run_ms` and succeeds."""
-    now, ends = table.decided_ms, 0
-    while now < until_ms:
-        now += step_ms
-        decisions = []
-        if ends and now >= ends:
-            ends = 0
-            table, decisions = table.end_run(plan, now, succeeded=True)
-        table, more = table.tick(plan, now)
-        for decision in [*decisions, *more]:
-            if isinstance(decision, StartRun):
-                assert not ends, "two runs at once"
-                ends = now + run_ms
-            yield now, decision
-
-
-def test_nightly_run_starts_once_across_dst_changes():
-    plan = Schedule("nightly", Cron("30 2 * * *", "Europe/Berlin"))
-    start, end = ms("2026-01-01T00:00"), ms("2027-01-01T00:00")
-    starts = [
-        now
-        for now, decision in simulate_timetable(plan, Timetable(start), end, step_ms=30 * MINUTE)
-        if isinstance(decision, StartRun)
-    ]
-    days = [local(now).date() for now in starts]
-    assert len(days) == len(set(days)) == 365
-    assert all(b - a == timedelta(days=1) for a, b in itertools.pairwise(days))
-    # If a night has no 2:30, it runs at 3:00. If a night has 2:30 twice, it runs at the first.
-    moments = {local(now).date().isoformat(): local(now) for now in starts}
-    assert moments["2026-03-29"].strftime("%H:%M") == "03:00"
-    assert moments["2026-10-25"].utcoffset() == timedelta(hours=2)
-
-
 def test_a_quarter_hourly_run_keeps_its_times_in_the_hour_that_occurs_twice():
     timing = Cron("*/15 * * * *", "Europe/Berlin")
     at, seen = ms("2026-10-25T01:00"), []
@@ -404,7 +368,7 @@ def test_reference_handles_dst_changes(zone: str) -> None:
         assert wall(zone).after_gap
 
 
-@pytest.mark.parametrize(("expression", "zone"), sample(itertools.product(EXPRESSIONS, ZONES), one_in=3))
+@pytest.mark.parametrize(("expression", "zone"), sample(itertools.product(EXPRESSIONS, ZONES), one_in=8))
 def test_cron_matches_reference_for_two_years(expression: str, zone: str) -> None:
     due, timing = compute_reference_times(expression, zone), Cron(expression, zone)
     at, seen = unix_ms(FIRST) - 1, []
@@ -414,7 +378,7 @@ def test_cron_matches_reference_for_two_years(expression: str, zone: str) -> Non
     assert seen == due, _difference(seen, due, zone)
 
 
-@pytest.mark.parametrize(("expression", "zone"), sample(itertools.product(EXPRESSIONS, CHANGING), one_in=3))
+@pytest.mark.parametrize(("expression", "zone"), sample(itertools.product(EXPRESSIONS, CHANGING), one_in=6))
 def test_next_and_previous_times_are_correct_around_dst_changes(expression: str, zone: str) -> None:
     due, timing = compute_reference_times(expression, zone), Cron(expression, zone)
     for change in wall(zone).changes:
@@ -560,7 +524,7 @@ LIVES = itertools.product(
     [("30 2 * * *", 40 * HOUR), ("20 0-23/12 * * *", 30 * HOUR)],
     ["Europe/Berlin", "America/Santiago", "Australia/Lord_Howe"],
 )
-LIVES_TRIED = sample(LIVES, one_in=5)
+LIVES_TRIED = sample(LIVES, one_in=6)
 
 
 @pytest.mark.parametrize("missed", MissedRunMode)

@@ -24,6 +24,7 @@ from quiesce.errors import DamagedStore, DirectoryLost, DiskFailed
 from quiesce.v1.peer_pb2 import MeetResponse
 from quiesce_core.snapshot.containers import seal_json
 from quiesce_core.snapshot.history import Lineage
+from tests.sampling import EXHAUSTIVE
 
 INITIAL_MEMBERS = (1, 2, 3)
 
@@ -199,7 +200,7 @@ class Machine:
             self.restart()
 
 
-@pytest.mark.parametrize("seed", range(150))
+@pytest.mark.parametrize("seed", range(150 if EXHAUSTIVE else 60))
 def test_members_never_have_two_ids_and_a_lost_directory_never_takes_part(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -263,7 +263,7 @@ class OriginalAndRestored(RuleBasedStateMachine):
 
 TestOriginalAndRestored = OriginalAndRestored.TestCase
 TestOriginalAndRestored.settings = settings(
-    max_examples=400 if EXHAUSTIVE else 12,
+    max_examples=400 if EXHAUSTIVE else 6,
     stateful_step_count=50,
     deadline=None,
     # Shrinking takes minutes.

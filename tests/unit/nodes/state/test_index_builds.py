@@ -14,6 +14,7 @@ from nodes.store import keys
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS
 from quiesce.errors import IndexNotBuilt
 from quiesce.v1 import database_pb2 as db
+from tests.sampling import examples
 from tests.unit.nodes.state.entries import (
     Replica,
     alter,
@@ -227,7 +228,7 @@ WORK = st.one_of(
 )
 
 
-@settings(max_examples=60)
+@settings(max_examples=examples(150))
 @given(
     st.sampled_from(("UNIQUE", "NOTUNIQUE", "DICTIONARY")),
     st.lists(NAMES, max_size=9),

@@ -20,6 +20,7 @@ from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import record_pb2
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.peer_pb2 import BuildIndex, Command
+from tests.sampling import examples
 from tests.unit.nodes.state.entries import (
     Replica,
     alter,
@@ -125,7 +126,7 @@ WRITES = st.lists(OPERATIONS | EXPECTATIONS, min_size=1, max_size=2).map(lambda 
 
 
 @pytest.mark.parametrize("kind", ["UNIQUE", "NOTUNIQUE"])
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=examples(60), deadline=None)
 @given(
     history=st.lists(st.tuples(OPERATIONS, st.booleans()), min_size=4, max_size=10),
     commands=st.lists(WRITES | st.sampled_from([LEVEL_3, step(), step(2)]), min_size=4, max_size=12),

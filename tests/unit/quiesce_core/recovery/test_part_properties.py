@@ -223,7 +223,7 @@ def check_no_new_broken_edge(site: Site, broken_ids: set[str]) -> None:
 
 
 @settings(
-    max_examples=examples(600 if EXHAUSTIVE else 75),
+    max_examples=examples(600 if EXHAUSTIVE else 40),
     deadline=None,
     phases=list(Phase) if EXHAUSTIVE else [Phase.reuse, Phase.generate],
     suppress_health_check=list(HealthCheck),

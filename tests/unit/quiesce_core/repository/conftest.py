@@ -51,7 +51,15 @@ def new_address(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return server.address(os.urandom(8).hex())
 
 
-@pytest.fixture(params=["directory", BUCKET, pytest.param("encrypted", marks=pytest.mark.xdist_group("s3"))])
+def build_long_param(kind: str) -> object:
+    """Return a kind of repository in a bucket that only `make long` tries."""
+    return pytest.param(kind, marks=[pytest.mark.xdist_group("s3"), pytest.mark.long])
+
+
+# The encrypted repository is in a bucket, too.
+@pytest.fixture(
+    params=["directory", build_long_param("bucket"), pytest.param("encrypted", marks=pytest.mark.xdist_group("s3"))]
+)
 def make_address(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[], str]:
     """Returns the address of another repository each time, for `open_repository(address, create=True)`."""
     if request.param == "directory":

@@ -31,7 +31,7 @@ from quiesce_core.repository.removal import (
 from quiesce_core.repository.repository import list_snapshot_objects
 from tests.sampling import examples
 from tests.unit.nodes.worker.snapshots import build_sample_store, take_snapshot
-from tests.unit.quiesce_core.repository.conftest import overwrite_object
+from tests.unit.quiesce_core.repository.conftest import build_long_param, overwrite_object
 from tests.unit.quiesce_core.repository.stepped_actors import Actor
 from tests.unit.quiesce_core.repository.stepped_world import HOUR, World, keep_policy_snapshot
 
@@ -139,6 +139,10 @@ Addresses = Callable[[], str]
 
 # So many orders with two changes are tried of a race, besides all with one.
 TRIED = examples(50)
+# A race in a bucket takes seconds for a single order.
+RACES = pytest.mark.parametrize(
+    "make_address", ["directory", build_long_param("bucket"), build_long_param("encrypted")], indirect=True
+)
 
 
 def is_slow(make_address: Addresses) -> bool:
@@ -199,7 +203,8 @@ def _alone(address: str, prepare: Begin, start: Start) -> int:
 
 def make(world: World, policy: int = 0) -> str:
     world.writer(policy)
-    world.go_on(world.actors[-1][0], 10_000)
+    latest(world).finish()
+    world.judge()
     return max(world.seen)
 
 
@@ -225,6 +230,7 @@ def collector(world: World) -> Actor:
     return latest(world)
 
 
+@RACES
 def test_race_of_long_paused_publisher_with_sweep(make_address: Addresses) -> None:
     """Its marker has expired, the base that it took its pages from is gone, and their time has come."""
 
@@ -252,6 +258,7 @@ def writer(world: World) -> Actor:
     return latest(world)
 
 
+@RACES
 def test_writer_lease_protects_reusable_objects(make_address: Addresses) -> None:
     for before in range(0, 40, 16 if is_slow(make_address) else 1):
         world = World(make_address(), 7)
@@ -271,6 +278,7 @@ def test_writer_lease_protects_reusable_objects(make_address: Addresses) -> None
     assert before > 10
 
 
+@RACES
 def test_race_of_writer_with_listing_collector(make_address: Addresses) -> None:
     def prepare(world: World) -> None:
         make(world)
@@ -279,6 +287,7 @@ def test_race_of_writer_with_listing_collector(make_address: Addresses) -> None:
     race(make_address, prepare, writer, collector)
 
 
+@RACES
 def test_writer_rewrites_objects_being_swept(make_address: Addresses) -> None:
     def prepare(world: World) -> None:
         make(world)
@@ -289,6 +298,7 @@ def test_writer_rewrites_objects_being_swept(make_address: Addresses) -> None:
     race(make_address, prepare, writer, collector)
 
 
+@RACES
 def test_race_of_two_collectors(make_address: Addresses) -> None:
     def prepare(world: World) -> None:
         make(world)
@@ -299,6 +309,7 @@ def test_race_of_two_collectors(make_address: Addresses) -> None:
     race(make_address, prepare, collector, collector)
 
 
+@RACES
 def test_paused_collector_resumes_after_its_garbage_is_rewritten(make_address: Addresses) -> None:
     """Another one has swept it meanwhile, and the content has come back."""
 
@@ -329,6 +340,7 @@ def remover(snapshot_id: str) -> Start:
     return start
 
 
+@RACES
 def test_concurrent_removal_of_last_two_policy_snapshots(make_address: Addresses) -> None:
     def prepare(world: World) -> None:
         make(world, 2)
@@ -337,6 +349,7 @@ def test_concurrent_removal_of_last_two_policy_snapshots(make_address: Addresses
     race(make_address, prepare, remover("s1"), remover("s2"))
 
 
+@RACES
 def test_race_of_pin_with_removal(make_address: Addresses) -> None:
     def pin(world: World) -> Actor:
         world.pin(0)
@@ -345,6 +358,7 @@ def test_race_of_pin_with_removal(make_address: Addresses) -> None:
     race(make_address, one_snapshot, remover("s1"), pin)
 
 
+@RACES
 def test_race_of_restore_with_removal(make_address: Addresses) -> None:
     def reader(world: World) -> Actor:
         world.reader(0)

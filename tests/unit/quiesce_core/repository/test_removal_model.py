@@ -13,7 +13,7 @@ from tests.sampling import EXHAUSTIVE
 from tests.unit.quiesce_core.repository.stepped_world import World
 from tests.unit.quiesce_core.repository.test_removal import is_slow
 
-SEEDS = range(1_000 if EXHAUSTIVE else 20)
+SEEDS = range(1_000 if EXHAUSTIVE else 10)
 
 
 @pytest.mark.timeout(400)

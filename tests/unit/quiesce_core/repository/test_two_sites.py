@@ -34,6 +34,7 @@ def change(store: MemoryStore, random: Random) -> None:
         store.put(random.choice((1, 2)), random.choice((3, 9)), random.randrange(3_000), body)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("no_power_is_lost")
 @pytest.mark.parametrize("seed", range(20 if EXHAUSTIVE else 1))
 def test_each_snapshot_that_remains_restores_on_both_sites(tmp_path: Path, seed: int) -> None:
