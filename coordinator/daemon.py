@@ -366,6 +366,7 @@ async def _serve_cluster(
             list_repositories=lambda skipped: snapshots.list_repositories(skipped=skipped),
             read_spaces=spaces.read_free_space,
             load_missing_counts=missing.load_missing_counts,
+            load_damaged_counts=missing.load_damaged_counts,
             load_lost_snapshot_ids=missing.load_lost_snapshot_ids,
             web_servers=config.web_servers,
             expected_policies=list(config.heartbeats),

@@ -73,6 +73,7 @@ class ConditionKind(StrEnum):
     REPOSITORY_UNUSABLE = "repository-unusable", Topic.REPOSITORIES
     REPOSITORY_LOW = "repository-low", Topic.REPOSITORIES
     SNAPSHOT_MISSING = "snapshot-missing", Topic.REPOSITORIES
+    SNAPSHOT_DAMAGED = "snapshot-damaged", Topic.REPOSITORIES
     KIT_OUTDATED = "kit-outdated", Topic.KIT
 
     topic: Topic

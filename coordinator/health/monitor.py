@@ -78,6 +78,7 @@ class HealthMonitor(ConditionsServicer):
         list_repositories: asks the repositories for their states, except those with the given names.
         read_spaces: returns the free space by the name of the repository.
         load_missing_counts: returns the number of missing snapshots by the name of the repository.
+        load_damaged_counts: the same for snapshots that need a damaged object.
         load_lost_snapshot_ids: returns the last snapshots of policies that are no longer in their repositories.
         web_servers: the addresses of the web servers whose certificates are watched.
         expected_policies: the names of the policies that have a heartbeat.
@@ -102,6 +103,7 @@ class HealthMonitor(ConditionsServicer):
         list_repositories: Callable[[Collection[str]], Awaitable[Sequence[RepositoryStatus]]],
         read_spaces: Callable[[], Awaitable[Mapping[str, RepositorySpace]]],
         load_missing_counts: Callable[[], Awaitable[Mapping[str, int]]],
+        load_damaged_counts: Callable[[], Awaitable[Mapping[str, int]]],
         load_lost_snapshot_ids: Callable[[], Awaitable[Collection[str]]],
         web_servers: Sequence[str],
         expected_policies: Collection[str],
@@ -128,6 +130,7 @@ class HealthMonitor(ConditionsServicer):
             "repositories": self._read_repositories,
             "databases": client.list_databases,
             "web_certificates": lambda: fetch_web_certificates(web_servers),
+            "damaged": load_damaged_counts,
             "lost_snapshot_ids": load_lost_snapshot_ids,
         }
         # On the monotonic clock.

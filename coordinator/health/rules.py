@@ -569,6 +569,15 @@ def _check_repositories(state: HealthState) -> Iterator[Condition]:
                 "the loss.",
                 shlex.join(["quiesce", "snapshots", "--repository", name]),
             )  # fmt: skip
+    for status in state.repositories:
+        if count := state.damaged.get(status.name):
+            yield Condition(
+                Kind.SNAPSHOT_DAMAGED, status.name, _ERROR,
+                f"Repository {status.name} has {format_amount(count, 'damaged snapshots')}.",
+                "Repair it, with --from if it has a copy. Delete the snapshots that stay damaged. This error ends "
+                "with the next backup, or within ten minutes.",
+                shlex.join(["quiesce", "repository", "repair", status.address]),
+            )  # fmt: skip
 
 
 def _check_recovery_kit(state: HealthState) -> Iterator[Condition]:

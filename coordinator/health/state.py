@@ -82,9 +82,10 @@ class HealthState:
     lost_snapshot_ids: Collection[str] = ()
     databases: Sequence[Database] = ()
     repositories: Sequence[RepositoryStatus] = ()
-    # By the name of the repository: its free space, and the number of snapshots that have disappeared.
+    # By the name of the repository: its free space, and the numbers of snapshots that have disappeared or are damaged.
     spaces: Mapping[str, RepositorySpace] = field(default_factory=dict)
     missing: Mapping[str, int] = field(default_factory=dict)
+    damaged: Mapping[str, int] = field(default_factory=dict)
     # By the address of the web server. A text says why the certificate cannot be read.
     web_certificates: Mapping[str, CertificateExpiry | str] = field(default_factory=dict)
 

@@ -2,6 +2,8 @@
 
 The database `system` has the ids of the snapshots that were in each repository at the last look. A deletion by Quiesce
 leaves a note in the repository, whichever process and cluster it was. All others are reported.
+
+The same look counts the snapshots that need an object which a backup or a check has found damaged.
 """
 
 from __future__ import annotations
@@ -25,10 +27,12 @@ from quiesce.text import format_time
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
 from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.protection import Protection
+from quiesce_core.repository.repository import list_snapshot_objects
 
 log = structlog.get_logger("missing")
 
-# A look costs two listings, and one request for each snapshot that was deleted since the last look.
+# A look costs three listings, and one request for each snapshot that was deleted since the last look. While damage is
+# known, it also reads the notes, and the manifests that are not cached.
 CHECK_INTERVAL_S = 600.0
 # The newest snapshots of each repository are watched.
 MAX_WATCHED_SNAPSHOTS = 2_000
@@ -43,6 +47,8 @@ class RepositoryInventory(msgspec.Struct, frozen=True):
     missing: dict[str, int]
     # The last snapshots of policies that are absent, for whatever reason. Their policies only look successful.
     lost: list[str] = []
+    # The number of snapshots that need a damaged object.
+    damaged: int = 0
 
 
 def update_inventory(
@@ -56,6 +62,13 @@ def update_inventory(
     }
     # Ids begin with the time.
     return msgspec.structs.replace(inventory, present=sorted(present_ids)[-MAX_WATCHED_SNAPSHOTS:], missing=missing)
+
+
+def _count_damaged_snapshots(repository: Repository) -> int:
+    """Return how many snapshots need an object in a damage note. A note stays after these snapshots are deleted."""
+    damaged_names = markers.read_damaged_objects(repository.objects)
+    manifests = repository.iter_manifests_newest_first(lambda _: None) if damaged_names else ()
+    return sum(not damaged_names.isdisjoint(list_snapshot_objects(manifest)) for manifest in manifests)
 
 
 class MissingSnapshotMonitor:
@@ -101,11 +114,12 @@ class MissingSnapshotMonitor:
             QuiesceError: the repository or the cluster cannot be used.
         """
 
-        def read_snapshot_ids(repository: Repository) -> tuple[Protection, set[str], set[str]]:
+        def read_state(repository: Repository) -> tuple[Protection, set[str], set[str], int]:
             # Read the snapshots first, because a deletion writes its note before it removes the snapshot.
             snapshot_ids = repository.list_snapshot_ids()
             absent_ids = {*entry.value.present, *entry.value.missing} - snapshot_ids if entry else set()
-            return repository.protection, snapshot_ids, markers.find_deleted_snapshots(repository.objects, absent_ids)
+            deleted_ids = markers.find_deleted_snapshots(repository.objects, absent_ids)
+            return repository.protection, snapshot_ids, deleted_ids, _count_damaged_snapshots(repository)
 
         # Read this first. If another coordinator stores snapshots meanwhile, the result of this look is refused.
         entry = (await self._load_inventories()).get(location)
@@ -113,7 +127,9 @@ class MissingSnapshotMonitor:
         last_snapshot_ids = await self._load_last_snapshot_ids(location)
         await self._known_repositories.load()
         try:
-            protection, snapshot_ids, deleted_ids = await self._threads.run_with_repository(location, read_snapshot_ids)
+            protection, snapshot_ids, deleted_ids, damaged = await self._threads.run_with_repository(
+                location, read_state
+            )
         except RepositoryMissing:
             return CHECK_INTERVAL_S  # the first backup creates it, and later ones fail
         await self._known_repositories.store_protection(location, protection)
@@ -121,7 +137,7 @@ class MissingSnapshotMonitor:
         if before is None or before.repository_id != protection.id:
             before = RepositoryInventory(location, protection.id, [], {})
         after = update_inventory(before, snapshot_ids, deleted_ids, self._clock())
-        after = msgspec.structs.replace(after, lost=sorted(last_snapshot_ids - snapshot_ids))
+        after = msgspec.structs.replace(after, lost=sorted(last_snapshot_ids - snapshot_ids), damaged=damaged)
         for snapshot_id in after.missing.keys() - before.missing.keys():
             log.error("a snapshot has disappeared", snapshot=snapshot_id, repository=location)
         if entry is None:
@@ -136,6 +152,11 @@ class MissingSnapshotMonitor:
         """Read what the leading coordinator has found. Return the number of missing snapshots by repository name."""
         self._missing = {location: entry.value.missing for location, entry in (await self._load_inventories()).items()}
         return {name: len(self._missing.get(location, ())) for name, location in self._repositories.items()}
+
+    async def load_damaged_counts(self) -> dict[str, int]:
+        """Return the number of damaged snapshots that the leading coordinator has found, by repository name."""
+        counts = {location: entry.value.damaged for location, entry in (await self._load_inventories()).items()}
+        return {name: counts.get(location, 0) for name, location in self._repositories.items()}
 
     async def load_lost_snapshot_ids(self) -> set[str]:
         """Return the last snapshots of policies that the leading coordinator has not found in their repositories."""

@@ -338,7 +338,7 @@ class IndexCheck:
         if plan is None:
             return None
         try:
-            for index, entries, value in _compute_expected_entries(plan, cluster, position, body):
+            for index, entries, value in self._compute_expected_entries(database, plan, cluster, position, body):
                 if not index.replaces_duplicates:
                     expected = self._expected.setdefault((database, index.id), _EntryChecksum())
                     for key in entries:
@@ -432,10 +432,10 @@ class IndexCheck:
     def _report_missing_entries(self, index_ids: set[int], plan: ClassPlan, record_key: bytes, record: bytes) -> None:
         if len(record_key) != keys.RECORD.size or record[4:5] != bytes((RecordKind.RECORD_KIND_DOCUMENT,)):
             return
-        _, cluster, position = keys.RECORD.unpack(record_key)
+        database, cluster, position = keys.RECORD.unpack(record_key)
         body = record[keys.RECORD_HEADER.size :]
         try:
-            for index, entries, value in _compute_expected_entries(plan, cluster, position, body):
+            for index, entries, value in self._compute_expected_entries(database, plan, cluster, position, body):
                 for key in entries if index.id in index_ids else ():
                     if self._engine.get(INDEXES, key) != value and not self._awaits_correction(index, key):
                         text = f"record {keys.format_rid(cluster, position)} has the key, and its entry is missing"
@@ -445,6 +445,19 @@ class IndexCheck:
         except QuiesceError:
             # `add_expected_entries` has reported this document, or the checksum of its record cluster has.
             return
+
+    def _compute_expected_entries(
+        self, database: int, plan: ClassPlan, cluster: int, position: int, body: bytes
+    ) -> Iterator[tuple[IndexPlan, list[bytes], bytes]]:
+        """Yield index, keys and value of the entries that a document must have. Raises InvalidDocument."""
+        assert plan.read_fields is not None  # noqa: S101 - a plan with indexes reads their fields
+        values = plan.read_fields(body)[1]
+        rid, rid_text = ENTRY_RID.pack(cluster, position), keys.format_rid(cluster, position)
+        for index in plan.indexes:
+            # A record need not fit an index that is being built. The build fails when it reaches the record.
+            if (database, index.id) in self._maintained:
+                entries = build_index_entries(index, values, plan.field_positions, rid, rid_text)
+                yield index, entries, rid if index.unique else b""
 
     def _find_entry_problem(self, database: int, index: IndexPlan, key: bytes, value: bytes) -> str | None:
         if (entry_hash := hash((key, value))) in self._proven_entries:
@@ -506,21 +519,6 @@ class _EntryChecksum:
     def add(self, key: bytes, value: bytes) -> None:
         self.count += 1
         self.total += hash((key, value))
-
-
-def _compute_expected_entries(
-    plan: ClassPlan, cluster: int, position: int, body: bytes
-) -> Iterator[tuple[IndexPlan, list[bytes], bytes]]:
-    """Yield index, keys and value of the entries that a document should have. Raises InvalidDocument."""
-    assert plan.read_fields is not None  # noqa: S101 - a plan with indexes reads their fields
-    values = plan.read_fields(body)[1]
-    rid = ENTRY_RID.pack(cluster, position)
-    for index in plan.indexes:
-        yield (
-            index,
-            build_index_entries(index, values, plan.field_positions, rid, keys.format_rid(cluster, position)),
-            (rid if index.unique else b""),
-        )
 
 
 def _format_index_entry(index: IndexPlan, key: bytes) -> str:

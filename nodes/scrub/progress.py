@@ -67,7 +67,10 @@ class ScrubProgress(msgspec.Struct, frozen=True):
         return bool(self.started_ms) or now_ms >= self.checked_from_ms + delay_ms
 
     def is_urgent(self, now_ms: int, period_ms: int) -> bool:
-        """Return whether only a quarter of the period is left. The pass then waits for nothing but clients."""
+        """Return whether only a quarter of the period is left.
+
+        The pass then ignores backups and its rate limit, but still yields to clients.
+        """
         return now_ms >= self.checked_from_ms + period_ms * 3 // 4
 
     def limit_to(self, now_ms: int) -> ScrubProgress:

@@ -37,6 +37,7 @@ from quiesce_core.snapshot.containers import seal_json, unseal_json_as
 STEP_S = 60.0
 _POLL_S = 0.5
 _MAX_RETRY_PAUSE_S = 60.0
+_RESULT_LOST = "its last result is lost, while the node counts as diverged"
 _log = structlog.get_logger("scrub")
 
 
@@ -78,8 +79,9 @@ class Scrubber:
         self._retry_pause_s = min(period_ms / 20_000, _MAX_RETRY_PAUSE_S)
         self._progress_path = data.scrub / "progress"
         self._saved_progress = self._load_progress()
-        self._progress = self._saved_progress or ScrubProgress(self._get_store_id(), clock_ms())
-        self._obstacle = ""
+        self._progress = self._saved_progress or self._build_first_progress()
+        # Why no step runs now, and why the last one has no result.
+        self._obstacle = self._failure = ""
 
     def get_status(self) -> ScrubStatus:
         """Return the state of the scrub."""
@@ -90,7 +92,7 @@ class Scrubber:
             deadline_ms=progress.checked_from_ms + self._period_ms,
             started_ms=progress.started_ms,
             damage=progress.damage,
-            obstacle=self._obstacle,
+            obstacle=self._obstacle or self._failure,
         )
 
     async def run(self) -> None:
@@ -103,7 +105,10 @@ class Scrubber:
                         await asyncio.sleep(_POLL_S)
                 except QuiesceError as error:
                     # The message may have paths and output of the worker, which the status must not show.
-                    self._obstacle = f"a step has failed with {error.reason()}; see the log of the node"
+                    self._obstacle, self._failure = (
+                        "",
+                        f"a step has failed with {error.reason()}; see the log of the node",
+                    )
                     _log.warning("scrub step failed", error=error.message())
                     await asyncio.sleep(self._retry_pause_s)
 
@@ -146,14 +151,17 @@ class Scrubber:
         reader = asyncio.create_task(_read_report(worker, max(self._period_ms, DAY_MS) / 1000))
         try:
             while not (await asyncio.wait([reader], timeout=_POLL_S))[0]:
-                if self._lacks_space() or self._progress.store_id != self._get_store_id():
+                if self._lacks_space():
+                    self._failure = "a step was given up, because the disk had too little free space"
+                    return
+                if self._progress.store_id != self._get_store_id():
                     return
                 worker.change_rate(self._choose_rate())
         finally:
             reader.cancel()
             worker.kill(QuiesceError(detail="the step was given up"))
             await worker.wait_terminated()
-        report = reader.result()
+        report, self._failure = reader.result(), ""
         self._progress = self._progress.apply_report(report, clock_ms())
         if report.damage:
             _log.error("scrub found damage", damage=report.damage, remedy="see docs/guide/verification.md")
@@ -194,9 +202,16 @@ class Scrubber:
         except FileNotFoundError:
             return None
         except (OSError, MalformedObject, ValueError) as error:
-            # It is unknown what the last pass has found. So the next one is overdue.
             _log.warning("the progress of the scrub is lost", path=str(self._progress_path), error=str(error))
-            return ScrubProgress(self._get_store_id(), clock_ms() - self._period_ms)
+            return None
+
+    def _build_first_progress(self) -> ScrubProgress:
+        """Return the state without a valid file. If the last result is lost, the next pass is overdue."""
+        overdue = ScrubProgress(self._get_store_id(), clock_ms() - self._period_ms)
+        if self._identity.node_id in list_diverged_members(self._state.store.state):
+            # The cause may be a damaged index. A backup compares only records, and would return the node to service.
+            return replace(overdue, damage=_RESULT_LOST)
+        return overdue if os.path.lexists(self._progress_path) else ScrubProgress(self._get_store_id(), clock_ms())
 
     def _save_progress(self, progress: ScrubProgress) -> None:
         try:

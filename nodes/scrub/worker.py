@@ -23,7 +23,7 @@ from nodes.store.metadata import load_state
 from nodes.worker.command import SIGTERM_EXIT_CODE, WorkerStopped, install_stop_handlers
 from nodes.worker.messages import WorkerReporter
 from nodes.worker.priority import CheckpointCache, YieldingThrottle, lower_disk_priority
-from quiesce.errors import DamagedStore, DiskFailed, QuiesceError
+from quiesce.errors import DamagedStore, QuiesceError
 
 # What a row and a lookup count for, beyond their bytes. So the rate also limits the processor time for small rows.
 _ROW_BYTES, _LOOKUP_BYTES = 128, 2048
@@ -37,7 +37,7 @@ _DAMAGE_BY_STAGE = {
     ScrubStage.INDEXED_RECORDS: "an index lacks the entry of a record",
     ScrubStage.INDEX_ENTRIES: "an index has an entry that belongs to no record",
 }
-_UNREADABLE = "a file of its store cannot be read"
+_DAMAGED_FILE = "a file of its store is damaged or missing"
 
 
 class MeteredEngine(Engine):
@@ -136,17 +136,14 @@ def _check_checkpoint(
         cache.drop_pages_if_due(bytes_read)
         throttle.consume(size_bytes)
 
-    engine = None
     try:
         engine = MeteredEngine(options.checkpoint, pace_reads)
         deadline = time.monotonic() + options.seconds
         return run_scrub_step(engine, position, lambda: time.monotonic() >= deadline, warn)
-    except (DamagedStore, DiskFailed) as error:
-        # To open a checkpoint means to write, too. A failure there says nothing about the store.
-        if engine is None and isinstance(error, DiskFailed):
-            raise
+    except DamagedStore as error:
+        # Not DiskFailed: the system may only lack memory, space or file descriptors. The daemon repeats the step.
         warn(error.message())
-        return ScrubReport(None, _UNREADABLE)
+        return ScrubReport(None, _DAMAGED_FILE)
     finally:
         cache.drop_pages()
 

@@ -13,7 +13,7 @@ from nodes.store.engine import INDEXES, META, PAGES, RECORDS, Engine, close_on_e
 from nodes.store.metadata import read_state_and_definitions
 from quiesce.errors import DamagedStore
 from quiesce.unicode import to_upper_case
-from quiesce.v1.database_pb2 import Database
+from quiesce.v1.database_pb2 import Database, IndexDefinition
 from quiesce.v1.peer_pb2 import Account, Membership
 from quiesce_core._native import next_segment
 from quiesce_core.schema.system import SYSTEM
@@ -57,6 +57,12 @@ def read_cluster_tallies(database: Database, scan_meta: MetaScan, *, has_checksu
         cluster.id: RecordTally(cluster.records, checksums.get(cluster.id, EMPTY_CHECKSUM) if has_checksums else b"")
         for cluster in database.clusters
     }
+
+
+def _list_dictionaries(database: Database) -> list[IndexDefinition]:
+    return [
+        index for index in database.indexes if index.maintained and to_upper_case(index.type).startswith("DICTIONARY")
+    ]
 
 
 class SnapshotReader:
@@ -117,17 +123,22 @@ class SnapshotReader:
         """Return the databases of a snapshot, as `read_snapshot_databases` does."""
         return read_snapshot_databases(self._databases, partial(self._engine.scan, META))
 
+    def list_dictionary_clusters(self, database: Database) -> set[int]:
+        """Return the record clusters whose records `iter_owner_pages` reads."""
+        if not (indexes := _list_dictionaries(database)):
+            return set()
+        # Imported late, as in `iter_owner_pages`.
+        from quiesce_core.schema.database_schema import DatabaseSchema
+
+        schema = DatabaseSchema(database)
+        return {cluster for index in indexes for cluster in schema.list_class_clusters(index.class_name)}
+
     def iter_owner_pages(self, database: Database, on_read: Callable[[int], None]) -> Iterator[tuple[int, bytes]]:
         """Yield (page number, bytes) of the owner pages of a database. Format: docs/formats/snapshot.md.
 
         This reads all records that are in a DICTIONARY index. `on_read` gets the number of bytes of each batch.
         """
-        indexes = [
-            index
-            for index in database.indexes
-            if index.maintained and to_upper_case(index.type).startswith("DICTIONARY")
-        ]
-        if not indexes:
+        if not (indexes := _list_dictionaries(database)):
             return
         # These modules take as long to import as all others that a worker needs.
         from nodes.store.case_folding_repair import compute_index_corrections

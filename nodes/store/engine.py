@@ -586,7 +586,8 @@ def translate_rocksdb_error(error: Exception, operation: str, path: Path) -> Exc
     text = " ".join(str(error).split())
     if "lock hold by current process" in text or "While lock file" in text:
         return DirectoryInUse(path=path, lock=path / "LOCK")
-    if text.startswith("IO error") and "No such file" not in text:
+    # RocksDB reports some failures of the system as "Corruption: … IO error: …".
+    if "IO error" in text and "No such file" not in text:
         error_type = DiskOutOfSpace if _NO_SPACE.search(text) else DiskFailed
         return error_type(operation=operation, path=path, detail=text)
     return DamagedStore(path=path, detail=text or type(error).__name__)

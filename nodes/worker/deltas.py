@@ -65,13 +65,13 @@ class DeltaEncoder:
         self._batch_bytes = 0
         self.damaged_packs: dict[bytes, DamagedObject] = {}
 
-    def submit(self, place: tuple[str, int, int, int], raw: bytes) -> Future[EncodedSegment] | None:
+    def submit(self, segment_key: tuple[str, int, int, int], raw: bytes) -> Future[EncodedSegment] | None:
         """Add a segment to the next batch. Return None if it has no base, or should get a new one.
 
-        `place` is (database name, cluster, page, segment). The result raises RepositoryUnusable if the storage fails,
-        or does not answer.
+        `segment_key` is (database name, cluster, page, segment). The result raises RepositoryUnusable if the storage
+        fails, or does not answer.
         """
-        base = self._snapshot.find_delta_base(*place)
+        base = self._snapshot.find_delta_base(*segment_key)
         # Only a single large record makes a longer segment. Its delta would exceed the memory of a worker.
         if base is None or max(len(raw), base.raw_length) > SEGMENT_BYTES or _is_base_exhausted(base):
             return None

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple
 
-from quiesce.errors import DamagedObject
+from quiesce.errors import DamagedObject, ObjectArchived
 from quiesce_core.repository import Repository, storage
 from quiesce_core.repository.pack_reads import PackFetcher
 from quiesce_core.repository.recovery_point import read_checked_table
@@ -185,7 +185,7 @@ class ReusableContent:
         self.excluded_names = excluded_names
         self._orphans = orphans
         self._warn = warn
-        self._damaged_packs: set[bytes] = set()
+        self._damaged_packs: dict[bytes, DamagedObject] = {}
         self._stored: dict[bytes, SegmentLocation] = {}
 
     @property
@@ -197,16 +197,23 @@ class ReusableContent:
         """Report packs of the base as damaged, given their errors by digest. Nothing in them is reused from now on."""
         for pack, damage in damaged_packs.items():
             self._warn(damage.message())
-            self._damaged_packs.add(pack)
+            self._damaged_packs[pack] = damage
             if self.base:
                 self.base.usable_packs.discard(pack)
+
+    def list_damaged_packs(self, pack_sizes: Mapping[str, int]) -> set[str]:
+        """Return the packs of the base that this run has found damaged, or that lack their size in `pack_sizes`."""
+        summaries = self.base.manifest.packs if self.base else ()
+        return {summary.digest for summary in summaries if pack_sizes.get(summary.digest) != summary.size} | {
+            pack.hex() for pack, damage in self._damaged_packs.items() if not isinstance(damage, ObjectArchived)
+        }
 
     def add_table(self, table: PageTable) -> None:
         """Add the segments of a table that this run has made, so that a second pass does not upload them again."""
         self._stored = {
             row.digest: SegmentLocation.from_row(table, row)
             for row in table.rows
-            if self._damaged_packs.isdisjoint(table.packs[frame.pack] for frame in row.frames)
+            if self._damaged_packs.keys().isdisjoint(table.packs[frame.pack] for frame in row.frames)
         }
 
     def find_segment(self, digest: bytes) -> SegmentLocation | None:

@@ -22,7 +22,7 @@ from nodes.worker.walk import CheckpointWalk, SnapshotSource
 from quiesce.errors import DamagedObject
 from quiesce.v1.database_pb2 import Database
 from quiesce_core.base.throttle import Throttle
-from quiesce_core.repository import Repository, storage
+from quiesce_core.repository import Repository, markers, storage
 from quiesce_core.repository.garbage import StoredPack, put_pack
 from quiesce_core.repository.users import put_user_table
 from quiesce_core.snapshot import (
@@ -115,8 +115,10 @@ class SnapshotBuilder:
             self._reusable.base.allows_deltas = request.accepts_deltas and self._source.level >= DELTAS_LEVEL
         table = self._walk.build_checked_table(databases, partial(self._upload_pages, databases))
         table_digest, table_size = self._repository.put_table(table, self._reusable.excluded_names)
+        pack_sizes = self._repository.list_pack_sizes()
+        self._record_damage(table, pack_sizes, started_ms)
         manifest = self._build_manifest(
-            request, table, TableSummary(table_digest, table_size, len(table.rows)), started_ms
+            request, table, TableSummary(table_digest, table_size, len(table.rows)), pack_sizes, started_ms
         )
         user_table = None
         if manifest.complete:
@@ -154,8 +156,19 @@ class SnapshotBuilder:
             # The unchanged pages in these packs may be damaged, too.
             self._walk.restart(databases)
 
+    def _record_damage(self, table: PageTable, pack_sizes: Mapping[str, int], now_ms: int) -> None:
+        """Write a note about the damaged packs of older snapshots, for the coordinator and for other writers."""
+        # If the table names such a pack, this run has stored the same bytes again.
+        packs = self._reusable.list_damaged_packs(pack_sizes) - {pack.hex() for pack in table.packs}
+        markers.add_damaged_objects(self._repository.objects, set(map(storage.format_pack_name, packs)), now_ms)
+
     def _build_manifest(
-        self, request: SnapshotRequest, table: PageTable, summary: TableSummary, started_ms: int
+        self,
+        request: SnapshotRequest,
+        table: PageTable,
+        summary: TableSummary,
+        pack_sizes: Mapping[str, int],
+        started_ms: int,
     ) -> Manifest:
         base = self._reusable.base if self._walk.trusts_stamps else None
         counts = self.counts
@@ -170,7 +183,7 @@ class SnapshotBuilder:
             complete=not request.databases,
             databases=summarise_databases(table),
             table=summary,
-            packs=self._build_pack_summaries(table),
+            packs=self._build_pack_summaries(table, pack_sizes),
             totals=Totals(
                 records=counts.records,
                 pages=len({(row.database, row.cluster, row.page) for row in table.rows}),
@@ -191,8 +204,7 @@ class SnapshotBuilder:
             format=FORMAT_WITH_DELTAS if table.has_deltas else FORMAT_VERSION,
         )
 
-    def _build_pack_summaries(self, table: PageTable) -> list[PackSummary]:
-        sizes = self._repository.list_pack_sizes()
+    def _build_pack_summaries(self, table: PageTable, sizes: Mapping[str, int]) -> list[PackSummary]:
         packs = [pack.hex() for pack in table.packs]
         for pack in packs:
             if pack not in sizes:

@@ -139,9 +139,11 @@ class CheckpointWalk:
         """Pass every segment to `sink`. Raises the errors of `sink`, and DamagedStore."""
         for database_number, database in enumerate(databases):
             self._add_definition(database_number, database, sink)
+            # The owner pages come from these records on the disk. So their checksums must come from there, too.
+            dictionary_clusters = self._source.list_dictionary_clusters(database)
             for cluster, page, stamp in self._iter_pages(database):
                 unchanged_segments = self._find_unchanged_segments(database, cluster, page, stamp)
-                if unchanged_segments is not None:
+                if unchanged_segments is not None and cluster not in dictionary_clusters:
                     self._reuse_page(database_number, unchanged_segments, sink)
                     continue
                 segments = self._source.iter_page_segments(database.id, cluster, page)
@@ -304,6 +306,9 @@ class SnapshotSource(Protocol):
 
     def list_databases(self) -> list[Database]:
         """Return the databases, without `system`."""
+
+    def list_dictionary_clusters(self, database: Database) -> set[int]:
+        """Return the record clusters from whose records the owner pages are computed."""
 
     def iter_owner_pages(self, database: Database, on_read: Callable[[int], None]) -> Iterable[tuple[int, bytes]]:
         """Yield (page number, bytes) of the owner pages. `on_read` gets numbers of bytes that were read for them."""

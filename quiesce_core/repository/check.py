@@ -2,9 +2,9 @@
 
 A check looks at every snapshot and every object that it needs, but reads only a part of the data. It starts after the
 last pack of the previous check, in the order of their digests. So twenty checks of 5 % read all data once.
-`verify_snapshot` reads one snapshot completely. A check records which packs are damaged. New snapshots do
-not use them, and the next check reads them again. Of each change file, a check reads the header. A group of change
-files takes its turn among the packs to be read completely.
+`verify_snapshot` reads one snapshot completely. A check records which objects are damaged or missing. The
+coordinator reports them, new snapshots do not use them, and the next check reads them again. Of each change file, a
+check reads the header. A group of change files takes its turn among the packs to be read completely.
 
 A repair replaces damaged and missing objects by equal ones. The name of a pack or a page table is the digest of its
 content. So the content may come from anywhere: from another repository, or from segments in other packs. Nothing is
@@ -84,10 +84,13 @@ def check_repository(
         progress: gets the number of bytes that were read, and the number that will be read.
     """
     damages: list[ObjectDamage] = []
-    stored_packs = repository.list_packs()
+    # Only these notes may be withdrawn. A later one may be about a snapshot that this check does not see.
+    known_damaged = markers.read_damaged_objects(repository.objects)
     needed_sizes: dict[str, int] = {}
     needed_by: defaultdict[str, list[str]] = defaultdict(list)
     manifests = repository.list_snapshots(lambda error: damages.append(ObjectDamage(error.fields["object"], error, [])))
+    # After the manifests. Otherwise the packs of a snapshot that is published meanwhile would seem to be missing.
+    stored_packs = repository.list_packs()
     for manifest in manifests:
         for summary in manifest.packs:
             needed_sizes[summary.digest] = summary.size
@@ -111,7 +114,6 @@ def check_repository(
     for pack, archive_error in _find_archived_packs(repository, complete_sizes).items():
         damages.append(ObjectDamage(storage.format_pack_name(pack), archive_error, needed_by[pack]))
         del complete_sizes[pack]
-    known_damaged = markers.read_damaged_objects(repository.objects)
     archives = [Archive(repository, cluster_id) for cluster_id in list_archived_clusters(repository)]
     archive_checks = {archive: archive_upkeep.check_archive(archive, known_damaged) for archive in archives}
     groups = {
@@ -120,7 +122,6 @@ def check_repository(
         for group in check.bytes_by_group
     }
     group_sizes = {name: archive_checks[archive].bytes_by_group[group] for name, (archive, group) in groups.items()}
-    damaged_names = set()
 
     def read_pack_or_group(key: str) -> None:
         if key in groups:
@@ -131,7 +132,6 @@ def check_repository(
             repository.get_verified(name, key, complete_sizes[key])
         except DamagedObject as error:
             damages.append(ObjectDamage(name, error, needed_by[key]))
-            damaged_names.add(name)
 
     recheck_packs = [pack for pack in complete_sizes if storage.format_pack_name(pack) in known_damaged]
     read_bytes = _read_next_data(
@@ -140,7 +140,11 @@ def check_repository(
     for archive, check in archive_checks.items():
         for name, damage in archive_upkeep.drop_pruned_damage(archive, check.damages).items():
             damages.append(ObjectDamage(name, damage, [], archive.cluster_id))
-            damaged_names.add(name)
+    damaged_names = {
+        damage.name
+        for damage in damages
+        if damage.archive or (damage.snapshots and not isinstance(damage.error, ObjectArchived))
+    }
     with contextlib.suppress(RepositoryUnusable, RepositoryFull):
         markers.update_damaged_objects(repository.objects, damaged_names, known_damaged - damaged_names, now_ms)
     return CheckReport(

@@ -72,7 +72,7 @@ class Sweep(msgspec.Struct, frozen=True):
 
 
 class DamagedPacks(msgspec.Struct, frozen=True):
-    """A check has found these objects damaged, and they are not repaired yet. New snapshots must not use them."""
+    """A check or a backup has found these objects damaged or missing. New snapshots must not use them."""
 
     by: str
     at_ms: int
@@ -227,6 +227,13 @@ def read_damaged_objects(objects: ObjectStore) -> set[str]:
             marker = store.read(name)
             damaged_names.update(marker.objects if marker else ())
     return damaged_names
+
+
+def add_damaged_objects(objects: ObjectStore, damaged_names: set[str], now_ms: int) -> None:
+    """Record that these objects are damaged. This removes no note, because a node may lack the right to do that."""
+    if damaged_names and (new_names := damaged_names - read_damaged_objects(objects)):
+        note = DamagedPacks(describe_process(), now_ms, sorted(new_names))
+        MarkerStore(objects, DamagedPacks, storage.DAMAGED).add("damage", note)
 
 
 def update_damaged_objects(

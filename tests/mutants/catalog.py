@@ -1314,6 +1314,27 @@ self._working.sessions._sessions = sessions._sessions
         changes={"self._load_progress()": "None"},
     ),
     Mutant(
+        "scrub-forgets-a-damaged-index",
+        breaks="P5: after the loss of a small file, a node with a damaged index returns to service",
+        kill="pytest tests/unit/nodes/scrub/test_scrub.py -k counts_as_damaged",
+        where="nodes.scrub.scheduler:Scrubber._build_first_progress",
+        changes={"replace(overdue, damage=_RESULT_LOST)": "overdue"},
+    ),
+    Mutant(
+        "owner-pages-are-unchecked",
+        breaks="P5: the key of a damaged record reaches a snapshot, which then does not restore",
+        kill="pytest tests/unit/nodes/offline/test_restored_state.py -k reaches_no_owner_page",
+        where="nodes.worker.walk:CheckpointWalk.visit_pages",
+        changes={"cluster not in dictionary_clusters": "True"},
+    ),
+    Mutant(
+        "backup-hides-damage",
+        breaks="P19: a backup finds that older snapshots are damaged, and the status stays green",
+        kill="pytest tests/unit/coordinator/monitoring/test_missing_snapshots.py -k damaged_snapshot",
+        where="quiesce_core.repository.markers:add_damaged_objects",
+        changes={"sorted(new_names)": "[]"},
+    ),
+    Mutant(
         "backups-starve-the-scrub",
         breaks="a cluster that always has a lease is never scrubbed",
         kill="pytest tests/unit/nodes/scrub/test_scrub.py -k remembers",

@@ -27,6 +27,7 @@ from coordinator.health.conditions import Condition, ConditionKind
 from nodes.store import keys
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS, Engine
 from nodes.store.store import StoreFileSystem, find_current_directory
+from quiesce.records import delete
 from quiesce.text import clock_ms
 from quiesce.v1.peer_pb2 import RebuildProgress
 from quiesce.v1.record_pb2 import OpenViewRequest, ScanRequest
@@ -819,6 +820,26 @@ def delete_manifest(site: Production) -> Case:
     for snapshot in json.loads(listing.splitlines()[-1])["snapshots"]:
         if snapshot["damage"]:
             run_printed(site, find_commands(snapshot["damage"])[-1], "--yes")
+
+
+@provokes(ConditionKind.SNAPSHOT_DAMAGED, LOCAL)
+def damage_base_of_delta(site: Production) -> Case:
+    repository, key_file = get_local_repository(site), format_key_option(site)[1]
+    with site.connect_application() as client:
+        [first_rid, *_] = make_database(client, 500, database="deltas")
+        site.run("backup", "--repository", LOCAL, "--full")
+        copy = shutil.copytree(repository, site.operator / "copy-of-local")
+        pack = max(repository.glob("packs/*/*"), key=lambda path: path.stat().st_mtime_ns)
+        # The length stays. So only a backup that needs a base notices it.
+        pack.write_bytes(pack.read_bytes()[:100].ljust(pack.stat().st_size, b"x"))
+        client.write("deltas", [delete(first_rid)])
+        snapshot_id = site.run_json("backup", "--repository", LOCAL)["snapshot"]["id"]
+        site.run("snapshots", "verify", snapshot_id, "--repository", LOCAL)
+        condition = yield
+        assert "--from" in condition.remedy
+        site.run(*shlex.split(condition.command)[1:], "--from", str(copy), QUIESCE_KEY_FILE=key_file)
+        client.drop_database("deltas")
+    site.run("backup")
 
 
 @provokes(ConditionKind.KIT_OUTDATED, "offsite")

@@ -14,11 +14,14 @@ from coordinator.repositories.known_repositories import KnownRepositories
 from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec
 from coordinator.schedule.scheduler import PolicyStore
 from quiesce_core.repository import open_repository, storage
+from quiesce_core.repository.check import check_repository, repair_repository
 from quiesce_core.repository.copying import copy_snapshot
 from quiesce_core.repository.garbage import ABANDONED_MS, collect_garbage
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.snapshot import decode_manifest
 from tests.unit.coordinator.fakes import FakeCluster, make_draft
+from tests.unit.nodes.worker.snapshots import build_sample_store, take_snapshot, take_snapshot_with_delta
+from tests.unit.quiesce_core.repository.conftest import overwrite_object
 
 START = 1_795_000_000_000
 
@@ -96,3 +99,36 @@ async def test_forged_tombstone_does_not_hide_missing_snapshot(place: str) -> No
     objects.put_if_absent(f"{storage.TOMBSTONES}/s4.0123456789abcdef.json", b"forged")
     await watch.check_repository(place)
     assert await watch.load_missing_counts() == {"default": 1}
+
+
+@pytest.mark.parametrize(("finder", "damage"), [("backup", "flipped"), ("backup", "missing"), ("check", "missing")])
+async def test_damaged_snapshot_counts_until_it_is_repaired_or_deleted(
+    tmp_path: Path, finder: str, damage: str
+) -> None:
+    cluster, location, store = FakeCluster(), str(tmp_path / "backups"), build_sample_store(pages=1, per_page=3)
+    repository = open_repository(location, create=True)
+    watch = MissingSnapshotMonitor(cluster, KnownRepositories(cluster, {"default": location}), lambda: START)
+
+    async def count_damaged() -> int:
+        await watch.check_repository(location)
+        return (await watch.load_damaged_counts())["default"]
+
+    manifest = take_snapshot_with_delta(store, repository, "s1")
+    copy = open_repository(str(shutil.copytree(location, tmp_path / "copy")))
+    [base] = (row.base for row in repository.read_table(manifest).rows if row.base)
+    name = storage.format_pack_name(manifest.packs[base.pack].digest)
+    data = bytearray(repository.objects.get(name))
+    data[base.offset + base.stored_length // 2] ^= 1
+    overwrite_object(repository, name, None if damage == "missing" else bytes(data))
+    assert await count_damaged() == 0
+    if finder == "backup":
+        store.put(1, 3, 0, b"{}")
+        take_snapshot(store, repository, "s2")
+        assert await count_damaged() == 1
+    check_repository(repository, 0, START)
+    assert await count_damaged() == 1, "a check that reads no other data must keep the note"
+    if finder == "backup":
+        remove_snapshot(repository, "s1", lambda _: None, now_ms=START)
+    else:
+        repair_repository(repository, copy, 0, START)
+    assert await count_damaged() == 0

@@ -13,10 +13,11 @@ from msgspec.structs import replace
 
 from nodes.store import CheckpointReader, keys
 from nodes.store.engine import INDEXES, META, RECORDS
-from nodes.worker.walk import compute_store_content_id
+from nodes.worker.walk import TallyMismatch, compute_store_content_id
 from quiesce.errors import ExitCode, IndexNotRestored, InvalidRequest
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.node_pb2 import ClusterLevel, RestoreExclusions
+from quiesce.v1.peer_pb2 import ComputeChecksums
 from quiesce_core.repository import RecoveryPoint, Repository, open_repository, storage, verify_snapshot
 from quiesce_core.snapshot import DATABASE_PAGE, Manifest
 from quiesce_core.snapshot.omissions import NEVER_INCLUDED
@@ -119,6 +120,21 @@ def test_a_dictionary_key_that_awaits_its_rebuild_is_kept(people: Replica, repos
     engine.write(batch)
     people.apply_ok(command(raise_level=ClusterLevel(level=3, version="test")))
     assert back_up_and_restore(people, repository).read_index("A.k") == expected
+
+
+@pytest.mark.parametrize("damaged_field", [b'"k":"y"', b'"k":[{}'])
+def test_damaged_record_reaches_no_owner_page(people: Replica, repository: Repository, damaged_field: bytes) -> None:
+    """The page of the record has no write, but the owner pages are computed from the records on the disk."""
+    people.apply_ok(command(compute_checksums=ComputeChecksums(records=1, bytes=1)))
+    take_over_dictionary_keys(people)
+    back_up(people, repository, "s1")
+    engine = people.state.store.engine
+    key, value = next(engine.scan(RECORDS, *keys.get_cluster_range(1, 6)))
+    batch = engine.create_batch()
+    engine.add_changes(batch, {RECORDS: {key: value.replace(b'"k":"a"', damaged_field)}})
+    engine.write(batch)
+    with pytest.raises(TallyMismatch, match="record cluster 6"):
+        back_up(people, repository, "s2")
 
 
 def test_a_change_of_one_owner_uploads_one_owner_page(people: Replica, repository: Repository) -> None:

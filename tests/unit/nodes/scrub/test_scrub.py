@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import resource
 import shutil
 import tempfile
+from argparse import Namespace
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 
@@ -15,12 +17,16 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from nodes.data_directory import DataDirectory, NodeIdentity
-from nodes.scrub import scheduler
+from nodes.offline.check_content import ContentCheck
+from nodes.offline.check_files import Findings
+from nodes.scrub import scheduler, worker
 from nodes.scrub.progress import ScrubPosition, ScrubProgress, ScrubReport, ScrubStage
 from nodes.scrub.scheduler import Scrubber
 from nodes.scrub.worker import run_scrub_step
 from nodes.service.watermark import Watermark
-from nodes.store.engine import INDEXES, RECORDS, Batch, Engine
+from nodes.store.engine import INDEXES, META, PAGES, RECORDS, Batch, Engine
+from nodes.worker.priority import YieldingThrottle
+from quiesce.errors import DiskFailed
 from quiesce.text import DAY_MS
 from quiesce.v1.database_pb2 import IndexField
 from quiesce.v1.peer_pb2 import Command
@@ -29,7 +35,7 @@ from tests.unit.nodes.offline.directories import make_killed_node
 from tests.unit.nodes.state import entries
 from tests.unit.nodes.state.entries import Replica
 from tests.unit.nodes.state.hostile_commands import COMMANDS
-from tests.unit.nodes.state.test_checksums import add_people, step
+from tests.unit.nodes.state.test_checksums import add_people, step, verification
 from tests.unit.nodes.state.test_hostile_commands import prelude
 
 PERIOD_MS = 8 * DAY_MS
@@ -94,7 +100,17 @@ def test_record_that_will_fail_the_build_of_an_index_is_no_damage(tmp_path: Path
         replica.write(entries.create("Person", name="a", age="unknown"))
         replica.apply_ok(entries.alter_in_steps(entries.new_index("Person", "age", fields=fields)))
         replica.apply_ok(entries.alter(entries.new_index("Person", "name")))
-        assert run_pass(replica.state.store.engine)[-1] == ScrubReport(None)
+        engine, findings = replica.state.store.engine, Findings()
+        assert run_pass(engine)[-1] == ScrubReport(None)
+        check = ContentCheck(engine, replica.state.store.state, "store", findings, lambda _: None)
+        for family in (META, PAGES, RECORDS, INDEXES):
+            check.check_family(family)
+        assert not findings.listed, "`quiesce check` agrees"
+        # The record must not hide that another index lacks its entry.
+        batch = engine.create_batch()
+        engine.add_changes(batch, {INDEXES: {max(engine.scan(INDEXES, b"", b"\xff"))[0]: None}})
+        engine.write(batch)
+        assert "lacks" in run_pass(engine)[-1].damage
 
 
 def test_record_with_many_keys_is_not_read_for_each_of_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -155,12 +171,15 @@ class ScrubbedNode:
         self.watermark = Watermark(lambda: 1 << 40, 1 << 20)
         self.now_ms = 100 * DAY_MS
 
-    @contextlib.asynccontextmanager
-    async def start(self) -> AsyncIterator[Scrubber]:
+    def create_scrubber(self) -> Scrubber:
         identity = NodeIdentity(1, "cluster", {})
-        scrubber = Scrubber(
+        return Scrubber(
             identity, self.data, self.replica.state, self.watermark, period_ms=PERIOD_MS, list_addresses=list
         )
+
+    @contextlib.asynccontextmanager
+    async def start(self) -> AsyncIterator[Scrubber]:
+        scrubber = self.create_scrubber()
         task = asyncio.create_task(scrubber.run())
         try:
             await until((self.data.scrub / "progress").exists)
@@ -248,9 +267,10 @@ async def test_step_is_given_up_if_the_disk_needs_the_space(
         assert not scrubbed.data.scrub_checkpoint.exists()
         # The next step would take hours, too. Near the deadline, the running worker hurries.
         scrubbed.watermark.measure_free_space()
-        await until(lambda: not scrubber.get_status().obstacle)
+        await until(lambda: "given up" in scrubber.get_status().obstacle)
         scrubbed.now_ms += PERIOD_MS - 2 * DAY_MS
         await until(lambda: scrubber.get_status().completed_ms)
+        assert not scrubber.get_status().obstacle
 
 
 @pytest.mark.long
@@ -263,4 +283,85 @@ async def test_damaged_block_is_found_although_the_progress_is_lost(scrubbed: Sc
     scrubbed.data.scrub.mkdir()
     (scrubbed.data.scrub / "progress").write_bytes(b"{")
     async with scrubbed.start() as scrubber:
-        await until(lambda: "cannot be read" in scrubber.get_status().damage)
+        await until(lambda: "a file" in scrubber.get_status().damage)
+
+
+def mark_diverged(scrubbed: ScrubbedNode) -> None:
+    scrubbed.replica.apply_ok(entries.adopt(1, 2, 3), verification(1, diverged=(1,)))
+
+
+def test_diverged_node_counts_as_damaged_if_its_progress_is_lost(scrubbed: ScrubbedNode) -> None:
+    """Otherwise the next backup would return it to service, with the damaged index that the scrub has found."""
+    assert not scrubbed.create_scrubber().get_status().damage
+    mark_diverged(scrubbed)
+    assert scrubbed.create_scrubber().get_status().damage
+    scrubbed.data.scrub.mkdir()
+    (scrubbed.data.scrub / "progress").write_bytes(b"{")
+    assert scrubbed.create_scrubber().get_status().damage
+
+
+@pytest.mark.long
+async def test_pass_begins_at_once_and_clears_a_node_whose_progress_is_lost(scrubbed: ScrubbedNode) -> None:
+    mark_diverged(scrubbed)
+    async with scrubbed.start() as scrubber:
+        await until(lambda: scrubber.get_status().completed_ms)
+        assert not scrubber.get_status().damage
+
+
+@pytest.mark.long
+def test_lack_of_file_descriptors_is_no_damage(scrubbed: ScrubbedNode, tmp_path: Path) -> None:
+    """Each limit makes another `open` fail, at the start or in a read."""
+    engine = scrubbed.replica.state.store.engine
+    engine.set_compactions_paused(True)
+    for _ in range(19):
+        scrubbed.replica.write(entries.create("Person"))
+        engine.flush()
+    options = Namespace(checkpoint=tmp_path / "checkpoint", position=tmp_path / "position", seconds=600)
+    options.position.write_text("{}")
+    scrubbed.replica.state.create_checkpoint(options.checkpoint, durable=False)
+    limits, failed_operations, report = resource.getrlimit(resource.RLIMIT_NOFILE), set[str](), None
+    for limit in range(limits[0]):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limits[1]))
+        try:
+            report = worker._check_checkpoint(options, YieldingThrottle(0), print)
+            break
+        except DiskFailed as error:
+            failed_operations.add(error.fields["operation"])
+        except OSError:
+            pass
+        finally:
+            resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert report == ScrubReport(None)
+    assert {"opening", "reading"} <= failed_operations
+
+
+@pytest.mark.long
+async def test_failing_step_is_repeated_and_makes_the_scrub_overdue(
+    scrubbed: ScrubbedNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text(_FAILING_READS.format(attempts=str(attempts := tmp_path / "attempts")))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.setattr(scheduler, "_MAX_RETRY_PAUSE_S", 0.01)
+    attempts.touch()
+    async with scrubbed.start() as scrubber:
+        scrubbed.now_ms += PERIOD_MS + 1
+        await until(lambda: len(attempts.read_text()) >= 2)
+        status = scrubber.get_status()
+        assert (status.damage, "DISK_FAILED" in status.obstacle) == ("", True)
+        assert status.deadline_ms < scrubbed.now_ms
+        monkeypatch.delenv("PYTHONPATH")
+        await until(lambda: scrubber.get_status().completed_ms)
+        assert not scrubber.get_status().obstacle
+
+
+# Python runs this at the start of a worker.
+_FAILING_READS = """
+from nodes.store import engine
+
+def fail(cursor, begin, end, directory):
+    with open({attempts!r}, "a") as file:
+        file.write("x")
+    raise engine.translate_rocksdb_error(Exception("IO error: Cannot allocate memory"), "reading", directory)
+
+engine.scan_range = fail
+"""

@@ -97,6 +97,9 @@ class MemoryStore:
     def list_databases(self) -> list[Database]:
         return list(self.definitions)
 
+    def list_dictionary_clusters(self, database: Database) -> set[int]:
+        return set()
+
     def iter_owner_pages(self, database: Database, on_read: Callable[[int], None]) -> list[tuple[int, bytes]]:
         return []
 

@@ -10,7 +10,7 @@ import pytest
 from nodes.worker import deltas
 from nodes.worker import snapshot as snapshot_module
 from quiesce.errors import RepositoryUnusable
-from quiesce_core.repository import DirectoryStore, RecoveryPoint, open_repository, storage, verify_snapshot
+from quiesce_core.repository import DirectoryStore, RecoveryPoint, markers, open_repository, storage, verify_snapshot
 from quiesce_core.repository.keys import create_repository, generate_key
 from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.pages import DELTAS_LEVEL, PAGE_POSITIONS
@@ -116,6 +116,7 @@ def test_new_snapshot_needs_nothing_of_a_pack_with_a_damaged_base(tmp_path: Path
     third, counts = take_snapshot(store, repository, "s3", warnings=warnings)
     assert pack not in third.packs
     assert [path.name in warning for warning in warnings] == [True]
+    assert markers.read_damaged_objects(repository.objects) == {storage.format_pack_name(pack.digest)}
     assert (counts.pages_done, third.totals.records, third.reread_why) == (counts.pages_total, len(store.records), "")
     assert_restorable(tmp_path, third, store, key)
 
@@ -127,10 +128,24 @@ def test_unchanged_page_is_stored_again_if_one_of_its_packs_is_missing(tmp_path:
     change_each_page(store, 0)
     table = open_repository(tmp_path).read_table(take_snapshot(store, tmp_path, "s2")[0])
     frame = table.rows[-1].frames[lost == "delta"]
-    (tmp_path / storage.format_pack_name(table.packs[frame.pack].hex())).unlink()
+    (tmp_path / (name := storage.format_pack_name(table.packs[frame.pack].hex()))).unlink()
     third, _ = take_snapshot(store, tmp_path, "s3")
+    # The deltas were stored again under the same name. That has repaired the older snapshot.
+    assert markers.read_damaged_objects(DirectoryStore(tmp_path)) == ({name} if lost == "base" else set())
     assert third.totals.delta_pages == (PAGES if lost == "delta" else 0)
     assert_restorable(tmp_path, third, store)
+
+
+def test_worker_records_each_damage_once_and_removes_no_note(tmp_path: Path) -> None:
+    """A node may lack the right to delete notes."""
+    objects, store = DirectoryStore(tmp_path), build_store(10, 200, pages=1)
+    [pack] = take_snapshot(store, tmp_path, "s1")[0].packs
+    markers.add_damaged_objects(objects, {"other"}, 1)
+    objects.delete(storage.format_pack_name(pack.digest))
+    change_each_page(store, 0, pages=1)
+    for snapshot_id in ("s2", "s3"):
+        take_snapshot(store, tmp_path, snapshot_id, publish=False)
+    assert len(list(objects.list_objects(storage.DAMAGED))) == 2
 
 
 def test_failing_storage_fails_the_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

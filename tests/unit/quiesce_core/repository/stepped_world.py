@@ -93,6 +93,7 @@ class World:
         self.actors: list[tuple[Actor, int]] = []
         self.numbers = 0
         self.seen: set[str] = set()
+        self.seen_with_deltas: set[str] = set()
         self.asked_to_go: set[str] = set()
         self.pinned: set[str] = set()
         # Snapshot and end of the pin, by who reads it.
@@ -247,6 +248,7 @@ class World:
         for manifest in manifests.values():
             assert find_missing_object(self.repository, manifest, sizes) is None, f"{manifest.snapshot_id} is not whole"
         self.seen |= set(manifests)
+        self.seen_with_deltas |= {name for name, manifest in manifests.items() if manifest.totals.delta_pages}
         self.policies_with_snapshot |= {manifest.policy for manifest in manifests.values()} - {""}
         held = {snapshot for snapshot, until in self.reading.values() if until > self.now}
         assert self.seen - self.asked_to_go <= set(manifests)

@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
+from random import Random
 
 import pytest
 from hypothesis import given
@@ -33,12 +34,13 @@ CLUSTER, RECOVERY = generate_key(), generate_key()
 
 @pytest.fixture
 def root(tmp_path: Path) -> Path:
-    """The directory of an encrypted repository with two snapshots."""
+    """The directory of an encrypted repository with two snapshots. The second one has a delta."""
     create_repository(str(tmp_path / "r"), {"cluster": CLUSTER, "recovery": RECOVERY}, 1)
     repository, store = opened(tmp_path / "r"), build_sample_store(pages=1, per_page=3)
+    store.put(1, 3, 1, Random(1).randbytes(150))
     take_snapshot(store, repository, "s1")
     store.put(1, 3, 0, b'{"name":"a text that nobody may read"}')
-    take_snapshot(store, repository, "s2")
+    assert take_snapshot(store, repository, "s2")[0].totals.delta_pages
     return tmp_path / "r"
 
 

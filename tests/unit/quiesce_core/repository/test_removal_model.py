@@ -19,7 +19,8 @@ SEEDS = range(1_000 if EXHAUSTIVE else 10)
 @pytest.mark.timeout(400)
 @pytest.mark.usefixtures("no_power_is_lost")
 def test_protected_snapshots_survive_and_garbage_is_removed(make_address: Callable[[], str]) -> None:
-    for seed in SEEDS[:1] if is_slow(make_address) and not EXHAUSTIVE else SEEDS:
+    seeds, deltas = SEEDS[:1] if is_slow(make_address) and not EXHAUSTIVE else SEEDS, 0
+    for seed in seeds:
         address = make_address()
         try:
             world = World(address, seed)
@@ -29,4 +30,6 @@ def test_protected_snapshots_survive_and_garbage_is_removed(make_address: Callab
         except BaseException as error:
             error.add_note(f"seed {seed}")
             raise
+        deltas += len(world.seen_with_deltas)
         shutil.rmtree(address, ignore_errors=True)
+    assert deltas >= len(seeds) // 4, "the races must also be about the packs of bases"

@@ -91,8 +91,7 @@ def test_after_the_next_backup_older_snapshots_are_repaired_with_its_pages(
     verify_snapshot(repository, "s4")
     store.put(1, 3, 0, b"changed")
     take_snapshot(store, repository, "s5")
-    # If the pack was missing, the backup has stored the same one again.
-    assert repair_repository(repository, None, 0, 2).repaired == [new] * (not missing)
+    assert repair_repository(repository, None, 0, 2).repaired == [new]
     for snapshot_id in (*SNAPSHOTS, "s4", "s5"):
         verify_snapshot(repository, snapshot_id)
     assert markers.read_damaged_objects(repository.objects) == set()
