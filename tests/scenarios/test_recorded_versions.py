@@ -8,8 +8,13 @@ from pathlib import Path
 
 import pytest
 
+from nodes.store import keys
+from nodes.store.engine import RECORDS
+from quiesce_core.repository import open_repository
 from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import Cluster
+from tests.unit.nodes.offline import restored
+from tests.unit.nodes.state import entries
 from tests.upgrade.builds import recorded_versions
 from tests.upgrade.record import ARCHIVES, back_up, read_content
 
@@ -33,3 +38,24 @@ def test_snapshot_restores_and_new_cluster_backs_up(
             assert read_content(client) == expected
         answer = quiesce("snapshots", "verify", back_up(cluster), *coordinator)
         assert answer.code == 0, answer.error
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("version", recorded_versions())
+def test_old_segment_becomes_the_base_of_a_delta_and_all_snapshots_restore(
+    version: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with tarfile.open(ARCHIVES / f"{version}.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    monkeypatch.setenv("QUIESCE_KEY_FILE", str(tmp_path / "recovery.key"))
+    repository = open_repository(tmp_path / "backups")
+    old_ids = list(json.loads((tmp_path / "expected.json").read_text()))
+    replica = restored.restore_replica(tmp_path / "node", repository, old_ids[-1])
+    for name, schema in replica.state.store.state.databases.items():
+        for key, _ in list(replica.state.store.engine.scan(RECORDS, *keys.get_database_range(schema.id)))[::100]:
+            replica(entries.write(entries.delete(*keys.RECORD.unpack(key)[1:]), database=name))
+    assert restored.back_up(replica, repository, "new").totals.delta_pages
+    replica.state.close()
+    # A restore compares its store with the content id of the snapshot.
+    for snapshot_id in (*old_ids, "new"):
+        restored.restore_replica(tmp_path / snapshot_id, repository, snapshot_id).state.close()
