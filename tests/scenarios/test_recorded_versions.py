@@ -48,7 +48,7 @@ def test_old_segment_becomes_the_base_of_a_delta_and_all_snapshots_restore(
     with tarfile.open(ARCHIVES / f"{version}.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")
     monkeypatch.setenv("QUIESCE_KEY_FILE", str(tmp_path / "recovery.key"))
-    repository = open_repository(tmp_path / "backups")
+    repository = open_repository(tmp_path / "repository")
     old_ids = list(json.loads((tmp_path / "expected.json").read_text()))
     replica = restored.restore_replica(tmp_path / "node", repository, old_ids[-1])
     for name, schema in replica.state.store.state.databases.items():
