@@ -122,8 +122,8 @@ def test_a_dictionary_key_that_awaits_its_rebuild_is_kept(people: Replica, repos
     assert back_up_and_restore(people, repository).read_index("A.k") == expected
 
 
-@pytest.mark.parametrize("damaged_field", [b'"k":"y"', b'"k":[{}'])
-def test_damaged_record_reaches_no_owner_page(people: Replica, repository: Repository, damaged_field: bytes) -> None:
+@pytest.mark.parametrize("damaged_value", [b'"y"', b"[{}"])
+def test_damaged_record_reaches_no_owner_page(people: Replica, repository: Repository, damaged_value: bytes) -> None:
     """The page of the record has no write, but the owner pages are computed from the records on the disk."""
     people.apply_ok(command(compute_checksums=ComputeChecksums(records=1, bytes=1)))
     take_over_dictionary_keys(people)
@@ -131,7 +131,7 @@ def test_damaged_record_reaches_no_owner_page(people: Replica, repository: Repos
     engine = people.state.store.engine
     key, value = next(engine.scan(RECORDS, *keys.get_cluster_range(1, 6)))
     batch = engine.create_batch()
-    engine.add_changes(batch, {RECORDS: {key: value.replace(b'"k":"a"', damaged_field)}})
+    engine.add_changes(batch, {RECORDS: {key: value.replace(b'"a"', damaged_value)}})
     engine.write(batch)
     with pytest.raises(TallyMismatch, match="record cluster 6"):
         back_up(people, repository, "s2")

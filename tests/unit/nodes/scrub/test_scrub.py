@@ -261,9 +261,9 @@ async def test_step_is_given_up_if_the_disk_needs_the_space(
     monkeypatch.setattr(scheduler, "NORMAL_RATE", 10)
     async with scrubbed.start() as scrubber:
         scrubbed.now_ms += DAY_MS
-        await until(scrubbed.data.scrub_checkpoint.exists)
+        await until(scrubbed.data.scrub_checkpoint.with_name("position").exists)
         scrubbed.watermark.free = 1 << 20
-        await until(lambda: "free space" in scrubber.get_status().obstacle)
+        await until(lambda: "free space for a checkpoint" in scrubber.get_status().obstacle)
         assert not scrubbed.data.scrub_checkpoint.exists()
         # The next step would take hours, too. Near the deadline, the running worker hurries.
         scrubbed.watermark.measure_free_space()
