@@ -27,17 +27,23 @@ from quiesce_core.repository.keys import create_repository, generate_key
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_tools.cli.main import run
 from tests.sampling import sample
-from tests.unit.nodes.worker.snapshots import build_sample_store, take_snapshot
+from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, take_snapshot
 
 CLUSTER, RECOVERY = generate_key(), generate_key()
+
+
+def build_store() -> MemoryStore:
+    """Return a small store. One record cannot be compressed, so a change in its page is stored as a delta."""
+    store = build_sample_store(pages=1, per_page=3)
+    store.put(1, 3, 1, Random(1).randbytes(150))
+    return store
 
 
 @pytest.fixture
 def root(tmp_path: Path) -> Path:
     """The directory of an encrypted repository with two snapshots. The second one has a delta."""
     create_repository(str(tmp_path / "r"), {"cluster": CLUSTER, "recovery": RECOVERY}, 1)
-    repository, store = opened(tmp_path / "r"), build_sample_store(pages=1, per_page=3)
-    store.put(1, 3, 1, Random(1).randbytes(150))
+    repository, store = opened(tmp_path / "r"), build_store()
     take_snapshot(store, repository, "s1")
     store.put(1, 3, 0, b'{"name":"a text that nobody may read"}')
     assert take_snapshot(store, repository, "s2")[0].totals.delta_pages
@@ -149,7 +155,7 @@ def test_a_forged_manifest_is_refused_without_a_key(root: Path, tmp_path: Path) 
 
 def test_equal_content_is_stored_once(root: Path) -> None:
     before = {path: path.read_bytes() for path in root.rglob("*.pack")}
-    store = build_sample_store(pages=1, per_page=3)
+    store = build_store()
     manifest, counts = take_snapshot(store, opened(root), "s3")
     assert counts.pages_uploaded == 0
     assert {path: path.read_bytes() for path in root.rglob("*.pack")} == before
