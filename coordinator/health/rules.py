@@ -570,7 +570,7 @@ def _check_repositories(state: HealthState) -> Iterator[Condition]:
                 shlex.join(["quiesce", "snapshots", "--repository", name]),
             )  # fmt: skip
     for status in state.repositories:
-        if count := state.damaged.get(status.name):
+        if count := state.damaged.get(status.name, 0):
             yield Condition(
                 Kind.SNAPSHOT_DAMAGED, status.name, _ERROR,
                 f"Repository {status.name} has {format_amount(count, 'damaged snapshots')}.",
