@@ -249,7 +249,7 @@ HTTP_SESSIONS = 10_000
 HTTP_SESSION_S = 300
 # For each answer to the status page.
 STATUS_REQUEST_S = 20
-# The backups and the policies that its calendar shows, and the snapshots in its table.
+# The conditions that it shows, the backups and the policies in its calendar, and the snapshots in its table.
 STATUS_CONDITIONS = 500
 STATUS_JOBS = 1_000
 STATUS_SNAPSHOTS = 1_000

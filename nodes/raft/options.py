@@ -113,8 +113,3 @@ class ConsensusOptions:
     def max_log_bytes(self) -> int:
         """The maximum size of the log on disk, in bytes."""
         return self.memory_bytes + 2 * self.peer_inbox_bytes
-
-    @property
-    def election_timeout_s(self) -> float:
-        """The shortest election timeout in seconds."""
-        return self.tick_ms * self.election_ticks / 1000

@@ -203,7 +203,7 @@ def _check_record_keys(schema: DatabaseSchema, rows: Iterable[tuple[bytes, bytes
         plan = schema.get_cluster_plan(cluster)
         if kind == RECORD_KIND_DOCUMENT and plan is not None and plan.read_fields is not None:
             budget.pay_for_keys(
-                plan.prices, plan.read_fields(body)[1], keys.format_rid(cluster, position), stored=False
+                plan.prices, plan.read_fields(body)[1], keys.format_rid(cluster, position), stored_before=False
             )
         max_bytes -= len(value)
         if max_bytes <= 0 or budget.spent > WRITE_WORK:

@@ -222,7 +222,7 @@ class _WriteApplier:
             raise PositionTaken(cluster=cluster, expected=create.position, actual=position)
         if position > MAX_POSITION:
             raise InvalidRequest(detail=f"position {position} is over the limit of {MAX_POSITION}")
-        self._insert_record(plan, cluster, position, 1, create.kind, body, restores=False)
+        self._insert_record(plan, cluster, position, 1, create.kind, body, stored_before=False)
         self.write_set.counters[self.schema.id, cluster] = (position + 1, count + 1)
 
     def put_record(self, put: Put) -> None:
@@ -230,7 +230,7 @@ class _WriteApplier:
         schema, write_set, cluster, position = self.schema, self.write_set, put.cluster, put.position
         if put.expected_version:
             update = Update(cluster=cluster, position=position, body=put.body, expected_version=put.expected_version)
-            self.update_record(update, restores=True)
+            self.update_record(update, stored_before=True)
             return
         _, plan = self._select_record_cluster(Create(cluster=cluster, kind=put.kind, body=put.body))
         rid = format_rid(cluster, position)
@@ -242,7 +242,7 @@ class _WriteApplier:
         version = max(put.min_version, write_set.pending.get_highest_version(schema.id, cluster) + 1)
         if version > keys.MAX_VERSION:
             raise InvalidRequest(detail=f"record {rid} has reached the highest version number")
-        self._insert_record(plan, cluster, position, version, put.kind, put.body, restores=True)
+        self._insert_record(plan, cluster, position, version, put.kind, put.body, stored_before=True)
         write_set.counters[schema.id, cluster] = (next_position, count + 1)
         self._note_version(cluster, version)
 
@@ -255,7 +255,7 @@ class _WriteApplier:
         kind: RecordKind.ValueType,
         body: bytes,
         *,
-        restores: bool,
+        stored_before: bool,
     ) -> None:
         """Check and store a record whose position is free. The caller counts it."""
         self.response.written.add(cluster=cluster, position=position, version=version, kind=kind)
@@ -264,7 +264,7 @@ class _WriteApplier:
             values = self._read_values(plan.read_fields, body)
             self._check_constraints(plan, values)
             if plan.indexes:
-                self._update_index_entries(plan, cluster, position, None, values, location, restores=restores)
+                self._update_index_entries(plan, cluster, position, None, values, location, stored_before=stored_before)
         key = RECORD.pack(self.schema.id, cluster, position)
         self.write_set.records[key] = RECORD_HEADER.pack(version, kind) + body
         self._mark_page_changed(cluster, position)
@@ -301,7 +301,7 @@ class _WriteApplier:
         rows = [(ENTRY_RID.pack(cluster, position), self._read_values(read, body)) for position, body in records]
         for _, values in rows:
             # A record may have got further indexes after it was written. A recovery must still bring it back.
-            self.budget.pay_for_keys(plan.prices, values, location, stored=True)
+            self.budget.pay_for_keys(plan.prices, values, location, stored_before=True)
         for index in plan.indexes:
             self.indexes.add_entries(
                 index,
@@ -329,7 +329,7 @@ class _WriteApplier:
             existing_keys.add(key)
         return existing_keys
 
-    def update_record(self, update: Update, *, restores: bool = False) -> None:
+    def update_record(self, update: Update, *, stored_before: bool = False) -> None:
         cluster, position = update.cluster, update.position
         expected_version = update.expected_version if update.HasField("expected_version") else None
         key, version, kind, old_body = self._read_existing_record(cluster, position, expected_version)
@@ -348,7 +348,9 @@ class _WriteApplier:
                 self._check_constraints(plan, values)
                 check_read_only_unchanged(plan.constraints, old_values, values, plan.field_positions)
                 if plan.indexes:
-                    self._update_index_entries(plan, cluster, position, old_values, values, location, restores=restores)
+                    self._update_index_entries(
+                        plan, cluster, position, old_values, values, location, stored_before=stored_before
+                    )
         if version >= keys.MAX_VERSION:
             raise InvalidRequest(
                 detail=f"record {format_rid(cluster, position)} has reached the highest version number"
@@ -520,18 +522,18 @@ class _WriteApplier:
         new_values: tuple[Any, ...] | None,
         location: str,
         *,
-        restores: bool = False,
+        stored_before: bool = False,
     ) -> None:
         """Compute the index entries of a record from its values before and after. None: the record does not exist.
 
-        `restores`: the record had the new values before. So it may have as many keys as a stored record.
+        `stored_before`: the record had the new values before. So it may have as many keys as a stored record.
         """
         rid = ENTRY_RID.pack(cluster, position)
         field_positions = plan.field_positions
         if old_values is not None:
-            self.budget.pay_for_keys(plan.prices, old_values, location, stored=True)
+            self.budget.pay_for_keys(plan.prices, old_values, location, stored_before=True)
         if new_values is not None:
-            self.budget.pay_for_keys(plan.prices, new_values, location, stored=restores)
+            self.budget.pay_for_keys(plan.prices, new_values, location, stored_before=stored_before)
         key_lists: list[list[bytes]] = []
         for index in plan.indexes:
             old_keys = (

@@ -255,7 +255,7 @@ def _check_budget(plan: WritePlan, schema: DatabaseSchema) -> None:
                 values = class_plan.read_fields(record.body)[1]
                 if record is after:
                     budget.pay_for_constraints(class_plan.prices, values)
-                budget.pay_for_keys(class_plan.prices, values, str(rid), stored=True)
+                budget.pay_for_keys(class_plan.prices, values, str(rid), stored_before=True)
 
 
 async def _run_in_parts(run: Callable[[list[PartTask]], Awaitable[None]], groups: TaskGroups) -> None:

@@ -112,18 +112,18 @@ class WriteBudget:
         """Pay for the check of a document's values."""
         self._pay(prices.price_constraints(values))
 
-    def pay_for_keys(self, prices: ClassPrices, values: tuple[Any, ...], location: str, *, stored: bool) -> None:
-        """Pay for the keys of a record in all indexes of its class. `stored`: the record exists, or has existed.
+    def pay_for_keys(self, prices: ClassPrices, values: tuple[Any, ...], location: str, *, stored_before: bool) -> None:
+        """Pay for the keys of a record in all indexes of its class. `stored_before`: it has or had these values.
 
         Raises:
             InvalidDocument: the record alone has too many keys. The error names it with the text `location`.
         """
-        limit = STORED_KEYS_WORK if stored else RECORD_KEYS_WORK
+        limit = STORED_KEYS_WORK if stored_before else RECORD_KEYS_WORK
         price = prices.price_keys(values, limit)
         if price > limit and self._enforced:
             # Counting so many keys was work, too. It must use up the credit of the user.
             self.spent += price
-            remedy = "Drop some indexes of its class" if stored else "Index fewer items, or use fewer indexes"
+            remedy = "Drop some indexes of its class" if stored_before else "Index fewer items, or use fewer indexes"
             raise InvalidDocument(
                 where=location, detail=f"its index keys need more than {limit} units of work. {remedy}"
             )

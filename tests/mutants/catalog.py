@@ -898,7 +898,7 @@ self._working.sessions._sessions = sessions._sessions
         breaks="P13: deletes of records with many keys stop all nodes",
         kill="pytest tests/unit/nodes/state/test_write_budget.py -k counts",
         where="nodes.state.writes:_WriteApplier._update_index_entries",
-        changes={"self.budget.pay_for_keys(plan.prices, old_values, location, stored=True)": "pass"},
+        changes={"self.budget.pay_for_keys(plan.prices, old_values, location, stored_before=True)": "pass"},
     ),
     Mutant(
         "one-operation-has-a-budget",
@@ -937,7 +937,7 @@ self._working.sessions._sessions = sessions._sessions
         breaks="P16: a record with many keys cannot be recovered",
         kill="pytest tests/unit/nodes/state/test_write_budget.py -k put_brings_back",
         where="nodes.state.writes:_WriteApplier._update_index_entries",
-        changes={"restores": "False"},
+        changes={"stored_before": "False"},
     ),
     Mutant(
         "new-index-ignores-the-limit-of-keys",

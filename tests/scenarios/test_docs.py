@@ -295,6 +295,30 @@ def test_guide_runs_on_production_fixture(page: str, tmp_path: Path, project_roo
         assert ProductionReader(site, project_root).follow((project_root / "docs" / "guide" / page).read_text()) > 4
 
 
+@pytest.mark.timeout(400)
+def test_readme_commands_work_in_their_order(reader: Reader, project_root: Path) -> None:
+    reader.do(reader.here(Step("console", "quiesce up", ("is ready",))))
+    expected_by_words = {
+        "quiesce status": "Recovery window: … to",
+        "BETWEEN": "Reykjav",
+        "--before": "2 item(s) found",
+        "quiesce undo": "Undid statement",
+        "quiesce web": "status page",
+    }
+    statement_id = ""
+    for step in steps(section((project_root / "README.md").read_text(), "use-it")):
+        if step.language != "console":
+            continue
+        command = step.text.partition("  # ")[0].strip().replace("STATEMENT", statement_id)
+        expected = tuple(expected_by_words.pop(words) for words in list(expected_by_words) if words in command)
+        typed = reader.here(Step("console", command, expected))
+        output = reader.do(typed)
+        assert not typed.missing(output), f"{command}\n{output}"
+        if command.startswith("quiesce history"):
+            statement_id = output.splitlines()[-1].split()[0]
+    assert not expected_by_words
+
+
 @pytest.mark.timeout(200)
 @pytest.mark.parametrize("page", ["README.md", "docs/guide/client.md"])
 def test_python_examples_print_documented_output(reader: Reader, project_root: Path, page: str) -> None:

@@ -30,6 +30,15 @@ def test_links_resolve(page: Path) -> None:
     assert wrong == []
 
 
+def test_readme_fits_two_screens_before_its_first_table() -> None:
+    assert len((ROOT / "README.md").read_text().partition("\n| ")[0].splitlines()) <= 80
+
+
+def test_no_decision_is_listed_twice() -> None:
+    links = _LINK.findall((ROOT / "docs/decisions/README.md").read_text())
+    assert [link for link in set(links) if links.count(link) > 1] == []
+
+
 @pytest.mark.parametrize("language", ["go", "java"])
 def test_the_guide_shows_the_programs_that_the_tests_run(language: str) -> None:
     page = (ROOT / "docs/guide/other-languages.md").read_text()
