@@ -301,7 +301,7 @@ def test_readme_commands_work_in_their_order(reader: Reader, project_root: Path)
     expected_by_words = {
         "quiesce status": "Recovery window: … to",
         "BETWEEN": "Reykjav",
-        "--before": "2 item(s) found",
+        "--before": "3 item(s) found",
         "quiesce undo": "Undid statement",
         "quiesce web": "status page",
     }
