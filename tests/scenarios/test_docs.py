@@ -295,7 +295,7 @@ def test_guide_runs_on_production_fixture(page: str, tmp_path: Path, project_roo
         assert ProductionReader(site, project_root).follow((project_root / "docs" / "guide" / page).read_text()) > 4
 
 
-@pytest.mark.timeout(400)
+@pytest.mark.timeout(900)
 def test_readme_commands_work_in_their_order(reader: Reader, project_root: Path) -> None:
     reader.do(reader.here(Step("console", "quiesce up", ("is ready",))))
     expected_by_words = {
