@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import os
 import shutil
 import signal
@@ -19,7 +18,6 @@ from typing import Any
 
 import structlog
 from prometheus_client import Metric
-from prometheus_client.core import GaugeMetricFamily
 
 from nodes.config import NodeConfig
 from nodes.data_directory import DataDirectory, NodeIdentity, read_bootstrap_record, read_identity
@@ -477,11 +475,6 @@ class RunningNode:
             *build_node_metrics(self._node_service.get_status()),
             *build_request_metrics(self._server.requests),
             *self._proposals.pacer.build_metrics(),
-            GaugeMetricFamily(
-                "quiesce_transfer_write_limit_bytes",
-                "Bytes of writes that the leader accepts in a second, so that a state transfer ends. 0: no limit.",
-                0 if math.isinf(write_limit := self._consensus.get_write_limit()) else write_limit,
-            ),
         ]
 
     def list_pools(self) -> list[Pool]:

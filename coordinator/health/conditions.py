@@ -45,6 +45,7 @@ class ConditionKind(StrEnum):
     NODE_NOT_SERVING = "node-not-serving", Topic.MEMBERS
     NODE_DIVERGED = "node-diverged", Topic.MEMBERS
     NODE_DAMAGED = "node-damaged", Topic.MEMBERS
+    STATE_TRANSFER_SLOW = "state-transfer-slow", Topic.MEMBERS
     CLOCK_SKEW = "clock-skew", Topic.CLOCKS
     CHANGE_TIME_AHEAD = "change-time-ahead", Topic.CLOCKS
     UPGRADE_UNFINISHED = "upgrade-unfinished", Topic.VERSIONS

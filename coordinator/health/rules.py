@@ -117,6 +117,7 @@ def _check_members(state: HealthState) -> Iterator[Condition]:
             )  # fmt: skip
         elif node not in diverged and state.has_leader:
             yield from _check_serving(status)
+            yield from _check_state_transfer(leader, node)
         # A damaged node has a condition of its own, with the same remedy.
         if node in diverged and not (isinstance(status, NodeStatus) and status.scrub.damage):
             yield Condition(
@@ -143,6 +144,23 @@ def _check_serving(status: NodeStatus) -> Iterator[Condition]:
             Kind.NODE_NOT_SERVING, str(node), _WARNING, f"Node {node} does not serve clients.",
             "Read the log of the node.", detail=status.history[-1].reason if status.history else "",
         )  # fmt: skip
+
+
+def _check_state_transfer(leader: NodeStatus, node: int) -> Iterator[Condition]:
+    for transfer in leader.state_transfers:
+        if transfer.node_id == node and transfer.obstacle:
+            yield Condition(
+                Kind.STATE_TRANSFER_SLOW, str(node), _ERROR, f"The state transfer to node {node} does not end.",
+                "Repair its disk or its network, or lower `checkpoint_rate` to its speed. Then transfer the "
+                "leadership, to begin again: docs/guide/sizing.md",
+                detail=f"Obstacle: {transfer.obstacle}",
+            )  # fmt: skip
+        elif transfer.node_id == node and transfer.write_limit:
+            yield Condition(
+                Kind.STATE_TRANSFER_SLOW, str(node), _WARNING, f"Writes are slowed until node {node} has the store.",
+                "Wait, and keep the leader. Or raise `checkpoint_rate` or `log_retention`: docs/guide/sizing.md",
+                detail=f"The leader accepts {format_size(transfer.write_limit)} of writes per second",
+            )  # fmt: skip
 
 
 def _check_scrubs(state: HealthState) -> Iterator[Condition]:

@@ -50,6 +50,7 @@ class CheckpointSender:
     Args:
         hello: how this node introduces itself.
         get_address: returns where a node receives calls of other nodes. Raises ConnectionError if it is unknown.
+        get_match_index: returns the last entry that a node has acknowledged to this leader, or that the leader has.
         on_delivered: called with a node that has got all files, and installs them now.
     """
 
@@ -60,6 +61,7 @@ class CheckpointSender:
         directory: Path,
         state: StateMachine,
         get_address: Callable[[int], str],
+        get_match_index: Callable[[int], int],
         options: ConsensusOptions,
         on_created: Callable[[CheckpointMetadata], None],
         on_removed: Callable[[int | None], None],
@@ -68,12 +70,13 @@ class CheckpointSender:
     ) -> None:
         self._hello = hello
         self._get_address = get_address
+        self._get_match_index = get_match_index
         self._options = options
         self._on_created = on_created
         self._on_removed = on_removed
         self._on_delivered = on_delivered
         self._on_sent = on_sent
-        self.pacer = TransferPacer(options)
+        self.pacer = TransferPacer(options, get_match_index)
         self._directory = directory
         self._state = state
         # Shared by all transfers.
@@ -135,6 +138,7 @@ class CheckpointSender:
 
     def cancel_transfers(self) -> None:
         """Cancel all transfers, because this node is not the leader."""
+        self.pacer.clear()
         for transfer in self._transfers.values():
             transfer.task.cancel()
 
@@ -217,7 +221,9 @@ class CheckpointSender:
                 timeout_s=stall_s,
             )
             missing_bytes = await asyncio.to_thread(count_missing_bytes, checkpoint.directory, received)
-            self.pacer.begin_attempt(peer_id, checkpoint.checkpoint_id, missing_bytes)
+            self.pacer.begin_attempt(
+                peer_id, checkpoint.checkpoint_id, store_bytes=checkpoint.total_bytes, missing_bytes=missing_bytes
+            )
             async with open_peer_call(peer_id, address, PeerHello.METHOD_TRANSFER_STATE, self._hello) as call:
                 header = StateChunk.Header(
                     message=message, total_bytes=checkpoint.total_bytes, checkpoint_id=checkpoint.checkpoint_id
@@ -225,25 +231,27 @@ class CheckpointSender:
                 await call.send(StateChunk(header=header), timeout_s=stall_s)
                 chunks = read_missing_chunks(checkpoint.directory, self._options.checkpoint_chunk_bytes, received)
                 while (chunk := await asyncio.to_thread(next, chunks, None)) is not None:
-                    await asyncio.sleep(self._throttle.reserve_bytes(len(chunk.data)))
+                    # A chunk waits for the earlier ones. So a round that ends during the wait uses none of the rate.
+                    await asyncio.sleep(self._throttle.reserve_bytes(0))
+                    self._throttle.reserve_bytes(len(chunk.data))
                     await call.send(chunk, timeout_s=stall_s)
                     sent_bytes += len(chunk.data)
                     self.pacer.record_sent(peer_id, len(chunk.data))
                 self._on_delivered(peer_id)
-                self.pacer.extend_round(peer_id, self._options.checkpoint_install_s)
+                self.pacer.begin_installation(peer_id)
                 try:
                     await call.receive_response(StateInstalled, timeout_s=self._options.checkpoint_install_s)
                 finally:
-                    self.pacer.extend_round(peer_id, stall_s)
+                    self.pacer.end_installation(peer_id)
         except (QuiesceError, OSError) as error:
             _log.warning("checkpoint not sent", to=peer_id, **checkpoint.log_fields, sent=sent_bytes, error=str(error))
+            self.pacer.record_failure(peer_id, error)
             if isinstance(error, DiskFull):
-                self.pacer.record_disk_full(peer_id)
                 # It would hold old tables for ever. A later checkpoint may be smaller, because of a drop.
                 await self._remove_checkpoint(checkpoint)
                 await asyncio.sleep(_PAUSE_AFTER_DISK_FULL_S)
             return False
-        self.pacer.record_installed(peer_id)
+        self.pacer.record_installed(peer_id, self._get_match_index(self._hello.from_node_id))
         _log.info("checkpoint sent", to=peer_id, **checkpoint.log_fields, sent=sent_bytes)
         return True
 

@@ -42,14 +42,14 @@ from quiesce.errors import (
     QuiesceError,
     UnknownNode,
 )
-from quiesce.limits import APPLY_DELAY_S, MEBIBYTE, MESSAGE_BYTES
-from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, NodeRole
+from quiesce.limits import MEBIBYTE, MESSAGE_BYTES
+from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, NodeRole, StateTransferStatus
 from quiesce.v1.peer_pb2 import Command, LogEntry, Membership, Outcome
 from quiesce_core.server.shares import PRINCIPAL, SOLE_USER, CallerClass, Pool, Principal, Slot
 
 _log = structlog.get_logger(__name__)
 _PROPOSAL_ID_MODULUS = 1 << 64
-_RETRY_MS, _PACED_RETRY_MS = 100, 500
+_RETRY_MS = 100
 # An entry that is too large for a message would block every follower forever.
 _MAX_COMMAND_BYTES = MESSAGE_BYTES - 2 * MEBIBYTE
 _READ_CONTEXT = struct.Struct("<QQQ")
@@ -140,6 +140,7 @@ class Consensus:
             directory=directory / "outgoing",
             state=state,
             get_address=self._peers.get_internal_address,
+            get_match_index=lambda node: self._node.get_acknowledged_position(node)[1],
             options=self._options,
             on_created=lambda metadata: self._post(lambda: self._node.on_checkpoint_created(metadata)),
             on_removed=lambda index: self._post(lambda: self._node.on_checkpoint_removed(index)),
@@ -364,25 +365,9 @@ class Consensus:
             if not pool.has_share(PRINCIPAL.get(), self._min_command_bytes):
                 raise pool.refuse(PRINCIPAL.get())
 
-    async def pace_write(self, size_bytes: int, *, timeout_s: float) -> float:
-        """Delay a client's write while a state transfer needs that. Return the rest of `timeout_s`.
-
-        Raises:
-            Overloaded: the delay would be too long.
-        """
-        if not self.is_leader:
-            return timeout_s
-        delay_s = self._checkpoints.pacer.reserve_write(size_bytes, min(timeout_s / 2, APPLY_DELAY_S))
-        if delay_s is None:
-            detail = "it slows writes until another node has received the store"
-            raise Overloaded(node_id=self._node_id, detail=detail, retry_ms=_PACED_RETRY_MS)
-        if delay_s:
-            await asyncio.sleep(delay_s)
-        return timeout_s - delay_s
-
     def get_write_limit(self) -> float:
-        """Return the bytes per second that `pace_write` lets pass. Infinity: all."""
-        return self._checkpoints.pacer.write_limit
+        """Return the bytes per second that clients may write, so that state transfers end. Infinity: no limit."""
+        return self._checkpoints.pacer.get_write_limit()
 
     def _build_membership_event(self, proposal: Proposal, command: Command) -> Callable[[], None]:
         """Return the event that proposes a change of the members."""
@@ -584,6 +569,10 @@ class Consensus:
     def get_leader_disk_state(self) -> DiskState:
         """Return what the leader has reported about its disk. The default if there is none, or if this node leads."""
         return self._peers.disk_states.get(self._node.status.leader if self._started else 0, DiskState())
+
+    def list_state_transfers(self) -> list[StateTransferStatus]:
+        """Return the state transfers that this leader sends."""
+        return self._checkpoints.pacer.list_transfers() if self.is_leader else []
 
     async def remove_outgoing_checkpoint(self, checkpoint_id: str) -> None:
         """Remove a checkpoint that was made for other nodes, and cancel its transfers."""

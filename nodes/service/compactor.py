@@ -169,7 +169,7 @@ class Compactor:
         sizes = {
             path.name: size
             for path, size in self._checkpoint_bytes.items()
-            if path.parent != self._data.checkpoints and size >= _MIN_BYTES
+            if path.parent == self._data.outgoing_checkpoints and size >= _MIN_BYTES
         }
         return list(sizes) if watermark.free + max(sizes.values(), default=0) >= watermark.resume_threshold else []
 

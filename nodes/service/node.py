@@ -117,6 +117,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
             has_checksums=self.state.store.state.has_checksums,
             change_log=build_change_log_status(self.state.store.state.change_log),
             scrub=self.get_scrub_status(),
+            state_transfers=self.consensus.list_state_transfers(),
         )
 
     async def ListMembers(self, _request: node_pb2.ListMembersRequest, context: Context) -> node_pb2.MemberList:
@@ -370,6 +371,11 @@ def build_node_metrics(status: NodeStatus) -> list[Metric]:
         build_unlabeled_gauge("raft_log_bytes", "Size of the Raft log on the disk.", status.log_bytes),
         build_unlabeled_gauge(
             "node_checkpoints", "Checkpoints that the node keeps for backups.", len(status.checkpoints)
+        ),
+        build_unlabeled_gauge(
+            "transfer_write_limit_bytes",
+            "Bytes of writes that the leader accepts in a second, so that a state transfer ends. 0: no limit.",
+            min((transfer.write_limit for transfer in status.state_transfers if transfer.write_limit), default=0),
         ),
         build_unlabeled_gauge("disk_free_bytes", "Free space on the disk of the data directory.", disk.free_bytes),
         build_unlabeled_gauge("disk_reserve_bytes", "Free space that the node keeps on this disk.", disk.reserve_bytes),

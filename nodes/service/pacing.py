@@ -3,6 +3,9 @@
 One thread applies the commands of all users. A user who keeps it busy gets into debt, but only while that harms others:
 another user proposes too, or the apply is behind. The debt is paid by waiting. Commands that control the cluster never
 come here.
+
+While a state transfer limits the writes of the cluster, the bytes of a proposal are a debt, too. All users with such a
+debt get equal parts of the limit. See docs/decisions/0154.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
+from operator import itemgetter
 from typing import TypeVar
 
 from prometheus_client import Metric
@@ -33,6 +37,8 @@ _CONTENTION_S = 10.0
 _MAX_TURN_S = 600.0
 # The proposals of one user that wait. The limits of the log do not cover them yet.
 _MAX_WAITING_BYTES = 16 * MEBIBYTE
+# A delay may become shorter, because the write limit ends, or another user has paid. So it is computed again.
+_MAX_SLEEP_S = 0.25
 _RETRY_MS = 500
 
 
@@ -60,10 +66,15 @@ class ProposalPacer:
 
     Args:
         apply_seconds: the time that the apply has needed for each user so far. The applier's thread updates it.
+        get_write_limit: returns the bytes per second for the proposals of all users together. Infinity: no limit.
     """
 
-    def __init__(self, apply_seconds: Mapping[str, float]) -> None:
+    def __init__(self, apply_seconds: Mapping[str, float], get_write_limit: Callable[[], float]) -> None:
         self._apply_seconds = apply_seconds
+        self._get_write_limit = get_write_limit
+        # By user: the proposed bytes that were not yet within the write limit, at the time `_bytes_paid_at_s`.
+        self._unpaid_bytes: dict[str, float] = {}
+        self._bytes_paid_at_s = -math.inf
         self._accounts: dict[str, _ApplyAccount] = {}
         # The user and the time of the latest proposal, and the time of the latest one of any other user.
         self._last_user, self._last_at_s, self._other_at_s = "", -math.inf, -math.inf
@@ -76,7 +87,7 @@ class ProposalPacer:
         Args:
             user: who asks. Empty: the cluster has no users.
             propose: puts the command into the log, and waits for its outcome.
-            size: the bytes of the command.
+            size: the bytes of the command in the log.
             timeout_s: the time for the delay and the outcome together.
             alone: the command has no budget of work. So the user's next proposal waits for its outcome.
 
@@ -93,15 +104,15 @@ class ProposalPacer:
             # Older work is forgiven. Another leader may have accounted for it.
             account.charged_s, account.charged_at_s = self._apply_seconds.get(user, 0.0), now_s
         if not (alone or account.turn.locked() or self._compute_delay_s(account, now_s)):
-            return await self._propose_and_charge(account, propose, timeout_s)
+            return await self._propose_and_charge(account, propose, size, timeout_s)
         was_in_debt = await self._wait_for_turn(account, size, min(timeout_s / 2, APPLY_DELAY_S))
         remaining_s = now_s + timeout_s - clock()
         # The first proposal after a debt goes alone, too. If it is cheap, all others follow together.
         if not (alone or was_in_debt):
             account.turn.release()
-            return await self._propose_and_charge(account, propose, remaining_s)
+            return await self._propose_and_charge(account, propose, size, remaining_s)
         # The turn ends with the work, not with the call: the caller may leave at once.
-        work = asyncio.ensure_future(self._propose_and_charge(account, propose, _MAX_TURN_S))
+        work = asyncio.ensure_future(self._propose_and_charge(account, propose, size, _MAX_TURN_S))
         work.add_done_callback(lambda _: _end_turn(account, work))
         await asyncio.wait({work}, timeout=remaining_s)
         if not work.done():
@@ -121,7 +132,7 @@ class ProposalPacer:
                 try:
                     while delay_s := self._compute_delay_s(account, clock()):
                         was_in_debt = True
-                        await asyncio.sleep(max(delay_s, 0.001))
+                        await asyncio.sleep(min(max(delay_s, 0.001), _MAX_SLEEP_S))
                 except BaseException:
                     account.turn.release()
                     raise
@@ -133,10 +144,13 @@ class ProposalPacer:
         return was_in_debt
 
     async def _propose_and_charge(
-        self, account: _ApplyAccount, propose: Callable[[float], Awaitable[Result]], timeout_s: float
+        self, account: _ApplyAccount, propose: Callable[[float], Awaitable[Result]], size: int, timeout_s: float
     ) -> Result:
         clock = asyncio.get_running_loop().time
         started_s = clock()
+        # A proposal waits for the earlier bytes of its user, not for its own. So none is too large.
+        if self._pay_bytes(started_s) < math.inf:
+            self._unpaid_bytes[account.user] = self._unpaid_bytes.get(account.user, 0) + size
         try:
             return await propose(timeout_s)
         finally:
@@ -147,7 +161,27 @@ class ProposalPacer:
     def _compute_delay_s(self, account: _ApplyAccount, now_s: float) -> float:
         # The work of callers who have left is charged here.
         self._charge(account, now_s)
-        return max(0.0, account.paid_at_s - _BURST_S - now_s)
+        write_debt_s = 0.0
+        if account.user in self._unpaid_bytes:
+            limit = self._pay_bytes(now_s)
+            write_debt_s = self._unpaid_bytes.get(account.user, 0) * len(self._unpaid_bytes) / limit
+        return max(0.0, account.paid_at_s - _BURST_S - now_s, write_debt_s - _BURST_S)
+
+    def _pay_bytes(self, now_s: float) -> float:
+        """Share the bytes that the write limit has allowed since the last call between the users. Return the limit."""
+        limit = self._get_write_limit()
+        if limit == math.inf:
+            self._unpaid_bytes.clear()
+            return limit
+        allowed_bytes, self._bytes_paid_at_s = (now_s - self._bytes_paid_at_s) * limit, now_s
+        # The smallest debt is first. What its user does not need goes to the others (max-min fairness).
+        debts, self._unpaid_bytes = sorted(self._unpaid_bytes.items(), key=itemgetter(1)), {}
+        for number, (user, debt_bytes) in enumerate(debts):
+            paid_bytes = min(debt_bytes, allowed_bytes / (len(debts) - number))
+            allowed_bytes -= paid_bytes
+            if paid_bytes < debt_bytes:
+                self._unpaid_bytes[user] = debt_bytes - paid_bytes
+        return limit
 
     def _charge(self, account: _ApplyAccount, now_s: float) -> None:
         """Add the user's latest work to the debt, if it has harmed others."""

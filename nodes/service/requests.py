@@ -89,6 +89,8 @@ _SPACE_CONSUMING_COMMANDS = frozenset(
 _PACED_COMMANDS = frozenset(
     {"create_database", "alter_schema", "drop_database", "publish_database", "set_key_owners", "publish_recovered"}
 )
+# About what the log needs for a write, beside the request. For a small write, this is most of it.
+_COMMAND_HEADER_BYTES = 64
 # What a backup needs. These commands may use the reserve.
 _BACKUP_COMMANDS = frozenset({"open_session", "drain", "checkpoint"})
 
@@ -496,7 +498,7 @@ class Proposer:
     ) -> None:
         self.admit_command: Callable[[int, bool], AbstractContextManager[None]] = lambda _, __: nullcontext()
         self.compute_work_limit: Callable[[str], int] = lambda _: 0
-        self.pacer = ProposalPacer(apply_seconds)
+        self.pacer = ProposalPacer(apply_seconds, lambda: consensus.get_write_limit())  # noqa: PLW0108 - bound late
         self._consensus = consensus
         self._clock = clock
         self._level = level
@@ -583,8 +585,8 @@ class Proposer:
 
         if is_control:
             return await propose_now(timeout_s)
-        timeout_s = await self._consensus.pace_write(size, timeout_s=timeout_s)
-        return await self.pacer.propose(header.user, propose_now, size=size, timeout_s=timeout_s, alone=False)
+        log_bytes = size + len(writes) * _COMMAND_HEADER_BYTES
+        return await self.pacer.propose(header.user, propose_now, size=log_bytes, timeout_s=timeout_s, alone=False)
 
     def _build_command(self, **fields: Any) -> peer_pb2.Command:
         """Return a command with the time, and with what the change log needs: the user, and the calendar time."""

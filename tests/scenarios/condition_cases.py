@@ -27,6 +27,7 @@ from coordinator.health.conditions import Condition, ConditionKind
 from nodes.store import keys
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS, Engine
 from nodes.store.store import StoreFileSystem, find_current_directory
+from quiesce.errors import QuiesceError
 from quiesce.records import delete
 from quiesce.text import clock_ms
 from quiesce.v1.peer_pb2 import RebuildProgress
@@ -227,6 +228,41 @@ def drain_node(site: Production) -> Case:
         site.run("nodes", "transfer-leader", "1")
     site.run("nodes", "drain", "2", "--for", "1h")
     run_command(site, (yield))
+
+
+@provokes(ConditionKind.STATE_TRANSFER_SLOW, "2")
+def write_faster_than_a_state_transfer(site: Production) -> Case:
+    nodes, late_node = list_daemons(site, "node"), get_host(site, 2).daemons["node"]
+    options, done = ["--checkpoint-rate=128KiB", "--log-retention=1MiB"], threading.Event()
+
+    def keep_writing() -> None:
+        while not done.wait(0.1):
+            with contextlib.suppress(QuiesceError):
+                write_blobs(client, "blobs", 1, batch_size=1)
+
+    for node in nodes:
+        node.stop()
+        node.arguments = [*node.arguments, *options]
+    site.start(*(node for node in nodes if node is not late_node))
+    with site.connect_application() as client:
+        create_blob_database(client, "blobs")
+        # At this rate, the transfer lasts longer than the test.
+        write_blobs(client, "blobs", 32 << 20)
+        writer = threading.Thread(target=keep_writing)
+        writer.start()
+        try:
+            site.start(late_node)
+            condition = yield
+        finally:
+            done.set()
+            writer.join()
+        assert "raise `checkpoint_rate`" in condition.remedy
+        for node in nodes:
+            node.stop()
+            node.arguments = [part for part in node.arguments if part not in options]
+        site.start(*nodes)
+        yield
+        client.drop_database("blobs")
 
 
 def restart_node(site: Production, host: Host, *options: str) -> None:

@@ -188,6 +188,18 @@ def test_closed_internal_port_is_named() -> None:
     assert "Open port 17101 of node 2" in conditions[ConditionKind.NODE_DOWN].remedy
 
 
+@pytest.mark.parametrize(
+    ("transfer", "expected"),
+    [({}, []), ({"write_limit": 5}, [Severity.WARNING]), ({"obstacle": "x"}, [Severity.ERROR])],
+)
+def test_state_transfer_that_slows_writes_or_does_not_end(transfer: dict[str, Any], expected: list[Severity]) -> None:
+    serving: dict[str, Any] = {"leader_id": 1, "serving": SERVING_STATE_SERVING}
+    leader = NodeStatus(node_id=1, state_transfers=[{"node_id": 2, **transfer}], **serving)
+    nodes = [(Member(node_id=1), leader), (Member(node_id=2), NodeStatus(node_id=2, **serving))]
+    conditions = [(condition.key, condition.severity) for condition in find_problems(nodes=nodes).values()]
+    assert conditions == [((ConditionKind.STATE_TRANSFER_SLOW, "2"), severity) for severity in expected]
+
+
 def test_slow_response_is_not_reported_as_clock_skew() -> None:
     assert not find_problems(clocks={1: ClockOffset(0, 1), 2: ClockOffset(3_000, 2_500), 3: ClockOffset(0, 1)})
     skewed = find_problems(clocks={1: ClockOffset(0, 1), 2: ClockOffset(400_000, 1)})[ConditionKind.CLOCK_SKEW]

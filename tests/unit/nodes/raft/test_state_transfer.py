@@ -18,7 +18,8 @@ from nodes.raft.checkpoint_receiver import CheckpointReceiver, CheckpointStaging
 from nodes.raft.checkpoint_sender import find_shared_files, list_files, read_missing_chunks, sum_file_sizes
 from nodes.raft.disk import Disk
 from nodes.raft.options import ConsensusOptions
-from quiesce.errors import DiskFailed, DiskFull, DiskOutOfSpace, InvalidRequest, NotLeader, Overloaded
+from nodes.service.pacing import ProposalPacer
+from quiesce.errors import DiskFailed, DiskFull, DiskOutOfSpace, InvalidRequest, NotLeader, Overloaded, UserThrottled
 from quiesce.v1.peer_pb2 import ReceivedState, StateChunk, StateOffer
 from tests.unit.nodes.raft.cluster import DictStateMachine, InProcessCluster, command
 from tests.waiting import until
@@ -95,10 +96,15 @@ async def write_continuously(cluster: InProcessCluster, pause_s: float, padding:
     ended = asyncio.Event()
     leader = await cluster.leader()
 
+    pacer = ProposalPacer({}, leader.consensus.get_write_limit)
+
+    async def propose(_: float) -> None:
+        await cluster.nodes[leader.id].consensus.propose(command(f"k{len(sizes) % 20}", padding), timeout_s=20)
+
     async def write() -> None:
         while not ended.is_set():
-            await leader.consensus.pace_write(padding, timeout_s=20)
-            await cluster.nodes[leader.id].consensus.propose(command(f"k{len(sizes) % 20}", padding), timeout_s=20)
+            with contextlib.suppress(UserThrottled):
+                await pacer.propose("", propose, size=padding, timeout_s=30, alone=False)
             sizes.append(leader.consensus.get_status().log_bytes)
             await asyncio.sleep(pause_s)
 
@@ -198,7 +204,8 @@ async def test_transfer_ends_although_writes_are_faster(tmp_path, logged):
             node = await cluster.start(LATE)
             await until(lambda: node.state.applied[0] or len(logged.of("checkpoint superseded")) > 30, 120)
             assert node.state.applied[0]
-            await until(lambda: leader.consensus.get_write_limit() == math.inf)
+            await until(lambda: not leader.consensus.list_state_transfers(), 120)
+            assert leader.consensus.get_write_limit() == math.inf
             assert max(sizes) < options["memory_bytes"]
         await cluster.wait_until_settled()
         assert node.state.values == leader.state.values
@@ -212,12 +219,30 @@ async def test_follower_whose_disk_fills_in_each_attempt_slows_no_write(tmp_path
     monkeypatch.setattr(CheckpointWriter, "_finish_checkpoint", refuse)
     monkeypatch.setattr("nodes.raft.checkpoint_sender._PAUSE_AFTER_DISK_FULL_S", 0)
     monkeypatch.setattr("nodes.raft.checkpoint_sender._PAUSE_AFTER_FAILURE_S", 0)
-    monkeypatch.setattr("nodes.raft.transfer_pacing._MIN_SPEED", 0)
     async with InProcessCluster(tmp_path, state=TableStateMachine, late=[LATE], **OPTIONS) as cluster:
         leader = cluster.nodes[await fill_and_compact_leader(cluster)]
         await cluster.start(LATE)
         await until(lambda: len(logged.of("checkpoint not sent")) >= 3)
         assert leader.consensus.get_write_limit() == math.inf
+
+
+@pytest.mark.long
+async def test_leader_names_the_obstacle_of_a_transfer_until_it_ends(tmp_path, monkeypatch):
+    monkeypatch.setattr("nodes.raft.checkpoint_sender._PAUSE_AFTER_DISK_FULL_S", 0)
+    monkeypatch.setattr("nodes.raft.checkpoint_sender._PAUSE_AFTER_FAILURE_S", 0)
+    reserve_bytes = [1 << 60]
+    options = {**OPTIONS, "get_reserve_bytes": lambda: reserve_bytes[0]}
+    async with InProcessCluster(tmp_path, late=[LATE], **options) as cluster:
+        leader = await cluster.leader()
+        while leader.consensus.get_status().first_index < 40:
+            await cluster.write("k0", padding=500)
+        await cluster.start(LATE)
+        await until(lambda: any(transfer.obstacle for transfer in leader.consensus.list_state_transfers()))
+        [transfer] = leader.consensus.list_state_transfers()
+        assert (transfer.node_id, transfer.write_limit, "free" in transfer.obstacle) == (LATE, 0, True)
+        reserve_bytes[0] = 0
+        await cluster.wait_until_settled()
+        await until(lambda: not leader.consensus.list_state_transfers())
 
 
 async def test_released_checkpoint_is_replaced_and_follower_keeps_its_files(tmp_path, logged):

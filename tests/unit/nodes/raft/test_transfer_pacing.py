@@ -1,12 +1,17 @@
-"""A model of a store that rewrites its tables during a state transfer. The pacer must make each transfer end."""
+"""A model of a store that rewrites its tables during a state transfer.
+
+The pacer must make each transfer to a healthy follower end. No other follower may slow the writes for ever.
+"""
 
 import itertools
 import math
+import random
 
 import pytest
 
 from nodes.raft.options import ConsensusOptions
 from nodes.raft.transfer_pacing import TransferPacer
+from quiesce.errors import DiskFull
 from quiesce.limits import MEBIBYTE
 
 RATE = 32 * MEBIBYTE
@@ -16,40 +21,59 @@ PEER = 4
 class TransferModel:
     """Each byte of a write makes the store rewrite `amplification` bytes, anywhere in it."""
 
-    def __init__(self, store_bytes: int, write_rate: float, amplification: float) -> None:
-        self.now_s = 0.0
-        self.options = ConsensusOptions(monotonic=lambda: self.now_s, checkpoint_stall_s=1e9)
-        self.pacer = TransferPacer(self.options)
+    def __init__(self, store_bytes: int = 1 << 35, write_rate: float = RATE, amplification: float = 1e9) -> None:
+        self.now_s, self.match_index = 0.0, 0
+        self.options = ConsensusOptions(monotonic=lambda: self.now_s)
+        self.pacer = TransferPacer(self.options, lambda _: self.match_index)
         self.store_bytes = self.missing_bytes = store_bytes
         self.write_rate, self.amplification = write_rate, amplification
         self.lowest_limit = math.inf
-        self.rounds = 0
+        self.rounds = self.slowed_bytes = 0
 
-    def run(self, max_rounds: int, speed: float = RATE) -> bool:
-        """Return whether the follower has got all files."""
+    @property
+    def limit(self) -> float:
+        return self.pacer.get_write_limit()
+
+    @property
+    def obstacle(self) -> str:
+        [transfer] = self.pacer.list_transfers()
+        return transfer.obstacle
+
+    def begin_attempt(self) -> None:
+        self.pacer.begin_attempt(PEER, str(self.rounds), store_bytes=self.store_bytes, missing_bytes=self.missing_bytes)
+
+    def run(self, max_rounds: int, speed: float = RATE, kept_part: float | None = None) -> bool:
+        """Return whether the follower has got all files. `kept_part` of them stays useful in the next round."""
         log_bytes = self.options.checkpoint_hold_bytes
+        if kept_part is None:
+            kept_part = math.exp(-log_bytes * self.amplification / self.store_bytes)
         for _ in range(max_rounds):
             self.rounds += 1
-            self.pacer.begin_attempt(PEER, str(self.rounds), self.missing_bytes)
-            self.lowest_limit = min(self.lowest_limit, self.pacer.write_limit)
-            duration_s = log_bytes / min(self.write_rate, self.pacer.write_limit)
-            sent_bytes = min(self.missing_bytes, int(duration_s * speed))
+            self.begin_attempt()
+            self.lowest_limit = min(self.lowest_limit, limit := self.limit)
+            sent_bytes = min(self.missing_bytes, int(log_bytes / min(self.write_rate, limit) * speed))
             self.now_s += sent_bytes / speed
             self.pacer.record_sent(PEER, sent_bytes)
+            self.slowed_bytes += sent_bytes if limit < math.inf else 0
             if sent_bytes == self.missing_bytes:
-                self.pacer.record_installed(PEER)
                 return True
-            kept_part = math.exp(-log_bytes * self.amplification / self.store_bytes)
             self.missing_bytes = self.store_bytes - int(
                 (self.store_bytes - self.missing_bytes + sent_bytes) * kept_part
             )
         return False
 
+    def install(self, *, catches_up: bool) -> None:
+        self.pacer.begin_installation(PEER)
+        self.pacer.end_installation(PEER)
+        self.pacer.record_installed(PEER, self.match_index + 1)
+        self.match_index += catches_up
+        self.missing_bytes = self.store_bytes
+
 
 def make_paced_model() -> TransferModel:
-    model = TransferModel(1 << 40, RATE, 1e9)
+    model = TransferModel()
     model.run(3)
-    assert model.pacer.write_limit == pytest.approx(RATE / 4)
+    assert model.limit == pytest.approx(RATE / 4)
     return model
 
 
@@ -57,9 +81,20 @@ def test_every_transfer_ends_and_lifts_its_limit():
     for size, write_rate, amplification in itertools.product((28, 32, 35), (0.01, 0.5, 8), (1, 10, 30, 1e9)):
         model = TransferModel(1 << size, write_rate * RATE, amplification)
         assert model.run(5_000), (size, write_rate, amplification)
-        assert model.pacer.write_limit == math.inf
+        assert not model.obstacle
+        model.install(catches_up=True)
+        assert (model.limit, model.pacer.list_transfers()) == (math.inf, [])
         assert model.lowest_limit >= RATE / amplification / 8
         assert model.now_s < 8 * model.store_bytes / RATE
+
+
+@pytest.mark.parametrize("speed", [RATE, RATE / 8])
+def test_transfer_ends_within_six_stores_whatever_the_compactions_do(speed: float):
+    for seed in range(20):
+        model, choose = TransferModel(1 << 32), random.Random(seed).choice
+        assert any(model.run(1, speed, choose([0, *[1] * seed, 0.9])) for _ in range(1_000)), seed
+        assert model.slowed_bytes <= 6 * model.store_bytes
+        assert model.lowest_limit >= model.options.checkpoint_hold_bytes / (8 * model.store_bytes / RATE + 30)
 
 
 def test_transfer_that_gains_slows_no_write():
@@ -69,49 +104,97 @@ def test_transfer_that_gains_slows_no_write():
     assert model.lowest_limit == math.inf
 
 
-def test_slow_follower_slows_no_write():
-    model = TransferModel(1 << 37, RATE, 30)
-    assert not model.run(100, speed=RATE / 10)
-    assert model.lowest_limit == math.inf
+def test_slow_follower_loses_its_limit_until_it_is_fast_again():
+    model = TransferModel()
+    assert not model.run(100, speed=RATE / 20)
+    assert model.limit == math.inf
+    assert model.lowest_limit >= RATE / 8
+    assert "less than 4.0 MiB per second" in model.obstacle
+    assert model.run(20)
 
 
-def test_limit_ends_if_follower_is_silent():
+def test_limit_ends_within_a_round_if_follower_is_silent_or_trickles():
+    for chunk_bytes in (0, 1_000):
+        model = make_paced_model()
+        for _ in range(31):
+            assert model.limit < math.inf or model.now_s > 30
+            model.now_s += 1
+            model.begin_attempt()
+            model.pacer.record_sent(PEER, chunk_bytes)
+        assert model.limit == math.inf
+
+
+def test_transfer_of_dead_follower_is_forgotten():
     model = make_paced_model()
-    model.now_s += model.options.checkpoint_stall_s
-    assert model.pacer.write_limit == math.inf
+    model.now_s += 60
+    assert (model.limit, model.pacer.list_transfers()) == (math.inf, [])
+    model.now_s += model.options.checkpoint_keep_s
+    model.run(1)
+    assert model.limit == math.inf
 
 
 def test_limit_ends_if_follower_loses_its_files():
     model = make_paced_model()
     model.pacer.record_sent(PEER, 2 * model.store_bytes)
-    model.run(1)
-    assert model.pacer.write_limit == math.inf
+    assert model.limit == math.inf
+    assert "loses files" in model.obstacle
 
 
-@pytest.mark.parametrize("sent_bytes", [0, RATE])
-def test_follower_whose_attempts_keep_failing_slows_no_write(sent_bytes: int):
-    model = TransferModel(1 << 30, RATE, 1)
-    for number in range(3):
-        model.pacer.begin_attempt(PEER, str(number), RATE + number)
-        assert model.pacer.write_limit == math.inf
-        model.now_s += sent_bytes / RATE
-        model.pacer.record_sent(PEER, sent_bytes)
-        for _ in range(10):
-            model.now_s += 2
-            model.pacer.begin_attempt(PEER, str(number), RATE + number - sent_bytes)
-
-
-def test_limit_returns_if_log_was_too_short_for_installation():
+def test_leader_gives_up_after_the_round_at_the_lowest_rate():
     model = make_paced_model()
-    model.pacer.record_installed(PEER)
-    assert model.pacer.write_limit == math.inf
-    model.run(1)
-    assert model.pacer.write_limit == pytest.approx(RATE / 8)
+    for _ in range(20):
+        model.rounds += 1
+        model.begin_attempt()
+        model.pacer.record_sent(PEER, RATE)
+        model.now_s += 1
+        model.lowest_limit = min(model.lowest_limit, model.limit)
+    assert model.lowest_limit == model.options.checkpoint_hold_bytes / (8 * model.store_bytes / RATE + 30)
+    assert model.limit == math.inf
+    assert "lowest rate" in model.obstacle
+    model.pacer.clear()
+    assert model.run(20)
 
 
-def test_writes_wait_for_earlier_ones_and_refused_ones_do_not_count():
+def test_limit_lasts_until_follower_has_caught_up_or_has_no_credit():
+    for catches_up in (False, True):
+        model = make_paced_model()
+        model.install(catches_up=False)
+        assert model.limit == pytest.approx(RATE / 4)
+        model.match_index += catches_up
+        model.now_s += 1 if catches_up else 30
+        assert (model.limit, model.pacer.list_transfers()) == (math.inf, [])
+
+
+@pytest.mark.parametrize("catches_up", [False, True])
+def test_follower_that_needs_the_store_again_and_again_stops_slowing_writes(catches_up: bool):
+    model, installations = TransferModel(1 << 30), 0
+    while model.run(30):
+        model.install(catches_up=catches_up)
+        installations += 1
+        assert installations <= 3
+    assert model.limit == math.inf
+    assert model.obstacle
+
+
+def test_installation_that_hangs_slows_writes_three_times_at_most():
     model = make_paced_model()
-    delays = [model.pacer.reserve_write(RATE // 4, 2.5) for _ in range(5)]
-    assert delays == pytest.approx([0, 1, 2, None, None])
-    model.now_s += 1
-    assert model.pacer.reserve_write(1, 2.5) == pytest.approx(2)
+    for _ in range(3):
+        model.pacer.begin_installation(PEER)
+        model.now_s += model.options.checkpoint_install_s - 1
+        assert model.limit < math.inf
+        model.pacer.end_installation(PEER)
+        model.begin_attempt()
+    model.pacer.begin_installation(PEER)
+    assert model.limit == math.inf
+    assert "3 times" in model.obstacle
+
+
+def test_full_disk_ends_the_limit_and_is_named_until_data_arrives():
+    model = make_paced_model()
+    for _ in range(3):
+        assert not model.obstacle
+        model.pacer.record_failure(PEER, DiskFull(node_id=PEER, path="/data", free=1, reserve=2))
+        assert model.limit == math.inf
+    assert "/data" in model.obstacle
+    model.run(1)
+    assert (model.limit, model.obstacle) == (math.inf, "")

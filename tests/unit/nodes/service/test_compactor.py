@@ -134,6 +134,16 @@ def test_state_transfer_is_named_if_its_old_tables_alone_fill_the_disk(node: Nod
         assert node.compactor.list_blocking_transfers() == expected
 
 
+def test_only_outgoing_checkpoints_count_as_transfers(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    checkpoints = [node.data.outgoing_checkpoints / "c1", node.data.checkpoints / "7", node.data.scrub_checkpoint]
+    for path in checkpoints:
+        node.store.create_checkpoint(path)
+    monkeypatch.setattr(node.data, "list_checkpoint_directories", lambda: checkpoints)
+    node.replica.apply_ok(DROP_DATABASE)
+    assert node.has_junk()
+    assert node.compactor.list_blocking_transfers() == ["c1"]
+
+
 def test_failed_compaction_is_repeated(node: Node) -> None:
     node.replica.apply_ok(DROP_DATABASE)
     with pytest.MonkeyPatch.context() as patch:

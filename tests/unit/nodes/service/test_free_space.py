@@ -94,8 +94,8 @@ class FakeNode:
         self.transfers.remove(checkpoint_id)
         return True
 
-    async def pace_write(self, size_bytes: int, *, timeout_s: float) -> float:
-        return timeout_s
+    def get_write_limit(self) -> float:
+        return float("inf")
 
     async def propose_writes(self, writes, **_: object) -> list[Outcome]:
         self.proposed.append("write")
