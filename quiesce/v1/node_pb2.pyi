@@ -154,6 +154,7 @@ class NodeStatus(_message.Message):
     AUTHORITY_FINGERPRINTS_FIELD_NUMBER: _builtins.int
     CHANGE_LOG_FIELD_NUMBER: _builtins.int
     SCRUB_FIELD_NUMBER: _builtins.int
+    STATE_TRANSFERS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     cluster_id: _builtins.str
     """Empty: the node waits for a restore, or for the other initial members."""
@@ -218,6 +219,10 @@ class NodeStatus(_message.Message):
     def scrub(self) -> Global___ScrubStatus:
         """Missing: version 0.2.0 or earlier, or a node without data."""
 
+    @_builtins.property
+    def state_transfers(self) -> _containers.RepeatedCompositeFieldContainer[Global___StateTransferStatus]:
+        """Only from the leader."""
+
     def __init__(
         self,
         *,
@@ -254,14 +259,45 @@ class NodeStatus(_message.Message):
         authority_fingerprints: _abc.Iterable[_builtins.str] | None = ...,
         change_log: _change_pb2.ChangeLogStatus | None = ...,
         scrub: Global___ScrubStatus | None = ...,
+        state_transfers: _abc.Iterable[Global___StateTransferStatus] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["change_log", b"change_log", "cluster_level", b"cluster_level", "disk", b"disk", "lease", b"lease", "scrub", b"scrub"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allows_soft_drain", b"allows_soft_drain", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "has_checksums", b"has_checksums", "history", b"history", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "role", b"role", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allows_soft_drain", b"allows_soft_drain", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "has_checksums", b"has_checksums", "history", b"history", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "role", b"role", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeStatus: _TypeAlias = NodeStatus  # noqa: Y015
+
+@_typing.final
+class StateTransferStatus(_message.Message):
+    """The leader sends its store to a node that is new, or far behind."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    WRITE_LIMIT_FIELD_NUMBER: _builtins.int
+    OBSTACLE_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.int
+    """The receiver."""
+    write_limit: _builtins.int
+    """The bytes of writes that the leader accepts in a second, so that this transfer ends. 0: no limit."""
+    obstacle: _builtins.str
+    """Not empty: why the transfer does not end."""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.int = ...,
+        write_limit: _builtins.int = ...,
+        obstacle: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "obstacle", b"obstacle", "write_limit", b"write_limit"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StateTransferStatus: _TypeAlias = StateTransferStatus  # noqa: Y015
 
 @_typing.final
 class ScrubStatus(_message.Message):

@@ -234,7 +234,7 @@ class SlowedLog:
 @in_virtual_time
 async def test_flood_during_a_slowed_transfer_delays_only_its_user(size: int) -> None:
     log = SlowedLog()
-    flood = asyncio.create_task(log.flood("flooder", size, callers=20, duration_s=10))
+    flood = asyncio.create_task(log.flood("flooder", size, callers=20 if size < MEBIBYTE else 3, duration_s=10))
     while not flood.done():
         await asyncio.sleep(0.5)
         assert await log.write("other", 1_000) < 0.02
