@@ -89,6 +89,7 @@ LIMITS = {
     "NodeStatus.diverged_nodes": NODES,
     "NodeStatus.history": 64,
     "NodeStatus.members": NODES,
+    "NodeStatus.state_transfers": NODES,
     "OtherSnapshots.cluster_ids": MAX_LISTED_OTHERS,
     "OtherSnapshots.policies": MAX_LISTED_OTHERS,
     "Policy.copies": 8,
