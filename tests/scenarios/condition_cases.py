@@ -233,7 +233,7 @@ def drain_node(site: Production) -> Case:
 @provokes(ConditionKind.STATE_TRANSFER_SLOW, "2")
 def write_faster_than_a_state_transfer(site: Production) -> Case:
     nodes, late_node = list_daemons(site, "node"), get_host(site, 2).daemons["node"]
-    options, done = ["--checkpoint-rate=128KiB", "--log-retention=1MiB"], threading.Event()
+    options, done = ["--checkpoint-rate=256KiB", "--log-retention=1MiB"], threading.Event()
 
     def keep_writing() -> None:
         while not done.wait(0.1):
@@ -247,7 +247,7 @@ def write_faster_than_a_state_transfer(site: Production) -> Case:
     with site.connect_application() as client:
         create_blob_database(client, "blobs")
         # At this rate, the transfer lasts longer than the test.
-        write_blobs(client, "blobs", 32 << 20)
+        write_blobs(client, "blobs", 40 << 20)
         writer = threading.Thread(target=keep_writing)
         writer.start()
         try:
