@@ -1670,6 +1670,13 @@ not content or (document := unseal_json(content)).pop("boot", "") is None
     ),
     # Retention.
     Mutant(
+        "backup-reads-all-manifests",
+        breaks="each backup makes more requests than the one before",
+        kill="pytest tests/unit/quiesce_core/repository/test_bucket.py -k do_not_grow",
+        where="nodes.worker.reuse:_read_manifests_until_base",
+        changes={"base is not None": "False"},
+    ),
+    Mutant(
         "writer-looks-before-it-announces-itself",
         breaks="retention: objects that a running backup will reuse are deleted",
         kill="pytest tests/unit/quiesce_core/repository -k 'directory and test_removal'",

@@ -142,6 +142,7 @@ def test_a_query_survives_the_drain_of_its_node(cluster: Cluster) -> None:
             assert next(client.query("bank", "SELECT count(*) AS n FROM Person"))["n"] == PEOPLE
         finally:
             client.admin.undrain(lease.epoch)
+    cluster.wait_until_serving()
 
 
 def rest(rows: Iterator[Row]) -> int | QuiesceError:

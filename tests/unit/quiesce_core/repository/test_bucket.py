@@ -122,6 +122,8 @@ def test_the_requests_of_a_backup_do_not_grow_with_the_number_of_snapshots(
     store, repository, counts = build_sample_store(pages=2), open_repository(address, create=True), []
     for number in range(8):
         store.put(1, 3, 0, b"%d" % number)
+        # Each worker is a new process.
+        monkeypatch.setattr("quiesce_core.repository.repository._MANIFEST_CACHES", {})
         proxy.requests.clear()
         take_snapshot(store, repository, f"s{number:02}")
         counts.append(len(proxy.requests))
