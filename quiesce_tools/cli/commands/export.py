@@ -104,6 +104,8 @@ def run_export(
     source = _Source(name, cluster, SnapshotLocation(repository, coordinator, cluster_id), snapshot, at)
     options = build_export_options(**flag_values)
     if file_format == "json":
+        if file.lower().endswith(".parquet"):
+            raise click.UsageError(f"{file} would contain JSON. Add --format parquet, or choose another name.")
         _export_json(output, source, file, options, gzip=not plain, overwrite=overwrite)
         return
     if plain or replace(options, include_classes=None, exclude_classes=frozenset()) != ExportOptions():
