@@ -121,12 +121,14 @@ class Consensus:
         self._next_readers: set[asyncio.Future[int]] = set()
         self._active_barriers = 0
         self._leader_change_event = asyncio.Event()
+        # When the link to each peer has last failed, by the clock of the event loop.
+        self._unreachable_at_s: dict[int, float] = {}
         self._peers = Peers(
             node_id=node_id,
             cluster_id=cluster_id,
             members=members,
             options=self._options,
-            on_unreachable=lambda peer: self._post(lambda: self._node.core.report_unreachable(peer)),
+            on_unreachable=self._on_unreachable,
             on_refused=lambda peer: self._removal_watcher.record_refusal(peer),  # noqa: PLW0108 - it is created below
         )
         self._removal_watcher = RemovalWatcher(
@@ -466,7 +468,8 @@ class Consensus:
         If `target` is 0, the voter with the longest log is chosen among those that answer. A node in `avoid` is chosen
         only if there is no other, and a node in `without` never.
 
-        With `leaving`, do not wait until the other node is elected. If all nodes of a cluster stop, it never is.
+        With `leaving`, do not wait until the other node is elected, and give up as soon as its link fails. If all nodes
+        of a cluster stop, it is never elected.
 
         Raises:
             NotLeader, NoLeader: this node is not the leader, or it lost leadership and there is no new leader.
@@ -507,8 +510,9 @@ class Consensus:
                 raise NoLeader
             # raft-rs gives up after an election timeout if the other node lags or is down.
             aborted = was_requested and is_leader and not status.transferee
+            target_lost = leaving and self._unreachable_at_s.get(target, 0.0) > started_at
             elapsed_s = self._loop.time() - started_at
-            if aborted or elapsed_s >= timeout_s:
+            if aborted or target_lost or elapsed_s >= timeout_s:
                 raise DeadlineExceeded(operation="The transfer of leadership", seconds=f"{elapsed_s:.3g}")
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._options.tick_ms / 1000):
@@ -519,6 +523,10 @@ class Consensus:
         self._priority = priority
         if self._running:
             self._post(lambda: self._node.core.set_priority(priority))
+
+    def _on_unreachable(self, peer: int) -> None:
+        self._unreachable_at_s[peer] = self._loop.time()
+        self._post(lambda: self._node.core.report_unreachable(peer))
 
     def _on_leader_changed(self) -> None:
         status = self._node.status

@@ -136,6 +136,18 @@ async def test_impossible_leadership_transfer_fails_fast(tmp_path):
             await leader.consensus.transfer_leadership(other, timeout_s=1000)
 
 
+async def test_stopping_leader_does_not_wait_for_a_successor_that_has_stopped(tmp_path):
+    async with InProcessCluster(tmp_path) as cluster:
+        await cluster.wait_until_settled()
+        leader = await cluster.leader()
+        successor = next(node for node in cluster.members if node != leader.id)
+        await cluster.stop(successor)
+        # Without ticks, raft-rs never gives up the transfer.
+        leader.consensus._node.tick = lambda: None
+        with pytest.raises(DeadlineExceeded):
+            await asyncio.wait_for(leader.consensus.transfer_leadership(successor, timeout_s=1000, leaving=True), 30)
+
+
 async def test_writes_survive_the_loss_of_a_leader_and_a_restart_of_all(tmp_path):
     async with InProcessCluster(tmp_path) as cluster:
         for number in range(10):
