@@ -21,6 +21,8 @@ from quiesce_core.base.file_locks import lock_directory
 
 CLUSTER_FILE = "cluster.json"
 LOCK_FILE = "up.lock"
+# A restore removes it after it has written the cluster file. Until then, the node directories are incomplete.
+RESTORE_MARKER = "restore.unfinished"
 # Files that may remain if an earlier start died.
 _LEFTOVER_FILES = frozenset((LOCK_FILE, f"{CLUSTER_FILE}.part"))
 
@@ -66,13 +68,16 @@ def read_layout(directory: Path) -> ClusterLayout | None:
 
     Raises:
         DirectoryNotEmpty: the directory has other files and no cluster.
-        FileUnusable: its cluster.json cannot be read, or is damaged.
+        FileUnusable: its cluster.json cannot be read, or is damaged. Or its restore is not complete.
     """
     file = directory / CLUSTER_FILE
     try:
         layout = msgspec.json.decode(file.read_bytes(), type=ClusterLayout)
         split_addresses(layout.addresses)
     except FileNotFoundError:
+        if (directory / RESTORE_MARKER).exists():
+            detail = "its restore is not complete. If the restore has ended, repeat `quiesce restore`"
+            raise FileUnusable(file=directory, detail=detail) from None
         if directory.is_dir() and any(entry.name not in _LEFTOVER_FILES for entry in directory.iterdir()):
             raise DirectoryNotEmpty(path=directory) from None
         return None

@@ -25,7 +25,14 @@ import msgspec
 import structlog
 
 from nodes.data_directory import DataDirectory, NodeIdentity, require_identity, write_identity
-from nodes.offline.cluster_layout import CLUSTER_FILE, LOCK_FILE, ClusterLayout, lock_cluster_directory, write_layout
+from nodes.offline.cluster_layout import (
+    CLUSTER_FILE,
+    LOCK_FILE,
+    RESTORE_MARKER,
+    ClusterLayout,
+    lock_cluster_directory,
+    write_layout,
+)
 from nodes.raft import INDEX_STEP, initialise_log
 from nodes.store import CheckpointReader, StoreLoader, keys
 from nodes.store.loader import UnfitIndex
@@ -75,8 +82,6 @@ from quiesce_core.snapshot.manifest import encode_manifest
 from quiesce_core.snapshot.pages import OWNER_PAGE_BITS, PAGE_POSITIONS, SEGMENT_BYTES, KeyOwner, get_position_range
 
 _log = structlog.get_logger("restore")
-# Exists until the cluster file is written. While it exists, the node directories beside it are incomplete.
-_UNFINISHED_MARKER = "restore.unfinished"
 _IGNORED_FILES = frozenset(("lost+found", LOCK_FILE))
 # For less data, the start of another worker takes longer than it saves.
 _BYTES_PER_WORKER = 64 << 20
@@ -510,7 +515,7 @@ def restore_cluster(
             )
             _copy_first_node(directory, sorted(new_cluster.members), report.manifest, progress or (lambda _: None))
             write_layout(directory, new_cluster)
-            (directory / _UNFINISHED_MARKER).unlink()
+            (directory / RESTORE_MARKER).unlink()
             sync_directory(directory)
         except BaseException as error:
             _remove_unfinished_restore(directory)
@@ -552,13 +557,13 @@ def check_restore_directory(directory: Path) -> None:
     except OSError as error:
         raise build_disk_error("restore", directory, error) from error
     # If the cluster file exists, the nodes are complete, even if the marker could not be removed.
-    if names and (_UNFINISHED_MARKER not in names or CLUSTER_FILE in names):
+    if names and (RESTORE_MARKER not in names or CLUSTER_FILE in names):
         raise DirectoryNotEmpty(path=directory)
 
 
 def _prepare_directory(directory: Path) -> None:
     check_restore_directory(directory)
-    (directory / _UNFINISHED_MARKER).touch()
+    (directory / RESTORE_MARKER).touch()
     sync_directory(directory)
     _remove_node_directories(directory)
 
@@ -567,7 +572,7 @@ def _remove_unfinished_restore(directory: Path) -> None:
     # Remove the cluster file first. With the marker and without that file, the next restore removes the rest.
     (directory / CLUSTER_FILE).unlink(missing_ok=True)
     _remove_node_directories(directory)
-    (directory / _UNFINISHED_MARKER).unlink(missing_ok=True)
+    (directory / RESTORE_MARKER).unlink(missing_ok=True)
     sync_directory(directory)
 
 

@@ -87,6 +87,8 @@ class ExportDestination:
         self.location = location
         self._list_names: Callable[[], Iterable[str]]
         if isinstance(location, Path):
+            if os.path.isfile(location):  # noqa: PTH113 - `Path.is_file` raises an error without permission
+                raise FileUnusable(file=location, detail="it is a file, but a Parquet export is a directory of files")
             directory = _Directory(location)
             self._store: _Directory | BucketStore = directory
             self._list_names = directory.list_names

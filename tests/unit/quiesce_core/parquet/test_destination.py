@@ -112,6 +112,13 @@ def test_files_of_others_are_never_deleted(name: str, tmp_path: Path) -> None:
     assert sorted(tmp_path.rglob("*")) == before
 
 
+def test_export_onto_a_file_says_that_it_needs_a_directory(tmp_path: Path) -> None:
+    (tmp_path / "out").write_text("mine")
+    with pytest.raises(FileUnusable, match="is a directory of files"):
+        build_database("old", "A").export(tmp_path / "out")
+    assert (tmp_path / "out").read_text() == "mine"
+
+
 def check_two_exports(location: Any, list_names: Callable[[], set[str]]) -> None:
     paused = ExportDestination(location, overwrite=False)
     paused.begin(["A"])

@@ -188,6 +188,13 @@ def test_new_layout_assigns_consecutive_ports(tmp_path: Path) -> None:
     assert made.repository == str(tmp_path / "repository")
 
 
+def test_directory_of_a_killed_restore_names_the_remedy(tmp_path: Path) -> None:
+    (tmp_path / "restore.unfinished").touch()
+    (tmp_path / "node-1").mkdir()
+    with pytest.raises(FileUnusable, match="repeat `quiesce restore`"):
+        read_layout(tmp_path)
+
+
 def test_directory_with_other_files_is_refused(tmp_path: Path) -> None:
     (tmp_path / "thesis.txt").touch()
     with pytest.raises(DirectoryNotEmpty):
