@@ -67,7 +67,7 @@ class Scrubber:
         *,
         period_ms: int,
         list_addresses: Callable[[], list[str]],
-        has_clients: Callable[[], bool] = lambda: True,
+        has_clients: Callable[[], bool],
     ) -> None:
         self._identity = identity
         self._data = data

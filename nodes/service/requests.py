@@ -498,7 +498,7 @@ class Proposer:
     ) -> None:
         self.admit_command: Callable[[int, bool], AbstractContextManager[None]] = lambda _, __: nullcontext()
         self.compute_work_limit: Callable[[str], int] = lambda _: 0
-        self.pacer = ProposalPacer(apply_seconds, lambda: consensus.get_write_limit())  # noqa: PLW0108 - bound late
+        self.pacer = ProposalPacer(apply_seconds, consensus.get_write_limit)
         self._consensus = consensus
         self._clock = clock
         self._level = level

@@ -390,7 +390,7 @@ class WorkerRateControl:
         has_clients: returns whether workers must pause for clients.
     """
 
-    def __init__(self, lease: Callable[[], LeaseId | None], has_clients: Callable[[], bool] = lambda: True) -> None:
+    def __init__(self, lease: Callable[[], LeaseId | None], has_clients: Callable[[], bool]) -> None:
         self.has_clients = has_clients
         self._lease = lease
         self._last_rate: tuple[LeaseId, int] | None = None

@@ -213,9 +213,11 @@ def _digest_pages(
     ]
 
 
-def _digest_stored_pages(directory: Path, *arguments: Any) -> list[_SegmentDigest]:
+def _digest_stored_pages(
+    directory: Path, database_number: int, database_id: int, pages: Iterable[tuple[int, int, int]]
+) -> list[_SegmentDigest]:
     """Call `_digest_pages` for a closed store. It stays open in this process."""
-    return _digest_pages(_open_reader(directory), *arguments)
+    return _digest_pages(_open_reader(directory), database_number, database_id, pages)
 
 
 _open_reader = cache(CheckpointReader)

@@ -84,7 +84,7 @@ class WorkerProcess(Generic[Report]):
         node_id: int,
         arguments: Sequence[str],
         report_format: ReportFormat[Report],
-        has_clients: Callable[[], bool] = lambda: True,
+        has_clients: Callable[[], bool],
     ) -> WorkerProcess[Report]:
         """Start the module of `report_format` with these arguments. It makes pauses while `has_clients` returns True.
 

@@ -71,7 +71,7 @@ class Sweep(msgspec.Struct, frozen=True):
     objects: list[str]
 
 
-class DamagedPacks(msgspec.Struct, frozen=True):
+class DamageNote(msgspec.Struct, frozen=True):
     """A check or a backup has found these objects damaged or missing. New snapshots must not use them."""
 
     by: str
@@ -220,7 +220,7 @@ def find_unusable_objects(objects: ObjectStore) -> set[str]:
 
 def read_damaged_objects(objects: ObjectStore) -> set[str]:
     """Return the objects that are known to be damaged. Notes that cannot be read are ignored."""
-    store = MarkerStore(objects, DamagedPacks, storage.DAMAGED)
+    store = MarkerStore(objects, DamageNote, storage.DAMAGED)
     damaged_names: set[str] = set()
     for name, _ in store.list_names():
         with contextlib.suppress(DamagedObject):
@@ -232,22 +232,22 @@ def read_damaged_objects(objects: ObjectStore) -> set[str]:
 def add_damaged_objects(objects: ObjectStore, damaged_names: set[str], now_ms: int) -> None:
     """Record that these objects are damaged. This removes no note, because a node may lack the right to do that."""
     if damaged_names and (new_names := damaged_names - read_damaged_objects(objects)):
-        note = DamagedPacks(describe_process(), now_ms, sorted(new_names))
-        MarkerStore(objects, DamagedPacks, storage.DAMAGED).add("damage", note)
+        note = DamageNote(describe_process(), now_ms, sorted(new_names))
+        MarkerStore(objects, DamageNote, storage.DAMAGED).add("damage", note)
 
 
 def update_damaged_objects(
     objects: ObjectStore, damaged_names: Collection[str], intact_names: Collection[str], now_ms: int
 ) -> None:
     """Record that `damaged_names` are damaged, and that `intact_names` are intact or no longer needed."""
-    store = MarkerStore(objects, DamagedPacks, storage.DAMAGED)
+    store = MarkerStore(objects, DamageNote, storage.DAMAGED)
     # Read the names first. So a note that another process writes now is not lost.
     old_markers, old_damaged = store.list_names(), read_damaged_objects(objects)
     new_damaged = old_damaged.union(damaged_names).difference(intact_names)
     if new_damaged == old_damaged:
         return
     if new_damaged:
-        store.add("damage", DamagedPacks(describe_process(), now_ms, sorted(new_damaged)))
+        store.add("damage", DamageNote(describe_process(), now_ms, sorted(new_damaged)))
     for name, _ in old_markers:
         store.remove(name)
 

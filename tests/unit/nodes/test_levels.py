@@ -1,5 +1,6 @@
 """The level of the cluster: when it rises, what it allows, and which nodes it refuses."""
 
+import math
 import re
 import tomllib
 from pathlib import Path
@@ -110,6 +111,9 @@ class FakeConsensus:
         if not self.is_leader:
             raise NotLeader(node_id=4, leader_address="node-1:7101")
 
+    def get_write_limit(self) -> float:
+        return math.inf
+
     async def propose(self, command: Command, *, timeout_s: float) -> Outcome:
         self.proposed.append(command)
         return Outcome()
@@ -160,7 +164,8 @@ async def test_joining_node_redirects_to_leader_before_level_check() -> None:
 def test_the_database_id_gets_into_the_log_from_level_3(level: int, logged_id: int) -> None:
     schema = SimpleNamespace(id=7, name="d")
     reads: Any = SimpleNamespace(check_session_owner=lambda _: None, find_schema=lambda _: schema)
-    writes = WriteHandler(reads, reads, Proposer(reads, reads, lambda: ClusterLevel(level=level)))
+    consensus: Any = FakeConsensus()
+    writes = WriteHandler(reads, reads, Proposer(consensus, reads, lambda: ClusterLevel(level=level)))
     request = WriteRequest(database="d", database_id=7, operations=[create({}, class_name="A")])
     assert WriteRequest.FromString(writes.validate_and_encode(request)).database_id == logged_id
     if not logged_id:
@@ -172,7 +177,7 @@ def test_the_database_id_gets_into_the_log_from_level_3(level: int, logged_id: i
 def test_a_write_with_a_temporary_id_needs_level_3() -> None:
     level = ClusterLevel(level=2)
     reads: Any = SimpleNamespace(check_session_owner=lambda _: None)
-    consensus: Any = SimpleNamespace(check_can_propose=lambda: None)
+    consensus: Any = FakeConsensus()
     writes = WriteHandler(reads, reads, Proposer(consensus, reads, lambda: level))
     request = WriteRequest(database="d", operations=[create({}, class_name="A", temporary_id=RID(-1, -2))])
     with pytest.raises(LevelTooLow):

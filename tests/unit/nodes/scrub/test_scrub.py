@@ -174,7 +174,13 @@ class ScrubbedNode:
     def create_scrubber(self) -> Scrubber:
         identity = NodeIdentity(1, "cluster", {})
         return Scrubber(
-            identity, self.data, self.replica.state, self.watermark, period_ms=PERIOD_MS, list_addresses=list
+            identity,
+            self.data,
+            self.replica.state,
+            self.watermark,
+            period_ms=PERIOD_MS,
+            list_addresses=list,
+            has_clients=lambda: True,
         )
 
     @contextlib.asynccontextmanager

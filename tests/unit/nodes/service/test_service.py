@@ -312,14 +312,14 @@ async def test_a_cancelled_stream_closes_the_view_only_when_no_thread_is_in_it()
 )
 async def test_failed_worker_error_has_its_last_log_line(monkeypatch, running, detail):
     monkeypatch.setattr("nodes.worker.process.__version__", running)
-    worker = await WorkerProcess.start(2, ["--nonsense"], SNAPSHOT)
+    worker = await WorkerProcess.start(2, ["--nonsense"], SNAPSHOT, lambda: True)
     with pytest.raises(SnapshotWorkerFailed, match=rf"node 2 ended with code 2: {detail}.*required"):
         async for _ in worker.iter_reports():
             pass
 
 
 async def test_killed_worker_reports_the_reason():
-    worker = await WorkerProcess.start(2, ["--help"], SNAPSHOT)
+    worker = await WorkerProcess.start(2, ["--help"], SNAPSHOT, lambda: True)
     worker.kill(LeaseLost(epoch=7))
     with pytest.raises(LeaseLost):
         async for _ in worker.iter_reports():

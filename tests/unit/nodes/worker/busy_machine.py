@@ -49,7 +49,7 @@ async def main(directory: Path) -> None:
     others += [subprocess.Popen([sys.executable, "-c", "while True: pass"]) for _ in range(2)]  # noqa: ASYNC220
     last = SnapshotProgress()
     try:
-        async for report in (await WorkerProcess.start(2, arguments, SNAPSHOT)).iter_reports():
+        async for report in (await WorkerProcess.start(2, arguments, SNAPSHOT, lambda: True)).iter_reports():
             last = report
     finally:
         for other in others:

@@ -324,7 +324,7 @@ def request(epoch: int, rate: int, fence: int = 0) -> SetWorkerRateRequest:
 
 async def test_only_lease_owner_sets_rate_also_for_later_workers() -> None:
     lease: list[LeaseId | None] = [LeaseId(7, 7)]
-    rate = WorkerRateControl(lambda: lease[0])
+    rate = WorkerRateControl(lambda: lease[0], lambda: True)
     first: Any = FakeWorker()
     async with rate.register_worker(7, first):
         assert first.rates == []
@@ -355,7 +355,7 @@ async def test_only_lease_owner_sets_rate_also_for_later_workers() -> None:
 
 async def test_rate_of_previous_coordinator_is_not_inherited() -> None:
     lease = [LeaseId(7, 7)]
-    rate = WorkerRateControl(lambda: lease[0])
+    rate = WorkerRateControl(lambda: lease[0], lambda: True)
     rate.set_rate(request(7, 100))
     lease[0] = LeaseId(7, 9)
     worker: Any = FakeWorker()
@@ -384,7 +384,7 @@ async def test_worker_killed_during_replacement_is_not_restarted(
         tmp_path, monkeypatch, f"trap '' TERM; echo x >> {tmp_path}/started; while kill -0 $PPID; do sleep 0.1; done"
     )
     monkeypatch.setattr(ProcessorShare, "is_starved", lambda _: True)
-    worker = await WorkerProcess.start(2, [], SNAPSHOT)
+    worker = await WorkerProcess.start(2, [], SNAPSHOT, lambda: True)
     eventually((tmp_path / "started").exists)
     reading = asyncio.ensure_future(anext(worker.iter_reports()))
     await asyncio.sleep(0.5)
@@ -399,7 +399,7 @@ async def test_worker_killed_during_replacement_is_not_restarted(
 async def test_rate_is_not_sent_to_exited_worker(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("nodes.worker.process.sys.executable", "/bin/sleep")
     # It knows nothing of a module to run, and ends.
-    worker = await WorkerProcess.start(2, [], SNAPSHOT)
+    worker = await WorkerProcess.start(2, [], SNAPSHOT, lambda: True)
     await worker._process.wait()
     assert not worker.change_rate(5)
     await until_closed(worker)
@@ -419,7 +419,7 @@ async def test_worker_hears_when_clients_leave_and_return(tmp_path: Path, monkey
 
 async def test_unread_rate_messages_do_not_accumulate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     replace_worker(tmp_path, monkeypatch, "exec sleep 60")
-    worker = await WorkerProcess.start(2, [], SNAPSHOT)
+    worker = await WorkerProcess.start(2, [], SNAPSHOT, lambda: True)
     try:
         told = [worker.change_rate(number) for number in range(50_000)]
         assert told[0]
