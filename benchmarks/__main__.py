@@ -55,12 +55,12 @@ class Case:
 
 
 CASES = {
-    "requests": Case(request_rates.measure, 4, ["etcd"], needs_load_generator=True),
-    "backup-latency": Case(backup_latency.measure, 7, ["etcd"], needs_load_generator=True),
-    "backup-speed": Case(backup_speed.measure, 8, ["etcd", "postgresql"]),
+    "requests": Case(request_rates.measure, 7, ["etcd"], needs_load_generator=True),
+    "backup-latency": Case(backup_latency.measure, 80, ["etcd"], needs_load_generator=True),
+    "backup-speed": Case(backup_speed.measure, 11, ["etcd", "postgresql"]),
     "scattered-changes": Case(scattered_changes.measure_uploads, 10),
-    "aged-restore": Case(scattered_changes.measure_aged_restores, 6),
-    "sql": Case(sql_statements.measure, 15, ["orientdb"]),
+    "aged-restore": Case(scattered_changes.measure_aged_restores, 14),
+    "sql": Case(sql_statements.measure, 30, ["orientdb"]),
     "orientdb": Case(orientdb_cases.measure, 8, ["orientdb"]),
 }
 # The others run only by name.

@@ -16,7 +16,7 @@ from benchmarks.request_rates import LOADS
 from benchmarks.summary import GROUPS, NAMES, Results, format_sizes, format_value, render_summary
 
 PAGE = Path(__file__).resolve().parent.parent / "docs" / "benchmarks.md"
-_NOT_MEASURED = "Not measured yet. See the [earlier figures](#earlier-figures)."
+_NOT_MEASURED = "Not measured yet."
 
 
 def write_page(page: Path) -> None:
