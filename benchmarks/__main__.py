@@ -56,7 +56,7 @@ class Case:
 
 CASES = {
     "requests": Case(request_rates.measure, 7, ["etcd"], needs_load_generator=True),
-    "backup-latency": Case(backup_latency.measure, 80, ["etcd"], needs_load_generator=True),
+    "backup-latency": Case(backup_latency.measure, 90, ["etcd"], needs_load_generator=True),
     "backup-speed": Case(backup_speed.measure, 11, ["etcd", "postgresql"]),
     "scattered-changes": Case(scattered_changes.measure_uploads, 10),
     "aged-restore": Case(scattered_changes.measure_aged_restores, 14),

@@ -16,7 +16,6 @@ from benchmarks.request_rates import LOADS
 from benchmarks.summary import GROUPS, NAMES, Results, format_sizes, format_value, render_summary
 
 PAGE = Path(__file__).resolve().parent.parent / "docs" / "benchmarks.md"
-_NOT_MEASURED = "Not measured yet."
 
 
 def write_page(page: Path) -> None:
@@ -39,7 +38,7 @@ def render_page(page: str, results: Results) -> str:
     """Return the page with new text between the comments that begin and end a generated part."""
     parts = {"summary": render_summary(results), "conditions": _render_conditions(results)}
     for case, render in _DETAILS.items():
-        parts[case] = render(results[case]) if case in results else _NOT_MEASURED
+        parts[case] = render(results[case]) if case in results else "Not measured yet."
     for name, text in parts.items():
         begin, end = f"<!-- {name}: written by `make bench` -->\n", "\n<!-- end -->"
         before, rest = page.split(begin)

@@ -40,6 +40,7 @@ from quiesce.errors import (
     OutcomeUnknown,
     Overloaded,
     QuiesceError,
+    Unavailable,
     UnknownNode,
 )
 from quiesce.limits import MEBIBYTE, MESSAGE_BYTES
@@ -468,14 +469,15 @@ class Consensus:
         If `target` is 0, the voter with the longest log is chosen among those that answer. A node in `avoid` is chosen
         only if there is no other, and a node in `without` never.
 
-        With `leaving`, do not wait until the other node is elected, and give up as soon as its link fails. If all nodes
-        of a cluster stop, it is never elected.
+        With `leaving`, do not wait until the successor is elected, and give up as soon as the link to it fails. If all
+        nodes of a cluster stop, no successor is ever elected.
 
         Raises:
             NotLeader, NoLeader: this node is not the leader, or it lost leadership and there is no new leader.
             UnknownNode: `target` is not a voter.
             ClusterDegraded: no other node can become the leader.
             DeadlineExceeded: this node is still the leader. Nothing has changed.
+            Unavailable: with `leaving`, the link to the successor has failed.
         """
         node, started_at = self._node, self._loop.time()
         if not self.is_leader:
@@ -510,9 +512,10 @@ class Consensus:
                 raise NoLeader
             # raft-rs gives up after an election timeout if the other node lags or is down.
             aborted = was_requested and is_leader and not status.transferee
-            target_lost = leaving and self._unreachable_at_s.get(target, 0.0) > started_at
             elapsed_s = self._loop.time() - started_at
-            if aborted or target_lost or elapsed_s >= timeout_s:
+            if leaving and self._unreachable_at_s.get(target, 0.0) > started_at:
+                raise Unavailable(addresses=f"node {target}", seconds=elapsed_s, detail="the link to it has failed")
+            if aborted or elapsed_s >= timeout_s:
                 raise DeadlineExceeded(operation="The transfer of leadership", seconds=f"{elapsed_s:.3g}")
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._options.tick_ms / 1000):

@@ -39,7 +39,7 @@ from tests.authorities import change_authority_end
 from tests.scenarios.archiving import find_archiver, wait_for_site_archive
 from tests.scenarios.daemon import Daemon, until
 from tests.scenarios.people import make_database
-from tests.scenarios.production import NAME, POLICY, Host, Production
+from tests.scenarios.production import DAILY, NAME, POLICY, Host, Production
 from tests.scenarios.small_disks import create_blob_database, write_blobs
 
 Case = Generator[None, Condition, None]
@@ -605,8 +605,8 @@ def ask_without_right(site: Production) -> Case:
 # --- Backups
 
 
-def create_extra_policy(site: Production, *options: str, every: str = "1d") -> None:
-    site.run("policies", "create", _EXTRA_POLICY, "--every", every, "--retries", "0", *options)
+def create_extra_policy(site: Production, *options: str, schedule: tuple[str, str] = DAILY) -> None:
+    site.run("policies", "create", _EXTRA_POLICY, *schedule, "--retries", "0", *options)
 
 
 def delete_policy(site: Production, name: str = _EXTRA_POLICY) -> None:
@@ -661,7 +661,7 @@ def wait_behind_slow_backup(site: Production) -> Case:
     """Nothing fails here: the policy only waits."""
     with site.connect_application() as client:
         make_database(client, people=10_000, database="large")
-    create_extra_policy(site, "--database", "orders", every="1m")
+    create_extra_policy(site, "--database", "orders", schedule=("--every", "1m"))
     site.run("policies", "run", _EXTRA_POLICY, "--wait")
 
     def list_manual_jobs() -> list[dict[str, str]]:

@@ -11,6 +11,7 @@ import itertools
 import json
 import os
 import shutil
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -23,6 +24,8 @@ from tests.scenarios.daemon import Daemon, until
 from tests.scenarios.people import make_database
 
 NAME, POLICY, DATABASES = "shop", "nightly", ("orders", "people")
+# A daily schedule that is due half a day from now. `--every 1d` is due at midnight UTC, also in the middle of a test.
+DAILY = ("--cron", f"0 {(time.gmtime().tm_hour + 12) % 24} * * *")
 _OFFSITE_CREDENTIALS = ("offsite-tests", "another secret that only tests use")
 _SUBNETS = itertools.count(1)
 
@@ -115,7 +118,7 @@ class Production:
     def _format_logs(self) -> list[str]:
         return [f"--- {daemon.log.name}\n{daemon.tail(5)}" for daemon in self.daemons]
 
-    def create(self, *init_options: str) -> None:
+    def create(self, *init_options: str, schedule: tuple[str, str] = DAILY) -> None:
         """Install the cluster, with data, an application's user and a policy. It has no snapshot yet."""
         repositories = ("--repository", self.repository, "--repositories", f"offsite={self.offsite}")
         self.run("init", NAME, *self.format_host_options(1, 2, 3), *repositories, "--lock-days", "1", *init_options)
@@ -123,7 +126,7 @@ class Production:
         shutil.move(self.operator / NAME / "recovery-kit.toml", self.kit)
         self.deploy(NAME)
         self.wait_for_coordinator()
-        self.run("policies", "create", POLICY, "--every", "1d", "--keep-last", "5", "--copy-to", "offsite")
+        self.run("policies", "create", POLICY, *schedule, "--keep-last", "5", "--copy-to", "offsite")
         self.run("users", "create", "application", "--role", "developer", "--no-password")
         self.application_token = self.run("users", "token", "application").strip()
         shutil.copy(self.operator / NAME / "certs" / "ca.crt", self.application_ca)

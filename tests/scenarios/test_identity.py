@@ -15,6 +15,7 @@ from quiesce_core.repository import open_repository
 from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import until
+from tests.scenarios.production import DAILY
 
 
 def run(cluster: Cluster, *arguments: str) -> str:
@@ -99,7 +100,7 @@ def test_successive_cluster_ids_share_configuration_and_coordinator(tmp_path: Pa
             until(lambda: run(cluster, "policies", "show", "nightly").count(expected) >= count, 60, expected)
 
         write(cluster, "shop")
-        run(cluster, "policies", "create", "nightly", "--every", "1d", "--keep-last", "1", "--retries", "0")
+        run(cluster, "policies", "create", "nightly", *DAILY, "--keep-last", "1", "--retries", "0")
         run_policy("published")
         first = repository.find_snapshot("latest")
 
@@ -107,7 +108,7 @@ def test_successive_cluster_ids_share_configuration_and_coordinator(tmp_path: Pa
         wipe(cluster)
         cluster.start()
         restart_refusing_coordinator(cluster, 1)
-        run(cluster, "policies", "create", "nightly", "--every", "1d", "--keep-last", "1", "--retries", "0")
+        run(cluster, "policies", "create", "nightly", *DAILY, "--keep-last", "1", "--retries", "0")
         run_policy("new-history")
         assert "ALARM" in run(cluster, "policies")
         assert repository.list_snapshot_ids() == {first.snapshot_id}

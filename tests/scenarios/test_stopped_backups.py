@@ -145,7 +145,7 @@ class WatchedSite:
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WatchedSite]:
     directory = tmp_path_factory.mktemp("stopped-backups")
     with running_receiver() as receiver, open_empty_site(directory) as production:
-        production.create()
+        production.create(schedule=("--every", "1d"))
         site = WatchedSite(production, receiver, directory / "mnt", WallClock(directory / "clock-offset"))
         lines = [f'webhook = "{receiver.url}/hook"']
         lines += [f'heartbeats.{name} = "{receiver.url}/ping/{name}"' for name in (POLICY, *HOURLY_POLICIES)]

@@ -24,7 +24,7 @@ from tests.scenarios.cli import quiesce, refused
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import Daemon, until
 from tests.scenarios.people import make_database
-from tests.scenarios.production import NAME, POLICY, Production
+from tests.scenarios.production import DAILY, NAME, POLICY, Production
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -33,7 +33,7 @@ def test_hanging_repository_does_not_stop_retention_in_another(production: Produ
     def count_local_snapshots() -> int:
         return sum(snapshot.get("policy") == "local" for snapshot in production.run_json("snapshots")["snapshots"])
 
-    production.run("policies", "create", "local", "--every", "1d", "--keep-last", "1")
+    production.run("policies", "create", "local", *DAILY, "--keep-last", "1")
     production.back_up()
     production.offsite_s3.send_signal(signal.SIGSTOP)
     try:
@@ -49,7 +49,7 @@ def test_hanging_repository_does_not_stop_retention_in_another(production: Produ
 
 
 def test_backups_continue_beside_a_hanging_repository(production: Production) -> None:
-    production.run("policies", "create", "distant", "--every", "1d", "--repository", "offsite", "--retry-pause", "1s")
+    production.run("policies", "create", "distant", *DAILY, "--repository", "offsite", "--retry-pause", "1s")
     production.run("policies", "run", "distant", "--wait")
     production.offsite_s3.send_signal(signal.SIGSTOP)
     try:

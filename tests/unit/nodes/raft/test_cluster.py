@@ -20,6 +20,7 @@ from quiesce.errors import (
     NotLeader,
     OutcomeUnknown,
     Overloaded,
+    Unavailable,
     UnknownNode,
     WrongCluster,
 )
@@ -142,9 +143,9 @@ async def test_stopping_leader_does_not_wait_for_a_successor_that_has_stopped(tm
         leader = await cluster.leader()
         successor = next(node for node in cluster.members if node != leader.id)
         await cluster.stop(successor)
-        # Without ticks, raft-rs never gives up the transfer.
+        # Without ticks, raft-rs never gives up the transfer. So the test does not depend on which comes first.
         leader.consensus._node.tick = lambda: None
-        with pytest.raises(DeadlineExceeded):
+        with pytest.raises(Unavailable, match=f"node {successor}"):
             await asyncio.wait_for(leader.consensus.transfer_leadership(successor, timeout_s=1000, leaving=True), 30)
 
 

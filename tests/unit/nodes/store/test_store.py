@@ -16,7 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from nodes.store import CheckpointReader, Store, StoreLoader, keys
-from nodes.store.engine import MEMTABLE_BYTES, META, PAGES, RECORDS, Engine
+from nodes.store.engine import META, PAGES, RECORDS, Engine
 from nodes.store.view import pack_record_range
 from quiesce.errors import (
     AnswerTooLarge,
@@ -32,11 +32,13 @@ from quiesce.errors import (
     UnknownIndex,
     UnknownRecordCluster,
 )
+from quiesce.limits import MEBIBYTE
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import record_pb2
 from quiesce.v1.record_pb2 import RecordId
 from tests.paths import ROOT
+from tests.scenarios.daemon import until
 from tests.simulation.engine import SimulatedIterator, Table
 from tests.unit.nodes.state.entries import (
     Replica,
@@ -436,7 +438,25 @@ def test_engine_scan_stays_in_range(tmp_path: Path) -> None:
                 assert rows.key() == key
                 rows.prev()
     assert keys.get_prefix_end(b"\x01\xff\xff") == b"\x02"
-    assert MEMTABLE_BYTES
+
+
+@pytest.mark.long
+def test_appends_beside_another_writer_are_rewritten_few_times(tmp_path: Path) -> None:
+    def read_written_bytes() -> int:
+        return int(Path("/proc/self/io").read_text().partition("wchar:")[2].split()[0])
+
+    engine, value = Engine(tmp_path), random.Random(1).randbytes(MEBIBYTE)
+    values, written_before = 600, read_written_bytes()
+    for position in range(values):
+        batch = engine.create_batch()
+        engine.add_changes(batch, {RECORDS: {keys.RECORD.pack(1, 1, 0): b"", keys.RECORD.pack(2, 1, position): value}})
+        engine.write(batch, wal=False)
+        if position % 3 == 2:
+            # The 8 MiB of a memtable compress to about this size.
+            engine.flush()
+            until(lambda: sum(table.level == 0 for table in engine.list_tables(RECORDS)) < 4, 60, "level 0 is merged")
+    assert read_written_bytes() - written_before < 8 * values * MEBIBYTE
+    engine.close()
 
 
 def test_batch_removes_a_range_before_it_puts(tmp_path: Path) -> None:
