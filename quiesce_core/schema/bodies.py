@@ -21,7 +21,8 @@ from quiesce_core._native import excessive_number, reserved_key_error
 MAX_NESTING = 200
 
 # Possessive quantifiers: without them, the matcher keeps a backtracking state for each character of a long string.
-_STRINGS = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"', re.DOTALL)
+# The last quote may be missing. Otherwise the search would begin again at each escaped quote of an unclosed string.
+_STRINGS = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"?', re.DOTALL)
 # Each bracket becomes the signed byte 1 or -1. A loop in Python would take seconds for a large body.
 _BRACKET_STEPS = bytes.maketrans(b"{[}]", b"\x01\x01\xff\xff")
 _OTHER_BYTES = bytes(byte for byte in range(256) if byte not in b"{[}]")
@@ -59,8 +60,7 @@ def validate_and_read_class(body: bytes, where: str) -> str | None:
         class_name = _decode_header(body).class_name
     except (ValueError, msgspec.MsgspecError, RecursionError) as error:
         raise InvalidDocument(where=where, detail=_describe_decode_error(error)) from None
-    if body.count(b"{") + body.count(b"[") > MAX_NESTING and _measure_nesting_depth(body) > MAX_NESTING:
-        raise InvalidDocument(where=where, detail=f"it nests deeper than {MAX_NESTING} levels")
+    _check_nesting_depth(body, where)
     if (number := excessive_number(body)) is not None:
         raise InvalidDocument(
             where=where, detail=f"the number {number} has more than 4,000 characters or an exponent beyond 9,999"
@@ -76,7 +76,12 @@ def validate_strictly_and_read_class(body: bytes, where: str) -> str | None:
     Raises:
         InvalidDocument: the check failed. The error names the record with the text `where`.
     """
-    class_name = validate_and_read_class(body, where)
+    try:
+        class_name = validate_and_read_class(body, where)
+    except InvalidDocument:
+        # Replicas store the error. Whether the decoder ends at a deep level or at a later fault depends on the Python.
+        _check_nesting_depth(body, where)
+        raise
     if (reason := reserved_key_error(body)) is not None:
         raise InvalidDocument(where=where, detail=reason)
     return class_name
@@ -155,6 +160,8 @@ def _describe_decode_error(error: Exception) -> str:
     return " ".join(split_at_spaces(str(error))) or type(error).__name__
 
 
-def _measure_nesting_depth(body: bytes) -> int:
-    steps = _STRINGS.sub(b"", body).translate(_BRACKET_STEPS, _OTHER_BYTES)
-    return max(accumulate(memoryview(steps).cast("b"), initial=0))
+def _check_nesting_depth(body: bytes, where: str) -> None:
+    if body.count(b"{") + body.count(b"[") > MAX_NESTING:
+        steps = _STRINGS.sub(b"", body).translate(_BRACKET_STEPS, _OTHER_BYTES)
+        if max(accumulate(memoryview(steps).cast("b"), initial=0)) > MAX_NESTING:
+            raise InvalidDocument(where=where, detail=f"it nests deeper than {MAX_NESTING} levels") from None

@@ -112,7 +112,11 @@ def test_health_watches_without_a_token(cluster: Cluster, bystanders: Bystanders
         for address in addresses:
             for connections in range(1, 10):
                 watch: Any = held.enter_context(open_blocking_channel(address)).unary_stream(WATCH)
-                watches += [watch(b"") for _ in range(500)]
+                for _ in range(10):
+                    watches += [watch(b"") for _ in range(50)]
+                    # This attack holds calls. A flood that is faster than the server delays all callers: see limits.md.
+                    with contextlib.suppress(grpc.RpcError):
+                        next(watches[-1])
                 wait_for_refusals(cluster, address, "127.0.0.1,stranger,calls", connections * 500 - OPEN_CALLS // 8)
             answer = quiesce("health", address)
             assert answer.code == 0, answer.error

@@ -23,7 +23,7 @@ from coordinator.backup import lineage, pacing, runner
 from coordinator.backup.jobs import BackupJobManager
 from coordinator.backup.model import ClockReading, JobTimeouts
 from coordinator.schedule import scheduler as scheduler_module
-from coordinator.schedule.policies import EVENT_LIMIT, BackupPolicy, BackupPolicySpec
+from coordinator.schedule.policies import EVENT_LIMIT, BackupPolicy, BackupPolicySpec, PolicyEvent
 from coordinator.schedule.scheduler import PolicyStore, Scheduler
 from coordinator.schedule.timetable import MissedRunMode, OverlapMode
 from coordinator.state.leadership import Leadership
@@ -273,8 +273,11 @@ def test_resource_usage_stops_growing_with_ten_policies() -> None:
     # Some 50 jobs lie between them: thirty pieces left behind by each would be seen. What tests before this one left
     # running in the process allocates too, hundreds of them now and then.
     assert sights[6].blocks < fifth.blocks + 1_500, [one.blocks for one in sights]
+    # Events may still grow, until the histories are full.
+    event_type = f"{PolicyEvent.__module__}.{PolicyEvent.__qualname__}"
     for one in later:
         grown = {name: count for name, count in (one.objects - third.objects).items() if count > 20}
-        assert not grown
+        assert grown.keys() <= {event_type}
+        assert one.objects[event_type] <= EVENT_LIMIT * len(SPECS)
     # The scheduler's own, which was cancelled, and this one.
     assert tasks <= 2

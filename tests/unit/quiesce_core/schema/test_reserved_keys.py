@@ -26,7 +26,7 @@ from quiesce_core._native import remove_invalid_keys, reserved_key_error
 from quiesce_core.orientdb import ExportReport, ImportOptions, export_database, import_database, import_plan, importer
 from quiesce_core.orientdb.inspection import inspect_export
 from quiesce_core.orientdb.options import ExportOptions, parse_engine_version
-from quiesce_core.schema.bodies import MAX_NESTING
+from quiesce_core.schema.bodies import MAX_NESTING, validate_strictly_and_read_class
 from quiesce_tools.web.record_json import row_to_json
 from quiesce_tools.web.requests import encode_json
 from tests.sampling import examples
@@ -270,3 +270,11 @@ async def test_an_import_names_a_record_with_an_invalid_embedded_class(tmp_path:
 
 def test_the_invalid_class_of_an_embedded_document_is_not_read() -> None:
     assert decode_document(b'{"a":{"@type":"d","@class":[],"b":1}}') == {"a": {"b": 1}}
+
+
+@pytest.mark.parametrize("depth", [MAX_NESTING + 1, 100_000])
+def test_a_deep_and_malformed_body_has_the_same_error_at_any_recursion_limit(depth: int) -> None:
+    # The search for strings must not begin again at each of these quotes: that would take hours.
+    unclosed_string = b'"' + b'\\"' * 1_000_000
+    with pytest.raises(InvalidDocument, match="nests deeper"):
+        validate_strictly_and_read_class(b'{"a":' + b"[" * depth + unclosed_string, "a record")
