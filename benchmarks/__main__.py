@@ -93,7 +93,7 @@ OTHERS: dict[str, Callable[[Path], None]] = {
     show_default=True,
     help="Directory for data and results, on the disk to be measured.",
 )
-@click.option("--profile", is_flag=True, help="Sample the leader with py-spy in the case requests; slows it down.")
+@click.option("--profile", is_flag=True, help="Sample a server with py-spy in the cases requests and sql; slow.")
 @click.option("--publish", is_flag=True, help="Keep the results in docs/benchmarks/, and write docs/benchmarks.md.")
 def main(
     names: Sequence[str],
