@@ -34,7 +34,7 @@ demo: $(BUILT) ## Back up a cluster under load, undo a wrong UPDATE, lose the cl
 .PHONY: test
 test: tools ## Run the unit tests, then the scenario tests with real processes
 	$(call say,unit tests)
-	@$(BIN)/python -m pytest tests/unit -m "not long" -n 3 --dist loadgroup --junitxml=$(REPORTS)/unit.xml
+	@$(BIN)/python -m pytest tests/unit -m "not long" -n 4 --dist loadgroup --junitxml=$(REPORTS)/unit.xml
 	$(call say,scenario tests: real processes$(,) real disks$(,) some minutes)
 	@$(BIN)/python -m pytest tests/scenarios -m "not guide and not long" -n 4 --dist loadgroup --no-loadscope-reorder --durations=10 --junitxml=$(REPORTS)/scenarios.xml
 	@$(BIN)/python -m tests.skipped $(REPORTS)/unit.xml $(REPORTS)/scenarios.xml

@@ -22,7 +22,6 @@ FIRST = (
     "test_queries.py",
     "test_replica_verification.py",
     "test_backup_availability.py",
-    "test_retention.py",
     "test_backup_crashes.py",
     "test_drills.py",
     "test_hostile_requests.py",
@@ -31,12 +30,10 @@ FIRST = (
     "test_backup_quorum.py",
     "test_security.py",
     "test_tls.py",
-    "test_studio.py",
     "test_coordinator_failover.py",
     "test_node_daemon.py",
     "test_web.py",
     "test_snapshot_content.py",
-    "test_up.py",
 )
 
 

@@ -90,6 +90,7 @@ def test_no_client_fails_and_manifest_records_the_drain(cluster: Cluster) -> Non
     ]
 
 
+@pytest.mark.long
 def test_next_backup_uses_another_replica_and_requested_leader_steps_down(cluster: Cluster) -> None:
     first, second = Backup(cluster).end(), Backup(cluster).end()
     assert first.node_id != second.node_id

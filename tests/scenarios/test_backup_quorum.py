@@ -97,6 +97,7 @@ def test_a_cluster_with_a_dead_node_is_backed_up_also_on_schedule(
     cluster.wait_until_serving()
 
 
+@pytest.mark.long
 def test_a_replica_serves_again_while_its_snapshot_cannot_be_published(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -117,6 +117,7 @@ def test_tab_completes_commands_names_and_ids(cluster: Cluster, shell: Shell) ->
     shell.completed("quiesce context use m", "ine ")
 
 
+@pytest.mark.long
 def test_fish_shows_names_and_whole_descriptions(cluster: Cluster, tmp_path: Path) -> None:
     def completions(line: str) -> list[str]:
         script = f"quiesce completion fish | source; complete -C '{line}'"

@@ -92,6 +92,7 @@ def test_script_runs_to_completion(cluster: Cluster, tmp_path: Path) -> None:
     run(cluster, "-c", "DROP DATABASE graph")
 
 
+@pytest.mark.long
 def test_edges_can_be_created_concurrently(cluster: Cluster) -> None:
     run(cluster, "-c", f"CREATE DATABASE rush; {CLASSES} INSERT INTO Person (name) VALUES ('hub'), ('a'), ('b'), ('c')")
     with cluster.client() as client, ThreadPoolExecutor(3) as pool:
@@ -145,6 +146,7 @@ def test_check_reports_inconsistencies(cluster: Cluster) -> None:
     run(cluster, "-c", "DROP DATABASE bad")
 
 
+@pytest.mark.long
 def test_export_and_import_round_trip(cluster: Cluster, tmp_path: Path) -> None:
     target = tmp_path / "people.json.gz"
     run(cluster, "--database", "people", "-c", f"EXPORT DATABASE {target}")

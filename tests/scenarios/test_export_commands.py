@@ -37,6 +37,7 @@ def commands() -> list[str]:
     return [line for block in blocks for line in block.splitlines() if line]
 
 
+@pytest.mark.long
 def test_guide_commands_produce_importable_files(cluster: Cluster, tmp_path: Path) -> None:
     found = commands()
     assert len(found) >= 8

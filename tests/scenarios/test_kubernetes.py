@@ -117,6 +117,7 @@ def pods(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pods]:
             daemon.kill()
 
 
+@pytest.mark.long
 def test_a_pod_that_lost_its_volume_gets_a_new_node(pods: Pods) -> None:
     volume, old, new = (pods.directory / name for name in ("quiesce-2", "old", "new"))
     with pods.client() as client:

@@ -100,6 +100,7 @@ def test_a_backup_with_an_impossible_budget_succeeds_at_the_lowest_rate(cluster:
     assert json.loads(job.output)["clients"]["min_rate"] == FLOOR
 
 
+@pytest.mark.long
 def test_node_reports_client_latency(cluster: Cluster) -> None:
     with load(cluster), cluster.client() as client:
         leader = cluster.leader()

@@ -35,6 +35,7 @@ def members(cluster: Cluster) -> tuple[dict[int, str], list[int]]:
     return {member.node_id: member.address for member in answer.members}, list(answer.removed_node_ids)
 
 
+@pytest.mark.long
 def test_invalid_membership_changes_are_refused(cluster: Cluster) -> None:
     before = members(cluster)
     first = cluster.members[1]

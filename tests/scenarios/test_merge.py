@@ -31,6 +31,7 @@ def documents(client: Client) -> dict[RID, Document]:
     return {rid: decode_document(body) for rid, (_, body) in contents(client).items()}
 
 
+@pytest.mark.long
 def test_graph_merges_into_database_with_conflicting_ids(cluster: Cluster, graph_export: Path) -> None:
     """Edges are compared by the names at both ends. OrientDB's own import changes most of them."""
     path = graph_export

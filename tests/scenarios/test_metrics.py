@@ -6,6 +6,8 @@ import math
 import re
 from pathlib import Path
 
+import pytest
+
 from coordinator.monitoring.metrics import build_archive_metrics
 from quiesce.client import Policies
 from quiesce.errors import AddressInUse, InvalidConfiguration
@@ -20,6 +22,7 @@ from tests.scenarios.metrics import dashboard_queries, exported, rule_expression
 YEARLY = policy_pb2.Schedule(cron="@yearly")
 
 
+@pytest.mark.long
 def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path, project_root: Path) -> None:
     with Cluster(tmp_path, metrics=True, node_options=STABLE_LEADER, repositories=["offsite"]) as cluster:
         coordinator = cluster.metrics[cluster.coordinator_address]

@@ -11,6 +11,8 @@ import time
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from quiesce import AsyncClient, Client
 from quiesce.errors import (
     DatabaseExists,
@@ -72,6 +74,7 @@ def test_the_export_of_an_imported_export_is_the_same(cluster: Cluster, tmp_path
     assert texts[0] == texts[1]
 
 
+@pytest.mark.long
 def test_every_export_version_is_imported(cluster: Cluster, tmp_path: Path) -> None:
     for path in SMALL_EXPORTS:
         done(cluster, "import", str(path), "--database", "any")

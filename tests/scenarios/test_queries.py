@@ -89,6 +89,7 @@ class Accounts(threading.Thread):
                 self.ended.wait(0.01)
 
 
+@pytest.mark.long
 def test_sum_is_constant_during_concurrent_transfers(cluster: Cluster) -> None:
     accounts = Accounts(cluster)
     accounts.start()

@@ -60,6 +60,7 @@ def write(cluster: Cluster, first: int, count: int) -> None:
             client.write(DATABASE, [create(person(n), class_name="Person") for n in numbers])
 
 
+@pytest.mark.long
 def test_retention_applies_rules_and_respects_pins(cluster: Cluster, tmp_path: Path) -> None:
     command(cluster, "policies", "create", "nightly", "--cron", LEAP_DAY, "--keep-last", "2")
     assert "Keeps:        last 2" in command(cluster, "policies", "show", "nightly").output

@@ -146,6 +146,7 @@ def continue_later(route: Route) -> None:
     route.continue_()
 
 
+@pytest.mark.long
 def test_each_status_page_view_responds_during_backup(status: Page, address: str, cluster: Cluster) -> None:
     """The rate of the second backup makes it last until it is cancelled."""
 

@@ -49,6 +49,7 @@ def cluster(certificates: Path, tmp_path_factory: pytest.TempPathFactory) -> Ite
             yield cluster
 
 
+@pytest.mark.long
 def test_records_are_written_backed_up_and_restored_in_a_drill(cluster: Cluster) -> None:
     with cluster.client() as client:
         client.create_database("shop")

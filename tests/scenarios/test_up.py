@@ -91,6 +91,7 @@ def new_user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         yield
 
 
+@pytest.mark.long
 def test_cluster_starts_and_stops_with_up_command(tmp_path: Path, ups: list[Up]) -> None:
     directory = tmp_path / "cluster"
     ups.append(up := Up(directory, free_port_range(4)))

@@ -369,6 +369,7 @@ def test_reference_handles_dst_changes(zone: str) -> None:
 
 
 @pytest.mark.parametrize(("expression", "zone"), sample(itertools.product(EXPRESSIONS, ZONES), one_in=8))
+@pytest.mark.long
 def test_cron_matches_reference_for_two_years(expression: str, zone: str) -> None:
     due, timing = compute_reference_times(expression, zone), Cron(expression, zone)
     at, seen = unix_ms(FIRST) - 1, []
@@ -408,6 +409,7 @@ def test_interval_ignores_dst_changes() -> None:
 
 
 @pytest.mark.parametrize("zone", ["Europe/Berlin", "America/Santiago"])
+@pytest.mark.long
 def test_jitter_moves_every_run_by_the_same_time(zone: str) -> None:
     due, offsets = compute_reference_times("30 2 * * *", zone), set[int]()
     for number in range(20):
@@ -529,6 +531,7 @@ LIVES_TRIED = sample(LIVES, one_in=6)
 
 @pytest.mark.parametrize("missed", MissedRunMode)
 @pytest.mark.parametrize("overlap", OverlapMode)
+@pytest.mark.long
 def test_two_years_with_an_absent_coordinator_and_runs_that_take_too_long(
     overlap: OverlapMode, missed: MissedRunMode
 ) -> None:

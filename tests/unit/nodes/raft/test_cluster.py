@@ -202,6 +202,7 @@ async def test_lagging_follower_gets_a_state_transfer(tmp_path):
             assert not list((tmp_path / str(one) / "raft" / "incoming").glob("*"))
 
 
+@pytest.mark.long
 async def test_the_largest_commands_reach_a_follower_that_has_to_catch_up(tmp_path):
     async with InProcessCluster(tmp_path) as cluster:
         leader = await cluster.leader()

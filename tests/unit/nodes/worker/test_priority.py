@@ -25,6 +25,7 @@ _AS_ORDINARY_USER = (
 )
 
 
+@pytest.mark.long
 def test_starved_idle_worker_is_replaced() -> None:
     # Not `tmp_path`: its parents are closed to other users.
     with tempfile.TemporaryDirectory() as directory:

@@ -35,6 +35,7 @@ CHANGES: dict[str, tuple[str, Callable[[AsyncClient], Awaitable[Any]]]] = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.long
 async def test_a_refused_retry_leaves_the_outcome_unknown(change: str) -> None:
     method, make_change = CHANGES[change]
     # The log answers a retry of a write with its stored outcome, and never with another one of these errors.

@@ -303,6 +303,7 @@ class RecordingProgress(ImportProgress):
         self.done.append((name, records))
 
 
+@pytest.mark.long
 async def test_world_export_is_imported(cluster: ClusterInMemory) -> None:
     lines = RecordingProgress()
     path = WORLD

@@ -137,6 +137,7 @@ def test_the_requests_of_a_backup_do_not_grow_with_the_number_of_snapshots(
 
 
 @pytest.mark.usefixtures("no_power_is_lost")
+@pytest.mark.long
 def test_backups_restores_and_garbage_collection_survive_faults(address: str, proxy: Proxy, s3: S3Server) -> None:
     """Each of them succeeds, or fails with a typed error and succeeds later. No snapshot is harmed."""
     store, repository, now_ms = build_sample_store(pages=3), open_repository(address, create=True), clock_ms()

@@ -68,18 +68,22 @@ async def test_a_call_without_a_token_never_has_the_rights_of_this_process(
 
 
 async def test_query_times_out_and_holds_its_slot_until_its_thread_stops(monkeypatch: pytest.MonkeyPatch) -> None:
-    may_end = threading.Event()
+    has_begun, may_end = threading.Event(), threading.Event()
+    # A statement whose deadline passes before its thread runs never begins, and frees its slot at once.
+    timeout_s = 3.0
 
     def wait(*_: object) -> Generator[Row]:
+        has_begun.set()
         may_end.wait()
         yield ComputedRow({"n": 1})
 
     monkeypatch.setattr("quiesce_tools.web.query.execute_query", wait)
-    monkeypatch.setattr("quiesce_tools.web.query.HTTP_STATEMENT_S", 0.05)
+    monkeypatch.setattr("quiesce_tools.web.query.HTTP_STATEMENT_S", timeout_s)
     capacity = WebCapacity("")
     service = QueryService(WebSessions(), capacity, "localhost:1", AsyncClient("localhost:1", ca=""))
     selecting = asyncio.ensure_future(anext(service.Select(SelectRequest(), cast("Any", FakeServicerContext()))))
-    await asyncio.sleep(0.1)
+    await until(has_begun.is_set)
+    await asyncio.sleep(timeout_s + 0.1)
     assert capacity.statements.used == 1
     may_end.set()
     with pytest.raises(DeadlineExceeded):
