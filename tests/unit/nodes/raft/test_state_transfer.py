@@ -200,7 +200,8 @@ async def test_transfer_ends_although_writes_are_faster(tmp_path, logged):
     options = {**OPTIONS, "hold_bytes": 192 * KIB, "memory_bytes": 1024 * KIB, "checkpoint_chunk_bytes": 50 * KIB}
     async with InProcessCluster(tmp_path, state=RewritingStateMachine, late=[LATE], **options) as cluster:
         leader = cluster.nodes[await fill_and_compact_leader(cluster)]
-        async with write_continuously(cluster, 0.01, 20 * KIB) as sizes:
+        # Four writes fill the log. So they are faster than the transfer even if each fsync takes 0.3 s.
+        async with write_continuously(cluster, 0.01, 48 * KIB) as sizes:
             node = await cluster.start(LATE)
             await until(lambda: node.state.applied[0] or len(logged.of("checkpoint superseded")) > 30, 120)
             assert node.state.applied[0]

@@ -51,9 +51,8 @@ def version_0_2_0(*, python_3_14: bool) -> Iterator[None]:
     fold = (lambda text: text.casefold().replace(CAPITAL, SMALL)) if python_3_14 else fold_case
     with (
         mock.patch("quiesce.indexing.fold_case", fold),
-        mock.patch("nodes.state.writes.has_unicode_16_letters") as later,
+        mock.patch("nodes.state.rebuilds.needs_rebuild", return_value=False),
     ):
-        later.return_value = False
         yield
 
 
@@ -178,6 +177,7 @@ def test_rebuild_removes_stale_entries_of_python_3_14_and_survives_restarts(repl
         replica.apply_ok(write(*(create("U", name=f"{CAPITAL}{number}") for number in range(3))))
     with version_0_2_0(python_3_14=False):
         replica.apply_ok(write(delete(CLUSTER, 1)))
+    assert len(replica.read_index(INDEX)) == 3, "the entry of the deleted record has stayed"
     assert look_up(replica, SMALL + "1") == []
     assert not check_problems(replica)
     before = SnapshotReader(replica.state.store.engine).list_databases()
