@@ -159,6 +159,7 @@ def test_a_host_is_drained_during_the_backup_of_its_node(pods: Pods) -> None:
     pods.wait_until_ready(*FIRST)
 
 
+@pytest.mark.long
 def test_new_pods_become_voters(pods: Pods) -> None:
     """`replicas: 5` is all that an operator changes."""
     for node in (4, 5):

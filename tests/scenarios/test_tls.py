@@ -46,14 +46,15 @@ def cluster(certificates: Path, tmp_path_factory: pytest.TempPathFactory) -> Ite
         cluster = Cluster(directory, node_options=options | STABLE_LEADER, coordinator_options=options)
         create_repository(str(cluster.repository), {"cluster": key.read_text()}, 1)
         with cluster:
+            with cluster.client() as client:
+                client.create_database("shop")
+                client.create_class("shop", "Person")
             yield cluster
 
 
 @pytest.mark.long
 def test_records_are_written_backed_up_and_restored_in_a_drill(cluster: Cluster) -> None:
     with cluster.client() as client:
-        client.create_database("shop")
-        client.create_class("shop", "Person")
         client.write("shop", [create({"name": "Ada"}, class_name="Person")])
     with cluster.backups(timeout_s=60) as backups:
         list(backups.create())

@@ -524,6 +524,7 @@ async def try_import_and_verify(cluster: ClusterInMemory, path: Path, options: I
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.timeout(600)
+@pytest.mark.long
 async def test_corrupt_file_raises_typed_error_or_imports_as_reported(tmp_path: Path, way: str) -> None:
     path, untouched = tmp_path / "x.json", await target(tmp_path)
     came_in = 0
