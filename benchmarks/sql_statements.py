@@ -26,6 +26,8 @@ _EDGES_PER_STATEMENT = 500
 _LINKED_VERTICES = 100
 # The vertices after them get single edges. The one after those has an edge to a tenth of all vertices.
 _HUB = 400
+# Java compiles a method fully after about 10,000 calls. Until then, OrientDB gets faster from round to round.
+_WARM_UP_ROUNDS = 25
 
 
 class HttpSqlServer:
@@ -115,11 +117,13 @@ async def measure(plan: Plan, directory: Path) -> Findings:
             for database, (records, _) in databases.items():
                 _load_vertices(server, database, records)
             rids[system] = _load_edges(server, "small", plan.small_records)
-        # The first round is not counted. It fills the caches, and lets Java compile.
+        if "orientdb" in servers:
+            _warm_up(servers["orientdb"], plan.small_records)
+        # The first round is not counted. It fills the caches.
         for round_number in range(plan.rounds + 1):
             for database, (records, kinds) in databases.items():
                 for name, kind in kinds.items():
-                    count = max(1, kind.repeats * min(plan.small_records + 10_000, 100_000) // 100_000)
+                    count = _count_statements(kind, plan.small_records)
                     numbers = range(round_number * count, (round_number + 1) * count)
                     answers = []
                     for system, server in servers.items():
@@ -134,6 +138,18 @@ async def measure(plan: Plan, directory: Path) -> Findings:
                     if answers[0] != answers[-1]:
                         raise RuntimeError(f"the systems give different rows for: {texts[-1]}")
     return findings
+
+
+def _count_statements(kind: StatementKind, small_records: int) -> int:
+    """Return the statements of a kind in each round. A trial has fewer."""
+    return max(1, kind.repeats * min(small_records + 10_000, 100_000) // 100_000)
+
+
+def _warm_up(server: HttpSqlServer, small_records: int) -> None:
+    """Repeat the queries that an index answers, so that the peer is measured at its best."""
+    for number in range(_WARM_UP_ROUNDS * _count_statements(KINDS["point"], small_records)):
+        for name in ("point", *INDEX_KINDS):
+            server.run("small", KINDS[name].build(number, small_records, ()))
 
 
 def _time_statements(server: HttpSqlServer, database: str, texts: Sequence[str]) -> tuple[float, object]:

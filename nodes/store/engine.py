@@ -607,7 +607,7 @@ def _compute_memtable_bytes(workspace_bytes: int) -> int:
 
 
 def _compute_max_open_files() -> int:
-    """Return how many tables stay open. New records stay in the small tables of their flush, so there are thousands."""
+    """Return how many tables stay open. A large store can have thousands."""
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     if limit == resource.RLIM_INFINITY:
         return _MAX_OPEN_FILES

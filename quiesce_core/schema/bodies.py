@@ -53,18 +53,9 @@ def validate_and_read_class(body: bytes, where: str) -> str | None:
     Raises:
         InvalidDocument: the check failed. The error names the record with the text `where`.
     """
-    try:
-        if not body.isascii():
-            # The decoder does not check the encoding of strings that it skips.
-            str(body, "utf-8")
-        class_name = _decode_header(body).class_name
-    except (ValueError, msgspec.MsgspecError, RecursionError) as error:
-        raise InvalidDocument(where=where, detail=_describe_decode_error(error)) from None
+    class_name = _decode_class(body, where)
     _check_nesting_depth(body, where)
-    if (number := excessive_number(body)) is not None:
-        raise InvalidDocument(
-            where=where, detail=f"the number {number} has more than 4,000 characters or an exponent beyond 9,999"
-        )
+    _check_numbers(body, where)
     return class_name
 
 
@@ -76,12 +67,10 @@ def validate_strictly_and_read_class(body: bytes, where: str) -> str | None:
     Raises:
         InvalidDocument: the check failed. The error names the record with the text `where`.
     """
-    try:
-        class_name = validate_and_read_class(body, where)
-    except InvalidDocument:
-        # Replicas store the error. Whether the decoder ends at a deep level or at a later fault depends on the Python.
-        _check_nesting_depth(body, where)
-        raise
+    # Replicas store the error. Whether the decoder ends at a deep level or at a later fault depends on the Python.
+    _check_nesting_depth(body, where)
+    class_name = _decode_class(body, where)
+    _check_numbers(body, where)
     if (reason := reserved_key_error(body)) is not None:
         raise InvalidDocument(where=where, detail=reason)
     return class_name
@@ -150,6 +139,23 @@ def _make_generic_splitter(fields: Sequence[str]) -> Callable[[bytes], tuple[Any
         return (document.get("@class"), *map(document.get, fields, repeat(UNSET)))
 
     return split_values
+
+
+def _decode_class(body: bytes, where: str) -> str | None:
+    try:
+        if not body.isascii():
+            # The decoder does not check the encoding of strings that it skips.
+            str(body, "utf-8")
+        return _decode_header(body).class_name
+    except (ValueError, msgspec.MsgspecError, RecursionError) as error:
+        raise InvalidDocument(where=where, detail=_describe_decode_error(error)) from None
+
+
+def _check_numbers(body: bytes, where: str) -> None:
+    if (number := excessive_number(body)) is not None:
+        raise InvalidDocument(
+            where=where, detail=f"the number {number} has more than 4,000 characters or an exponent beyond 9,999"
+        )
 
 
 def _describe_decode_error(error: Exception) -> str:

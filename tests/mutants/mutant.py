@@ -68,7 +68,6 @@ class _Replace(ast.NodeTransformer):
         self.wanted: dict[str, str] = {}
         self.found = Counter[str]()
         self._by: dict[str, ast.expr | list[ast.stmt]] = {}
-        self._types: set[type[ast.AST]] = set()
         for old, new in changes.items():
             match ast.parse(old).body, ast.parse(new).body:
                 case [ast.Expr(before)], [ast.Expr(after)]:
@@ -79,11 +78,9 @@ class _Replace(ast.NodeTransformer):
                     self._by[self.wanted[old]] = after
                 case _:
                     raise DoesNotApply(f"`{old}` is not one expression or one statement")
-            self._types.add(type(before))
 
     def visit(self, node: ast.AST) -> ast.AST | list[ast.stmt]:
-        # A dump of each node would take most of the time.
-        text = ast.dump(node) if type(node) in self._types else ""
+        text = ast.dump(node)
         if text not in self._by:
             return self.generic_visit(node)
         self.found[text] += 1

@@ -143,7 +143,7 @@ async def test_stopping_leader_does_not_wait_for_a_successor_that_has_stopped(tm
         leader = await cluster.leader()
         successor = next(node for node in cluster.members if node != leader.id)
         await cluster.stop(successor)
-        # Without ticks, raft-rs never gives up the transfer. So the test does not depend on which comes first.
+        # Without ticks, raft-rs never gives up the transfer. So only the failed link can end it.
         leader.consensus._node.tick = lambda: None
         with pytest.raises(Unavailable, match=f"node {successor}"):
             await asyncio.wait_for(leader.consensus.transfer_leadership(successor, timeout_s=1000, leaving=True), 30)
