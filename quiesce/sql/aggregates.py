@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from datetime import tzinfo
 from decimal import Decimal
 from typing import Any
 
@@ -154,6 +155,7 @@ def group_rows(
     rows: Iterable[tuple[Row, tuple[list[Any], list[Any]]]],
     aggregate_columns: list[tuple[str, str]],
     check_memory: Callable[[int, int], None],
+    zone: tzinfo,
 ) -> Iterator[RowGroup]:
     """Yield the groups in the order of their first rows.
 
@@ -161,11 +163,12 @@ def group_rows(
         rows: each row, with the values to group it by and the values for its aggregates.
         aggregate_columns: the name of each aggregate, and the internal name of its result.
         check_memory: called with the number of groups and the bytes that they keep, each time these grow.
+        zone: the time zone of the database.
     """
     groups: dict[Any, tuple[Row, list[Collector]]] = {}
     size_bytes = 0
     for row, (keys, values) in rows:
-        key = tuple(map(to_hashable, keys))
+        key = tuple(to_hashable(value, zone) for value in keys)
         group = groups.get(key)
         if group is None:
             size_bytes += row.size

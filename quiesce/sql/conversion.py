@@ -362,10 +362,10 @@ def _convert_to_collection(value: Any, target: ValueType, _: tzinfo) -> Any:
     return EmbeddedSet(unique_items.values())
 
 
-def to_hashable(value: Any) -> Any:
+def to_hashable(value: Any, zone: tzinfo = UTC) -> Any:
     """Return a hashable value. Two values have equal results if they are equal without a conversion.
 
-    Numbers of all types are one kind of value here. So are days and times.
+    Numbers of all types are one kind of value here. So are days and times: a day is its midnight in `zone`.
     """
     value_type = get_type(value)
     if value_type in _NUMBER_TYPE_SET:
@@ -375,13 +375,13 @@ def to_hashable(value: Any) -> Any:
         return ("number", Decimal(to_text(value)) if isinstance(value, float) else value)
     match value_type:
         case ValueType.DATE | ValueType.DATETIME:
-            return ("time", to_milliseconds(value))
+            return ("time", to_milliseconds(value, zone))
         case ValueType.SET:
-            return ("set", frozenset(map(to_hashable, value)))
+            return ("set", frozenset(to_hashable(item, zone) for item in value))
         case ValueType.LIST:
-            return ("list", tuple(map(to_hashable, value)))
+            return ("list", tuple(to_hashable(item, zone) for item in value))
         case ValueType.MAP | ValueType.DOCUMENT:
-            return (value_type, frozenset((key, to_hashable(item)) for key, item in value.items()))
+            return (value_type, frozenset((key, to_hashable(item, zone)) for key, item in value.items()))
     return (value_type, value)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from datetime import UTC, tzinfo
 from functools import partial, reduce
 from itertools import count, islice
 from operator import itemgetter
@@ -159,21 +160,23 @@ def compile_projections(projections: Sequence[Projection], context: EvaluationCo
     return project_row
 
 
-def sort_and_limit_rows(rows: Iterator[KeyedRow], select: Select, limits: MemoryLimits) -> Iterator[Row]:
-    """Yield the rows of the result after DISTINCT, ORDER BY, SKIP and LIMIT."""
+def sort_and_limit_rows(
+    rows: Iterator[KeyedRow], select: Select, limits: MemoryLimits, zone: tzinfo = UTC
+) -> Iterator[Row]:
+    """Yield the rows of the result after DISTINCT, ORDER BY, SKIP and LIMIT. `zone` is that of the database."""
     if select.distinct:
-        rows = _deduplicate_rows(rows, limits)
+        rows = _deduplicate_rows(rows, limits, zone)
     if select.order_by:
         rows = iter(_collect_sorted_rows(rows, select, limits))
     end = None if select.limit is None else select.skip + select.limit
     return (row for row, _ in islice(rows, select.skip, end))
 
 
-def _deduplicate_rows(rows: Iterator[KeyedRow], limits: MemoryLimits) -> Iterator[KeyedRow]:
+def _deduplicate_rows(rows: Iterator[KeyedRow], limits: MemoryLimits, zone: tzinfo) -> Iterator[KeyedRow]:
     distinct_keys: set[Any] = set()
     size_bytes = 0
     for row, keys in rows:
-        key = row.rid if isinstance(row, RecordRow) else to_hashable(dict(row.items()))
+        key = row.rid if isinstance(row, RecordRow) else to_hashable(dict(row.items()), zone)
         if key not in distinct_keys:
             distinct_keys.add(key)
             size_bytes += row.size
@@ -261,7 +264,9 @@ class QueryExecutor:
             rows = self._expand_rows(rows, plan.expand_argument, context)
             select = replace(select, projections=())
         compute_results = self._aggregate_rows if plan.is_aggregating else self._project_rows
-        return sort_and_limit_rows(compute_results(rows, select, context), select, self._limits)
+        return sort_and_limit_rows(
+            compute_results(rows, select, context), select, self._limits, self._catalog.time_zone
+        )
 
     def read_matching_batches(self, plan: QueryPlan, context: EvaluationContext) -> Batches:
         """Yield the records that match the condition of a plan, in batches."""
@@ -492,7 +497,7 @@ class QueryExecutor:
 
         inputs = self.links.compute_for_each(rows, compute_keys_and_inputs)
         sized_inputs = ((self.add_computed_size(row), values) for row, values in inputs)
-        groups = group_rows(sized_inputs, aggregate_columns, self._limits.check)
+        groups = group_rows(sized_inputs, aggregate_columns, self._limits.check, self._catalog.time_zone)
         empty = True
         for _, result in self.links.compute_for_each(split_into_batches(groups), compute_result):
             empty = False

@@ -7,6 +7,7 @@ dataset has a marker with such a name while it is written. The marker is no Parq
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import re
 import secrets
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
     from quiesce_core.repository.bucket import BucketStore
 
 MANIFEST = "_manifest.json"
+# Other programs use that name, too.
+_MANIFEST_START = re.compile(rb'{\s*"format": \d+,\s*"database": ')
+_MANIFEST_START_BYTES = 64
 _MARKER_TEXT = b"This export is not complete. Quiesce is still writing it, or was interrupted.\n"
 # The marker sorts before the parts, so it also stops a reader that needs only the first file.
 _EXPORT_FILE = re.compile(r"[\w-]+/(INCOMPLETE|part-\d+)-[0-9a-f]{12}\.parquet", re.ASCII)
@@ -58,6 +62,10 @@ class _Directory:
         path.write_bytes(data)
         for synced in (path, path.parent, self._root):
             fsync(synced)
+
+    def get_range(self, name: str, offset: int, length: int) -> bytes:
+        with (self._root / name).open("rb") as file:
+            return os.pread(file.fileno(), length, offset)
 
     def get_size(self, name: str) -> int:
         return (self._root / name).stat().st_size
@@ -118,8 +126,28 @@ class ExportDestination:
             if MANIFEST in older_names:
                 self._store.delete(MANIFEST)
             # Until all markers exist, a dataset without one is a whole dataset of the older export.
-            _run_parallel(lambda name: self._store.replace(name, _MARKER_TEXT), self._names)
+            self._write_markers(older_parts)
             _run_parallel(self._store.delete, older_parts)
+
+    def _write_markers(self, older_names: set[str]) -> None:
+        """Write all markers. On a full disk, the older parts that a marker already guards make space for them."""
+        while True:
+            try:
+                _run_parallel(lambda name: self._store.replace(name, _MARKER_TEXT), self._names)
+            except OSError as error:
+                is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+                if not (is_full and (guarded_parts := self._list_guarded_parts() & older_names)):
+                    raise
+                _run_parallel(self._store.delete, guarded_parts)
+            else:
+                return
+
+    def _list_guarded_parts(self) -> set[str]:
+        names = set(self._list_names())
+        markers = {name for name in names if "/INCOMPLETE-" in name}
+        # Spark ignores an empty file.
+        directories = {name.partition("/")[0] for name in markers if self._store.get_size(name)}
+        return {name for name in names - markers if name.partition("/")[0] in directories}
 
     def store_part(self, directory: str, number: int, content: bytes) -> str:
         """Store a Parquet file of a dataset, and return its name below the location."""
@@ -151,13 +179,18 @@ class ExportDestination:
         names = set()
         with self._translate_errors():
             for name in self._list_names():
-                if name != MANIFEST and not _EXPORT_FILE.fullmatch(name):
+                if not self._is_export_file(name):
                     detail = f"it holds `{name}`, which is not part of a Parquet export. Choose an empty place"
                     raise FileUnusable(file=self.location, detail=detail)
                 names.add(name)
         if names and not self._may_overwrite:
             raise FileExists(file=self.location)
         return names
+
+    def _is_export_file(self, name: str) -> bool:
+        if name == MANIFEST:
+            return bool(_MANIFEST_START.match(self._store.get_range(name, 0, _MANIFEST_START_BYTES)))
+        return bool(_EXPORT_FILE.fullmatch(name))
 
     def _build_conflict_error(self) -> FileUnusable:
         detail = "another process has changed it during the export. Export again with --overwrite"

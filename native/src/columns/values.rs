@@ -129,7 +129,11 @@ impl ValueArray {
             (ValueType::Float, _) => self.push(&to_float(value, code)?.to_ne_bytes()),
             (ValueType::Double, _) => self.push(&to_double(value, code)?.to_ne_bytes()),
             (ValueType::Decimal, _) => self.push(&to_decimal(value, code)?.to_ne_bytes()),
-            (ValueType::DateTime, _) => self.push(&to_time(value, code)?.to_ne_bytes()),
+            (ValueType::DateTime, _) => self.push(
+                &calendar
+                    .check_instant(to_time(value, code)?, code)?
+                    .to_ne_bytes(),
+            ),
             (ValueType::Date, _) => self.push(
                 &calendar
                     .compute_day(to_time(value, code)?, code)?
@@ -186,15 +190,31 @@ pub struct Calendar {
 
 impl Calendar {
     fn compute_day(&mut self, time_ms: i64, code: &str) -> Option<i32> {
-        // In every time zone, clients may store a date as the midnight of UTC.
-        if time_ms % DAY_MS == 0 && (code != "t" || self.find_day.is_none()) {
+        if is_plain_date(time_ms, code) || (time_ms % DAY_MS == 0 && self.find_day.is_none()) {
             return i32::try_from(time_ms / DAY_MS).ok();
         }
+        self.find_local_day(time_ms)
+    }
+
+    /// Returns None for a date that means another instant in the time zone of the database.
+    fn check_instant(&mut self, time_ms: i64, code: &str) -> Option<i64> {
+        if is_plain_date(time_ms, code) && self.find_day.is_some() {
+            self.find_local_day(time_ms)?;
+        }
+        Some(time_ms)
+    }
+
+    fn find_local_day(&mut self, time_ms: i64) -> Option<i32> {
         let find_day = self.find_day.as_ref()?;
         let day: PyResult<Option<i32>> =
             Python::attach(|py| find_day.bind(py).call1((time_ms,))?.extract());
         day.map_err(|error| self.error = Some(error)).ok()?
     }
+}
+
+/// In every time zone, clients may store a date as the midnight of UTC.
+fn is_plain_date(time_ms: i64, code: &str) -> bool {
+    code == "a" && time_ms % DAY_MS == 0
 }
 
 fn to_time(value: &str, code: &str) -> Option<i64> {

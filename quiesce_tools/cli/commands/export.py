@@ -42,6 +42,7 @@ from quiesce_tools.cli.options import (
     find_credentials,
 )
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
+from quiesce_tools.cli.snapshot_files import add_passphrase_option
 from quiesce_tools.cli.snapshot_source import OpenedSnapshot, SnapshotLocation, open_snapshot
 from quiesce_tools.cli.target_options import add_target_options, choose_source, print_point
 from quiesce_tools.cli.transfer_options import add_option_flags, apply_flags
@@ -71,6 +72,7 @@ Report = TypeVar("Report")
 @add_target_options
 @add_source_options
 @add_cluster_id_option
+@add_passphrase_option
 @cluster_option
 @pass_output
 def run_export(
@@ -87,6 +89,7 @@ def run_export(
     repository: str,
     coordinator: str,
     cluster_id: str,
+    passphrase_file: Path | None,
     **flag_values: Any,
 ) -> None:
     """Export a database in OrientDB's format, or as Parquet.
@@ -101,11 +104,15 @@ def run_export(
         raise click.UsageError("--repository and --cluster-id need --snapshot, --at or --before.")
     # Version 0.2.0 took every value for an address.
     repository = str(Path(repository).absolute()) if repository and Path(repository).is_dir() else repository
-    source = _Source(name, cluster, SnapshotLocation(repository, coordinator, cluster_id), snapshot, at)
+    source = _Source(
+        name, cluster, SnapshotLocation(repository, coordinator, cluster_id, passphrase_file), snapshot, at
+    )
     options = build_export_options(**flag_values)
     if file_format == "json":
         if file.lower().endswith(".parquet"):
             raise click.UsageError(f"{file} would contain JSON. Add --format parquet, or choose another name.")
+        if file.startswith("s3://"):
+            raise click.UsageError("Only Parquet is written to a bucket. Add --format parquet, or name a file.")
         _export_json(output, source, file, options, gzip=not plain, overwrite=overwrite)
         return
     if plain or replace(options, include_classes=None, exclude_classes=frozenset()) != ExportOptions():

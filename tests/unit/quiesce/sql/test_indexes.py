@@ -166,6 +166,15 @@ def test_values_at_the_edges_of_the_rules_give_equal_rows(database: StoreDatabas
         assert answers[0] not in (None, "[]"), clause
 
 
+def test_a_day_from_a_client_and_from_sql_is_one_group(database: StoreDatabase) -> None:
+    database.run("CREATE CLASS T", "CREATE PROPERTY T.day DATE")
+    database.alter_schema([SchemaChange(preserve=PreserveSection(section=TIME_ZONE_SECTION, json=b'"Asia/Tokyo"'))])
+    database.run("INSERT INTO T SET day = '2020-03-04'")
+    database.apply(entries.write(entries.create_in(6, encode_document({"@class": "T", "day": date(2020, 3, 4)}))))
+    assert database.query("SELECT count(*) AS n FROM T GROUP BY day") == [{"n": 2}]
+    assert len(database.query("SELECT DISTINCT day FROM T")) == 1
+
+
 def test_a_value_that_contradicts_its_property_is_read_as_its_key(database: StoreDatabase) -> None:
     types = {"s": "STRING", "d": "DOUBLE", "tags": "EMBEDDEDLIST STRING", "map": "EMBEDDEDMAP INTEGER"}
     database.run("CREATE CLASS T", *(f"CREATE PROPERTY T.{name} {declared}" for name, declared in types.items()))

@@ -87,6 +87,7 @@ def test_command_exports_a_snapshot_and_refuses_what_it_cannot_do(
     for options in (["--plain"], ["--only", "schema"], ["--include-cluster", "city"]):
         assert run([*command, *options]) == ExitCode.INVALID
     assert run(["export", "shop", "-", *source]) == ExitCode.INVALID
+    assert run(["export", "shop", "s3://lake/shop", *source[2:]]) == ExitCode.INVALID
     assert run(["export", "shop", str(tmp_path / "shop.parquet"), *source[2:]]) == ExitCode.INVALID
     with monkeypatch.context() as patch:
         patch.setitem(sys.modules, "pyarrow.parquet", None)

@@ -98,14 +98,36 @@ def test_broken_scan_starts_again_and_a_full_disk_leaves_markers(
     assert read_ages(tmp_path, "A") == ["new"] * 2
 
 
-@pytest.mark.parametrize("name", ["notes.txt", "A/part-00000-3f-c000.snappy.parquet", "link"])
+@pytest.mark.parametrize("is_complete", [True, False])
+def test_overwrite_frees_a_full_disk(is_complete: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def count_blocks() -> int:
+        return sum(path.stat().st_size > 0 for path in tmp_path.rglob("*.*"))
+
+    def write_to_small_disk(path: Path, data: bytes, write: Any = Path.write_bytes) -> None:
+        write(path, b"")
+        if count_blocks() >= disk_blocks:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        write(path, data)
+
+    build_database("old", "A", "B", "C", "D").export(tmp_path)
+    disk_blocks = count_blocks()
+    monkeypatch.setattr(destination, "_PARALLEL_REQUESTS", 1)
+    monkeypatch.setattr(Path, "write_bytes", write_to_small_disk)
+    if not is_complete:
+        with pytest.raises(FileUnusable, match="the disk is full"):
+            build_database("large", "A", "B", "C", "D").export(tmp_path)
+    build_database("new", "E").export(tmp_path)
+    assert read_ages(tmp_path, "*") == ["new"] * 2
+
+
+@pytest.mark.parametrize("name", ["notes.txt", "A/part-00000-3f-c000.snappy.parquet", "link", MANIFEST])
 def test_files_of_others_are_never_deleted(name: str, tmp_path: Path) -> None:
     database = build_database("old", "A")
     database.export(tmp_path / "out")
     if name == "link":
         (tmp_path / "out" / name).symlink_to(tmp_path)
     else:
-        (tmp_path / "out" / name).touch()
+        (tmp_path / "out" / name).write_text('{"mine": 1}')
     before = sorted(tmp_path.rglob("*"))
     with pytest.raises(FileUnusable, match=name):
         database.export(tmp_path / "out")

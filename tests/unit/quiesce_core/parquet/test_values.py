@@ -193,8 +193,12 @@ def test_a_date_is_the_day_in_the_time_zone_of_the_database(tmp_path: Path) -> N
     zone, day = ZoneInfo("America/Sao_Paulo"), date(2018, 11, 4)
     # This day began at 01:00.
     values = [datetime(2018, 11, 4, 1, tzinfo=zone), datetime(2018, 11, 3, tzinfo=zone), day]
-    values += [datetime(2018, 11, 4, tzinfo=UTC), datetime(1, 1, 1, tzinfo=UTC)]
-    database = ScannedDatabase().add_class("A", {"v": "DATE"}, [encode_document({"v": value}) for value in values])
+    values += [datetime(2018, 11, 4, tzinfo=UTC), datetime(1, 1, 1, tzinfo=UTC), _to_milliseconds(day)]
+    bodies = [encode_document({"day": value, "time": value}) for value in values]
+    database = ScannedDatabase().add_class("A", {"day": "DATE", "time": "DATETIME"}, bodies)
     database.definition.preserved["timeZone"] = b'"America/Sao_Paulo"'
     database.export(tmp_path)
-    assert [row["v"] for row in read_rows(tmp_path, "A")] == [day, date(2018, 11, 3), day, None, None]
+    rows = read_rows(tmp_path, "A")
+    assert [row["day"] for row in rows] == [day, date(2018, 11, 3), day, None, None, None]
+    # As an instant, the midnight of UTC would be on the day before.
+    assert [row["time"] is None for row in rows] == [value is day for value in values]

@@ -60,6 +60,7 @@ def test_file_is_saved_queried_compared_and_restored(capsys: Capture, monkeypatc
     _, lines = run_json(capsys, "console", "--snapshot", "old", *QUERY, "-c", "CONNECT blog; SELECT FROM Post")
     assert [line["fields"] for line in lines if line["type"] == "row"] == [{"n": 2}, {}]
     assert run_json(capsys, "diff", "old", "new.snapshot", "--database", "people")[1][-2]["removed"] == 1
+    assert run_json(capsys, "export", "people", "people.json.gz", "--snapshot", "old")[1][-1]["records"] == 2
 
     code, lines = run_json(capsys, "restore", "new.snapshot", "--data", "restored", "--nodes", "1")
     assert (code, lines[-1]["snapshot_id"], lines[-1]["databases"]) == (0, "s2", ["people"])
