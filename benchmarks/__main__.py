@@ -60,7 +60,7 @@ CASES = {
     "backup-speed": Case(backup_speed.measure, 11, ["etcd", "postgresql"]),
     "scattered-changes": Case(scattered_changes.measure_uploads, 10),
     "aged-restore": Case(scattered_changes.measure_aged_restores, 14),
-    "sql": Case(sql_statements.measure, 30, ["orientdb"]),
+    "sql": Case(sql_statements.measure, 15, ["orientdb"]),
     "orientdb": Case(orientdb_cases.measure, 8, ["orientdb"]),
 }
 # The others run only by name.

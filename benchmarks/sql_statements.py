@@ -26,7 +26,7 @@ _EDGES_PER_STATEMENT = 500
 _LINKED_VERTICES = 100
 # The vertices after them get single edges. The one after those has an edge to a tenth of all vertices.
 _HUB = 400
-# Java compiles a method fully after about 10,000 calls. Until then, OrientDB gets faster from round to round.
+# Until Java has compiled its code, OrientDB gets faster from round to round.
 _WARM_UP_ROUNDS = 25
 
 

@@ -140,7 +140,13 @@ def list_items(value: Any) -> list[Any]:
 
 
 def _make_item_key(item: Any) -> tuple[str, Any]:
-    return ("", item) if is_number(item) else (type(item).__name__, item)
+    return ("", make_number_key(item)) if is_number(item) else (type(item).__name__, item)
+
+
+def make_number_key(number: Any) -> tuple[bool, Any]:
+    """Return the key that orders numbers. As in Java, NaN equals itself, and is greater than all other numbers."""
+    is_nan = number.is_nan() if isinstance(number, Decimal) else isinstance(number, float) and math.isnan(number)
+    return (True, 0) if is_nan else (False, number)
 
 
 def unwrap_column(value: Any) -> Any:

@@ -9,11 +9,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import tzinfo
 from decimal import ROUND_HALF_UP, Context, Decimal
 from typing import Any
 
 from quiesce.errors import UnfitValue
-from quiesce.records import RID, Float, Long
+from quiesce.records import Float, Long
 from quiesce.sql.conversion import (
     INTEGER_TYPES,
     TIME_TYPES,
@@ -29,9 +30,11 @@ from quiesce.sql.conversion import (
 )
 from quiesce.sql.syntax import Comparator
 from quiesce.sql.values import (
+    ORDER_KEYS,
     are_equal,
     are_same,
     compare_values,
+    compile_equality_test,
     get_time_zone,
     get_wider_type,
     is_multi_value,
@@ -245,13 +248,23 @@ def _is_in_collection(value: Any, collection: Any) -> bool:
 
 
 def compile_membership_test(collection: list[Any]) -> Callable[[Any], bool]:
-    """Return a function for `value IN collection`. It needs no loop if the value and all items have one simple type."""
-    items = [item for item in map(unwrap_column, collection) if item is not None]
-    item_types = set(map(type, items))
-    if len(item_types) != 1 or not item_types <= {str, int, Long, RID}:
-        return lambda value: _is_in_collection(value, collection)
-    keys = frozenset(items)
-    return lambda value: value in keys if type(value) in item_types else _is_in_collection(value, collection)
+    """Return a function for `value IN collection`. It needs no loop over items whose type has an order."""
+    groups: dict[tuple[ValueType, tzinfo | None], list[Any]] = {}
+    for item in collection:
+        column = unwrap_column(item)
+        if column is not None:
+            member = column if get_type(column) in ORDER_KEYS else item
+            groups.setdefault((get_type(member), getattr(member, "tzinfo", None)), []).append(member)
+    tests = list(map(compile_equality_test, groups.values()))
+
+    def is_member(value: Any) -> bool:
+        if value is None:
+            return False
+        if get_type(value) in ORDER_KEYS:
+            return any(test(value) for test in tests)
+        return _is_in_collection(value, collection)
+
+    return is_member
 
 
 def _make_items_test(quantifier: Callable[[Any], bool]) -> Callable[[Any, Any], bool]:

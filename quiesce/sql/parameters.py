@@ -13,6 +13,7 @@ from quiesce.sql.conversion import is_collection
 from quiesce.sql.syntax import Expression, ListLiteral, Literal
 
 _SCALAR_TYPES = (bool, int, float, bytes, Decimal, date, RID)
+_INTEGER_BOUND = 10**4_000
 # Collections whose class is the type of a field.
 _COLLECTIONS = (Document, EmbeddedSet, LinkBag, LinkList, LinkMap, LinkSet)
 
@@ -72,6 +73,8 @@ def _normalize_value(parameter: str, value: Any) -> Any:
     """Return a copy of a value in which records are replaced by their ids."""
     if isinstance(value, datetime) and value.tzinfo is None:
         raise WrongParameters(detail=f"`{parameter}` is a datetime without a time zone")
+    if isinstance(value, int) and abs(value) >= _INTEGER_BOUND:
+        raise WrongParameters(detail=f"`{parameter}` has more than 4,000 digits, which a record cannot hold")
     if isinstance(value, str):
         # Without its own class, such as that of an enumeration.
         return str.__str__(value)

@@ -10,7 +10,7 @@ from quiesce.indexing import check_usable
 from quiesce.records import RID
 from quiesce.sql.aggregates import has_aggregate
 from quiesce.sql.catalog import Catalog
-from quiesce.sql.formatting import format_expression, format_lets, format_projection
+from quiesce.sql.formatting import format_expression, format_lets, format_projection, get_column_name
 from quiesce.sql.index_choice import explain_class_source, split_conjuncts
 from quiesce.sql.lets import (
     check_query_steps,
@@ -43,6 +43,7 @@ from quiesce.sql.syntax import (
     TraverseTarget,
     ValueTarget,
     replace_subexpressions,
+    walk_expression,
 )
 from quiesce.sql.variables import find_variable_names
 from quiesce.text import format_amount
@@ -234,9 +235,22 @@ def _plan_unwind(select: Select, catalog: Catalog) -> QueryPlan:
     """As in OrientDB: UNWIND comes after the columns, and before ORDER BY, SKIP and LIMIT."""
     if select.distinct:
         raise StatementNotSupported(what="DISTINCT with UNWIND", instead=": put one of them into a subquery")
+    _check_order_uses_columns(select)
     rows = plan_query(replace(select, unwind=(), order_by=(), skip=0, limit=None), catalog)
     outer = Select(order_by=select.order_by, skip=select.skip, limit=select.limit)
     return QueryPlan(outer, UnwoundRows(rows, select.unwind))
+
+
+def _check_order_uses_columns(select: Select) -> None:
+    """Refuse an order by other fields. OrientDB ignores it, unless an index or the record id gives this order."""
+    has_all_fields = any(projection.expression in (Star(), Field("@this")) for projection in select.projections)
+    if has_all_fields or not select.projections or QueryPlan(select, EmptyRow()).expand_argument is not None:
+        return
+    columns = {*map(get_column_name, select.projections), *select.unwind}
+    for key in select.order_by:
+        for part in walk_expression(key.expression):
+            if isinstance(part, Field) and part.name not in columns and not part.name.startswith("$"):
+                raise StatementNotSupported(what=f"ORDER BY `{part.name}` with UNWIND", instead=": make it a column")
 
 
 def _plan_expanded_aggregate(select: Select, argument: Expression, catalog: Catalog) -> QueryPlan:

@@ -53,8 +53,8 @@ def load_time_zone(name: str) -> tzinfo:
         return UTC if name == "UTC" else ZoneInfo(name)
     except (KeyError, ValueError, OSError):
         raise InvalidRequest(
-            detail=f"there is no time zone `{name[:100]}`; an example is Europe/Rome. If the name is right, install "
-            "the Python package tzdata"
+            detail=f"there is no time zone `{name[:100]}` in the IANA database; an example is Europe/Rome. If the "
+            "name is right, install the Python package tzdata"
         ) from None
 
 
@@ -99,7 +99,9 @@ def _split_pattern(pattern: str, more_fields: Container[str] = ()) -> Iterator[t
 def format_time_pattern(time: datetime, pattern: str) -> str:
     """Return a time as text. Raises StatementNotSupported for an unknown field of the pattern."""
     iso_text = time.isoformat(timespec="milliseconds")
-    texts = {"Z": iso_text[23:].replace(":", ""), "XXX": iso_text[23:].replace("+00:00", "Z")}
+    # As in Java, without the seconds that old offsets have.
+    offset = iso_text[23:29]
+    texts = {"Z": offset.replace(":", ""), "XXX": offset.replace("+00:00", "Z")}
     texts |= {field: format_field(time) for field, format_field in _OUTPUT_FIELDS.items()}
     return "".join(
         literal or texts.get(field) or str(int(iso_text[_FIELD_SLICES[field[0]]])).zfill(len(field))

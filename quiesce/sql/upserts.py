@@ -45,13 +45,18 @@ class UpsertPlan:
         """Return the document of the new record.
 
         Raises:
-            UnfitValue: a part of the key is null, or a value does not fit its property.
+            UnfitValue: a part of the key is null, also after the changes, or a value does not fit its property.
         """
-        for name, value in build_new_document(None, self.key, None, context).items():
+        key = build_new_document(None, self.key, None, context)
+        for name, value in key.items():
             # No record matches `name = null`, so each call would create another one.
             if value in (None, []):
                 raise UnfitValue(detail=f"the key of UPSERT has no value for `{name}`")
-        return build_upserted_document(self.class_name, self.equalities, self.statement.changes, context)
+        document = build_upserted_document(self.class_name, self.equalities, self.statement.changes, context)
+        for name in key:
+            if document.get(name) in (None, []):
+                raise UnfitValue(detail=f"the new record of UPSERT would lose its key `{name}`. Keep it in the changes")
+        return document
 
 
 def plan_upsert(statement: Update, catalog: Catalog) -> UpsertPlan:

@@ -14,9 +14,10 @@ from __future__ import annotations
 
 import math
 import unicodedata
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import UTC, tzinfo
-from decimal import Decimal
+from functools import cache
 from typing import Any, TypeAlias
 
 from quiesce.errors import UnfitValue
@@ -29,6 +30,7 @@ from quiesce.sql.conversion import (
     convert,
     get_type,
     is_collection,
+    make_number_key,
     to_hashable,
     to_java_text,
     to_milliseconds,
@@ -40,16 +42,10 @@ from quiesce.unicode import to_lower_case
 _NUMBER_RANKS = {number_type: rank for rank, number_type in enumerate(NUMBER_TYPES)}
 
 
-def _make_number_key(number: Any) -> tuple[bool, Any]:
-    # As in Java: NaN equals itself, and is greater than all other numbers.
-    is_nan = number.is_nan() if isinstance(number, Decimal) else isinstance(number, float) and math.isnan(number)
-    return (True, 0) if is_nan else (False, number)
-
-
 # The types that have an order, each with the function that makes the key to compare.
 ORDER_KEYS: dict[ValueType, Callable[[Any], Any]] = {
     ValueType.BOOLEAN: bool,
-    **dict.fromkeys(NUMBER_TYPES, _make_number_key),
+    **dict.fromkeys(NUMBER_TYPES, make_number_key),
     # Java orders texts by UTF-16 units.
     ValueType.STRING: lambda text: text.encode("utf-16-be", "surrogatepass"),
     **dict.fromkeys(TIME_TYPES, to_milliseconds),
@@ -75,20 +71,22 @@ def to_float32(value: float) -> Float:
         return Float(math.copysign(math.inf, value))
 
 
+def _choose_common_type(left_type: ValueType, right_type: ValueType) -> ValueType:
+    if left_type in _NUMBER_RANKS and right_type in _NUMBER_RANKS:
+        return max(left_type, right_type, key=_NUMBER_RANKS.__getitem__)
+    # A day is its midnight. The other value keeps its time.
+    return ValueType.DATETIME if left_type is ValueType.DATE and right_type is not left_type else left_type
+
+
 def _convert_to_common_type(left: Any, right: Any) -> tuple[ValueType, Any, Any] | None:
     """Return the type in which two values are compared, and both values in it. Return None if there is none."""
-    common_type, right_type = get_type(left), get_type(right)
+    left_type, right_type = get_type(left), get_type(right)
     if left is None or right is None:
         return None
-    if common_type is right_type:
-        return common_type, left, right
-    are_numbers = common_type in _NUMBER_RANKS and right_type in _NUMBER_RANKS
-    if are_numbers:
-        common_type = get_wider_type(left, right)
-    elif common_type is ValueType.DATE:
-        # A day is its midnight. The other value keeps its time.
-        common_type = ValueType.DATETIME
-    zone = get_time_zone(left, right)
+    if left_type is right_type:
+        return left_type, left, right
+    are_numbers = left_type in _NUMBER_RANKS and right_type in _NUMBER_RANKS
+    common_type, zone = _choose_common_type(left_type, right_type), get_time_zone(left, right)
     try:
         left, right = convert(left, common_type, zone), convert(right, common_type, zone)
     except InvalidTimeText as error:
@@ -121,6 +119,30 @@ def are_equal(left: Any, right: Any) -> bool:
     return bool(make_key(left) == make_key(right))
 
 
+def compile_equality_test(items: Sequence[Any]) -> Callable[[Any], bool]:
+    """Return a function for `any(are_equal(value, item) for item in items)` that usually needs no loop.
+
+    The items have one type and one time zone. They are converted once for each type in which they are compared.
+    """
+    item_type = get_type(items[0])
+
+    @cache
+    def compute_keys(common_type: ValueType, zone: tzinfo) -> frozenset[Any] | None:
+        if item_type in ORDER_KEYS and common_type in ORDER_KEYS:
+            with suppress(ValueError):
+                return frozenset(ORDER_KEYS[common_type](convert(item, common_type, zone)) for item in items)
+        return None
+
+    def equals_any_item(value: Any) -> bool:
+        common_type, zone = _choose_common_type(get_type(value), item_type), get_time_zone(value, items[0])
+        if (keys := compute_keys(common_type, zone)) is not None:
+            with suppress(ValueError):
+                return ORDER_KEYS[common_type](convert(value, common_type, zone)) in keys
+        return any(are_equal(value, item) for item in items)
+
+    return equals_any_item
+
+
 def are_same(left: Any, right: Any) -> bool:
     """Return whether two values are equal without a conversion, other than between numbers. Null equals null here."""
     return bool(to_hashable(left) == to_hashable(right))
@@ -146,7 +168,7 @@ def make_sort_key(value: Any) -> tuple[Any, ...]:
     """Return the sort key of a value for ORDER BY: null first, then booleans, numbers and times, texts, others."""
     value_type = get_type(value)
     if value_type in _NUMBER_RANKS:
-        return (2, _make_number_key(value))
+        return (2, make_number_key(value))
     match value_type:
         case ValueType.NULL:
             return (0,)
@@ -156,7 +178,7 @@ def make_sort_key(value: Any) -> tuple[Any, ...]:
             return (3, make_collation_key(value))
         case ValueType.DATE | ValueType.DATETIME:
             # As in an index. A property for times may also hold their milliseconds, without a type.
-            return (2, _make_number_key(to_milliseconds(value)))
+            return (2, make_number_key(to_milliseconds(value)))
         case ValueType.LINK:
             return (4, value)
     return (5,)

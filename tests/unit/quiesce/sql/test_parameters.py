@@ -137,6 +137,7 @@ def test_records_can_be_targets_edge_endpoints_and_values(memory: MemoryDatabase
         ("select from Person where name = ?", ["a", "b"], {}, "2 values were given for 1"),
         ("select from Person where name = ?", [object()], {}, "of type object"),
         ("select from Person where at < :now", [], {"now": datetime(2026, 1, 1)}, "`:now` is a datetime without"),  # noqa: DTZ001
+        ("select :n", [], {"n": [10**4_000]}, "`:n` has more than 4,000 digits"),
         ("select from ?", [5], {}, "the target of a statement"),
         ("select from Person limit ?", ["1"], {}, "whole number"),
     ],

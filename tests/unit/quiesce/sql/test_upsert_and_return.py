@@ -99,6 +99,7 @@ def test_transaction_sees_its_own_upsert_and_retries_a_lost_race(memory: MemoryD
         ("update E set x = 1 upsert where url = 'a'", StatementNotSupported),
         ("update Page set x = 1 return after count(*)", StatementNotSupported),
         ("update Page set x = 1 return after $missing", StatementNotSupported),
+        ("update Page content {'hits': 1} upsert where url = 'b'", UnfitValue),
         ("insert into Page set url = 'b' return (select from Page)", StatementNotSupported),
     ],
 )

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from itertools import product
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -16,8 +18,9 @@ from quiesce.records import RID, Byte, Document, EmbeddedSet, Float, Instant, Li
 from quiesce.sql.aggregates import Aggregate
 from quiesce.sql.conversion import ValueType, convert, get_type
 from quiesce.sql.functions import FUNCTIONS, METHODS
-from quiesce.sql.operators import COMPARISONS, apply_arithmetic, is_between
+from quiesce.sql.operators import COMPARISONS, apply_arithmetic, compile_membership_test, is_between
 from quiesce.sql.parser import get_parser, parse_statement
+from quiesce.sql.syntax import Comparator
 from quiesce.sql.values import are_equal, compare_values, make_sort_key
 from tests.interop.change_differences import CHANGE_DIFFERENCES
 from tests.interop.sql_differences import ALL_DIFFERENCES
@@ -187,6 +190,31 @@ def test_index_changes_neither_rows_nor_order(monkeypatch: pytest.MonkeyPatch) -
 
     monkeypatch.setattr(MemoryView, "look_up", refuse_lookup)
     assert [memory.run(query) for query in queries] == expected
+
+
+def test_compiled_in_gives_the_answers_of_the_loop() -> None:
+    def answer(test: Callable[..., bool], *arguments: Any) -> bool | None:
+        with suppress(UnfitValue):
+            return test(*arguments)
+        return None
+
+    midnight = datetime(2020, 1, 2, tzinfo=ZoneInfo("Asia/Tokyo"))
+    values = (*SAMPLES, 0.1, -0.0, Decimal("0.1"), Long(1), 16777217, Float(16777216), "true", midnight, 1577941200000)
+    for first, second in product(values, (None, 1.5, "b", MORNING)):
+        for items in ([first, second], [Document(a=first), Document(a=second)]):
+            is_member = compile_membership_test(items)
+            for value in values:
+                assert answer(is_member, value) == answer(COMPARISONS[Comparator.IN], value, items), (value, items)
+
+
+@pytest.mark.parametrize(("value", "item"), [(0.5, 1.5), (1, Long(2)), (Decimal(1), 2), (date(2020, 1, 2), MORNING)])
+def test_compiled_in_compares_no_single_item(value: Any, item: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("quiesce.sql.values._convert_to_common_type")
+    assert not compile_membership_test([Document(a=item)])(value)
+
+
+def test_a_set_with_nan_and_a_decimal_has_an_order() -> None:
+    assert convert({math.nan, Decimal(1)}, ValueType.LIST) == [Decimal(1), math.nan]
 
 
 def test_each_excused_difference_is_documented() -> None:
