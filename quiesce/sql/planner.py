@@ -242,7 +242,7 @@ def _plan_unwind(select: Select, catalog: Catalog) -> QueryPlan:
 
 
 def _check_order_uses_columns(select: Select) -> None:
-    """Refuse an order by other fields. OrientDB ignores it, unless an index or the record id gives this order."""
+    """Refuse an order by other fields. The unwound rows no longer have them, so it would have no effect."""
     has_all_fields = any(projection.expression in (Star(), Field("@this")) for projection in select.projections)
     if has_all_fields or not select.projections or QueryPlan(select, EmptyRow()).expand_argument is not None:
         return
