@@ -72,8 +72,8 @@ def load(cluster: Cluster) -> Iterator[None]:
 def test_a_backup_with_an_impossible_budget_succeeds_at_the_lowest_rate(cluster: Cluster) -> None:
     with load(cluster):
         tight = Backup(cluster, latency_budget_ms=1, rate_limit=LIMIT, repository="tight").end(100)
-        # Two seconds are enough to count calls.
-        free = Backup(cluster, rate_limit=4 * LIMIT, repository="free").end(100)
+        # Calls are counted by whole seconds. The limit makes the backup last that long on any machine.
+        free = Backup(cluster, rate_limit=LIMIT, repository="free").end(100)
     assert tight.state == free.state == backup_pb2.JOB_STATE_SUCCEEDED
     assert (tight.clients.budget_ms, tight.clients.max_rate) == (1, LIMIT)
     assert (tight.clients.min_rate, tight.clients.last_rate) == (FLOOR, FLOOR)

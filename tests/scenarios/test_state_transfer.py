@@ -20,7 +20,8 @@ from tests.scenarios.daemon import until
 from tests.scenarios.people import check_all, contents, hammer, make_database
 
 RATE = 1 << 20
-MAX_ROUNDS = 30
+# On a fast machine the log lasts a second, so even a transfer that gains in each round needs 40 of them.
+MAX_ROUNDS = 200
 
 
 def fill(client: Client, megabytes: int) -> None:
