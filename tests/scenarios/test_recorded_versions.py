@@ -10,6 +10,7 @@ import pytest
 
 from nodes.store import keys
 from nodes.store.engine import RECORDS
+from quiesce import Client
 from quiesce_core.repository import open_repository
 from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import Cluster
@@ -17,6 +18,7 @@ from tests.unit.nodes.offline import restored
 from tests.unit.nodes.state import entries
 from tests.upgrade.builds import recorded_versions
 from tests.upgrade.record import ARCHIVES, back_up, read_content
+from tests.upgrade.record_continuous import PASSWORD
 
 
 @pytest.mark.parametrize("snapshot_number", [pytest.param(0, marks=pytest.mark.long), 1], ids=["full", "incremental"])
@@ -38,6 +40,28 @@ def test_snapshot_restores_and_new_cluster_backs_up(
             assert read_content(client) == expected
         answer = quiesce("snapshots", "verify", back_up(cluster), *coordinator)
         assert answer.code == 0, answer.error
+
+
+@pytest.mark.parametrize("point_name", ["snapshot", "time", "end"])
+@pytest.mark.parametrize("file_name", sorted(path.name for path in ARCHIVES.glob("continuous-*")))
+def test_continuous_backup_restores_with_users_and_policies(
+    file_name: str, point_name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with tarfile.open(ARCHIVES / file_name) as archive:
+        archive.extractall(tmp_path, filter="data")
+    expected = json.loads((tmp_path / "expected.json").read_text())
+    monkeypatch.setenv("QUIESCE_KEY_FILE", str(tmp_path / "recovery.key"))
+    with Cluster(tmp_path, size=1, await_restore=True) as cluster:
+        cluster.wait_until_awaiting_restore()
+        options = (f"--coordinator={cluster.coordinator_address}", f"--member=1={cluster.members[1]}", "--output=json")
+        answer = quiesce("restore", expected[point_name]["argument"], *options)
+        assert answer.code == 0, answer.error
+        result = json.loads(answer.output.splitlines()[-1])
+        assert (result["users"], sorted(result["policies"])) == (2, ["continuous", "nightly"])
+        cluster.wait_until_serving()
+        with Client(cluster.addresses, token=expected["token"]) as client:
+            assert read_content(client) == expected[point_name]["content"]
+            client.users.log_in("ada", PASSWORD)
 
 
 @pytest.mark.long

@@ -15,6 +15,8 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from importlib.metadata import version
 from pathlib import Path
 
@@ -34,7 +36,7 @@ _SCHEMA = (
     "INSERT INTO Person SET name = 'ΟΔΥΣΣΕΥΣ', city = 'Ιθάκη'",
 )
 # They change only the first of two pages. So the second snapshot needs a pack of the first one.
-_CHANGES = (
+CHANGES = (
     "UPDATE Person SET city = 'Bonn' WHERE name = 'person 3'",
     "DELETE FROM Person WHERE name = 'person 4'",
     "DROP CLASS Dropped",
@@ -62,7 +64,8 @@ def read_content(client: Client) -> dict[str, object]:
     return {"records": records, "answers": answers}
 
 
-def _run_command(*arguments: str | Path) -> None:
+def run_command(*arguments: str | Path) -> None:
+    """Run the `quiesce` command of the version that records."""
     subprocess.run([Path(sys.executable).with_name("quiesce"), *arguments], check=True, timeout=120)
 
 
@@ -72,33 +75,40 @@ def back_up(cluster: Cluster) -> str:
         return [progress.job for progress in backups.create()][-1].snapshot_id
 
 
-def main() -> None:
-    """Fill a cluster, back it up twice, and write the archive."""
+@contextmanager
+def record_cluster(name: str, expected: Mapping[str, object]) -> Iterator[tuple[Cluster, Client]]:
+    """Yield a cluster with data and a policy. Then write its archive, with what the caller has put into `expected`."""
     with tempfile.TemporaryDirectory() as scratch:
         directory = Path(scratch)
         use_test_certificate(directory / "certificates")
         cluster = Cluster(directory, size=1)
         key, recovery_key = directory / "cluster.key", directory / "recovery.key"
-        _run_command("repository", "init", cluster.repository, "--key-file", key, "--recovery-key-file", recovery_key)
+        run_command("repository", "init", cluster.repository, "--key-file", key, "--recovery-key-file", recovery_key)
         os.environ |= {"QUIESCE_KEY_FILE": str(key), "QUIESCE_CLUSTER": cluster.addresses}
-        expected = {}
         with cluster, cluster.client() as client:
-            _run_command("import", "examples/all-types-3.2.34.json.gz", "--database", "types")
+            run_command("import", "examples/all-types-3.2.34.json.gz", "--database", "types")
             client.create_database("shop")
             for statement in _SCHEMA:
                 client.command("shop", statement)
             people = [{"name": f"person {number}", "city": "Ulm"} for number in range(1_100)]
             client.write("shop", [create(person, class_name="Person") for person in people])
             policy = ("nightly", "--cron", "30 2 29 2 *", "--coordinator", cluster.coordinator_address)
-            _run_command("policies", "create", *policy)
-            expected[back_up(cluster)] = read_content(client)
-            for statement in _CHANGES:
-                client.command("shop", statement)
-            expected[back_up(cluster)] = read_content(client)
+            run_command("policies", "create", *policy)
+            yield cluster, client
         (directory / "expected.json").write_text(json.dumps(expected))
-        with tarfile.open(ARCHIVES / f"{version('quiesce')}.tar.xz", "w:xz") as archive:
-            for name in (cluster.repository.name, key.name, recovery_key.name, "expected.json"):
-                archive.add(directory / name, name)
+        with tarfile.open(ARCHIVES / f"{name}.tar.xz", "w:xz") as archive:
+            for member in (cluster.repository.name, key.name, recovery_key.name, "expected.json"):
+                archive.add(directory / member, member)
+
+
+def main() -> None:
+    """Fill a cluster, back it up twice, and write the archive."""
+    expected: dict[str, object] = {}
+    with record_cluster(version("quiesce"), expected) as (cluster, client):
+        expected[back_up(cluster)] = read_content(client)
+        for statement in CHANGES:
+            client.command("shop", statement)
+        expected[back_up(cluster)] = read_content(client)
 
 
 if __name__ == "__main__":
