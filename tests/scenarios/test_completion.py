@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import os
-import pty
-import select
 import subprocess
 import sys
-import termios
-import time
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -19,8 +16,7 @@ from tests.paths import program
 from tests.scenarios.cli import quiesce, user_environment
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import until
-
-ANSWERS_WITHIN_S = 60
+from tests.terminal import ANSWERS_WITHIN_S, PseudoTerminal
 
 
 @pytest.fixture(scope="module")
@@ -33,7 +29,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def environment(config: Path) -> dict[str, str]:
     """Return the environment of a user who has `quiesce` on the PATH, and contexts in `config`."""
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    return {**user_environment(), "PATH": path, "PS1": "ready> ", "TERM": "dumb", "XDG_CONFIG_HOME": str(config)}
+    return {**user_environment(), "PATH": path, "TERM": "dumb", "XDG_CONFIG_HOME": str(config)}
 
 
 SHELLS = {
@@ -42,33 +38,15 @@ SHELLS = {
 }
 
 
-class Shell:
-    """An interactive shell on a terminal of its own, which has the completion script."""
+class Shell(PseudoTerminal):
+    """An interactive shell. Between the calls of its methods, it waits at an empty prompt."""
 
-    def __init__(self, name: str, config: Path) -> None:
-        command, install = SHELLS[name]
-        self._terminal, other = pty.openpty()
-        termios.tcsetwinsize(other, (50, 300))
-        self._process = subprocess.Popen(
-            command, stdin=other, stdout=other, stderr=other, env=environment(config), start_new_session=True
-        )
-        os.close(other)
-        self.type(f"{install}; echo in''stalled\n", "installed")
-        self.clear()
-
-    def type(self, text: str, expected: str) -> str:
-        """Type, and return what the terminal shows until `expected` has come."""
-        shown = self._shows(text, expected, ANSWERS_WITHIN_S)
-        assert expected in shown
-        return shown
-
-    def _shows(self, text: str, expected: str, within_s: float) -> str:
-        os.write(self._terminal, text.encode())
-        shown, deadline = "", time.monotonic() + within_s
-        while expected not in shown and time.monotonic() < deadline:
-            if select.select([self._terminal], [], [], 0.1)[0]:
-                shown += os.read(self._terminal, 4096).decode(errors="replace")
-        return shown
+    def run(self, command: str) -> None:
+        """Replace the line with a command, and wait for the prompt after its success."""
+        # A completion may print the prompt again. The quotes keep the echo of the keys from matching.
+        self.type(f"\x15{command} && echo suc''ceeded\n")
+        self.expect("succeeded")
+        self.expect("ready> ")
 
     def completed(self, line: str, expected: str) -> None:
         """Check that Tab after `line` gives `expected`, and clear the line.
@@ -77,28 +55,22 @@ class Shell:
         """
 
         def completes() -> bool:
-            shown = self._shows(f"{line}\t", line + expected, 5)
-            self.clear()
-            return line + expected in shown
+            self.type(f"{line}\t")
+            is_shown = self.shows(line + expected, 5)
+            self.run("true")
+            return is_shown
 
         until(completes, ANSWERS_WITHIN_S, f"{line}{expected}")
-
-    def clear(self) -> None:
-        """Delete the line, and wait for a prompt."""
-        self.type("\x15\n", "ready> ")
-
-    def close(self) -> None:
-        self._process.kill()
-        self._process.wait()
-        os.close(self._terminal)
 
 
 @pytest.fixture(params=["bash", pytest.param("zsh", marks=pytest.mark.long)])
 def shell(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Shell]:
     program(request.param, f"the package {request.param}")
-    running = Shell(request.param, tmp_path)
-    yield running
-    running.close()
+    command, install = SHELLS[request.param]
+    with closing(Shell(["env", "PS1=ready> ", *command], environment(tmp_path))) as running:
+        running.expect("ready> ")
+        running.run(install)
+        yield running
 
 
 def test_tab_completes_commands_names_and_ids(cluster: Cluster, shell: Shell) -> None:
@@ -111,7 +83,7 @@ def test_tab_completes_commands_names_and_ids(cluster: Cluster, shell: Shell) ->
     shell.completed(f"quiesce databases --cluster {cluster.addresses} show pet", "shop ")
     shell.completed(f"quiesce databases show --cluster={cluster.addresses} pet", "shop ")
     shell.completed(f"quiesce policies --coordinator {cluster.coordinator_address} pause ni", "ghtly ")
-    shell.type(f"quiesce context add mine --cluster {cluster.addresses} {' '.join(coordinator)}\n", "added")
+    shell.run(f"quiesce context add mine --cluster {cluster.addresses} {' '.join(coordinator)}")
     shell.completed("quiesce nodes drain ", "1 ")
     shell.completed("quiesce export pe", "tshop ")
     shell.completed("quiesce context use m", "ine ")
@@ -134,5 +106,5 @@ def test_fish_shows_names_and_whole_descriptions(cluster: Cluster, tmp_path: Pat
 
 def test_tab_is_silent_without_a_cluster(shell: Shell) -> None:
     # `!` comes when the completion has ended, with nothing before it but the bell.
-    shown = shell.type("quiesce databases --cluster 127.0.0.1:9 show pet\t!", "!")
-    assert "pet!" in shown.replace("\a", "")
+    shell.type("quiesce databases --cluster 127.0.0.1:9 show pet\t!")
+    assert "pet!" in shell.expect("!").replace("\a", "")

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import json
 import os
-import pty
 import re
-import select
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -23,6 +21,7 @@ from tests.paths import ROOT
 from tests.scenarios.cli import Answer, quiesce
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.people import make_database
+from tests.terminal import PseudoTerminal
 
 pytestmark = pytest.mark.scenario
 CLASSES = "CREATE CLASS Person EXTENDS V; CREATE PROPERTY Person.name STRING; CREATE CLASS Knows EXTENDS E;"
@@ -260,46 +259,23 @@ def test_ctrl_c_cancels_statement_and_reports_its_effect(cluster: Cluster) -> No
 
 def test_interactive_prompt_runs_statements(cluster: Cluster, tmp_path: Path) -> None:
     """Type statements as a person does, one of them over two lines, one of them wrong."""
-    primary, terminal = pty.openpty()
     environment = {**os.environ, "TERM": "xterm", "XDG_STATE_HOME": str(tmp_path)}
-    process = subprocess.Popen(
-        command(cluster, "--database", "people"), cwd=ROOT, env=environment,
-        stdin=terminal, stdout=terminal, stderr=terminal, start_new_session=True,
-    )  # fmt: skip
-    os.close(terminal)
-    seen = ""
+    with closing(PseudoTerminal(command(cluster, "--database", "people"), environment)) as terminal:
 
-    def until(text: str) -> None:
-        nonlocal seen
-        deadline = time.monotonic() + 60
-        while text not in seen:
-            assert time.monotonic() < deadline, f"{text!r} did not come:\n{seen}"
-            if select.select([primary], [], [], 1)[0]:
-                seen += os.read(primary, 65536).decode(errors="replace")
-            # Answer the question for the position of the cursor.
-            if "\x1b[6n" in seen:
-                seen = seen.replace("\x1b[6n", "")
-                os.write(primary, b"\x1b[1;1R")
-        seen = seen.split(text, 1)[1]
+        def enter(statement: str, expected: str) -> None:
+            terminal.expect("db=people")
+            terminal.type(f"{statement}\r")
+            terminal.expect(expected)
 
-    try:
-        until("db=people")
-        os.write(primary, b"SELECT count(*) AS many\r")
-        os.write(primary, b"FROM Person WHERE\rnumber < 7\r")
-        until("1 item(s) found")
-        os.write(primary, b"SELEKT 1\r")
-        until("found `SELEKT`")
-        for answer, outcome in ((b"n\r", "Nothing was changed"), (b"y\r", "Delete record(s) '2000'")):
-            os.write(primary, b"DELETE FROM Person\r")
-            until("deletes 2,000 records of class `Person`")
-            until("[y/N]")
-            os.write(primary, answer)
-            until(outcome)
-        os.write(primary, b"EXIT\r")
-        assert process.wait(60) == 0
-    finally:
-        process.kill()
-        os.close(primary)
+        enter("SELECT count(*) AS many\rFROM Person WHERE\rnumber < 7", "1 item(s) found")
+        enter("SELEKT 1", "found `SELEKT`")
+        for answer, outcome in (("n\r", "Nothing was changed"), ("y\r", "Delete record(s) '2000'")):
+            enter("DELETE FROM Person", "deletes 2,000 records of class `Person`")
+            terminal.expect("[y/N]")
+            terminal.type(answer)
+            terminal.expect(outcome)
+        enter("EXIT", "\n")
+        assert terminal.process.wait(60) == 0
     history = tmp_path / "quiesce" / "console_history"
     assert "SELECT count(*) AS many" in history.read_text()
     assert history.stat().st_mode & 0o077 == 0

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import io
 import json
-import os
 import re
-import select
-import subprocess
 import sys
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from pathlib import Path
 
 import click
@@ -27,7 +24,7 @@ from quiesce_tools.cli.main import run
 from quiesce_tools.cli.output import Output
 from quiesce_tools.cli.progress_bar import BarProgress
 from quiesce_tools.json_forms import impact_to_json
-from tests.paths import ROOT
+from tests.terminal import PseudoTerminal
 from tests.unit.quiesce_tools.cli.test_widths import Terminal
 
 
@@ -204,22 +201,11 @@ def test_without_a_terminal_a_loss_needs_yes(clock: Clock, monkeypatch: pytest.M
 
 
 def test_a_password_comes_from_the_terminal_although_standard_input_is_a_file() -> None:
-    terminal, side = os.openpty()
-    ask = "from quiesce_tools.cli.output import Output; print(Output.prompt_password('Password'))"
-    # The first terminal that the leader of a new session opens becomes /dev/tty.
-    command = ["sh", "-c", 'exec 3<>"$1"; exec "$2" -c "$3"', "sh", os.ttyname(side), sys.executable, ask]
-    with subprocess.Popen(
-        command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, start_new_session=True, text=True
-    ) as process:
-        try:
-            # getpass discards what was typed before its question.
-            assert select.select([terminal], [], [], 60)[0]
-            os.write(terminal, b"hunter2\n")
-            assert process.communicate(timeout=60)[0] == "hunter2\n"
-        finally:
-            process.kill()
-            os.close(terminal)
-            os.close(side)
+    ask = "from quiesce_tools.cli.output import Output; print(Output.prompt_password('Password').upper())"
+    with closing(PseudoTerminal(["sh", "-c", 'exec "$0" -c "$1" </dev/null', sys.executable, ask])) as terminal:
+        terminal.expect("Password")
+        terminal.type("hunter2\n")
+        assert "hunter2" not in terminal.expect("HUNTER2")
 
 
 def test_terminal_gets_whole_words_and_whole_commands(monkeypatch: pytest.MonkeyPatch) -> None:
