@@ -690,7 +690,9 @@ class UnknownStatement(QuiesceError, status=Status.NOT_FOUND):
 
 
 class AmbiguousStatement(QuiesceError, status=Status.FAILED_PRECONDITION):
-    """Several statements have the id {statement}, because clients can choose it. Add {choices}."""
+    """Several statements have the id {statement}, because clients can choose it: {choices}. For `undo`, add
+    the database and the user. In place of `--before`, use `--at` with the position.
+    """
 
 
 class DatabaseNotInHistory(UnknownDatabase):

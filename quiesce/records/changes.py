@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import re
+import secrets
 from typing import Any, NamedTuple
 
 from quiesce.errors import InvalidRequest
+from quiesce.text import clock_ms
 from quiesce.v1 import change_pb2
 
 # The number of the position after all commands of a log entry.
@@ -14,6 +15,8 @@ END_OF_ENTRY = (1 << 32) - 1
 _MAX_INDEX = (1 << 64) - 1
 # 2**64 divided by the golden ratio, and the highest prime below 2**64.
 _ID_FACTOR, _ID_PRIME = 0x9E3779B97F4A7C15, (1 << 64) - 59
+# The low bits of a generated id count the hours since 1970.
+_ID_HOURS, _HOUR_MS = 1 << 20, 3_600_000
 _POSITION = re.compile(r"([0-9]{1,20})(?:\.([0-9]{1,10}))?")
 _STATEMENT_ID = re.compile(r"[0-9a-fA-F]{16}")
 
@@ -96,8 +99,13 @@ class WatchToken(NamedTuple):
 
 
 def generate_statement_id() -> int:
-    """Return a random id for the writes of one statement. It is never 0."""
-    return int.from_bytes(os.urandom(8), "big") or 1
+    """Return an id for the writes of one statement: 44 random bits, and the current hour. It is never 0."""
+    return secrets.randbits(44) * _ID_HOURS + clock_ms() // _HOUR_MS % _ID_HOURS or 1
+
+
+def get_statement_hour_ms(statement_id: int) -> int:
+    """Return the hour in an id of `generate_statement_id`, in Unix milliseconds. Other ids give an arbitrary time."""
+    return statement_id % _ID_HOURS * _HOUR_MS
 
 
 def derive_statement_id(log_index: int, number: int) -> int:

@@ -770,6 +770,7 @@ class WriteRequest(_message.Message):
     statement_id: _builtins.int
     """A random number that all writes of one statement share, also if they are repeated. The change log keeps it, so that
     the statement can be found and undone. 0: the write is a statement of its own. Nodes before version 0.3.0 refuse it.
+    Put the hours since 1970 into its low 20 bits. Otherwise a search for the statement reads the whole archive.
     """
     @_builtins.property
     def operations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Operation]:

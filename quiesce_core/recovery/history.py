@@ -10,10 +10,8 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import islice
-from shlex import quote
 
 from quiesce.errors import (
-    AmbiguousStatement,
     DatabaseNotInHistory,
     InvalidRequest,
     NoArchive,
@@ -35,7 +33,7 @@ from quiesce_core.repository.archive_format import Header
 from quiesce_core.repository.archive_history import (
     ArchivedStatement,
     StatementFilter,
-    find_statements,
+    find_unique_statement,
     list_statements,
     read_record_changes,
 )
@@ -51,7 +49,7 @@ from quiesce_core.snapshot.history import select_cluster_snapshots
 from quiesce_core.snapshot.manifest import Manifest
 
 _DEFAULT_LIMIT = 20
-_NAMED_CLASSES, _NAMED_GAPS, _NAMED_CHOICES = 10, 10, 5
+_NAMED_CLASSES, _NAMED_GAPS = 10, 10
 _MAX_BODY_BYTES = 8 << 10
 
 
@@ -193,19 +191,14 @@ def find_statement(
     """
     undo, location = request.undo, archive.repository.location
     statement_id = format_statement_id(undo.statement_id)
-    statements = [
-        statement
-        for statement in find_statements(archive, undo.statement_id)
-        if request.database in ("", statement.database) and is_allowed(statement.database)
-        if not undo.HasField("user") or statement.user == undo.user
-    ]
-    if not statements:
+
+    def is_selected(change: Change) -> bool:
+        return is_allowed(change.database) and (not undo.HasField("user") or change.user == undo.user)
+
+    statement = find_unique_statement(archive, undo.statement_id, request.database, is_selected)
+    if statement is None:
         raise UnknownStatement(statement=statement_id, repository=location)
-    # A replacement changes two databases at one position. The one that gets the name comes first.
-    if len({statement.first for statement in statements}) > 1:
-        choices = (f"--database {quote(statement.database)} --user {quote(statement.user)}" for statement in statements)
-        raise AmbiguousStatement(statement=statement_id, choices=", or ".join(islice(choices, _NAMED_CHOICES)))
-    statement, before = statements[0], statements[0].first.previous()
+    before = statement.first.previous()
     for part in compute_window(archive).ranges:
         if part.start <= before <= part.end:
             base = [snapshot for snapshot in part.snapshots if get_snapshot_position(snapshot) <= before][-1]

@@ -9,9 +9,12 @@ from collections.abc import Callable, Collection, Generator, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
 from itertools import groupby
+from shlex import quote
 from typing import NamedTuple
 
-from quiesce.records.changes import ChangePosition
+from quiesce.errors import AmbiguousStatement
+from quiesce.records.changes import ChangePosition, derive_statement_id, format_statement_id, get_statement_hour_ms
+from quiesce.text import format_time
 from quiesce.v1.change_pb2 import Change, ClusterChange
 from quiesce_core.repository import archive_format
 from quiesce_core.repository.archive import Archive, select_changes
@@ -24,6 +27,7 @@ MAX_STATEMENT_PAUSE_MS = 3_600_000
 _MAX_LISTED_PAUSE_MS = 60_000
 # If more statements come between two writes of one, a list shows it in two parts.
 _MAX_OPEN_STATEMENTS = 100_000
+_NAMED_CHOICES = 5
 
 
 @dataclass(slots=True)
@@ -197,28 +201,57 @@ def list_statements(
     return [statement for _, _, statement in sorted(newest, reverse=True)]
 
 
-def find_statements(archive: Archive, statement_id: int) -> list[ArchivedStatement]:
-    """Return the statements with an id, the newest first. There are several if users or databases share the id.
+def find_unique_statement(
+    archive: Archive, statement_id: int, database: str = "", is_selected: Callable[[Change], bool] = lambda _: True
+) -> ArchivedStatement | None:
+    """Return the statement with an id among the selected changes of a database (empty: of all). None: there is none.
 
-    The search ends MAX_STATEMENT_PAUSE_MS before the earliest write. If a statement begins or ends near a gap or an end
-    of the archive, it may have more writes.
+    If it begins or ends near a gap or an end of the archive, it may have more writes.
 
     Raises:
+        AmbiguousStatement: several statements have the id. Any writer can copy an id, or predict a derived one.
         DamagedObject: a file is damaged, and no check has found that yet.
     """
-    statements: dict[tuple[str, int], ArchivedStatement] = {}
+    by_origin: dict[tuple[str, int, bool], ArchivedStatement] = {}
+    for change in _scan_statement_changes(archive, statement_id):
+        if not change.hidden and database in ("", change.database) and is_selected(change):
+            # A command without an id is a whole statement, so not even its own user can add writes to it.
+            origin = change.user, change.database_id, _has_derived_id(change)
+            by_origin.setdefault(origin, ArchivedStatement.from_last_change(change)).add_earlier_change(change)
+    statements = list(by_origin.values())
+    # A replacement changes two databases at one position. The one that gets the name comes first.
+    if len({statement.first for statement in statements}) > 1:
+        choices = (
+            f"`--database {quote(statement.database)} --user {quote(statement.user)}` "
+            f"of {format_time(statement.first_ms)} (`--at {statement.first.previous()}`)"
+            for statement in statements[:_NAMED_CHOICES]
+        )
+        raise AmbiguousStatement(statement=format_statement_id(statement_id), choices="; ".join(choices))
+    return statements[0] if statements else None
+
+
+def _scan_statement_changes(archive: Archive, statement_id: int) -> Iterator[Change]:
+    """Yield the changes with an id, backwards, up to MAX_STATEMENT_PAUSE_MS before the id was created or first used.
+
+    If the search ended near the newest use, a later copy of the id would hide the original. So it reads the whole
+    archive if the id has no plausible time.
+    """
     # Protocol Buffers store the id in these bytes. Looking for them is much faster than decoding each change.
-    id_bytes, earliest_ms = struct.pack("<Q", statement_id), 0
+    id_bytes, created_ms, earliest_ms = struct.pack("<Q", statement_id), get_statement_hour_ms(statement_id), 0
     with closing(_scan_backwards(archive)) as files:
         for file in files:
-            if file.span.until_ms < earliest_ms - MAX_STATEMENT_PAUSE_MS:
+            is_plausible = created_ms <= earliest_ms + MAX_STATEMENT_PAUSE_MS
+            if is_plausible and file.span.until_ms < min(created_ms, earliest_ms) - MAX_STATEMENT_PAUSE_MS:
                 break
             messages = [message for message in reversed(file.messages) if id_bytes in message]
             for change in _decode_changes(archive, file.number, messages):
-                if change.statement_id == statement_id and not change.hidden:
-                    key, earliest_ms = (change.user, change.database_id), change.time_ms
-                    statements.setdefault(key, ArchivedStatement.from_last_change(change)).add_earlier_change(change)
-    return list(statements.values())
+                if change.statement_id == statement_id:
+                    created_ms, earliest_ms = change.time_ms if _has_derived_id(change) else created_ms, change.time_ms
+                    yield change
+
+
+def _has_derived_id(change: Change) -> bool:
+    return change.statement_id == derive_statement_id(change.position.index, change.position.number)
 
 
 def scan_changes(

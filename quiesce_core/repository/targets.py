@@ -24,7 +24,12 @@ from quiesce.text import format_duration, format_exact_time, format_time
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.repository.archive import Archive
 from quiesce_core.repository.archive_format import ArchiveSpan
-from quiesce_core.repository.archive_history import StatementFilter, find_statements, list_statements, scan_changes
+from quiesce_core.repository.archive_history import (
+    StatementFilter,
+    find_unique_statement,
+    list_statements,
+    scan_changes,
+)
 from quiesce_core.repository.archive_outline import (
     RecoveryRange,
     compute_window,
@@ -57,7 +62,7 @@ def resolve_target(
         snapshot_id: the snapshot to begin with. `latest`: the newest one before the target.
         cluster_id: selects clusters, as in `Repository.find_snapshot`.
         lineage: without `cluster_id`, this cluster is meant, or else its ancestors.
-        database: warnings name only the statements of this database. Empty: those of all databases.
+        database: only its statements count, for the target and for warnings. Empty: those of all databases.
 
     Raises:
         OutsideRecoveryWindow: the target cannot be restored. The error names the nearest points that can.
@@ -87,7 +92,7 @@ def resolve_target(
         return timelines[0].resolve_end(target)
     matches: list[tuple[Lineage, _Timeline, ResolvedTarget]] = []
     for life, timeline in zip(lineages, timelines, strict=True):
-        if not (prefers_first and matches) and (point := timeline.resolve(target)) is not None:
+        if not (prefers_first and matches) and (point := timeline.resolve(target, database)) is not None:
             matches.append((life, timeline, point))
     if not matches:
         raise _build_window_error(repository, target, _describe_nearest(timelines, target))
@@ -166,25 +171,21 @@ class _Timeline:
             point.warnings.append(f"the repository has no archived changes after snapshot {base.snapshot_id}")
         return point
 
-    def resolve(self, target: RecoveryTarget) -> ResolvedTarget | None:
+    def resolve(self, target: RecoveryTarget, database: str) -> ResolvedTarget | None:
         """Return the point of a time, a position or a statement. None: this cluster cannot restore it."""
         if target.HasField("position"):
             return self._resolve_position(ChangePosition.from_message(target.position))
         if target.HasField("time_ms"):
             return self._resolve_time(target)
-        statements = find_statements(self.archive, target.before_statement)
-        if not statements:
+        statement = find_unique_statement(self.archive, target.before_statement, database)
+        if statement is None:
             return None
-        # Clients choose the ids, so a later statement may have copied this one.
-        statement = min(statements, key=lambda statement: statement.first)
         point = self._resolve_position(statement.first.previous(), statement.first_ms)
         if point is None:
             detail = f"it began at {format_time(statement.first_ms)}. " + _describe_nearest(
                 [self], RecoveryTarget(position=statement.first.to_message())
             )
             raise _build_window_error(self.archive.repository, target, detail)
-        if len(statements) > 1:
-            point.warnings.append(f"{len(statements)} statements have this id. The point is before the first of them")
         return point
 
     def _resolve_time(self, target: RecoveryTarget) -> ResolvedTarget | None:

@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.errors import ArchiveAdvanced, ArchiveGap, ChangesNotArchived, DamagedObject
-from quiesce.records.changes import ChangePosition
+from quiesce.errors import AmbiguousStatement, ArchiveAdvanced, ArchiveGap, ChangesNotArchived, DamagedObject
+from quiesce.records.changes import ChangePosition, derive_statement_id, generate_statement_id
 from quiesce.v1.change_pb2 import Change
 from quiesce_core.repository import Repository, archive_format, archive_outline, open_repository
 from quiesce_core.repository.archive import Archive, list_archived_clusters
 from quiesce_core.repository.archive_history import (
     StatementFilter,
-    find_statements,
+    find_unique_statement,
     list_statements,
     read_record_changes,
 )
@@ -172,9 +172,48 @@ def test_searches_give_the_same_with_and_without_summaries(
     assert list_last_indexes(since_ms=START_MS + 10_000, until_ms=START_MS + 11_000) == [36, 11, 10]
     assert list_last_indexes(database="other") == list_last_indexes(class_name="Other") == []
     assert list_statements(archive, StatementFilter(), 99)[-1].deleted == 1
-    large, small = find_statements(archive, 77)
+    large = find_unique_statement(archive, 77, is_selected=lambda change: change.user == "ann")
+    small = find_unique_statement(archive, 77, is_selected=lambda change: not change.user)
+    assert large
+    assert small
     assert (large.first, large.writes, large.updated, large.classes) == (ChangePosition(9, 0), 4, 40, {"Item": 40})
     assert (small.user, small.records) == ("", 1)
     assert list_statements(archive, StatementFilter(), 5)[-1] == large
     assert list(read_record_changes(archive, 1, [(9, 105), (8, 0)], ChangePosition(9))) == changes[17::9]
     assert summarize_full_groups(archive) == {"none": 3, "damaged": 1}.get(summaries, 0)
+
+
+@pytest.mark.parametrize("kind", ["derived", "generated", "small", "large"])
+def test_a_later_copy_of_an_id_does_not_hide_the_statement(
+    repository: Repository, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    monkeypatch.setattr("quiesce.records.changes.clock_ms", lambda: make_change(50_000).time_ms)
+    ids = {"derived": derive_statement_id(50_000, 0), "generated": generate_statement_id(), "small": 7}
+    statement_id = ids.get(kind, 2**64 - 1)
+    changes = [
+        *map(make_change, range(10_000, 50_000, 10_000)),
+        make_change(50_000, statement_id=statement_id, user="ann"),
+        make_change(60_000),
+        make_change(70_000, statement_id=statement_id, user="eve"),
+    ]
+    archive = write_archive(repository, CLUSTER, changes, commands_per_file=1)
+    if kind in ("derived", "generated"):
+        # These ids bound the search, so it does not reach this damage.
+        repository.objects.replace(archive.format_name(2), archive.read_file(2).data[:-1] + b"!")
+    with pytest.raises(AmbiguousStatement, match=r"eve.*--at 69999.*ann.*--at 49999"):
+        find_unique_statement(archive, statement_id, "db1")
+
+
+def test_a_predicted_id_does_not_move_the_start_of_a_statement(repository: Repository) -> None:
+    changes = [
+        make_change(1, statement_id=derive_statement_id(3, 0), database_id=2),
+        make_change(2, statement_id=derive_statement_id(4, 0)),
+        *map(make_change, (3, 4)),
+    ]
+    archive = write_archive(repository, CLUSTER, changes)
+    statement = find_unique_statement(archive, derive_statement_id(3, 0), "db1")
+    assert statement
+    assert statement.first == ChangePosition(3, 0)
+    for index, database in ((3, ""), (4, "db1")):
+        with pytest.raises(AmbiguousStatement):
+            find_unique_statement(archive, derive_statement_id(index, 0), database)
