@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from coordinator.health.conditions import Condition, Severity
 from coordinator.health.conditions import ConditionKind as Kind
 from coordinator.health.state import OBSERVER, ClockOffset, HealthState, compute_clock_skews, get_cluster_levels
-from coordinator.schedule.policies import BackupPolicy, RunKind
+from coordinator.schedule.policies import BackupPolicy, RunKind, find_continuous_policy, format_suggested_policy
 from coordinator.schedule.timetable import Schedule
 from quiesce.errors import (
     NotAllowed,
@@ -397,15 +397,16 @@ def _check_policies(state: HealthState) -> Iterator[Condition]:
         )  # fmt: skip
     if not state.policies and not state.unreadable_policies:
         yield Condition(
-            Kind.NO_POLICY, "", _ERROR, "No backup is scheduled.", "Create a policy.",
-            'quiesce policies create nightly --cron "30 2 * * *" --drill-cron "0 4 * * 0"',
+            Kind.NO_POLICY, "", _ERROR, "No backup is scheduled.",
+            "Create a policy. If you have a repository at a second site, add --copy-to with its name.",
+            format_suggested_policy(),
         )  # fmt: skip
     stored_names = {*state.unreadable_policies, *(policy.spec.name for policy in state.policies)}
     for name in sorted({*state.expected_policies} - stored_names):
         yield Condition(
             Kind.POLICY_MISSING, name, _ERROR, f"Policy {name} has a heartbeat, but does not exist.",
             f"Create it. Or correct `heartbeats.{name}` in the configuration, and restart the coordinators.",
-            f'quiesce policies create {name} --cron "30 2 * * *"',
+            format_suggested_policy(name, continuous=find_continuous_policy(state.policies) is None),
         )  # fmt: skip
     for policy in state.policies:
         yield from _check_backups(policy, state.now_ms)

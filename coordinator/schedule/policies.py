@@ -35,6 +35,7 @@ _PERIOD_MS = {
 }  # fmt: skip
 # Over this many runs, the mean interval of a schedule is computed.
 _SAMPLED_RUNS = 12
+SUGGESTED_NAME = "nightly"
 _MAX_RETRIES = 20
 _MAX_REPOSITORIES = 8
 # For a policy whose drills only run on request. No drill is ever due, and the first failure raises an alarm.
@@ -452,6 +453,13 @@ class BackupPolicy:
 def find_continuous_policy(policies: Iterable[BackupPolicy]) -> BackupPolicy | None:
     """Return the policy with continuous backup. A cluster has one at most."""
     return next((policy for policy in policies if policy.spec.continuous_ms), None)
+
+
+def format_suggested_policy(name: str = SUGGESTED_NAME, *, continuous: bool = True) -> str:
+    """Return the command that creates the recommended policy. The guides and the Helm chart have the same command."""
+    window = "--continuous 7d" if continuous else "--keep-within 48h"
+    retention = f"{window} --keep-daily 14 --keep-monthly 12"
+    return f'quiesce policies create {name} --cron "30 2 * * *" {retention} --drill-cron "0 5 * * 0"'
 
 
 def build_run_id(policy_name: str, due_ms: int, attempt: int) -> str:

@@ -613,16 +613,17 @@ def delete_policy(site: Production, name: str = _EXTRA_POLICY) -> None:
     site.run("policies", "delete", name, "--yes")
 
 
-@provokes(ConditionKind.NO_POLICY)
+@provokes(ConditionKind.NO_POLICY, runs_last=True)
 def delete_all_policies(site: Production) -> Case:
     delete_policy(site, POLICY)
     run_command(site, (yield))
     yield
-    site.run("policies", "update", POLICY, "--copy-to", "offsite")
+    wait_for_site_archive(site)
+    site.run("policies", "update", POLICY, *DAILY, "--no-continuous", "--copy-to", "offsite")
     verify_policy(site)
 
 
-@provokes(ConditionKind.POLICY_MISSING, "mistyped")
+@provokes(ConditionKind.POLICY_MISSING, "mistyped", runs_last=True)
 def configure_heartbeat_without_policy(site: Production) -> Case:
     def restart_coordinators(configs: dict[Path, str]) -> None:
         for file, text in configs.items():
@@ -638,6 +639,7 @@ def configure_heartbeat_without_policy(site: Production) -> Case:
     )
     run_command(site, (yield))
     yield
+    wait_for_site_archive(site)
     site.run("policies", "delete", "mistyped", "--yes")
     restart_coordinators(configs)
 

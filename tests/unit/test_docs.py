@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.schedule.policies import format_suggested_policy
 from scripts.generate_docs import render_limits, render_stale_pages
 from tests.paths import EXAMPLES, ROOT
 
@@ -32,6 +33,19 @@ def test_links_resolve(page: Path) -> None:
 
 def test_readme_fits_two_screens_before_its_first_table() -> None:
     assert len((ROOT / "README.md").read_text().partition("\n| ")[0].splitlines()) <= 80
+
+
+@pytest.mark.parametrize(
+    "page", ["docs/guide/production.md", "docs/guide/kubernetes.md", "deploy/helm/quiesce/templates/NOTES.txt"]
+)
+def test_page_suggests_the_policy_of_init_and_status(page: str) -> None:
+    [command] = re.findall(r"quiesce policies create .*", (ROOT / page).read_text())
+    assert command.removesuffix(" --copy-to offsite") == format_suggested_policy()
+
+
+def test_disaster_guide_shows_no_command_that_causes_damage() -> None:
+    page = (ROOT / "docs/guide/disaster.md").read_text()
+    assert re.findall(r"(?im)^\$ .*\b(?:drop|drain|delete|kill|rm)\b.*", page) == []
 
 
 def test_no_decision_is_listed_twice() -> None:

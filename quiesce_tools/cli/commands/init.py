@@ -17,6 +17,7 @@ from pathlib import Path
 import click
 import msgspec
 
+from coordinator.schedule.policies import format_suggested_policy
 from quiesce.addresses import parse_cluster_id
 from quiesce.contexts import ClusterContext, read_contexts, write_contexts
 from quiesce.errors import (
@@ -479,7 +480,7 @@ def _format_restore_command(prepared: PreparedRepositories) -> str:
 
 def _format_policy_command(plan: ClusterPlan) -> str:
     copies = "".join(f" --copy-to {name}" for name in plan.repositories if name != DEFAULT_REPOSITORY)
-    return f'quiesce policies create nightly --cron "30 2 * * *" --keep-within 48h --keep-daily 14{copies}'
+    return format_suggested_policy() + copies
 
 
 def _format_next_steps(directory: Path, plan: ClusterPlan, report: Sequence[str], next_command: str) -> str:
