@@ -1,4 +1,4 @@
-"""Takes the pictures of the status page for README.md and docs/guide/web.md.
+"""Takes the pictures of the status page for docs/guide/web.md.
 
 $ quiesce up
 $ quiesce web

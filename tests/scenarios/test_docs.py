@@ -300,8 +300,6 @@ def test_readme_commands_work_in_their_order(reader: Reader, project_root: Path)
     reader.do(reader.here(Step("console", "quiesce up", ("is ready",))))
     expected_by_words = {
         "quiesce status": "Recovery window: … to",
-        "BETWEEN": "Reykjav",
-        "--before": "3 item(s) found",
         "quiesce undo": "Undid statement",
         "quiesce web": "status page",
     }

@@ -31,8 +31,17 @@ def test_links_resolve(page: Path) -> None:
     assert wrong == []
 
 
-def test_readme_fits_two_screens_before_its_first_table() -> None:
-    assert len((ROOT / "README.md").read_text().partition("\n| ")[0].splitlines()) <= 80
+def test_readme_is_short() -> None:
+    readme = (ROOT / "README.md").read_text()
+    assert len(readme.split()) <= 800
+    assert readme.count("![") == 1
+
+
+def test_each_promise_names_existing_tests() -> None:
+    cells = re.findall(r"(?m)^\| P\d+ .*\| (.*) \|$", (ROOT / "docs/promises.md").read_text())
+    paths = [ROOT / "tests" / name.strip("`") for cell in cells for name in cell.split(", ")]
+    assert paths
+    assert [path for path in paths if not path.exists()] == []
 
 
 @pytest.mark.parametrize(
