@@ -23,12 +23,14 @@ from quiesce_core.base.paths import (
 )
 from quiesce_core.daemon.configuration import (
     DURATION,
+    FLAG,
     LOG_KEYS,
     SECURITY_KEYS,
     SIZE,
     ConfigKey,
     make_duration_parser,
     make_integer_parser,
+    parse_boolean,
     parse_optional_directory,
     parse_size_setting,
     parse_values,
@@ -53,6 +55,8 @@ class CoordinatorConfig:
     webhook: str
     # The address that is called after each snapshot, by the name of the policy. It may contain a secret.
     heartbeats: Mapping[str, str]
+    external_alarms: bool
+    databases_without_backup: Sequence[str]
     web_servers: Sequence[str]
     # The addresses of all repositories that this coordinator and its nodes use, by name. They have no profiles.
     repositories: Mapping[str, str]
@@ -90,9 +94,13 @@ def _parse_optional_address(key: str, value: object) -> str:
     return _parse_address(key, value) if str(value).strip() else ""
 
 
-def _parse_optional_addresses(key: str, value: object) -> tuple[str, ...]:
+def _parse_list(_key: str, value: object) -> tuple[str, ...]:
     entries = value if isinstance(value, list | tuple) else str(value).split(",")
-    return tuple(dict.fromkeys(_parse_address(key, entry) for entry in entries if str(entry).strip()))
+    return tuple(filter(None, (str(entry).strip() for entry in entries)))
+
+
+def _parse_optional_addresses(key: str, value: object) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(_parse_address(key, entry) for entry in _parse_list(key, value)))
 
 
 def _parse_addresses(key: str, value: object) -> tuple[str, ...]:
@@ -115,7 +123,7 @@ def _parse_latency_budget(key: str, value: object) -> int:
     return make_duration_parser(1, MAX_BUDGET_MS)(key, value) if str(value).strip() else 0
 
 
-def _parse_secret_url(key: str, value: object) -> str:
+def parse_secret_url(key: str, value: object) -> str:
     """Return the address in a value, or in the file that it names. No error may show the address, or parts of it."""
     text = str(value).strip()
     if not text:
@@ -136,7 +144,7 @@ def _parse_secret_url(key: str, value: object) -> str:
     return text
 
 
-def _parse_heartbeats(key: str, value: object) -> dict[str, str]:
+def parse_heartbeats(key: str, value: object) -> dict[str, str]:
     """Return the addresses in a table, or in a text such as `nightly=URL,hourly=FILE`, by the name of the policy."""
     if isinstance(value, Mapping):
         pairs = [(str(name), url) for name, url in value.items()]
@@ -148,7 +156,7 @@ def _parse_heartbeats(key: str, value: object) -> dict[str, str]:
         # The error does not show the name. If the name was forgotten, this is the secret address.
         if not is_policy_name(name) or name in urls or not str(url).strip():
             raise InvalidConfiguration(detail=f"{key}: it must name each policy once, with its URL: POLICY=URL,…")
-        urls[name] = _parse_secret_url(f"{key}: {name}", url)
+        urls[name] = parse_secret_url(f"{key}: {name}", url)
     return urls
 
 
@@ -160,9 +168,12 @@ KEYS = (
         "Address for clients and other coordinators (default: --listen).", "HOST:PORT",
     ),
     ConfigKey("metrics", _parse_optional_address, "", "Address for Prometheus metrics (default: none).", "HOST:PORT"),
-    ConfigKey("webhook", _parse_secret_url, "",
+    ConfigKey("webhook", parse_secret_url, "",
         "URL for alerts, such as missed backups, or a file with it.", "URL"),
-    ConfigKey("heartbeats", _parse_heartbeats, "", "URLs to call after each snapshot: POLICY=URL,…", "LIST"),
+    ConfigKey("heartbeats", parse_heartbeats, "", "URLs to call after each snapshot: POLICY=URL,…", "LIST"),
+    ConfigKey("external_alarms", parse_boolean, False,
+        "No webhook or heartbeat is needed, for example with Prometheus.", FLAG, rare=True),
+    ConfigKey("databases_without_backup", _parse_list, "", "Databases that need no policy.", "NAME,…", rare=True),
     ConfigKey("web_servers", _parse_optional_addresses, "",
         "Web servers with HTTPS, whose certificates to watch.", "HOST:PORT,…", rare=True),
     ConfigKey(
@@ -237,6 +248,8 @@ def parse_coordinator_config(values: Mapping[str, object]) -> CoordinatorConfig:
         metrics=parsed["metrics"],
         webhook=parsed["webhook"],
         heartbeats=parsed["heartbeats"],
+        external_alarms=parsed["external_alarms"],
+        databases_without_backup=parsed["databases_without_backup"],
         web_servers=parsed["web_servers"],
         cluster=parsed["cluster"],
         repositories={name: strip_profile(address) for name, address in addresses.items()},

@@ -355,7 +355,13 @@ async def _serve_cluster(
             )
 
         metrics = CoordinatorMetrics(fetch_state=fetch_metrics_state, is_leader=jobs.ready.is_set, clock=clock_ms)
-        registry = CoordinatorRegistry(client, holder=holder, address=address, is_leader=lambda: leadership.is_leader)
+        registry = CoordinatorRegistry(
+            client,
+            holder=holder,
+            address=address,
+            is_leader=lambda: leadership.is_leader,
+            lacks_alarm=not (config.webhook or config.heartbeats or config.external_alarms),
+        )
         monitor = HealthMonitor(
             client=client,
             addresses=config.cluster,
@@ -370,6 +376,7 @@ async def _serve_cluster(
             load_lost_snapshot_ids=missing.load_lost_snapshot_ids,
             web_servers=config.web_servers,
             expected_policies=list(config.heartbeats),
+            databases_without_backup=config.databases_without_backup,
             get_diverged_nodes=lambda: metrics.diverged_nodes,
         )
         health_pb2_grpc.add_ConditionsServicer_to_server(monitor, server.grpc)

@@ -91,7 +91,10 @@ def build_node_exclusions(request: RestoreSnapshotRequest, plan: RestorePlan) ->
     """Return what the nodes leave out. A damaged user table does not stop a restore that needs no users."""
     exclusions = request.exclusions
     return RestoreExclusions(
-        databases=exclusions.databases, indexes=exclusions.indexes, users=exclusions.users or plan.staging
+        databases=exclusions.databases,
+        indexes=exclusions.indexes,
+        users=exclusions.users or plan.staging,
+        staging=plan.staging,
     )
 
 

@@ -52,6 +52,11 @@ def write_release_files(directory: Path, plan: ClusterPlan, source_repository: s
         secrets.append(_build_secret("quiesce-key", {KEY_FILE: "".join(f"{key}\n" for key in plan.keys)}))
     else:
         values["keySecret"] = ""
+    # A comma in a URL would end its entry in the list.
+    heartbeats = ",".join(f"{policy}={url.replace(',', '%2C')}" for policy, url in plan.alarms.heartbeats.items())
+    alarms = {"QUIESCE_COORDINATOR_WEBHOOK": plan.alarms.webhook, "QUIESCE_COORDINATOR_HEARTBEATS": heartbeats}
+    if variables := {name: value for name, value in alarms.items() if value}:
+        secrets.append(_build_secret("quiesce-alarms", variables))
     if plan.staging:
         values["settings"] = {"QUIESCE_NODE_STAGING": "true"}
     if plan.await_restore:

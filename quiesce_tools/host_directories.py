@@ -12,6 +12,7 @@ from pathlib import Path
 from quiesce.addresses import format_members, parse_node_address, to_client_address, to_internal_address
 from quiesce.errors import InvalidConfiguration
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
+from quiesce_core.repository.kit_file import KitAlarms
 from quiesce_core.server.certificates import issue_certificate
 from quiesce_core.server.daemon_certificate import AUTHORITY
 
@@ -79,6 +80,7 @@ class ClusterPlan:
         hosts: all hosts. Empty: the cluster runs on Kubernetes.
         repositories: the addresses by name, with the default repository.
         keys: the keys of the repositories. Empty: all repositories are plain.
+        alarms: for the coordinators.
         await_restore: the nodes get their data from a snapshot.
         staging: a restore leaves out the users.
     """
@@ -87,6 +89,7 @@ class ClusterPlan:
     hosts: Sequence[Host]
     repositories: Mapping[str, str]
     keys: Sequence[str]
+    alarms: KitAlarms
     await_restore: bool = False
     staging: bool = False
 
@@ -157,6 +160,8 @@ def _format_node_config(plan: ClusterPlan, host: Host) -> str:
 def _format_coordinator_config(plan: ClusterPlan, host: Host) -> str:
     other_repositories = dict(plan.repositories)
     default_repository = other_repositories.pop(DEFAULT_REPOSITORY)
+    alarms = {"webhook": plan.alarms.webhook} if plan.alarms.webhook else {}
+    alarms |= {f"heartbeats.{policy}": url for policy, url in plan.alarms.heartbeats.items()}
     return "\n".join(
         (
             f"# A coordinator of cluster {plan.name}, from `quiesce init`. All keys: docs/guide/coordinator.md",
@@ -165,10 +170,9 @@ def _format_coordinator_config(plan: ClusterPlan, host: Host) -> str:
             # Not a table: a key that is added at the end of the file would belong to it.
             *_format_toml_pairs({f"repositories.{name}": address for name, address in other_repositories.items()}),
             "",
-            "# Alarms: docs/guide/monitoring.md. Set them on all coordinators. Each value is a URL, or a file with it.",
-            '# webhook = "/etc/quiesce/webhook"',
-            "# This is called after each snapshot of the policy `nightly`. Its receiver notices if all hosts are down.",
-            '# heartbeats.nightly = "/etc/quiesce/heartbeat-nightly"',
+            "# The alarms `webhook` and `heartbeats.POLICY`: docs/guide/monitoring.md. Change them on all",
+            "# coordinators, and in the recovery kit: see `quiesce kit write --help`.",
+            *_format_toml_pairs(alarms),
             "",
         )
     )

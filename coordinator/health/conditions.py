@@ -63,6 +63,7 @@ class ConditionKind(StrEnum):
     NO_POLICY = "no-policy", Topic.BACKUPS
     POLICY_MISSING = "policy-missing", Topic.BACKUPS
     POLICY_PAUSED = "policy-paused", Topic.BACKUPS
+    DATABASE_WITHOUT_POLICY = "database-without-policy", Topic.BACKUPS
     NO_SNAPSHOT = "no-snapshot", Topic.BACKUPS
     SNAPSHOT_TOO_OLD = "snapshot-too-old", Topic.BACKUPS
     BACKUP_FAILED = "backup-failed", Topic.BACKUPS

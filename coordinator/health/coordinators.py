@@ -43,18 +43,22 @@ class CoordinatorRecord(msgspec.Struct, frozen=True):
     renewed_ms: int
     # Compared with the clocks of the nodes.
     clock_skew: ClockOffset = _NO_SKEW
+    lacks_alarm: bool = False
 
 
 class CoordinatorRegistry:
     """Renews the document of this coordinator, and watches the others. `holder` and `address` are as in Leadership."""
 
-    def __init__(self, client: AsyncClient, *, holder: str, address: str, is_leader: Callable[[], bool]) -> None:
+    def __init__(
+        self, client: AsyncClient, *, holder: str, address: str, is_leader: Callable[[], bool], lacks_alarm: bool
+    ) -> None:
         self._store = DocumentStore(
             client, define_json_class("Coordinator", CoordinatorRecord, lambda record: record.holder)
         )
         self._holder = holder
         self._address = address
         self._is_leader = is_leader
+        self._lacks_alarm = lacks_alarm
         # The monitor measures it.
         self.clock_skew = _NO_SKEW
         # By holder: the document of each other coordinator, and for how many renewals it has stayed the same.
@@ -99,6 +103,7 @@ class CoordinatorRegistry:
                 answers=missed < _MAX_MISSED_RENEWALS,
                 clock_ahead_ms=record.clock_skew.offset_ms,
                 clock_error_ms=record.clock_skew.error_ms,
+                lacks_alarm=record.lacks_alarm,
                 **record.certificate._asdict(),
             )
             for record, missed in records
@@ -116,6 +121,7 @@ class CoordinatorRegistry:
             registered_ms,
             clock_ms(),
             self.clock_skew,
+            self._lacks_alarm,
         )
 
     def _count_missed_renewals(self, record: CoordinatorRecord) -> int:

@@ -30,12 +30,13 @@ from coordinator.schedule.policies import BackupPolicy, find_continuous_policy
 from coordinator.schedule.scheduler import PolicyStore
 from coordinator.state.leadership import Leadership
 from quiesce.client import AsyncClient
-from quiesce.errors import QuiesceError
+from quiesce.errors import QuiesceError, UnknownDatabase
 from quiesce.text import clock_ms
 from quiesce.v1 import health_pb2
 from quiesce.v1.health_pb2_grpc import ConditionsServicer
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
+from quiesce_core.schema.system import STAGING, SYSTEM
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
 
@@ -82,6 +83,7 @@ class HealthMonitor(ConditionsServicer):
         load_lost_snapshot_ids: returns the last snapshots of policies that are no longer in their repositories.
         web_servers: the addresses of the web servers whose certificates are watched.
         expected_policies: the names of the policies that have a heartbeat.
+        databases_without_backup: the names of the databases that need no policy.
         get_diverged_nodes: returns the nodes that differed in their last verification.
 
     Attributes:
@@ -107,6 +109,7 @@ class HealthMonitor(ConditionsServicer):
         load_lost_snapshot_ids: Callable[[], Awaitable[Collection[str]]],
         web_servers: Sequence[str],
         expected_policies: Collection[str],
+        databases_without_backup: Collection[str],
         get_diverged_nodes: Callable[[], Collection[int]],
     ) -> None:
         async def load_policies() -> list[BackupPolicy]:
@@ -129,6 +132,7 @@ class HealthMonitor(ConditionsServicer):
         self._costly_readers: dict[str, Callable[[], Awaitable[Any]]] = {
             "repositories": self._read_repositories,
             "databases": client.list_databases,
+            "staging": self._read_is_staging,
             "web_certificates": lambda: fetch_web_certificates(web_servers),
             "damaged": load_damaged_counts,
             "lost_snapshot_ids": load_lost_snapshot_ids,
@@ -138,7 +142,12 @@ class HealthMonitor(ConditionsServicer):
         self._wake_event = asyncio.Event()
         # Set at the end of the next refresh that begins.
         self._next_refresh_ended = asyncio.Event()
-        self.state = HealthState(now_ms=clock_ms(), observer=address, expected_policies=expected_policies)
+        self.state = HealthState(
+            now_ms=clock_ms(),
+            observer=address,
+            expected_policies=expected_policies,
+            databases_without_backup=databases_without_backup,
+        )
         self.conditions: Sequence[Condition] = (_NOT_READ_YET,)
         self.refreshed = asyncio.Event()
         self.on_refreshed: list[Callable[[], None]] = []
@@ -228,6 +237,13 @@ class HealthMonitor(ConditionsServicer):
         statuses = [*await self._list_repositories(skipped)]
         statuses += (status for status in self.state.repositories if status.name in skipped)
         return sorted(statuses, key=lambda status: status.name)
+
+    async def _read_is_staging(self) -> bool:
+        try:
+            system = await self._client.database(SYSTEM)
+        except UnknownDatabase:
+            return False
+        return any(definition.name == STAGING for definition in system.classes)
 
     def _find_leadership_error(self) -> QuiesceError | None:
         leadership = self._leadership

@@ -468,11 +468,32 @@ def _check_backups(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
             f"The last backup of policy {name} failed.", "Correct the cause, and make a backup.",
             _format_run_command(policy), backups.last_error,
         )  # fmt: skip
-    if policy.paused:
-        effect = ", so no changes are archived" if policy.spec.continuous_ms else ""
+
+
+def _check_paused_policies(state: HealthState) -> Iterator[Condition]:
+    for policy in state.policies or ():
+        if not policy.paused:
+            continue
+        name, effect = policy.spec.name, ", so no changes are archived" if policy.spec.continuous_ms else ""
+        severity, summary, remedy = _WARNING, f"Policy {name} is paused{effect}.", "Resume it, or delete it."
+        # No operator has chosen this pause, and `snapshot-too-old` never follows it.
+        if policy.is_paused_since_restore and not state.staging:
+            severity, summary = _ERROR, f"Policy {name} is paused since the restore, so it makes no backups."
+            remedy = "If this cluster replaces the old one, resume the policy. Otherwise delete the policy."
+        yield Condition(Kind.POLICY_PAUSED, name, severity, summary, remedy, f"quiesce policies resume {name}")
+
+
+def _check_database_coverage(state: HealthState) -> Iterator[Condition]:
+    selections = [policy.spec.databases for policy in state.policies or ()]
+    # An empty selection means all databases. Missing and unreadable policies have their own errors.
+    if not selections or not all(selections) or state.unreadable_policies:
+        return
+    names = {database.name for database in state.databases}
+    for name in sorted(names.difference(state.databases_without_backup, *selections)):
         yield Condition(
-            Kind.POLICY_PAUSED, name, _WARNING, f"Policy {name} is paused{effect}.", "Resume it, or delete it.",
-            f"quiesce policies resume {name}",
+            Kind.DATABASE_WITHOUT_POLICY, name, _WARNING, f"Database {name} is in no policy, so it gets no backups.",
+            "Add it to a policy: see `quiesce policies update --help`. If it needs no backup, add it to the setting "
+            "`databases_without_backup` of all coordinators, and restart them.",
         )  # fmt: skip
 
 
@@ -634,6 +655,8 @@ _RULES = (
     _check_cluster,
     _check_coordinators,
     _check_policies,
+    _check_paused_policies,
+    _check_database_coverage,
     _check_members,
     _check_scrubs,
     _check_disks,

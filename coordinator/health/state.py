@@ -74,6 +74,10 @@ class HealthState:
     policies: Sequence[BackupPolicy] | None = None
     # The names of the policies that have a heartbeat in the configuration.
     expected_policies: Collection[str] = ()
+    # The setting of this name: databases that need no policy.
+    databases_without_backup: Collection[str] = ()
+    # The cluster was restored for staging.
+    staging: bool = False
     # None: continuous backup is off, or has not begun.
     archive: ArchiveState | None = None
     # By the name of the policy: why this coordinator cannot decode it.

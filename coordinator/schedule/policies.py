@@ -298,6 +298,11 @@ class BackupPolicy:
         return self.backups.table.paused
 
     @property
+    def is_paused_since_restore(self) -> bool:
+        """Whether the policy came back with a restore, and was never resumed."""
+        return self.paused and not self.backups.since_ms
+
+    @property
     def alarm(self) -> bool:
         """Whether all attempts of a backup, a drill or a copy have failed, with no success since."""
         runs = [(self.get_runs(kind), self.get_schedule(kind).retry.attempts) for kind in RunKind]
@@ -382,7 +387,9 @@ class BackupPolicy:
         Times before the change do not count as missed under the new schedule.
         """
         backups, drills = self.backups, self.drills
-        if (spec.cron, spec.zone, spec.every_ms) != (self.spec.cron, self.spec.zone, self.spec.every_ms):
+        is_rescheduled = (spec.cron, spec.zone, spec.every_ms) != (self.spec.cron, self.spec.zone, self.spec.every_ms)
+        # The schedule of a restored policy starts only with `resume`.
+        if is_rescheduled and not self.is_paused_since_restore:
             backups = backups.restart_schedule(now_ms)
         if spec.drill is not None and spec.drill != self.spec.drill:
             drills = (drills or PolicyRuns(Timetable(decided_ms=now_ms))).restart_schedule(now_ms)

@@ -65,6 +65,7 @@ from quiesce_core.schema.system import (
     POLICY_KEY,
     PROTECTION,
     PROTECTION_KEY,
+    STAGING,
     SYSTEM,
     build_document_class_changes,
 )
@@ -213,7 +214,8 @@ def _fill_store(loader: StoreLoader, load: SnapshotLoad, index: int, term: int) 
     if snapshot.policies is not None or snapshot.repositories:
         # The old cluster has used an id for `system`, too. A new id would change the ids of later databases.
         used_ids = {database.id for database in load.point.manifest.databases}
-        load_system_database(loader, snapshot, min(set(range(1, len(used_ids) + 2)) - used_ids))
+        database_id = min(set(range(1, len(used_ids) + 2)) - used_ids)
+        load_system_database(loader, snapshot, database_id, staging=load.progress.exclusions.staging)
     load.report_index_progress(0)
     try:
         entries = loader.finish(index, term, load.report_index_progress, load.read_key_owners)
@@ -436,13 +438,14 @@ class RecordLoader(Protocol):
         """Store records, sorted by position."""
 
 
-def load_system_database(loader: StoreLoader, manifest: Manifest, database_id: int) -> None:
+def load_system_database(loader: StoreLoader, manifest: Manifest, database_id: int, *, staging: bool) -> None:
     """Create the database `system` with the policies and the known repositories.
 
     Args:
         loader: has loaded the databases of the snapshot.
         manifest: has the documents.
         database_id: an id that no database of the snapshot has.
+        staging: mark the new cluster as a staging cluster.
 
     Raises:
         InvalidDocument: a document is not valid.
@@ -450,6 +453,8 @@ def load_system_database(loader: StoreLoader, manifest: Manifest, database_id: i
     classes: list[tuple[str, str, Sequence[msgspec.Struct]]] = [(POLICY, POLICY_KEY, manifest.policies or [])]
     if manifest.repositories:
         classes.append((PROTECTION, PROTECTION_KEY, manifest.repositories))
+    if staging:
+        classes.append((STAGING, "name", []))
     initial = build_new_database(SYSTEM, database_id, importing=False)
     changes = [change for name, key, _ in classes for change in build_document_class_changes(name, key)]
     database = change_schema(

@@ -299,6 +299,7 @@ class CoordinatorStatus(_message.Message):
     CERTIFICATE_NAME_FIELD_NUMBER: _builtins.int
     CLOCK_AHEAD_MS_FIELD_NUMBER: _builtins.int
     CLOCK_ERROR_MS_FIELD_NUMBER: _builtins.int
+    LACKS_ALARM_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     """The address for clients."""
     version: _builtins.str
@@ -312,6 +313,8 @@ class CoordinatorStatus(_message.Message):
     clock_ahead_ms: _builtins.float
     """How far its clock is ahead of the clocks of the nodes, and by how much this value may be wrong."""
     clock_error_ms: _builtins.float
+    lacks_alarm: _builtins.bool
+    """It has none of the settings `webhook`, `heartbeats` and `external_alarms`."""
     def __init__(
         self,
         *,
@@ -324,10 +327,11 @@ class CoordinatorStatus(_message.Message):
         certificate_name: _builtins.str = ...,
         clock_ahead_ms: _builtins.float = ...,
         clock_error_ms: _builtins.float = ...,
+        lacks_alarm: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "answers", b"answers", "authority_expires_ms", b"authority_expires_ms", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "clock_ahead_ms", b"clock_ahead_ms", "clock_error_ms", b"clock_error_ms", "leads", b"leads", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "answers", b"answers", "authority_expires_ms", b"authority_expires_ms", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "clock_ahead_ms", b"clock_ahead_ms", "clock_error_ms", b"clock_error_ms", "lacks_alarm", b"lacks_alarm", "leads", b"leads", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1376,8 +1376,11 @@ class RestoreExclusions(_message.Message):
     DATABASES_FIELD_NUMBER: _builtins.int
     INDEXES_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
+    STAGING_FIELD_NUMBER: _builtins.int
     users: _builtins.bool
     """Users, roles and tokens."""
+    staging: _builtins.bool
+    """The duty to continue the backups of the old cluster: the new one is for staging, so its policies may stay paused."""
     @_builtins.property
     def databases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1390,10 +1393,11 @@ class RestoreExclusions(_message.Message):
         databases: _abc.Iterable[_builtins.str] | None = ...,
         indexes: _abc.Iterable[_builtins.str] | None = ...,
         users: _builtins.bool = ...,
+        staging: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "indexes", b"indexes", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "indexes", b"indexes", "staging", b"staging", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -252,7 +252,8 @@ class _FlagOption(click.Option):
 def _build_click_option(key: ConfigKey) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     flag = f"--{key.name.replace('_', '-')}"
     if key.metavar == FLAG:
-        return click.option(f"{flag}/--no-{flag[2:]}", key.name, cls=_FlagOption, default=None, help=key.help)
+        option_class = AdvancedOption if key.rare else _FlagOption
+        return click.option(f"{flag}/--no-{flag[2:]}", key.name, cls=option_class, default=None, help=key.help)
     default_help = "" if key.default in (None, "", "0s") else f"  [default: {key.default}]"
     return click.option(
         flag,

@@ -82,6 +82,22 @@ class KitRepository(msgspec.Struct, frozen=True, kw_only=True):
         return f"KitRepository({self.name}, {self.address}, …)"
 
 
+class KitAlarms(msgspec.Struct, frozen=True, kw_only=True):
+    """The coordinators' settings `webhook` and `heartbeats`. The URLs may contain secrets."""
+
+    webhook: str = ""
+    heartbeats: dict[str, str] = {}
+
+    def describe(self) -> str:
+        """Return which alarms there are, without their URLs."""
+        names = ["webhook"] if self.webhook else []
+        names += [f"heartbeat of policy {policy}" for policy in self.heartbeats]
+        return ", ".join(names) or "none; --webhook and --heartbeat add them"
+
+    def __repr__(self) -> str:
+        return "KitAlarms(…)"
+
+
 class RecoveryKit(msgspec.Struct, frozen=True, kw_only=True):
     """All that a restore needs beside the snapshots and the credentials of their bucket."""
 
@@ -90,6 +106,7 @@ class RecoveryKit(msgspec.Struct, frozen=True, kw_only=True):
     written_ms: int = 0
     authority: KitAuthority | None = None
     repositories: tuple[KitRepository, ...] = ()
+    alarms: KitAlarms = KitAlarms()
 
     def find_repository(self, repository_id: str) -> KitRepository | None:
         """Return the repository with an id, or None."""
@@ -116,6 +133,7 @@ def format_kit(kit: RecoveryKit) -> str:
     """Return the text of a kit."""
     document = msgspec.to_builtins(kit)
     authority, repositories = document.pop("authority"), document.pop("repositories")
+    del document["alarms"]
     lines = [
         "# Quiesce recovery kit. SECRET.",
         *textwrap.wrap(KIT_SECRECY, 100, initial_indent="# ", subsequent_indent="# "),
@@ -126,6 +144,8 @@ def format_kit(kit: RecoveryKit) -> str:
         lines += _format_table("[[repositories]]", repository)
     if authority is not None:
         lines += _format_table("[authority]", authority)
+    lines += _format_table("[alarms]", {"webhook": kit.alarms.webhook})
+    lines += _format_table("[alarms.heartbeats]", kit.alarms.heartbeats)
     # Without this, a kit that was cut between two tables would look complete.
     return "\n".join([*lines, "", "[end]", ""])
 

@@ -16,6 +16,8 @@ SYSTEM = "system"
 POLICY, POLICY_KEY = "Policy", "name"
 # The same for what the cluster remembers about its repositories.
 PROTECTION, PROTECTION_KEY = "Protection", "location"
+# A class without documents. A restore creates it only in a staging cluster.
+STAGING = "Staging"
 
 
 def build_document_class_changes(name: str, key: str) -> list[SchemaChange]:

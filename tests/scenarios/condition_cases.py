@@ -644,6 +644,14 @@ def configure_heartbeat_without_policy(site: Production) -> Case:
     restart_coordinators(configs)
 
 
+@provokes(ConditionKind.DATABASE_WITHOUT_POLICY, "people")
+def select_one_database(site: Production) -> Case:
+    site.run("policies", "update", POLICY, "--database", "orders")
+    condition = yield
+    assert condition.remedy.startswith("Add it to a policy")
+    site.run("policies", "update", POLICY, "--all-databases")
+
+
 @provokes(ConditionKind.POLICY_PAUSED, POLICY)
 def pause_policy(site: Production) -> Case:
     site.run("policies", "pause", POLICY)

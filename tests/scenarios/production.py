@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from quiesce import Client
+from tests.http_receiver import HttpReceiver, running_receiver
 from tests.s3_server import LOCKED_BUCKET, S3Server, running_s3
 from tests.scenarios.cli import Answer, quiesce
 from tests.scenarios.daemon import Daemon, until
@@ -65,6 +66,9 @@ class Host:
 
 class Production:
     """A site with hosts and the machine of an operator, and two S3 servers elsewhere. At first the site is empty."""
+
+    # Outside of the site. Only a cluster that is given its URL calls it.
+    alarm_receiver: HttpReceiver
 
     def __init__(self, directory: Path, s3: S3Server, offsite_s3: S3Server) -> None:
         self.s3, self.offsite_s3 = s3, offsite_s3
@@ -135,13 +139,17 @@ class Production:
                 make_database(client, people=20, database=database)
 
     def deploy(self, name: str) -> None:
-        """Copy the directories in an output of `quiesce init` to new hosts, and start their daemons."""
+        """Install an output of `quiesce init`, and start its daemons."""
+        self.start(*self.install(name))
+
+    def install(self, name: str) -> list[Daemon]:
+        """Copy the directories in an output of `quiesce init` to new hosts, and return their daemons."""
         directories = sorted(file.parent for file in (self.operator / name).glob("*/node.toml"))
         hosts = [Host(path.name, self.operator.parent / path.name, self.environment) for path in directories]
         for host, directory in zip(hosts, directories, strict=True):
             host.install(directory)
             self.hosts[host.address] = host
-        self.start(*(daemon for host in hosts for daemon in host.daemons.values()))
+        return [daemon for host in hosts for daemon in host.daemons.values()]
 
     def start(self, *daemons: Daemon) -> None:
         """Start daemons, or all of them. Like systemd, wait until each one answers or has ended."""
@@ -197,6 +205,7 @@ def open_empty_site(directory: Path, site_class: type[Production] = Production) 
     with running_s3(directory / "s3") as s3, running_s3(directory / "offsite", _OFFSITE_CREDENTIALS) as offsite_s3:
         site = site_class(directory, s3, offsite_s3)
         try:
-            yield site
+            with running_receiver() as site.alarm_receiver:
+                yield site
         finally:
             site.kill()

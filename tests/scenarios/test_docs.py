@@ -16,15 +16,18 @@ from pathlib import Path
 
 import pytest
 
+from quiesce import create
 from quiesce.errors import ExitCode, NodeRemoved
 from tests.s3_server import running_s3
 from tests.scenarios.cluster import CREDENTIAL_VARIABLES, STABLE_LEADER, free_port_range
 from tests.scenarios.console import Step, program, section, steps, with_ports
-from tests.scenarios.daemon import Daemon
-from tests.scenarios.production import Host, Production, open_empty_site
+from tests.scenarios.daemon import Daemon, until
+from tests.scenarios.production import DAILY, Host, Production, open_empty_site
 
 pytestmark = pytest.mark.guide
 SERVES_WITHIN_S = 120
+# The loss of the site may cost only writes that are younger than this.
+_RPO_S = 5
 # Commands that change nothing.
 _LOOKS = re.compile(
     r"quiesce jobs watch .*|"
@@ -188,6 +191,8 @@ class ProductionReader(Reader):
             "s3://backups/shop": shlex.quote(site.repository),
             "s3://backups/staging": shlex.quote(site.s3.address("staging")),
             "s3://lake/store": shlex.quote(site.s3.address("lake/store")),
+            "https://chat.example.com": site.alarm_receiver.url,
+            "https://hc-ping.com": site.alarm_receiver.url,
             "/media/safe": str(site.kit.parent),
             "10.0.0": site.subnet,
         }.items():
@@ -289,10 +294,51 @@ def test_guide_commands_print_documented_output(
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("page", ["production.md", "disaster.md", "snapshots.md", "continuous-backup.md", "parquet.md"])
+@pytest.mark.parametrize("page", ["disaster.md", "snapshots.md", "continuous-backup.md", "parquet.md"])
 def test_guide_runs_on_production_fixture(page: str, tmp_path: Path, project_root: Path) -> None:
     with open_empty_site(tmp_path) as site:
         assert ProductionReader(site, project_root).follow((project_root / "docs" / "guide" / page).read_text()) > 4
+
+
+@pytest.mark.timeout(600)
+def test_production_then_disaster_guide_keeps_writes_and_alarms(tmp_path: Path, project_root: Path) -> None:
+    """P15, for an operator who does only what the two pages say."""
+    guides = project_root / "docs" / "guide"
+    restore_steps, resume_steps = section((guides / "disaster.md").read_text(), "all-nodes-are-lost").split("**3. ")
+    with open_empty_site(tmp_path) as site:
+        reader, receiver = ProductionReader(site, project_root), site.alarm_receiver
+        reader.follow((guides / "production.md").read_text())
+        assert "no webhook" not in site.run("doctor")
+        staging_doctor = ("warning backups Policy nightly is paused", "has no webhook and no heartbeat")
+        step = Step("console", "quiesce --context staging doctor", staging_doctor)
+        assert not step.missing(reader.do(step))
+
+        site.application_ca = site.kit.with_name("ca.crt")
+        site.application_token = site.kit.with_name("web.token").read_text().strip()
+        site.run("console", "--database", "orders", "-c", "CREATE CLASS Sale")
+        with site.connect_application() as client:
+            client.write("orders", [create({"must_survive": True}, class_name="Sale")])
+            loss_s = time.monotonic() + _RPO_S
+            while time.monotonic() < loss_s:
+                client.write("orders", [create({"must_survive": False}, class_name="Sale")])
+                time.sleep(0.1)
+        site.kill()
+        receiver.heartbeats.clear()
+        receiver.reports.clear()
+
+        reader.follow(restore_steps)
+        with site.connect_application(4, 5, 6) as client:
+            assert list(client.query("orders", "SELECT FROM Sale WHERE must_survive = true"))
+        until(lambda: "error    Policy nightly is paused" in site.try_run("status").output, 60, "the pause is an error")
+        reader.follow(resume_steps)
+        until(lambda: receiver.heartbeats, 60, "the new cluster sends a heartbeat")
+        until(lambda: site.try_run("status").code == 0, 60, "the status has no error")
+
+        # A failed backup is reported at once. Most other failures must last for 30 s.
+        site.run("policies", "create", "failing", *DAILY, "--retries", "0", "--database", "orders")
+        site.run("databases", "drop", "orders", "--yes")
+        site.run("policies", "run", "failing")
+        until(lambda: "backup-failed" in str(receiver.reports), 60, "the webhook gets the next failure")
 
 
 @pytest.mark.timeout(900)

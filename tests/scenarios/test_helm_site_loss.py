@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 def site(tmp_path: Path) -> Iterator[HelmSite]:
     with open_empty_site(tmp_path, HelmSite) as empty_site:
         assert isinstance(empty_site, HelmSite)
-        empty_site.create()
+        empty_site.create("--heartbeat", f"{empty_site.alarm_receiver.url}/ping?tags=a,b")
         yield empty_site
 
 
@@ -87,7 +87,9 @@ def check_recovered_cluster(site: HelmSite) -> None:
     assert RESTORE_JOB not in site.objects
     with site.connect_application() as client:
         assert read_databases(client) == written
+    site.alarm_receiver.heartbeats.clear()
     expected = write_and_back_up(site, 201)
+    until(lambda: site.alarm_receiver.heartbeats, 30, "the kit has brought the heartbeat back")
     assert all(daemon.running for daemon in site.daemons)
     recover_site(site, expected, "--repository", site.repository)
 

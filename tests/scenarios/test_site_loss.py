@@ -7,16 +7,26 @@ import shlex
 import shutil
 import urllib.error
 import urllib.request
+from pathlib import Path
 
 import pytest
 
 from quiesce import Client
-from quiesce.errors import DirectoryLost, NotAuthenticated, NotAwaitingRestore, QuiesceError, UnknownRepository
+from quiesce.errors import (
+    DirectoryLost,
+    NotAuthenticated,
+    NotAwaitingRestore,
+    QuiesceError,
+    Unavailable,
+    UnknownRepository,
+    UnknownSnapshot,
+)
 from quiesce.records import create
 from tests.s3_server import LOCKED_BUCKET
 from tests.scenarios.cli import refused
+from tests.scenarios.daemon import Daemon, until
 from tests.scenarios.people import contents, person
-from tests.scenarios.production import DATABASES, NAME, POLICY, Production
+from tests.scenarios.production import DAILY, DATABASES, NAME, POLICY, Production, open_empty_site
 
 
 def read_databases(client: Client) -> dict[str, object]:
@@ -176,3 +186,55 @@ def test_staging_shares_data_but_no_credentials(production: Production) -> None:
     production.run("policies", "resume", POLICY)
     production.run("policies", "run", POLICY, "--wait")
     assert len(production.run_json("snapshots", "--context", NAME)["snapshots"]) == 1
+
+
+@pytest.mark.timeout(400)
+def test_restore_waits_for_daemons_and_gaps_in_protection_are_named(tmp_path: Path) -> None:
+    with open_empty_site(tmp_path) as site:
+        repositories = ("--repository", site.repository, "--repositories", f"offsite={site.offsite}")
+        site.run("init", NAME, *site.format_host_options(1), *repositories)
+        kit = shutil.move(site.operator / NAME / "recovery-kit.toml", tmp_path)
+        site.deploy(NAME)
+        site.wait_for_coordinator()
+        site.run("console", "-c", "CREATE DATABASE orders; CREATE DATABASE cache")
+        site.run("policies", "create", POLICY, *DAILY, "--copy-to", "offsite")
+        site.back_up()
+        site.run("policies", "update", POLICY, "--database", "orders")
+        assert "warning  Database cache is in no policy" in site.try_run("status").output
+        assert "no webhook and no heartbeat" in site.try_run("doctor").output
+
+        site.lose_site()
+        site.run(
+            "init", "--from-kit", str(kit), *site.format_host_options(2, 3), "--repository", site.s3.address("new")
+        )
+        first_node, coordinator, second_node, _ = site.install(NAME)
+        coordinator.arguments += ["--external-alarms", "--databases-without-backup", "cache"]
+        refused(site.try_run("restore", "--at", "end", "--wait", "1s"), Unavailable)
+        arguments = ["restore", "--at", "end", "--repository", "offsite", "--wait", "5m"]
+        arguments += ["--coordinator", f"{site.subnet}.2:7100"]
+        restore = Daemon(arguments, tmp_path / "restore.log", environment=site.environment)
+
+        def wait_until_restore_needs(address: str) -> None:
+            until(lambda: f"Waiting for {site.subnet}.{address}" in restore.tail(), 60, f"it waits for {address}")
+
+        restore.start()
+        try:
+            wait_until_restore_needs("2:7101")
+            site.start(first_node)
+            wait_until_restore_needs("2:7100")
+            site.start(coordinator)
+            wait_until_restore_needs("3:7101")
+            answer = site.try_run("restore", "--at", "end")
+            assert answer.code == UnknownSnapshot.exit_code
+            assert "--repository offsite" in answer.error
+            site.start(second_node)
+            assert restore.wait(120) == 0, restore.tail()
+        finally:
+            restore.kill()
+
+        site.wait_for_coordinator()
+        site.run("policies", "update", POLICY, "--database", "orders", "--every", "12h")
+        until(lambda: "paused since the restore" in site.try_run("doctor").output, 60, "the pause is an error")
+        findings = site.try_run("doctor").output
+        assert "in no policy" not in findings
+        assert "no webhook" not in findings

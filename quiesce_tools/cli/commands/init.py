@@ -37,7 +37,7 @@ from quiesce_core.repository import open_repository
 from quiesce_core.repository.format_file import MAX_LOCK_DAYS
 from quiesce_core.repository.key_files import KeyFile, read_kit
 from quiesce_core.repository.keys import CLUSTER_LABEL, RECOVERY_LABEL, create_repository, generate_key
-from quiesce_core.repository.kit_file import KIT_SECRECY, KitRepository, RecoveryKit
+from quiesce_core.repository.kit_file import KIT_SECRECY, KitAlarms, KitRepository, RecoveryKit
 from quiesce_core.repository.protection import PLAIN_VARIABLE, Protection
 from quiesce_core.repository.recovery_kit import (
     DEFAULT_KIT_FILE,
@@ -56,6 +56,7 @@ from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.containers import COMPRESSIONS, DEFAULT_COMPRESSION, Compression
 from quiesce_core.snapshot.history import find_latest_snapshot, select_cluster_snapshots
 from quiesce_core.snapshot.manifest import LATEST
+from quiesce_tools.cli.alarm_options import heartbeat_option, update_alarms, webhook_option
 from quiesce_tools.cli.options import DIRECTORY, REPOSITORY
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.helm_release import SECRETS_FILE, VALUES_FILE, check_buckets, write_release_files
@@ -115,6 +116,8 @@ class PreparedRepositories:
     help="For this time, snapshots cannot be deleted.",
 )
 @click.option("--compression", type=click.Choice(COMPRESSIONS), help="Of the repositories (default: zstd).")
+@webhook_option
+@heartbeat_option
 @click.option(
     "--from-kit", "kit_path", type=click.Path(path_type=Path), metavar="FILE", help="Recover the cluster of this kit."
 )
@@ -130,6 +133,8 @@ def init_cluster(
     repositories: str,
     lock_days: int | None,
     compression: Compression | None,
+    webhook: str | None,
+    heartbeats: tuple[str, ...],
     kit_path: Path | None,
     staging: bool,
     directory: Path | None,
@@ -141,8 +146,8 @@ def init_cluster(
     It also creates the encrypted repositories, the certificate authority, the recovery kit, and a context with all
     rights. Use three or five hosts.
 
-    If the site is lost, use --from-kit. The kit has the name, the hosts and the repositories. Give only what has
-    changed, and the address of a repository that is gone.
+    If the site is lost, use --from-kit. The kit has the name, the hosts, the repositories and the alarms. Give only
+    what has changed, and the address of a repository that is gone.
     """
     kit = None if kit_path is None else read_kit(kit_path)
     # The kit whose cluster continues here.
@@ -163,6 +168,8 @@ def init_cluster(
     if missing := [option for option, value in required.items() if not value]:
         raise click.UsageError(f"Missing: {', '.join(missing)}.")
     name, hosts = parse_cluster_id("NAME", name), parse_hosts(host_texts)
+    # Heartbeats from staging would hide that the backups of production have stopped.
+    alarms = update_alarms(own_kit.alarms if own_kit else KitAlarms(), webhook, heartbeats)
     addresses = {DEFAULT_REPOSITORY: repository} if repository else {}
     addresses |= parse_named_repositories("--repositories", repositories)
     if kubernetes:
@@ -183,7 +190,9 @@ def init_cluster(
                 _add_source_repository(prepared, kit, addresses.pop(_SOURCE_REPOSITORY, ""))
             _create_repositories(prepared, addresses, new_keys, lock_days or 0, compression or DEFAULT_COMPRESSION)
         keys = list(dict.fromkeys(filter(None, prepared.keys)))
-        plan = ClusterPlan(name, hosts, prepared.addresses, keys, await_restore=kit is not None, staging=staging)
+        plan = ClusterPlan(
+            name, hosts, prepared.addresses, keys, alarms, await_restore=kit is not None, staging=staging
+        )
         authority = directory / CERTIFICATES_DIRECTORY
         if own_kit is None:
             create_authority(authority)
@@ -194,6 +203,7 @@ def init_cluster(
             hosts=host_texts,
             authority=read_authority(authority),
             repositories=tuple(prepared.kit_entries),
+            alarms=alarms,
         )
         _write_cluster_files(directory, plan, prepared, kit)
         # Late, because the kit of an unfinished attempt is never deleted: it may be the operator's only one.
@@ -484,7 +494,7 @@ def _format_policy_command(plan: ClusterPlan) -> str:
 
 
 def _format_next_steps(directory: Path, plan: ClusterPlan, report: Sequence[str], next_command: str) -> str:
-    lines = [*report, f"Cluster {plan.name} is prepared in {directory}."]
+    lines = [*report, f"Alarms: {plan.alarms.describe()}.", f"Cluster {plan.name} is prepared in {directory}."]
     if plan.hosts:
         lines.append(f"Context `{plan.name}` is the current one now. Its token has all rights.")
     lines += ["", f"1. Store {directory / DEFAULT_KIT_FILE} away from this site. {KIT_SECRECY}"]
@@ -495,6 +505,8 @@ def _format_next_steps(directory: Path, plan: ClusterPlan, report: Sequence[str]
         lines += _format_helm_steps(directory)
         restore_step = "3. Follow the restore:"
     lines += [restore_step if plan.await_restore else "3. Schedule backups:", f"     {next_command}"]
+    if plan.await_restore and not plan.staging:
+        lines.append("4. Resume the policies, which come back paused. The restore prints the command.")
     return "\n".join(lines)
 
 

@@ -17,6 +17,7 @@ from quiesce_core.repository.key_files import KeyFile, read_configured_key_file,
 from quiesce_core.repository.kit_file import KIT_SECRECY, KitAuthority, RecoveryKit
 from quiesce_core.repository.recovery_kit import describe_repository, read_authority, update_kit, write_kit
 from quiesce_core.server.certificates import has_authority
+from quiesce_tools.cli.alarm_options import heartbeat_option, update_alarms, webhook_option
 from quiesce_tools.cli.formatting import format_properties
 from quiesce_tools.cli.options import DIRECTORY
 from quiesce_tools.cli.output import Output, pass_output
@@ -53,6 +54,8 @@ def kit_group() -> None:
     type=click.Path(path_type=Path),
     help="Keys that neither the kit nor QUIESCE_KEY_FILE has. Can be repeated.",
 )
+@webhook_option
+@heartbeat_option
 @pass_output
 def write_recovery_kit(
     output: Output,
@@ -61,6 +64,8 @@ def write_recovery_kit(
     removed_names: Sequence[str],
     certs: Path | None,
     key_files: Sequence[Path],
+    webhook: str | None,
+    heartbeats: Sequence[str],
 ) -> int:
     """Write the recovery kit with the current keys and authority.
 
@@ -77,6 +82,7 @@ def write_recovery_kit(
     if unknown_names := {*removed_names} - {repository.name for repository in kit.repositories}:
         command = f"`quiesce kit show {shlex.quote(str(file))}`"
         raise InvalidRequest(detail=f"the kit has no repository `{min(unknown_names)}`; see {command}")
+    kit = msgspec.structs.replace(kit, alarms=update_alarms(kit.alarms, webhook, heartbeats))
     authority, addresses = _select_authority(kit, certs), _parse_repositories(kit, repositories)
     sources = (KeyFile.from_kit(kit), read_configured_key_file(), *map(read_key_file, key_files))
     keys = list(dict.fromkeys(key for source in sources for key in source.keys))
@@ -153,6 +159,8 @@ def _describe_kit(kit: RecoveryKit) -> tuple[dict[str, Any], str]:
         "cluster_name": kit.cluster_name,
         "written_ms": kit.written_ms,
         "authority": kit.authority is not None,
+        "webhook": bool(kit.alarms.webhook),
+        "heartbeats": list(kit.alarms.heartbeats),
         "repositories": [
             {"name": repository.name, "address": repository.address, **repository.protection._asdict()}
             for repository in kit.repositories
@@ -161,6 +169,7 @@ def _describe_kit(kit: RecoveryKit) -> tuple[dict[str, Any], str]:
     properties = {"Cluster": kit.cluster_name} if kit.cluster_name else {}
     properties["Written"] = format_time(kit.written_ms)
     properties["Authority"] = f"from {kit.authority.directory}" if kit.authority else "none; --certs adds one"
+    properties["Alarms"] = kit.alarms.describe()
     for repository in kit.repositories:
         protection = format_protection(repository.encrypted, repository.lock_days)
         properties[f"Repository {repository.name}"] = f"{repository.address} ({protection})"

@@ -4,29 +4,34 @@ from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Iterable
-from contextlib import ExitStack
+import time
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack, suppress
+from functools import partial
 from operator import attrgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from quiesce.addresses import format_members, parse_members
+from quiesce.addresses import format_members, parse_members, to_client_address
 from quiesce.errors import (
     ClusterAwaitsRestore,
     DeadlineExceeded,
     InvalidConfiguration,
     InvalidRequest,
     NotAwaitingRestore,
+    QuiesceError,
+    RepositoryUnusable,
     Unavailable,
+    UnknownSnapshot,
 )
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_amount, format_protection
 from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, RestoreExclusions, RestorePlan, RestoreProgress
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.base.advanced_option import AdvancedOption
-from quiesce_core.base.paths import build_past_address
+from quiesce_core.base.paths import DEFAULT_REPOSITORY, build_past_address
 from quiesce_core.snapshot import Manifest, decode_manifest
 from quiesce_core.snapshot.history import Lineage
 from quiesce_core.snapshot.manifest import LATEST
@@ -34,6 +39,7 @@ from quiesce_tools.cli.completion import complete_snapshots
 from quiesce_tools.cli.formatting import format_snapshot_protection, show_restore_progress
 from quiesce_tools.cli.options import (
     DIRECTORY,
+    DURATION,
     FIRST_PORT,
     LONG_TIMEOUT_S,
     NAMED_REPOSITORY,
@@ -55,11 +61,35 @@ from quiesce_tools.json_forms import protection_to_json
 if TYPE_CHECKING:
     from quiesce_core.repository import Repository
 
+Result = TypeVar("Result")
+_CONNECT_PAUSE_S = 0.5
 _END = RecoveryTarget(end=True)
 _LOGIN_CHECK_HINT = (
     "Nothing was restored. With TLS, a coordinator cannot check the token of a user while its cluster is down. Run "
     "this command on the machine of a daemon, with QUIESCE_CERTIFICATES set to its certificate directory."
 )
+
+
+class DaemonStartWait:
+    """Repeats calls to daemons that do not listen yet. All calls share one time limit."""
+
+    def __init__(self, output: Output, wait_ms: int) -> None:
+        self._output = output
+        self._deadline_s = time.monotonic() + wait_ms / 1000
+
+    def call(self, request: Callable[[], Result]) -> Result:
+        """Return the result of a request. Raises its errors, but a failure to connect only after the time limit."""
+        is_reported = False
+        while True:
+            try:
+                return request()
+            except Unavailable as error:
+                if not error.never_sent or time.monotonic() >= self._deadline_s:
+                    raise
+                if not is_reported:
+                    self._output.print_message(f"Waiting for {error.fields['addresses']}: {error.fields['detail']}.")
+                is_reported = True
+            time.sleep(_CONNECT_PAUSE_S)
 
 
 @click.command("restore")
@@ -138,6 +168,15 @@ _LOGIN_CHECK_HINT = (
 @click.option("--without-users", is_flag=True, help="Leave out users, passwords and tokens.")
 @click.option("--staging", is_flag=True, help="Share no users and no certificate authority with the old cluster.")
 @click.option("--dry-run", is_flag=True, help="Check and list what would be restored. Write nothing.")
+@click.option(
+    "--wait",
+    "wait_ms",
+    cls=AdvancedOption,
+    type=DURATION,
+    default="1m",
+    show_default=True,
+    help="Maximum wait for daemons that are still starting.",
+)
 @add_passphrase_option
 @cluster_option
 @coordinator_option
@@ -162,6 +201,7 @@ def restore_snapshot(
     without_users: bool,
     staging: bool,
     dry_run: bool,
+    wait_ms: int,
     passphrase_file: Path | None,
 ) -> None:
     """Restore SNAPSHOT, the `latest` one of all databases, or a time, into a new cluster.
@@ -215,14 +255,10 @@ def restore_snapshot(
             output, opened_repository, manifest, resolved, data, count, host, first_port, workers, options
         )
     else:
+        wait = DaemonStartWait(output, wait_ms)
+        nodes = _parse_member_options(members) if members else _fetch_waiting_members(cluster, wait)
         _restore_into_waiting_nodes(
-            output,
-            snapshot_id,
-            cluster_id,
-            repository or "",
-            coordinator,
-            _parse_member_options(members) if members else _fetch_waiting_members(cluster),
-            options,
+            output, snapshot_id, cluster_id, repository or "", coordinator, nodes, options, wait
         )
 
 
@@ -233,7 +269,7 @@ def _parse_member_options(members: tuple[str, ...]) -> dict[int, str]:
         raise click.UsageError(error.fields["detail"]) from error
 
 
-def _fetch_waiting_members(cluster: str) -> dict[int, str]:
+def _fetch_waiting_members(cluster: str, wait: DaemonStartWait) -> dict[int, str]:
     """Return the members of the new cluster, as the first node at these addresses has them in its configuration.
 
     Raises:
@@ -245,7 +281,7 @@ def _fetch_waiting_members(cluster: str) -> dict[int, str]:
 
     address = split_addresses(cluster)[0]
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        status = client.admin.status(address)
+        status = wait.call(partial(client.admin.status, address))
     if status.serving != SERVING_STATE_AWAITING_RESTORE:
         raise NotAwaitingRestore(node_id=status.node_id, address=address)
     if not status.members:
@@ -253,6 +289,27 @@ def _fetch_waiting_members(cluster: str) -> dict[int, str]:
     return parse_members(
         "members", {member.node_id: f"{member.address}@{member.internal_port}" for member in status.members}
     )
+
+
+def _wait_for_members(members: dict[int, str], coordinator: str, wait: DaemonStartWait) -> None:
+    """Wait until all members listen. The coordinator reports errors, because only it must be able to reach them."""
+    from quiesce.client import Client
+
+    addresses = list(map(to_client_address, members.values()))
+    with suppress(QuiesceError), Client(addresses, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as client:
+        for address in addresses:
+            wait.call(partial(client.admin.status, address))
+
+
+def _suggest_other_repositories(output: Output, coordinator: str, repository: str) -> None:
+    """Name the other repositories of the coordinator. None is chosen automatically, because a copy may be older."""
+    from quiesce.client import SnapshotRecords
+
+    credentials = find_credentials(coordinator)
+    with suppress(QuiesceError), SnapshotRecords(coordinator, timeout_s=TIMEOUT_S, **credentials) as records:
+        for name in records.list_repositories():
+            if name != (repository or DEFAULT_REPOSITORY):
+                output.print_message(f"Repository {name} may have a copy. To restore from it, use --repository {name}")
 
 
 def _restore_into_directories(
@@ -285,7 +342,7 @@ def _restore_into_directories(
         name=Lineage.from_manifest(manifest).name,
     )
     # Staging needs nothing else: `quiesce up` creates a certificate authority for each directory.
-    exclusions = RestoreExclusions(users=options.staging)
+    exclusions = RestoreExclusions(users=options.staging, staging=options.staging)
     exclusions.MergeFrom(options.exclusions)
     plan = RestorePlan(with_users=manifest.user_table is not None and not exclusions.users, staging=options.staging)
     until = point and ChangePosition.from_message(point.position)
@@ -340,6 +397,7 @@ def _restore_into_waiting_nodes(
     coordinator: str,
     members: dict[int, str],
     options: RestoreOptions,
+    wait: DaemonStartWait,
 ) -> None:
     from quiesce.client import Snapshots
     from quiesce_core.repository.targets import check_no_later_changes
@@ -347,10 +405,16 @@ def _restore_into_waiting_nodes(
     # For `latest`, a new coordinator first reads every manifest in the bucket.
     with Snapshots(coordinator, timeout_s=LONG_TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
         try:
-            details = snapshots.get(snapshot_id, repository=repository, cluster_id=cluster_id, at=options.target)
+            details = wait.call(
+                partial(snapshots.get, snapshot_id, repository=repository, cluster_id=cluster_id, at=options.target)
+            )
         except (ClusterAwaitsRestore, DeadlineExceeded, Unavailable):
             output.print_message(_LOGIN_CHECK_HINT)
             raise
+        except (UnknownSnapshot, RepositoryUnusable):
+            _suggest_other_repositories(output, coordinator, repository)
+            raise
+        _wait_for_members(members, coordinator, wait)
         manifest, plan = decode_manifest(details.manifest), RestorePlan()
         point = details.point if details.HasField("point") else None
         if options.target is not None and point is None:

@@ -41,6 +41,14 @@ def diagnose_cluster(report: HealthReport) -> Iterator[Diagnosis]:
         yield from (_condition_to_diagnosis(topic, condition) for condition in matching)
         if is_known:
             yield from (Diagnosis(topic, Severity.OK, text) for text in _list_healthy_texts(topic, matching, report))
+    # This is no condition: whoever reads conditions from the metrics or a script has an alarm already.
+    for coordinator in report.coordinators:
+        if coordinator.answers and coordinator.lacks_alarm:
+            yield Diagnosis(
+                "alarms", Severity.WARNING, f"Coordinator {coordinator.address} has no webhook and no heartbeat",
+                "Set `webhook` and `heartbeats`, so that backups cannot stop unnoticed: docs/guide/monitoring.md. If "
+                "this is intended, for example with Prometheus, set `external_alarms = true`.",
+            )  # fmt: skip
 
 
 def _list_healthy_texts(topic: Topic, conditions: Sequence[Condition], report: HealthReport) -> list[str]:

@@ -54,6 +54,7 @@ spec:
         envFrom:
         - configMapRef: {name: quiesce-settings}
         - secretRef: {name: quiesce-s3, optional: true}
+        - secretRef: {name: quiesce-alarms, optional: true}
         ports:
         - {name: clients, containerPort: 7100}
         - {name: metrics, containerPort: 9100}

@@ -347,7 +347,7 @@ def test_restore_command(repository: Repository, tmp_path: Path) -> None:
         (["s1", "--data", "{d}"], click.UsageError),
         (["s1", "--repository", "{r}", "--data", "{d}", "--member", "1=a:1"], click.UsageError),
         (["s1", "--coordinator", "127.0.0.1:1", "--member", "1=a"], click.UsageError),
-        (["s1", "--coordinator", "127.0.0.1:1", "--member", "1=127.0.0.1:2"], Unavailable),
+        (["s1", "--coordinator", "127.0.0.1:1", "--member", "1=127.0.0.1:2", "--wait", "1s"], Unavailable),
     ],
 )
 def test_restore_command_refuses_invalid_usage(
@@ -479,5 +479,8 @@ def test_restore_without_response_names_the_certificates(
 ) -> None:
     """A coordinator that has lost its cluster cannot check the token of a user."""
     monkeypatch.setattr("quiesce_tools.cli.commands.restore.LONG_TIMEOUT_S", 0.2)
-    assert run(["restore", "s1", "--coordinator", "127.0.0.1:1", "--member", "1=127.0.0.1:2"]) == Unavailable.exit_code
+    assert (
+        run(["restore", "s1", "--coordinator", "127.0.0.1:1", "--member", "1=127.0.0.1:2", "--wait", "1s"])
+        == Unavailable.exit_code
+    )
     assert "QUIESCE_CERTIFICATES" in capsys.readouterr().err

@@ -260,3 +260,31 @@ def test_name_of_a_repository_is_not_taken_for_a_directory(capsys: pytest.Captur
 def test_help_is_a_command(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["help", *words]) == 0
     assert capsys.readouterr().out.startswith(" ".join(["Usage: quiesce", *words]))
+
+
+def read_alarms(directory: str) -> tuple[str, object]:
+    config = parse_coordinator_config(read_toml(Path(directory) / "coordinator.toml", COORDINATOR_KEYS))
+    return config.webhook, config.heartbeats
+
+
+def test_kit_brings_back_changed_alarms_and_never_prints_them(capsys: pytest.CaptureFixture[str]) -> None:
+    Path("hook").write_text("https://chat/canary\n")
+    assert run([*INIT, "--webhook", "hook", "--heartbeat", "https://ping/?id=canary"]) == 0
+    assert read_alarms("shop/db1") == ("https://chat/canary", {"nightly": "https://ping/?id=canary"})
+    assert not Path("shop/db1/coordinator.toml").stat().st_mode & 0o077
+    lose_site()
+    Path("hook").unlink()
+    assert run(["kit", "write", str(KIT), "--heartbeat", "nightly=", "--heartbeat", "hourly=https://ping/canary"]) == 0
+    assert run([*RECOVER, "--webhook", "ftp://canary"]) == InvalidConfiguration.exit_code
+    assert run(RECOVER) == 0
+    assert read_alarms("shop/db1") == ("https://chat/canary", {"hourly": "https://ping/canary"})
+    assert read_kit(Path("shop/recovery-kit.toml")).alarms == read_kit(KIT).alarms
+    assert "canary" not in "".join(capsys.readouterr()) + repr(read_kit(KIT))
+
+
+def test_kit_from_before_alarms_still_recovers(capsys: pytest.CaptureFixture[str]) -> None:
+    lose_site()
+    KIT.write_text(KIT.read_text().partition("[alarms]")[0] + "[end]\n")
+    capsys.readouterr()
+    assert run(RECOVER) == 0
+    assert "Alarms: none" in capsys.readouterr().out
