@@ -332,7 +332,7 @@ def test_production_then_disaster_guide_keeps_writes_and_alarms(tmp_path: Path, 
         until(lambda: "error    Policy nightly is paused" in site.try_run("status").output, 60, "the pause is an error")
         reader.follow(resume_steps)
         until(lambda: receiver.heartbeats, 60, "the new cluster sends a heartbeat")
-        until(lambda: site.try_run("status").code == 0, 60, "the status has no error")
+        until(lambda: "Healthy." in site.try_run("status").output, 60, "the cluster is healthy")
 
         # A failed backup is reported at once. Most other failures must last for 30 s.
         site.run("policies", "create", "failing", *DAILY, "--retries", "0", "--database", "orders")
