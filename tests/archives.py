@@ -6,12 +6,15 @@ from collections.abc import Sequence
 from itertools import groupby
 from typing import Any
 
+import lz4.frame
 import msgspec
 
 from quiesce.records.changes import ChangePosition, derive_statement_id
 from quiesce.v1.change_pb2 import Change, ClusterChange
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive import Archive
+from quiesce_core.repository.archive_format import measure_header
+from quiesce_core.repository.storage import CHANGES, SNAPSHOTS, SUMMARIES, TABLES
 from quiesce_core.snapshot.manifest import Manifest, ManifestPosition, TableSummary, Totals
 from quiesce_core.snapshot.pages import PageTable, compute_table_content_id
 
@@ -93,3 +96,14 @@ def publish_empty_snapshot(repository: Repository, cluster_id: str, index: int, 
     )
     repository.publish_manifest(manifest := msgspec.structs.replace(manifest, **fields))
     return manifest
+
+
+def read_plain_text(repository: Repository, folders: Sequence[str] = (CHANGES, SUMMARIES, TABLES, SNAPSHOTS)) -> bytes:
+    """Return the decrypted objects in some folders. The frames of an archive are also decompressed."""
+    parts = []
+    for folder in folders:
+        for info in repository.objects.list_objects(folder):
+            parts.append(data := repository.objects.get(info.name))
+            if folder in (CHANGES, SUMMARIES):
+                parts.append(lz4.frame.decompress(data[measure_header(data) :]))
+    return b"".join(parts)

@@ -143,6 +143,11 @@ class Archiver:
     def _watch(self, after: ChangePosition | None) -> AsyncGenerator[WatchResponse, None]:
         return self._client.admin.watch_all(None if after is None else WatchToken(self._task.cluster_id, after))
 
+    def _watch_for_archive(self, archive: Archive, after: ChangePosition) -> AsyncIterator[WatchResponse]:
+        """Return the changes to write. The hashes of users leave the nodes only for an encrypted repository."""
+        token = WatchToken(self._task.cluster_id, after)
+        return self._client.admin.watch_all(token, with_secrets=archive.repository.encrypted is not None)
+
     async def _resume(self, archive: Archive) -> tuple[ArchiveEnd, AsyncIterator[WatchResponse]]:
         """Return the end of the archive, and the changes after it. Begin the archive, or record a gap, if necessary."""
         end = await self._call_repository(archive.read_end)
@@ -150,7 +155,7 @@ class Archiver:
         if end is not None and end.position >= complete_after:
             await self._check_same_history(archive, end.position, complete_after)
             self._batch = _Batch(end.position, end.time_ms)
-            return end, self._watch(end.position)
+            return end, self._watch_for_archive(archive, end.position)
         # A full change log loses its oldest changes all the time. They have no snapshot, so no restore needs them.
         is_trimmed = complete_after > self._enabled_at
         start = await self._fetch_log_end() if is_trimmed else self._enabled_at
@@ -167,7 +172,7 @@ class Archiver:
             hit_failpoint("archive.gap.after")
         self._batch = _Batch(start, start_ms)
         self._written = start, self._batch.complete_ms
-        return end, self._watch(start)
+        return end, self._watch_for_archive(archive, start)
 
     def _explain_gap(self, end: ChangePosition) -> str:
         if end < self._enabled_at:

@@ -5,7 +5,7 @@ manifest. See docs/formats/snapshot.md, "Restore". Archived changes are merged i
 
 The new cluster also gets the policies of the old one, paused. They come from the manifest, because the database
 `system` is not part of a snapshot: it describes the old cluster, its jobs and its leader. Users come from the user
-table, and only if the caller asks for them.
+table and the archived changes, and only if the caller asks for them.
 """
 
 from __future__ import annotations
@@ -178,12 +178,10 @@ def load_store(
 
     Raises what `restore_node` raises.
     """
-    snapshot, manifest = load.point.snapshot, load.point.manifest
+    snapshot, manifest = load.point.snapshot, load.manifest
     index, term = manifest.log_position.index + INDEX_STEP, manifest.log_position.term + 1
     load.progress.node_id = node_id
-    # A drill loads no users, but must notice if a restore could not.
-    snapshot_accounts = read_restored_accounts(load.point.repository, snapshot, load.progress.exclusions)
-    accounts = snapshot_accounts if with_users else []
+    accounts = load.accounts if with_users else []
     max_workers = workers or min(len(os.sched_getaffinity(0)), _MAX_DEFAULT_WORKERS)
     worker_count = min(max_workers, 1 + snapshot.totals.bytes_raw // _BYTES_PER_WORKER)
     with closing(RestoreWorkers(worker_count, load.report_progress)) as pool:
@@ -276,8 +274,10 @@ class SnapshotLoad:
             repository, manifest, until=until, on_progress=self.report_progress, temporary_directory=temporary_directory
         )
         check_exclusions(self.point, exclusions)
+        # A drill loads no users, but must notice if a restore could not.
+        self.accounts, self.manifest = read_restored_accounts(self.point, exclusions)
         if self.point.has_changes:
-            self.progress.point_manifest = encode_manifest(self.point.manifest)
+            self.progress.point_manifest = encode_manifest(self.manifest)
         self._names = [entry.name for entry in self.point.manifest.databases if entry.name not in exclusions.databases]
         # The rows that the restored store must have, by the name of their database.
         self._rows: dict[str, list[SegmentRow]] = {}
@@ -492,7 +492,7 @@ def restore_cluster(
 
     The snapshot is loaded and verified once. Its store is then copied to the other nodes, which takes a fraction of the
     time of a load. The files are copies, not hard links: one bad sector must damage one replica only. The cluster
-    gets the users of the snapshot, unless `exclusions` names them.
+    gets the users of the recovery point, unless `exclusions` names them.
 
     Raises:
         DirectoryNotEmpty: the directory has files that do not come from an unfinished restore.

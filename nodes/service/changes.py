@@ -32,7 +32,7 @@ from quiesce.limits import (
     MEBIBYTE,
     WATCHES,
 )
-from quiesce.records.changes import ChangePosition, WatchToken
+from quiesce.records.changes import ChangePosition, WatchToken, remove_secret
 from quiesce.v1 import change_pb2, change_pb2_grpc
 from quiesce.v1.change_pb2 import Change, ChangeLogStatus, WatchRequest, WatchResponse
 from quiesce.v1.peer_pb2 import AdvanceClock, SetChangeLog, TrimChanges
@@ -176,7 +176,7 @@ class ChangesService(change_pb2_grpc.ChangesServicer):
         token = WatchToken(self._calls.cluster_id, after)
         try:
             answer, step = await asyncio.wrap_future(
-                self._threads.submit(_read_answer, self._state.store, request.database, token, max_bytes)
+                self._threads.submit(_read_answer, self._state.store, request, token, max_bytes)
             )
         except (DamagedStore, DiskFailed) as error:
             raise self._calls.report_damage(error) from error
@@ -204,13 +204,15 @@ class _WatchStep(NamedTuple):
     is_database_gone: bool = False
 
 
-def _read_answer(store: Store, database: str, after: WatchToken, max_bytes: int) -> tuple[bytes, _WatchStep]:
+def _read_answer(store: Store, request: WatchRequest, after: WatchToken, max_bytes: int) -> tuple[bytes, _WatchStep]:
     """Return the next encoded WatchResponse. An empty `database` stands for all."""
     with store.open_change_log() as log:
         values, position, time_ms = log.read_changes(after.position, max_bytes)
-    if database:
+    if database := request.database:
         values = list(_select_visible_changes(values, database))
-    # Joined messages are one message. So the archiver's changes are not decoded here.
+    elif not request.with_secrets:
+        values = list(map(remove_secret, values))
+    # Joined messages are one message. So the archiver's changes are not encoded again.
     parts = [encode_protobuf_field(WatchResponse.CHANGES_FIELD_NUMBER, value) for value in values]
     token = WatchToken(after.cluster_id, position).to_message()
     parts.append(WatchResponse(token=token, time_ms=time_ms).SerializeToString())

@@ -2,7 +2,7 @@
 
 A change goes into the same batch as its effect. So all replicas have the same changes, also after a crash. There are
 two hooks: `record_write` for writes, and `record_command` for all other commands. Both look at the effect, not at the
-request. So a new kind of operation or command is recorded without new code here.
+request. So a new kind of operation or command on a database is recorded without new code here.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from nodes.store.change_log import CHANGE_KEY, KEYS_END, ChangeKey, ChangeLogSta
 from nodes.store.engine import CHANGES, META, RECORDS
 from quiesce.errors import ChangeLogOff, InvalidRequest
 from quiesce.records.changes import ChangePosition, derive_statement_id
-from quiesce.v1.change_pb2 import Change
+from quiesce.v1.change_pb2 import AccountChange, Change
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.peer_pb2 import Command, TrimChanges
 from quiesce_core._native import encode_change
@@ -158,6 +158,12 @@ def record_command(
         databases_before: the databases before the command.
         index_entries: the index entries that the command has changed.
     """
+    if command.HasField("change_account"):
+        name = command.change_account.account.user.name
+        account = working.state.accounts.get(name)
+        secret = b"" if account is None else account.SerializeToString(deterministic=True)
+        change = Change(hidden=True, account=AccountChange(name=name, deleted=account is None, secret=secret))
+        _append_command_change(working, command, position, change)
     if databases_before is working.state.databases and not index_entries:
         return
     before = {schema.id: schema for schema in databases_before.values()}
@@ -173,12 +179,16 @@ def record_command(
             changes.append(change)
     # A database loses a name before another one gets it.
     for change in sorted(changes, key=lambda change: change.schema.published):
-        state = working.state.change_log
-        if state is None:
-            raise AssertionError
-        change.position.index, change.position.number = position
-        change.time_ms, change.user, change.statement_id = state.time_ms, command.user, derive_statement_id(*position)
-        _append_change(working, state, position, change.SerializeToString(deterministic=True))
+        _append_command_change(working, command, position, change)
+
+
+def _append_command_change(working: WorkingState, command: Command, position: ChangePosition, change: Change) -> None:
+    state = working.state.change_log
+    if state is None:
+        raise AssertionError
+    change.position.index, change.position.number = position
+    change.time_ms, change.user, change.statement_id = state.time_ms, command.user, derive_statement_id(*position)
+    _append_change(working, state, position, change.SerializeToString(deterministic=True))
 
 
 def _describe_definition_change(

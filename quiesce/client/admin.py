@@ -342,12 +342,17 @@ class AsyncAdmin:
             lambda node: node.changes.ReportArchived, request, "reporting the archive", Idempotency.IDEMPOTENT
         )
 
-    def watch_all(self, after: WatchToken | None = None) -> AsyncGenerator[WatchResponse, None]:
+    def watch_all(
+        self, after: WatchToken | None = None, *, with_secrets: bool = False
+    ) -> AsyncGenerator[WatchResponse, None]:
         """For coordinators: yield the changes of all databases, also hidden ones, and progress about each second.
 
         Answers have whole changes and no fragments. Errors and failures of nodes are as in `AsyncClient.watch`.
+        Changes of users lack the hashes of passwords and tokens. Only the archiver needs them, and sets `with_secrets`.
         """
-        return stream_changes(self._calls, build_watch_request("", after))
+        request = build_watch_request("", after)
+        request.with_secrets = with_secrets
+        return stream_changes(self._calls, request)
 
     async def set_key_owners(self, request: SetKeyOwnersRequest) -> None:
         """Set the owners of DICTIONARY keys in a database that is being recovered. Only daemons may do this."""

@@ -128,3 +128,12 @@ def parse_statement_id(text: str) -> int:
     if not _STATEMENT_ID.fullmatch(text):
         raise InvalidRequest(detail=f"`{text}` is no statement id, which has 16 hexadecimal digits")
     return int(text, 16)
+
+
+def remove_secret(message: bytes) -> bytes:
+    """Return an encoded `Change` without the hashes of a user's password and tokens."""
+    change = change_pb2.Change.FromString(message)
+    if not change.HasField("account"):
+        return message
+    change.account.ClearField("secret")
+    return change.SerializeToString(deterministic=True)

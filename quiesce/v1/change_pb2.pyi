@@ -71,7 +71,7 @@ Global___WatchToken: _TypeAlias = WatchToken  # noqa: Y015
 
 @_typing.final
 class Change(_message.Message):
-    """What one successful command has changed in one database. The database `system`, users and the audit log have none.
+    """What one successful command has changed in one database or account. The database `system` and the audit log have none.
 
     A command that replaces a database gives two changes with the same position: first for the database that loses the
     name, then for the one that gets it. They are never sent or stored apart.
@@ -89,6 +89,7 @@ class Change(_message.Message):
     SCHEMA_FIELD_NUMBER: _builtins.int
     HIDDEN_FIELD_NUMBER: _builtins.int
     KEY_OWNERS_FIELD_NUMBER: _builtins.int
+    ACCOUNT_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
     """When the leader proposed the command, in Unix milliseconds on the clocks of a majority, as in a manifest. It never
     decreases while the change log stays on.
@@ -103,7 +104,9 @@ class Change(_message.Message):
     identified by its user, its database and this id.
     """
     hidden: _builtins.bool
-    """Clients cannot see the effect yet: an import, a merge, a recovery or an index build is at work."""
+    """Clients cannot see the effect yet: an import, a merge, a recovery or an index build is at work. Also set with
+    `account`.
+    """
     @_builtins.property
     def position(self) -> Global___ChangePosition: ...
     @_builtins.property
@@ -120,6 +123,10 @@ class Change(_message.Message):
         removes, with a record cluster or a small index, are missing.
         """
 
+    @_builtins.property
+    def account(self) -> Global___AccountChange:
+        """Set if a user, its password or its tokens have changed. Such a change has no database."""
+
     def __init__(
         self,
         *,
@@ -133,14 +140,44 @@ class Change(_message.Message):
         schema: Global___DefinitionChange | None = ...,
         hidden: _builtins.bool = ...,
         key_owners: _abc.Iterable[Global___KeyOwnerChange] | None = ...,
+        account: Global___AccountChange | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position", "schema", b"schema"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "position", b"position", "schema", b"schema"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clusters", b"clusters", "database", b"database", "database_id", b"database_id", "hidden", b"hidden", "key_owners", b"key_owners", "position", b"position", "schema", b"schema", "statement_id", b"statement_id", "time_ms", b"time_ms", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "clusters", b"clusters", "database", b"database", "database_id", b"database_id", "hidden", b"hidden", "key_owners", b"key_owners", "position", b"position", "schema", b"schema", "statement_id", b"statement_id", "time_ms", b"time_ms", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Change: _TypeAlias = Change  # noqa: Y015
+
+@_typing.final
+class AccountChange(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    DELETED_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The name of the user."""
+    deleted: _builtins.bool
+    secret: _builtins.bytes
+    """The whole new `Account` of peer.proto, encoded. It has the hashes of the password and the tokens, so it is left out
+    unless the request has `with_secrets`. Empty if `deleted`.
+    """
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        deleted: _builtins.bool = ...,
+        secret: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted", "name", b"name", "secret", b"secret"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AccountChange: _TypeAlias = AccountChange  # noqa: Y015
 
 @_typing.final
 class ClusterChange(_message.Message):
@@ -311,9 +348,12 @@ class WatchRequest(_message.Message):
     DATABASE_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
+    WITH_SECRETS_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     max_response_bytes: _builtins.int
     """The largest message that the caller accepts, in bytes. 0: 4 MiB. At least 1 KiB."""
+    with_secrets: _builtins.bool
+    """For the archiver of an encrypted repository: WatchAll also sends `AccountChange.secret`. Watch ignores it."""
     @_builtins.property
     def after(self) -> Global___WatchToken:
         """Send the changes after this position: `token` of an earlier answer, or `watch_token` of a scan or a view. The token
@@ -326,10 +366,11 @@ class WatchRequest(_message.Message):
         database: _builtins.str = ...,
         after: Global___WatchToken | None = ...,
         max_response_bytes: _builtins.int = ...,
+        with_secrets: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "database", b"database", "max_response_bytes", b"max_response_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "database", b"database", "max_response_bytes", b"max_response_bytes", "with_secrets", b"with_secrets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

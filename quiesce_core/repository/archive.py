@@ -169,7 +169,7 @@ class Archive:
         until_ms = max(end.time_ms, time_ms, changes[-1].time_ms if changes else 0)
         header, data = archive_format.encode_object(
             ChangeFileHeader,
-            messages,
+            *archive_format.separate_secrets(changes, messages),
             cluster_id=self.cluster_id,
             number=end.number + 1,
             previous=end.digest,
@@ -184,11 +184,24 @@ class Archive:
     def put_file(self, file: ChangeFile) -> bool:
         """Store and lock a file. Return False, without any change, if its number is taken."""
         name = self.format_name(file.header.number)
-        if not self.repository.objects.put_if_absent(name, file.data):
+        if not self.repository.objects.put_if_absent(name, self._adapt_file(file).data):
             return False
         self._remember_header(name, len(file.data), file.header)
         self.lock_file(file.header.number)
         return True
+
+    def replace_file(self, file: ChangeFile) -> None:
+        """Store and lock a file in place of a damaged or missing one."""
+        self.repository.objects.replace(self.format_name(file.header.number), self._adapt_file(file).data)
+        self.lock_file(file.header.number)
+
+    def _adapt_file(self, file: ChangeFile) -> ChangeFile:
+        """Return a file as it is valid in this repository: a plain one has no secrets. All writes and reads use this.
+
+        Reads need it because anyone who can write to a plain repository can forge its files. A copy or a repair must
+        not carry a forged administrator into an encrypted repository.
+        """
+        return file if self.repository.encrypted else file.erase_secrets()
 
     def lock_file(self, number: int) -> None:
         """Lock a file, if the repository has locks."""
@@ -260,7 +273,7 @@ class Archive:
 
     def read_file(self, number: int) -> ChangeFile:
         """Return a change file. Raises DamagedObject if it is missing, was changed, or belongs to another name."""
-        return ChangeFile(*self.read_object(self.format_name(number), number, ChangeFileHeader))
+        return self._adapt_file(ChangeFile(*self.read_object(self.format_name(number), number, ChangeFileHeader)))
 
     def read_object(self, name: str, number: int, header_type: type[Header]) -> tuple[Header, bytes]:
         """Return the header and all bytes of a change file or a summary. Raises DamagedObject, as `read_file` does."""
@@ -323,11 +336,17 @@ class Archive:
     # --- reading changes
 
     def read_changes(
-        self, after: ChangePosition, until: ChangePosition | None = None, database_id: int | None = None
+        self,
+        after: ChangePosition,
+        until: ChangePosition | None = None,
+        database_id: int | None = None,
+        *,
+        with_secrets: bool = False,
     ) -> Generator[Change]:
         """Yield all changes after a position, up to and including `until` (default: the end), in bounded memory.
 
-        Hidden changes are included. With `database_id`, only those of one database are returned.
+        Hidden changes are included. With `database_id`, only those of one database are returned. `with_secrets` adds
+        `AccountChange.secret`, unless the file has come through a plain repository.
 
         Raises:
             ChangesNotArchived: the archive begins after `after`, or ends before `until`. Raised before any change.
@@ -337,7 +356,17 @@ class Archive:
         with closing(self.read_files(self.find_files(after, until))) as files:
             for file in files:
                 self.refuse_gap(file.header.span)
-                yield from select_changes(self.decode_changes(file), file.header.span, after, until, database_id)
+                changes = self._decode_with_secrets(file) if with_secrets else self.decode_changes(file)
+                yield from select_changes(changes, file.header.span, after, until, database_id)
+
+    def _decode_with_secrets(self, file: ChangeFile) -> Iterator[Change]:
+        with self.report_damage(self.format_name(file.header.number)):
+            secrets = iter(file.decode_secrets())
+        for change in self.decode_changes(file):
+            if change.HasField("account"):
+                # This also overwrites a secret in the frame, which only a forged file has.
+                change.account.secret = next(secrets, b"")
+            yield change
 
     def decode_changes(self, file: ChangeFile) -> Iterator[Change]:
         """Yield all changes of a file. Raises DamagedObject."""

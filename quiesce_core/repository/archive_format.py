@@ -2,6 +2,9 @@
 
 Both are a header and one LZ4 frame. The header has the digest of the frame, and a digest of its own. So a header can be
 checked without the rest, and the digest of a header stands for the whole object.
+
+The hashes of users follow the frame, as the secrets. A plain repository has zeros in their place, so that each copy of
+a file has the same header and the same length.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ import lz4.frame
 import msgspec
 from google.protobuf.message import DecodeError
 
-from quiesce.records.changes import ChangePosition
+from quiesce.records.changes import ChangePosition, remove_secret
 from quiesce.v1.change_pb2 import Change
 from quiesce_core.repository import storage
 from quiesce_core.snapshot.containers import MalformedObject, compute_digest, decompress_frame
@@ -68,6 +71,8 @@ class ObjectHeader(msgspec.Struct, frozen=True, kw_only=True):
     frame_digest: str
     frame_bytes: Annotated[int, msgspec.Meta(ge=0, le=MAX_FILE_BYTES)]
     raw_bytes: Annotated[int, msgspec.Meta(ge=0, le=MAX_FILE_BYTES)]
+    secrets_digest: str = ""
+    secrets_bytes: Annotated[int, msgspec.Meta(ge=0, le=MAX_FILE_BYTES)] = 0
     digest: str = ""
 
 
@@ -103,6 +108,16 @@ class ChangeFile:
     def decode_messages(self) -> list[bytes]:
         """Return the encoded changes. Raises MalformedObject."""
         return decode_frame(self.header, self.data, list[bytes])
+
+    def decode_secrets(self) -> list[bytes]:
+        """Return the secret of each change of an account, or none if they were erased. Raises MalformedObject."""
+        _, secrets = _split_content(self.header, self.data)
+        return _decode_content(secrets, list[bytes]) if any(secrets) else []
+
+    def erase_secrets(self) -> ChangeFile:
+        """Return this file with zeros in place of its secrets."""
+        length = self.header.secrets_bytes
+        return ChangeFile(self.header, self.data[:-length] + bytes(length)) if length else self
 
 
 def format_archive_folder(cluster_id: str) -> str:
@@ -170,7 +185,19 @@ def count_changes_by_minute(changes: Sequence[Change]) -> dict[int, int]:
     return dict(Counter(change.time_ms // MINUTE_MS for change in changes))
 
 
-def encode_object(header_type: type[Header], content: object, **fields: object) -> tuple[Header, bytes]:
+def separate_secrets(changes: Sequence[Change], messages: Sequence[bytes]) -> tuple[list[bytes], list[bytes]]:
+    """Return the content and the secrets of a change file. `messages` are the encoded `changes`."""
+    content, secrets = list(messages), []
+    for index, change in enumerate(changes):
+        if change.HasField("account"):
+            content[index] = remove_secret(content[index])
+            secrets.append(change.account.secret)
+    return content, secrets
+
+
+def encode_object(
+    header_type: type[Header], content: object, secrets: Sequence[bytes] = (), /, **fields: object
+) -> tuple[Header, bytes]:
     """Return the header and the bytes of an object. `fields` are those of the header that do not describe the frame.
 
     Raises:
@@ -178,6 +205,9 @@ def encode_object(header_type: type[Header], content: object, **fields: object) 
     """
     raw = msgspec.msgpack.encode(content)
     frame: bytes = lz4.frame.compress(raw)
+    encoded_secrets = msgspec.msgpack.encode(secrets) if any(secrets) else b""
+    if encoded_secrets:
+        fields |= {"secrets_digest": compute_digest(encoded_secrets).hex(), "secrets_bytes": len(encoded_secrets)}
     text = msgspec.json.encode(
         {
             "format": FORMAT_VERSION,
@@ -187,7 +217,7 @@ def encode_object(header_type: type[Header], content: object, **fields: object) 
             "raw_bytes": len(raw),
         }
     )
-    data = _PREFIX.pack(_MAGIC, len(text), compute_digest(text)) + text + frame
+    data = _PREFIX.pack(_MAGIC, len(text), compute_digest(text)) + text + frame + encoded_secrets
     return decode_object(header_type, data), data
 
 
@@ -217,22 +247,36 @@ def decode_header(header_type: type[Header], start: bytes, size: int | None = No
         raise MalformedObject(f"its header is not valid: {error}") from error
     if header.format != FORMAT_VERSION:
         raise MalformedObject(f"format {header.format} is not known; this software knows {FORMAT_VERSION}")
-    if size is not None and size != end + header.frame_bytes:
-        raise MalformedObject(f"it is {size} bytes long, not {end + header.frame_bytes}")
+    if size is not None and size != (expected_size := end + header.frame_bytes + header.secrets_bytes):
+        raise MalformedObject(f"it is {size} bytes long, not {expected_size}")
     return msgspec.structs.replace(header, digest=digest.hex())
 
 
 def decode_object(header_type: type[Header], data: bytes) -> Header:
     """Return the header of a whole object. Raises MalformedObject if any byte of the object was changed."""
     header = decode_header(header_type, data, len(data))
-    if compute_digest(data[len(data) - header.frame_bytes :]).hex() != header.frame_digest:
+    frame, secrets = _split_content(header, data)
+    if compute_digest(frame).hex() != header.frame_digest:
         raise MalformedObject("its changes do not fit their digest")
+    if any(secrets) and compute_digest(secrets).hex() != header.secrets_digest:
+        raise MalformedObject("its changes of users do not fit their digest")
     return header
+
+
+def _split_content(header: ObjectHeader, data: bytes) -> tuple[bytes, bytes]:
+    """Return the frame and the secrets of a whole object."""
+    frame_end = len(data) - header.secrets_bytes
+    return data[frame_end - header.frame_bytes : frame_end], data[frame_end:]
 
 
 def decode_frame(header: ObjectHeader, data: bytes, content_type: type[Content]) -> Content:
     """Return the content of an object that `decode_object` has checked. Raises MalformedObject."""
-    raw, _ = decompress_frame(data[len(data) - header.frame_bytes :], header.raw_bytes)
+    frame, _ = _split_content(header, data)
+    raw, _ = decompress_frame(frame, header.raw_bytes)
+    return _decode_content(raw, content_type)
+
+
+def _decode_content(raw: bytes, content_type: type[Content]) -> Content:
     try:
         return msgspec.msgpack.decode(raw, type=content_type)
     except (ValueError, RecursionError, msgspec.DecodeError) as error:

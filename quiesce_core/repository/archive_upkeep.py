@@ -149,10 +149,9 @@ def _replace_files(archive: Archive, source: Archive, first: int) -> None:
         present = archive.list_files(group)
         sizes = {number: size for number, size in source.list_files(group).items() if number >= first}
         selected = dict(takewhile(lambda entry: entry[0] == first or entry[0] not in present, sizes.items()))  # noqa: B023
-        for number, file in _read_files_or_damage(source, selected):
+        for _, file in _read_files_or_damage(source, selected):
             if isinstance(file, ChangeFile):
-                archive.repository.objects.replace(archive.format_name(number), file.data)
-                archive.lock_file(number)
+                archive.replace_file(file)
         if len(selected) < len(sizes):
             return
 

@@ -94,6 +94,7 @@ class RecoveryPoint:
         snapshot: the manifest of the snapshot. `table` is its page table.
         manifest: describes the state at the position: see `ChangeReplay.finish`. Without changes it is `snapshot`.
         position: the position of the state.
+        account_changes: the last change of each user after the snapshot. Only a restore may use them.
 
     Raises:
         DamagedObject: the page table or a change file is missing or was changed.
@@ -121,6 +122,7 @@ class RecoveryPoint:
         self._fetcher = PackFetcher(repository, manifest, self.table)
         self._cache = _SegmentCache()
         self._replay = ChangeReplay(manifest, temporary_directory, max_change_bytes)
+        self.account_changes = self._replay.accounts.values()
         # The databases that the changes have touched, and their rows after the merge, by name.
         self._changed: dict[str, ReplayedDatabase] = {}
         self._merged_rows: dict[str, list[SegmentRow]] = {}
@@ -136,7 +138,7 @@ class RecoveryPoint:
                 detail=f"snapshot {snapshot.snapshot_id} cannot give log position {until}: it {problem}"
             )
         replay.begin(self.table)
-        changes = Archive(self.repository, snapshot.cluster_id).read_changes(self.position, until)
+        changes = Archive(self.repository, snapshot.cluster_id).read_changes(self.position, until, with_secrets=True)
         for count, change in enumerate(changes):
             replay.apply(change)
             if count % _CHANGES_PER_PROGRESS == 0:

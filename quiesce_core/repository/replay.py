@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from quiesce.errors import ChangesDoNotFit, TooManyChanges
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_size
-from quiesce.v1.change_pb2 import Change
+from quiesce.v1.change_pb2 import AccountChange, Change
 from quiesce.v1.database_pb2 import Database
 from quiesce_core.repository import changed_pages
 from quiesce_core.repository.changed_pages import ChangedPages, Extent, SpillFile
@@ -85,6 +85,8 @@ class ChangeReplay:
         self.file = SpillFile(directory)
         # By id, because a publication changes names.
         self.databases: dict[int, ReplayedDatabase] = {}
+        # The last change of each user, by name.
+        self.accounts: dict[str, AccountChange] = {}
         self._next_database = snapshot.source.next_database if snapshot.source else 0
         self._time_ms = snapshot.log_position.time_ms
         self._max_bytes = max_bytes
@@ -101,9 +103,13 @@ class ChangeReplay:
 
     def apply(self, change: Change) -> None:
         """Note the effects of the next change."""
+        self._time_ms = change.time_ms
+        if change.HasField("account"):
+            self.accounts[change.account.name] = change.account
+            return
         if (database := self.databases.get(change.database_id)) is None or change.HasField("schema"):
             database = self._apply_definition(change)
-        database.is_changed, self._time_ms = True, change.time_ms
+        database.is_changed = True
         for records in change.clusters:
             cluster = records.cluster
             if (pages := database.pages.get(cluster)) is None:

@@ -10,7 +10,7 @@ from quiesce.v1.node_pb2 import RestoreExclusions
 from quiesce.v1.peer_pb2 import Account
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.repository.repository import Repository, find_missing_object
-from quiesce_core.repository.users import read_user_table
+from quiesce_core.repository.users import read_changed_accounts
 from quiesce_core.snapshot.manifest import Manifest
 
 
@@ -19,7 +19,7 @@ def check_restorable(
 ) -> Manifest:
     """Check the exclusions and the tables of a snapshot, that the packs which a restore needs exist, and the changes.
 
-    Return `RecoveryPoint.manifest`.
+    Return the manifest that describes the restored state.
 
     Raises:
         InvalidRequest: an exclusion is not in the snapshot.
@@ -29,7 +29,7 @@ def check_restorable(
     point = RecoveryPoint(repository, manifest, until=until)
     table = point.table
     check_exclusions(point, exclusions)
-    read_restored_accounts(repository, manifest, exclusions)
+    _, restored_manifest = read_restored_accounts(point, exclusions)
     rows = (row for row in table.rows if table.databases[row.database].name not in exclusions.databases)
     needed_digests = {table.packs[frame.pack].hex() for row in rows for frame in row.frames}
     needed = replace(
@@ -37,7 +37,7 @@ def check_restorable(
     )
     if name := find_missing_object(repository, needed, repository.list_pack_sizes()):
         raise repository.build_damage_error(name, "it is missing, or has a wrong length")
-    return point.manifest
+    return restored_manifest
 
 
 def check_exclusions(point: RecoveryPoint, exclusions: RestoreExclusions) -> None:
@@ -58,10 +58,16 @@ def check_exclusions(point: RecoveryPoint, exclusions: RestoreExclusions) -> Non
             raise InvalidRequest(detail=detail)
 
 
-def read_restored_accounts(repository: Repository, manifest: Manifest, exclusions: RestoreExclusions) -> list[Account]:
-    """Return the accounts of a snapshot, or none if they are excluded. Raises DamagedObject, with the remedy."""
+def read_restored_accounts(point: RecoveryPoint, exclusions: RestoreExclusions) -> tuple[list[Account], Manifest]:
+    """Return the accounts at a point, or none if they are excluded, and the point's manifest with their numbers.
+
+    Raises:
+        DamagedObject: the user table is damaged. The error has the remedy.
+    """
+    if exclusions.users:
+        return [], point.manifest
     try:
-        return [] if exclusions.users else read_user_table(repository, manifest)
+        return read_changed_accounts(point.repository, point.manifest, point.account_changes)
     except DamagedObject as damage:
         detail = (
             f"{damage.fields['detail']}. So the users cannot be restored. "

@@ -9,8 +9,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from google.protobuf.message import DecodeError
+from msgspec.structs import replace
 
 from quiesce.errors import SnapshotTooLarge
+from quiesce.v1.change_pb2 import AccountChange
 from quiesce.v1.peer_pb2 import Account, UserTable
 from quiesce_core.repository import storage
 from quiesce_core.repository.repository import Repository
@@ -45,8 +47,11 @@ def put_user_table(
     if len(data) > MAX_TABLE_BYTES:
         raise SnapshotTooLarge(object="user table", size=len(data), limit=MAX_TABLE_BYTES)
     repository.put_content_addressed(storage.format_user_table_name(digest), data)
-    token_count = sum(len(account.user.tokens) for account in table.accounts)
-    return UserTableSummary(digest, len(data), len(table.accounts), token_count)
+    return UserTableSummary(digest, len(data), len(table.accounts), _count_tokens(table.accounts), changes_logged=True)
+
+
+def _count_tokens(accounts: Iterable[Account]) -> int:
+    return sum(len(account.user.tokens) for account in accounts)
 
 
 def read_user_table(repository: Repository, manifest: Manifest) -> list[Account]:
@@ -66,3 +71,29 @@ def read_user_table(repository: Repository, manifest: Manifest) -> list[Account]
         return list(UserTable.FromString(data.removeprefix(_MAGIC)).accounts)
     except DecodeError as error:
         raise repository.build_damage_error(name, error) from error
+
+
+def read_changed_accounts(
+    repository: Repository, manifest: Manifest, last_changes: Collection[AccountChange]
+) -> tuple[list[Account], Manifest]:
+    """Return the accounts of a snapshot after the last change of each user, and a manifest that counts them.
+
+    A change that has come through a plain repository lacks its secret. That user is left out and named in the manifest,
+    because the change may have been a revocation. Without a user table, no user is returned.
+
+    Raises:
+        DamagedObject: the user table is missing or was changed.
+    """
+    accounts = read_user_table(repository, manifest)
+    if manifest.user_table is None or not last_changes:
+        return accounts, manifest
+    changed_names = {change.name for change in last_changes}
+    accounts = [account for account in accounts if account.user.name not in changed_names]
+    accounts += (Account.FromString(change.secret) for change in last_changes if change.secret)
+    summary = replace(
+        manifest.user_table,
+        user_count=len(accounts),
+        token_count=_count_tokens(accounts),
+        lost_users=tuple(sorted(change.name for change in last_changes if not (change.secret or change.deleted))),
+    )
+    return sorted(accounts, key=lambda account: account.user.name), replace(manifest, user_table=summary)

@@ -99,13 +99,17 @@ class TableSummary(msgspec.Struct, frozen=True):
     rows: Count
 
 
-class UserTableSummary(msgspec.Struct, frozen=True):
+class UserTableSummary(msgspec.Struct, frozen=True, omit_defaults=True):
     """The object with the users, and the numbers of users and tokens in it. Its name is the BLAKE3-256 of its bytes."""
 
     digest: Digest
     size: Annotated[int, msgspec.Meta(ge=0, le=MAX_TABLE_BYTES)]
     user_count: Count
     token_count: Count
+    # Whether the cluster's change log has the later changes of users. The first archives lacked them.
+    changes_logged: bool = False
+    # Only after archived changes: the users that are left out, because their last change lacks its secret.
+    lost_users: tuple[str, ...] = ()
 
 
 class PackSummary(msgspec.Struct, frozen=True):

@@ -118,9 +118,7 @@ class RestoreSummary:
                 "Create new ones: quiesce users create --help"
             )
         if self.point is not None:
-            texts.append(
-                f"changes of users and policies after the snapshot of {format_time(self.snapshot.log_position.time_ms)}"
-            )
+            texts.append(f"changes of policies after the snapshot of {format_time(self.snapshot.log_position.time_ms)}")
         return [
             *texts,
             *describe_omissions(self.manifest),
@@ -138,14 +136,25 @@ class RestoreSummary:
 
     def _list_warnings(self) -> list[str]:
         user_table = self._get_user_table()
-        if user_table is None or not user_table.user_count:
+        if user_table is None:
             return []
-        warning = (
-            f"users are as they were at {format_time(self.snapshot.log_position.time_ms)}. Later revocations are lost: "
-            "revoked tokens, old passwords, and deleted or locked users work again. "
-            "Check `quiesce users` and `quiesce tokens`."
-        )
-        return [warning]
+        warnings = []
+        if user_table.lost_users:
+            warnings.append(
+                f"these users are left out: {escape_to_single_line(', '.join(user_table.lost_users))}. Their last "
+                "changes came through a plain repository, which stores no passwords or tokens. Create them again, or "
+                "restore from another encrypted repository."
+            )
+        snapshot_ms, target = self.snapshot.log_position.time_ms, self.options.target
+        users_ms = self.point.time_ms if self.point and user_table.changes_logged else snapshot_ms
+        is_end_of_archive = target is not None and target.end and users_ms > snapshot_ms
+        if user_table.user_count and not is_end_of_archive:
+            warnings.append(
+                f"users are as they were at {format_time(users_ms)}. Later revocations are lost: "
+                "revoked tokens, old passwords, and deleted or locked users work again. "
+                "Check `quiesce users` and `quiesce tokens`."
+            )
+        return warnings
 
 
 def format_user_counts(user_table: UserTableSummary) -> str:

@@ -1800,7 +1800,7 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         breaks="security: the temporary cluster of a drill accepts production's tokens",
         kill="pytest tests/unit/nodes/offline/test_restored_users.py -k only_on_request",
         where="nodes.offline.restore:load_store",
-        changes={"snapshot_accounts if with_users else []": "snapshot_accounts"},
+        changes={"load.accounts if with_users else []": "load.accounts"},
     ),
     Mutant(
         "staging-nodes-need-the-option-again",
@@ -1851,6 +1851,27 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         kill="pytest tests/unit/quiesce_core/repository/test_archive_upkeep.py -k rotation",
         where="quiesce_core.repository.archive:Archive.append",
         changes={"self.prepare_keys()": "pass"},
+    ),
+    Mutant(
+        "plain-copy-gets-the-secrets",
+        breaks="a reader of a plain copy can guess passwords from their hashes",
+        kill="pytest tests/unit/nodes/offline/test_archived_users.py -k plain_copy",
+        where="quiesce_core.repository.archive:Archive._adapt_file",
+        changes={"file.erase_secrets()": "file"},
+    ),
+    Mutant(
+        "watch-gets-the-secrets",
+        breaks="a watch of all databases shows the hashes of passwords and tokens",
+        kill="pytest tests/scenarios/test_archived_users.py -k watches",
+        where="nodes.service.changes:_read_answer",
+        changes={"not request.with_secrets": "False"},
+    ),
+    Mutant(
+        "restore-ignores-later-revocations",
+        breaks="a deleted user can write again after a restore",
+        kill="pytest tests/scenarios/test_archived_users.py -k restore_at_end",
+        where="quiesce_core.repository.restore_check:read_restored_accounts",
+        changes={"point.account_changes": "()"},
     ),
     Mutant(
         "change-files-are-not-locked",

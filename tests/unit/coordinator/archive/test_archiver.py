@@ -73,7 +73,10 @@ class FakeCluster:
     def read_archived(self) -> list[Change]:
         return list(self.archive.read_changes(describe_archive(self.archive).ranges[-1].after))
 
-    async def watch_all(self, after: WatchToken | None) -> AsyncGenerator[WatchResponse, None]:
+    async def watch_all(
+        self, after: WatchToken | None, *, with_secrets: bool = False
+    ) -> AsyncGenerator[WatchResponse, None]:
+        assert not with_secrets, "the repository is plain"
         position = after.position if after else ChangePosition(self.index)
         assert position.log_index <= self.index
         while True:
