@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import re
 from datetime import UTC, datetime, time, timedelta
+from decimal import Decimal
+from zoneinfo import ZoneInfo
 
 from quiesce.errors import InvalidRequest
 from quiesce.records.changes import ChangePosition, format_statement_id, parse_statement_id
@@ -16,6 +18,8 @@ _POSITION = re.compile(r"[0-9.]+")
 _TIME_OF_DAY = re.compile(r"[0-9]{1,2}:")
 # The first letter of each word is its unit in a duration.
 _UNIT_WORD = re.compile(r"(?:sec|second|minute|hour|day|week)s?\b")
+_UNIX_SECONDS = re.compile(r"@[0-9]{1,11}(?:\.[0-9]{1,9})?")
+_ZONE_NAME = re.compile(r" ([A-Za-z][\w/+-]{1,63})$")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -47,35 +51,49 @@ def parse_statement_target(text: str) -> RecoveryTarget:
 
 
 def parse_time_ms(text: str) -> int:
-    """Return the Unix milliseconds of `2026-12-18 10:15:30`, of `10:15` today, or of `10 minutes ago`.
+    """Return the Unix milliseconds of `2026-12-18 10:15:30`, `10:15` today, `10 minutes ago`, `now` or `@SECONDS`.
 
-    A time without a zone is local.
+    A time is local unless it ends with an offset, or with a zone such as `UTC` or `Europe/Rome`.
 
     Raises:
         ValueError: the text is no time, or the clocks were changed at this local time.
     """
     text, time_ms = text.strip(), -1
-    if text.lower().endswith(" ago"):
+    if text.lower() == "now":
+        time_ms = clock_ms()
+    elif _UNIX_SECONDS.fullmatch(text):
+        time_ms = int(Decimal(text[1:]) * 1000)
+    elif text.lower().endswith(" ago"):
         with contextlib.suppress(ValueError):
             duration = _UNIT_WORD.sub(lambda word: word[0][0], text.lower().removesuffix(" ago"))
             time_ms = clock_ms() - parse_duration_ms(duration)
     elif (timestamp := _parse_timestamp(text)) is not None:
-        if timestamp.tzinfo is None and timestamp.astimezone() != timestamp.replace(fold=1).astimezone():
+        if timestamp.astimezone() != timestamp.replace(fold=1).astimezone():
             raise ValueError(f"the clocks were changed at `{text}`. Add the offset from UTC, such as +01:00")
         time_ms = (timestamp.astimezone() - _EPOCH) // timedelta(milliseconds=1)
     if time_ms <= 0:
-        raise ValueError(f'`{text}` is not a time. Examples: "2026-12-18 10:15:30", 10:15, "10 minutes ago"')
+        examples = '"2026-12-18 10:15:30", 10:15, "10:15 Europe/Rome", "10 minutes ago", @1700000000'
+        raise ValueError(f"`{text}` is not a time. Examples: {examples}")
     return time_ms
 
 
 def _parse_timestamp(text: str) -> datetime | None:
+    zone = None
     try:
+        if name := _ZONE_NAME.search(text):
+            text, zone = text[: name.start()].rstrip(), UTC if name[1].upper() == "UTC" else ZoneInfo(name[1])
         if _TIME_OF_DAY.match(text):
             time_of_day = time.fromisoformat(f"0{text}" if text[1] == ":" else text)
-            return datetime.combine(datetime.now(time_of_day.tzinfo).date(), time_of_day)
-        timestamp = datetime.fromisoformat(text)
-    except ValueError:
+            timestamp = datetime.combine(datetime.now(zone or time_of_day.tzinfo).date(), time_of_day)
+        else:
+            timestamp = datetime.fromisoformat(text)
+    except (ValueError, KeyError, OSError):
         return None
+    if name:
+        offset, timestamp = timestamp.utcoffset(), timestamp.replace(tzinfo=zone)
+        # In summer, `CET` is +02:00 as a zone and +01:00 as an abbreviation.
+        if offset not in (None, timestamp.utcoffset()) or (name[1].isupper() and timestamp.dst()):
+            return None
     # Near the limits of the calendar, a change of the zone overflows.
     return timestamp if 1970 <= timestamp.year < 9999 else None
 
