@@ -318,6 +318,10 @@ class Repositories:
         probe.add_done_callback(self._running_probes.discard)
         await asyncio.wait([probe], timeout=_PROBE_WAIT_S if location in self._probe_results else None)
         result = probe.result() if probe.done() else self._probe_results[location]
+        is_known = bool(self.known_repositories.get_expected_protection(location).id)
+        if isinstance(result, RepositoryMissing) and is_known and not probe.done():
+            # It may have been created or mounted since that result, and then `repository init` is dangerous advice.
+            raise RepositoryStalled(repository=location, seconds=f"{_PROBE_WAIT_S:g}")
         if isinstance(result, QuiesceError):
             raise result
         return result

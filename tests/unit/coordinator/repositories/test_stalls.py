@@ -14,7 +14,7 @@ import pytest
 from coordinator.repositories import access, stalls
 from coordinator.repositories.access import MAX_THREADS, Repositories, RepositoryThreads
 from coordinator.retention.pruner import RetentionRoute
-from quiesce.errors import RepositoryBusy, RepositoryStalled
+from quiesce.errors import RepositoryBusy, RepositoryMissing, RepositoryStalled
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.removal import read_pin_reasons
 from quiesce_core.repository.storage import DirectoryStore, ObjectStore
@@ -202,3 +202,16 @@ async def test_stalled_copy_counts_as_failed(tmp_path: Path, mount: HangingMount
     await asyncio.gather(*site.copier._tasks.values())
     state = (await site.policy()).get_copy_state("offsite")
     assert (state.failures, "has not answered" in state.last_error) == (1, True)
+
+
+async def test_new_repository_that_hangs_is_not_reported_as_missing(
+    tmp_path: Path, mount: HangingMount, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    location, repositories = str(tmp_path / "new"), Repositories(new_threads())
+    monkeypatch.setattr(access, "_PROBE_WAIT_S", 0.0)
+    assert (await repositories.get_status("default", location)).error_reason == RepositoryMissing.reason()
+    await repositories.check_writable(location)
+    mount.hang(location)
+    assert (await repositories.get_status("default", location)).error_reason == RepositoryStalled.reason()
+    mount.repair()
+    await asyncio.gather(*repositories._running_probes)
