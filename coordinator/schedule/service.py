@@ -26,7 +26,7 @@ from coordinator.schedule.scheduler import PolicyStore, Scheduler
 from coordinator.schedule.timetable import MissedRunMode, OverlapMode
 from coordinator.schedule.timing import CRON_SYNONYMS
 from quiesce.errors import DeadlineExceeded, InvalidRequest
-from quiesce.text import DAY_MS, format_amount
+from quiesce.text import DAY_MS, format_amount, format_duration
 from quiesce.v1 import drill_pb2, policy_pb2
 from quiesce.v1.drill_pb2_grpc import DrillsServicer
 from quiesce.v1.policy_pb2 import RetentionRules
@@ -257,7 +257,8 @@ class PoliciesService(PoliciesServicer):
 
     async def Update(self, request: policy_pb2.UpdatePolicyRequest, context: Context) -> policy_pb2.Policy:  # noqa: ARG002, N802
         """Change some settings of a policy."""
-        spec = apply_spec_update((await self._policies.find_policy(request.name)).value.spec, request)
+        old_spec = (await self._policies.find_policy(request.name)).value.spec
+        spec = apply_spec_update(old_spec, request)
         await self._validate_spec(spec)
         changed_fields = ", ".join(request.fields.paths)
 
@@ -268,7 +269,14 @@ class PoliciesService(PoliciesServicer):
         async with self._admit(spec):
             entry = await self._policies.update_policy(request.name, apply_update)
         self._scheduler.wake()
-        return await self._to_message_with_warnings(entry.value)
+        message = await self._to_message_with_warnings(entry.value)
+        if spec.continuous_ms < old_spec.continuous_ms:
+            effect = f"shrinks to {format_duration(spec.continuous_ms / 1000)}" if spec.continuous_ms else "ends"
+            message.warnings.append(
+                f"the recovery window of {format_duration(old_spec.continuous_ms / 1000)} {effect}. Retention will "
+                "delete the snapshots and changes that only the window has kept, and their times cannot be restored"
+            )
+        return message
 
     async def _to_message_with_warnings(self, policy: BackupPolicy) -> policy_pb2.Policy:
         """Return a policy with warnings about its settings."""
