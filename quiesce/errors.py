@@ -504,6 +504,12 @@ class BatchTooLarge(NotApplied, status=Status.INVALID_ARGUMENT, exit_code=ExitCo
     """The batch has {size} {unit}, and the limit is {limit} {unit}. Split the batch or the transaction."""
 
 
+class ChangeTooLarge(BatchTooLarge):
+    """Continuous backup cannot archive this change: it has {size} {unit}, and the limit is {limit}. Split the batch. If
+    one record causes this, index fewer items, or drop some DICTIONARY indexes of its class.
+    """
+
+
 class InvalidDocument(NotApplied, status=Status.INVALID_ARGUMENT):
     """The document for {where} is not valid: {detail}."""
 
@@ -662,7 +668,7 @@ class ArchiveDiverged(QuiesceError, status=Status.FAILED_PRECONDITION):
 
 
 class ArchiverFailed(QuiesceError, status=Status.ABORTED):
-    """The archiver has failed: {detail}. The coordinator starts another one. If this repeats, read its log."""
+    """The archiver has failed: {detail}. The coordinator starts another one. If this repeats, report it."""
 
 
 class ArchiveGap(QuiesceError, status=Status.FAILED_PRECONDITION):
@@ -773,7 +779,9 @@ class SnapshotNotLocked(QuiesceError, status=Status.FAILED_PRECONDITION):
 
 
 class RepositoryFull(QuiesceError, status=Status.RESOURCE_EXHAUSTED):
-    """Repository {repository} is full: {detail}. Free some space, then try again."""
+    """Repository {repository} is full: {detail}. Free some space, then try again. To delete backups, keep fewer
+    snapshots or shorten the recovery window, and then prune and collect: docs/guide/retention.md.
+    """
 
 
 class RepositoryBusy(QuiesceError, status=Status.RESOURCE_EXHAUSTED, exit_code=ExitCode.UNAVAILABLE, retryable=True):

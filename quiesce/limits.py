@@ -113,6 +113,10 @@ RECOVERY_KEY_HANDOVERS = 200_000
 # The change log: its default size on a large disk, and its size after full disks have refused writes for 30 s.
 CHANGE_LOG_BYTES = 8_192 * MEBIBYTE
 CHANGE_LOG_FULL_DISK_BYTES = 16 * MEBIBYTE
+# What one command may add to the change log, and the keys of DICTIONARY indexes in that. A change file must hold it
+# together with earlier changes. Both are rules of the replicated state: a change needs a new level.
+CHANGE_BYTES = 96 * MEBIBYTE
+CHANGE_KEYS_BYTES = 64 * MEBIBYTE
 # Seconds for which the change log keeps archived changes, for watches.
 CHANGE_LOG_KEPT_S = 3_600
 # The watches of clients at one node.

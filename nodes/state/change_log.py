@@ -3,11 +3,13 @@
 A change goes into the same batch as its effect. So all replicas have the same changes, also after a crash. There are
 two hooks: `record_write` for writes, and `record_command` for all other commands. Both look at the effect, not at the
 request. So a new kind of operation or command on a database is recorded without new code here.
+
+Both hooks raise ChangeTooLarge for a change that no change file could hold, because it would stop the archive for ever.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
@@ -16,7 +18,8 @@ from nodes.state.working import WorkingState, WriteSet
 from nodes.store import keys
 from nodes.store.change_log import CHANGE_KEY, KEYS_END, ChangeKey, ChangeLogState, get_key_after
 from nodes.store.engine import CHANGES, META, RECORDS
-from quiesce.errors import ChangeLogOff, InvalidRequest
+from quiesce.errors import ChangeLogOff, ChangeTooLarge, InvalidRequest
+from quiesce.limits import CHANGE_BYTES, CHANGE_KEYS_BYTES
 from quiesce.records.changes import ChangePosition, derive_statement_id
 from quiesce.v1.change_pb2 import AccountChange, Change
 from quiesce.v1.database_pb2 import Database
@@ -26,6 +29,8 @@ from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.schema.system import SYSTEM
 
 _MAX_TIME_MS = (1 << 63) - 1
+# The most that a `KeyOwnerChange` adds to the length of a stored key.
+_KEY_OWNER_BYTES = 24
 
 
 # --- the commands of the change log
@@ -120,14 +125,28 @@ def record_write(
         # Joined messages are one message.
         _add_key_owners(owners := Change(), schema, write_set.indexes)
         value += owners.SerializeToString(deterministic=True)
+    _check_change_size(len(value))
     _append_change(working, state, position, value)
+
+
+def _check_change_size(size_bytes: int) -> None:
+    if size_bytes > CHANGE_BYTES:
+        raise ChangeTooLarge(size=size_bytes, unit="bytes", limit=CHANGE_BYTES)
+
+
+def check_dictionary_keys(entry_keys: Iterable[bytes]) -> None:
+    """Raise ChangeTooLarge if one change cannot list these keys. A small request may change gigabytes of them."""
+    if (size_bytes := sum(len(key) + _KEY_OWNER_BYTES for key in entry_keys)) > CHANGE_KEYS_BYTES:
+        raise ChangeTooLarge(size=size_bytes, unit="bytes of DICTIONARY keys", limit=CHANGE_KEYS_BYTES)
 
 
 def _add_key_owners(change: Change, schema: DatabaseSchema, entries: Changes) -> None:
     """Add the changed entries of DICTIONARY indexes. Unlike other entries, they do not follow from the records."""
     prefix_size = keys.INDEX.size
     # The key that is only a prefix holds the progress of a build.
-    for key in sorted(key for key in entries if key.startswith(schema.dictionary_prefixes) and len(key) > prefix_size):
+    entry_keys = [key for key in entries if key.startswith(schema.dictionary_prefixes) and len(key) > prefix_size]
+    check_dictionary_keys(entry_keys)
+    for key in sorted(entry_keys):
         owner = change.key_owners.add(index_id=keys.INDEX.unpack_from(key)[1], key=key[prefix_size:])
         if (rid := entries[key]) is not None:
             owner.cluster, owner.position = keys.ENTRY_RID.unpack(rid)
@@ -177,6 +196,7 @@ def record_command(
             _add_key_owners(change, schema, index_entries)
         if schema.name != SYSTEM and (change.HasField("schema") or change.key_owners):
             changes.append(change)
+    _check_change_size(sum(change.ByteSize() for change in changes))
     # A database loses a name before another one gets it.
     for change in sorted(changes, key=lambda change: change.schema.published):
         _append_command_change(working, command, position, change)

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from itertools import islice
 
 from nodes.levels import BUDGET_LEVEL, PATTERN_STEPS_LEVEL
+from nodes.state.change_log import check_dictionary_keys
 from nodes.state.used_ids import remember_used_ids
 from nodes.state.working import WorkingState
 from nodes.store import index_entries, keys
@@ -215,7 +216,7 @@ def build_index_step(working: WorkingState, request: BuildIndex, log_index: int)
     """Add the next records to an index that is being built.
 
     Raises:
-        DuplicateKey, InvalidDocument: a record does not fit the index. The caller must call `fail_index_build`.
+        DuplicateKey, InvalidDocument, ChangeTooLarge: a record does not fit. The caller must call `fail_index_build`.
     """
     build = _find_index_build(working, request)
     if build is None:
@@ -230,6 +231,9 @@ def build_index_step(working: WorkingState, request: BuildIndex, log_index: int)
     step = index_entries.compute_build_step(
         engine, schema.id, plan, clusters, max_records=max_records, max_bytes=request.bytes
     )
+    if plan.replaces_duplicates and working.state.change_log is not None:
+        # A later refusal would not end the build, and the leader would repeat this step for ever.
+        check_dictionary_keys(step.entries)
     if step.cursor is None:
         _finish_index_build(working, schema, definition.id, log_index, None)
     pending = working.pending

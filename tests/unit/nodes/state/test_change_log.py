@@ -10,10 +10,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from rocksdict import Rdict
 
-from nodes.state import ReplicatedState, commands, replicated_state
+from nodes.state import ReplicatedState, change_log, commands, replicated_state
 from nodes.store import SnapshotReader
 from nodes.store.engine import CHANGES, Engine
-from quiesce.errors import ChangeLogOff, ChangesTrimmed, DamagedStore, InvalidRequest
+from quiesce.errors import ChangeLogOff, ChangesTrimmed, ChangeTooLarge, DamagedStore, InvalidRequest
 from quiesce.records.changes import (
     ChangePosition,
     WatchToken,
@@ -298,3 +298,32 @@ def test_positions_tokens_and_ids_survive_their_text_form(log_index: int, number
 def test_wrong_position_is_refused(text: str) -> None:
     with pytest.raises(InvalidRequest):
         ChangePosition.parse(text)
+
+
+def test_changes_above_the_limits_are_refused_without_effect(
+    replica: LoggingReplica, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    text, index = "x" * 2_000, new_index("Person", "name", kind="DICTIONARY")
+    replica.apply_ok(alter(index), write(create("Person", name=text, other=text)))
+    replica.apply_ok(new_database("imported", importing=True))
+    cluster = db.SchemaChange(create_cluster=db.RecordCluster(id=9, name="p"))
+    replica.apply_ok(
+        alter(cluster, new_class("Person", cluster_ids=[9], default_cluster_id=9), index, database="imported")
+    )
+    before = dump_store(replica.state.store)
+    monkeypatch.setattr(change_log, "CHANGE_KEYS_BYTES", 1_000)
+    monkeypatch.setattr(change_log, "CHANGE_BYTES", 20_000)
+    for refused in (
+        write(create("Person", name=text)),
+        write(update(PERSON, 0, body("Person"))),
+        write(delete(PERSON, 0)),
+        write(fill(9, (0, 1, body("Person", name=text))), database="imported"),
+        write(create("Person", unindexed=text * 10)),
+        alter(new_class("Large", custom_fields={"x": text * 10})),
+    ):
+        assert replica.apply_refused(refused)[0] == ChangeTooLarge.reason()
+    replica.apply_ok(alter_in_steps(new_index("Person", "other", kind="DICTIONARY")), build_index_step(2))
+    assert replica.state.store.state.databases["people"].message.indexes[1].build.failure == ChangeTooLarge.reason()
+    after = dump_store(replica.state.store)
+    assert (after["records"], after["indexes"]) == (before["records"], before["indexes"])
+    check_replay(replica)

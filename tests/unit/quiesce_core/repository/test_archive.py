@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from quiesce.errors import AmbiguousStatement, ArchiveAdvanced, ArchiveGap, ChangesNotArchived, DamagedObject
+from quiesce.limits import CHANGE_BYTES
 from quiesce.records.changes import ChangePosition, derive_statement_id, generate_statement_id
 from quiesce.v1.change_pb2 import Change
 from quiesce_core.repository import Repository, archive_format, archive_outline, open_repository
@@ -217,3 +218,10 @@ def test_a_predicted_id_does_not_move_the_start_of_a_statement(repository: Repos
     for index, database in ((3, ""), (4, "db1")):
         with pytest.raises(AmbiguousStatement):
             find_unique_statement(archive, derive_statement_id(index, 0), database)
+
+
+def test_the_largest_command_fits_behind_a_full_file(repository: Repository) -> None:
+    changes = [make_change(1), make_change(2), make_change(2, database_id=2)]
+    changes[0].clusters[0].bodies[0] = random.randbytes(archive_format.FILE_BYTES - 1_000)
+    changes[2].clusters[0].bodies[0] = random.randbytes(CHANGE_BYTES)
+    assert len(list(write_archive(repository, CLUSTER, changes).read_changes(ORIGIN))) == 3
