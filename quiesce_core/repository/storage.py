@@ -13,6 +13,7 @@ import ctypes
 import errno
 import os
 import re
+import shutil
 import stat
 import sys
 import tempfile
@@ -140,6 +141,11 @@ _DAMAGE_BY_ERRNO = {
 _IGNORED_ENTRIES = frozenset(("lost+found",))
 # A little more than the size of a manifest. With less free space, a backup fails before any node is drained.
 PROBE_BYTES = 1 << 20
+# Deletions write notes first, so a file holds back space for them: enough to list about 15,000 unused objects.
+BALLAST_FILE = ".ballast"
+_BALLAST_BYTES, _BALLAST_DISK_SHARE = 4 << 20, 1 / 16
+# What a note needs besides its bytes: whole blocks, and new folders.
+_NOTE_OVERHEAD_BYTES = 16 << 10
 _AT_FDCWD = -100
 _RENAME_NOREPLACE = 1
 
@@ -169,7 +175,48 @@ class DirectoryStore:
 
     def put_if_absent(self, name: str, data: bytes) -> bool:
         """Write an object durably. Return False if the name is taken. Readers never see a part of an object."""
-        return self._write_object(name, data, _move_if_absent)
+        folder = name.partition("/")[0]
+        if folder in (PACKS, TABLES, CHANGES):
+            self._refill_ballast()
+        while True:
+            try:
+                return self._write_object(name, data, _move_if_absent)
+            except RepositoryFull:
+                # In small steps, because whatever has filled the disk may take all that is released.
+                if folder not in _PRUNING_FOLDERS or not self._release_ballast(len(data) + _NOTE_OVERHEAD_BYTES):
+                    raise
+
+    def _refill_ballast(self) -> None:
+        """Give the ballast its size, or raise RepositoryFull. So new data never takes the space of the notes."""
+        try:
+            with self._open_ballast() as (descriptor, size):
+                full_size = min(_BALLAST_BYTES, int(shutil.disk_usage(self.root).total * _BALLAST_DISK_SHARE))
+                if size < full_size and sys.platform == "linux":
+                    os.posix_fallocate(descriptor, 0, full_size)
+        except OSError as error:
+            # A file system that cannot keep a ballast still takes backups.
+            if error.errno in _DISK_FULL_ERRNOS:
+                raise self._translate_os_error(error, "reserving space for deletions") from error
+
+    def _release_ballast(self, size_bytes: int) -> bool:
+        """Free up to `size_bytes` of the ballast. Return False if nothing was left."""
+        with contextlib.suppress(OSError), self._open_ballast() as (descriptor, size):
+            os.ftruncate(descriptor, max(size - size_bytes, 0))
+            os.fsync(descriptor)
+            return size > 0
+        return False
+
+    @contextlib.contextmanager
+    def _open_ballast(self) -> Iterator[tuple[int, int]]:
+        """Open or create the ballast, and yield its descriptor and its length."""
+        descriptor = os.open(self.root / BALLAST_FILE, _NOFOLLOW_FLAGS | os.O_RDWR | os.O_CREAT, 0o600)
+        try:
+            if not (size := os.fstat(descriptor).st_size):
+                with contextlib.suppress(PermissionError):
+                    os.fchmod(descriptor, 0o600 | self._read_group_mode() & 0o060)
+            yield descriptor, size
+        finally:
+            os.close(descriptor)
 
     def replace(self, name: str, data: bytes) -> None:
         """Write an object durably in the place of a damaged one."""
@@ -485,6 +532,8 @@ CHECKS = "checks"
 DAMAGED = "damaged"
 # The receipts of recovery kits: see recovery_kit.py.
 KITS = "kits"
+# The notes that retention writes before it can free any space. They may use the ballast.
+_PRUNING_FOLDERS = (DELETE_INTENTS, TOMBSTONES, GARBAGE, SWEEPS, ARCHIVE_STARTS, PINS)
 _MANIFEST_SUFFIX = ".manifest"
 _PACK_SUFFIX = ".pack"
 _TABLE_SUFFIX = ".table"

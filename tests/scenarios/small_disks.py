@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shlex
+import shutil
 import subprocess
 import time
 from collections.abc import Iterator
@@ -92,3 +93,27 @@ def write_blobs(client: Client, database: str, total_bytes: int, *, batch_size: 
         answered_s = time.monotonic()
         hashes |= {record.rid: hash(blob) for record, blob in zip(written, blobs, strict=True)}
     return hashes
+
+
+@contextlib.contextmanager
+def mount_small_disk(directory: Path, size: str) -> Iterator[None]:
+    """Move a directory to a small file system, if this process may mount one."""
+    saved = directory.rename(directory.with_name("saved"))
+    directory.mkdir()
+    mount = ["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", str(directory)]
+    subprocess.run(mount, check=False, capture_output=True)
+    try:
+        shutil.copytree(saved, directory, dirs_exist_ok=True)
+        shutil.rmtree(saved)
+        yield
+    finally:
+        subprocess.run(["umount", "--lazy", str(directory)], check=False, capture_output=True)
+
+
+def use_all_space(mount: Path) -> None:
+    """Leave no free byte on a small file system."""
+    if not mount.is_mount():
+        pytest.skip("needs root, and the right to mount a small tmpfs")
+    with (mount / "filler").open("ab", buffering=0) as file, contextlib.suppress(OSError):
+        while file.write(bytes(4096)):
+            pass

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import shutil
-import subprocess
 import urllib.request
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import fields
@@ -33,6 +31,7 @@ from tests.scenarios.condition_cases import (
 from tests.scenarios.daemon import Daemon, until
 from tests.scenarios.metrics import scrape
 from tests.scenarios.production import Production, open_empty_site
+from tests.scenarios.small_disks import mount_small_disk
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 # The severities of conditions, by kind and subject.
@@ -122,21 +121,6 @@ class Views:
             alerts = [alert for report in self._receiver.reports for alert in report["alerts"]]
         latest = {(alert["labels"]["kind"], alert["labels"]["subject"]): alert for alert in alerts}
         return {key: alert["labels"]["severity"] for key, alert in latest.items() if alert["status"] == "firing"}
-
-
-@contextlib.contextmanager
-def mount_small_disk(directory: Path, size: str) -> Iterator[None]:
-    """Move a directory to a small file system, if this process may mount one."""
-    saved = directory.rename(directory.with_name("saved"))
-    directory.mkdir()
-    mount = ["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", str(directory)]
-    subprocess.run(mount, check=False, capture_output=True)
-    try:
-        shutil.copytree(saved, directory, dirs_exist_ok=True)
-        shutil.rmtree(saved)
-        yield
-    finally:
-        subprocess.run(["umount", "--lazy", str(directory)], check=False, capture_output=True)
 
 
 @contextlib.contextmanager

@@ -113,7 +113,7 @@ def test_restore_matches_log_position_and_refuses_damaged_snapshot(
 def check_damage(tmp_path: Path, repository: Path, snapshot_id: str) -> None:
     """Flip one byte in each object in turn. A restore needs no list of garbage, which a collection may have left."""
     objects = sorted(
-        path for path in repository.rglob("*") if path.is_file() and path.parent != repository / storage.GARBAGE
+        path for path in repository.rglob("[!.]*") if path.is_file() and path.parent != repository / storage.GARBAGE
     )
     assert len(objects) >= 4, "a format file, a manifest, a table and a pack at least"
     for path in objects:

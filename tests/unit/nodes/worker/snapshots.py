@@ -29,6 +29,7 @@ from quiesce_core._native import record_hash
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, open_repository, storage
 from quiesce_core.repository.garbage import WriterLease
+from quiesce_core.repository.storage import BALLAST_FILE
 from quiesce_core.snapshot import Manifest, ManifestPosition
 from quiesce_core.snapshot.checksums import RecordTally, add_to_checksum
 from tests.sampling import sample
@@ -192,7 +193,7 @@ def take_snapshot_with_delta(store: MemoryStore, repository: Repository | Path, 
 
 
 def list_object_files(root: Path) -> list[Path]:
-    return sorted(path for path in root.rglob("*") if path.is_file())
+    return sorted(path for path in root.rglob("*") if path.is_file() and path.name != BALLAST_FILE)
 
 
 def check_byte_flips(root: Path, check: Callable[[Path], None]) -> int:

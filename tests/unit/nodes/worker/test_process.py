@@ -39,7 +39,7 @@ from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import RecoveryPoint, open_repository, verify_snapshot
 from quiesce_core.snapshot import decode_manifest
 from quiesce_core.snapshot.checksums import digest_definitions
-from tests.unit.nodes.worker.snapshots import make_checkpoint
+from tests.unit.nodes.worker.snapshots import list_object_files, make_checkpoint
 from tests.unit.quiesce_core.snapshot.reference import decode_segment, encode_page
 
 _RECORDS = 3000
@@ -152,7 +152,7 @@ def test_daemon_changes_rate_of_running_worker(checkpoint: Path, repository: Pat
 
 
 def has_no_leftovers(repository: Path) -> bool:
-    return [path.name for path in repository.rglob("*") if path.is_file()] == ["format.json"]
+    return [path.name for path in list_object_files(repository)] == ["format.json"]
 
 
 def test_worker_exits_on_sigterm(checkpoint: Path, repository: Path) -> None:

@@ -93,7 +93,7 @@ def restored(root: Path) -> dict[str, list[bytes]]:
 @pytest.mark.timeout(1_200)
 @pytest.mark.usefixtures("no_power_is_lost")
 def test_each_change_of_an_object_is_found_and_no_wrong_data_is_restored(root: Path) -> None:
-    objects = {path: path.read_bytes() for path in sorted(root.rglob("*.*"))}
+    objects = {path: path.read_bytes() for path in sorted(root.rglob("?*.*"))}
     needed_to_open, right = {"format.json", opened(root).encrypted.keyring.slot}, restored(root)
     assert right.keys() == {"s1", "s2"}
     keys = [data for path, data in objects.items() if path.parent.name == "keys"]

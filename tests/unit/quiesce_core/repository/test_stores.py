@@ -14,7 +14,10 @@ import pytest
 
 from quiesce.errors import DamagedObject, RepositoryFull, RepositoryUnusable
 from quiesce_core.repository import DirectoryStore, ObjectStore, open_repository, storage
+from quiesce_core.repository.archive_upkeep import prune_archive
 from quiesce_core.repository.storage import TEMP_FILE_GRACE_S
+from tests.archives import make_change, write_archive
+from tests.scenarios.small_disks import use_all_space
 
 
 @pytest.fixture
@@ -170,8 +173,18 @@ def test_a_full_disk(small_disk: Path) -> None:
     repository = open_repository(small_disk, create=True)
     with pytest.raises(RepositoryFull, match="No space left"):
         repository.objects.put_if_absent("packs/ab/object", bytes(2 << 20))
-    assert files(small_disk) == ["format.json"]
+    assert files(small_disk) == [storage.BALLAST_FILE, "format.json"]
     assert repository.objects.put_if_absent("packs/ab/object", b"fits")
+
+
+@pytest.mark.usefixtures("small_groups")
+def test_archive_is_pruned_without_a_free_byte(small_disk: Path) -> None:
+    archive = write_archive(open_repository(small_disk, create=True), "c0ffee", list(map(make_change, range(1, 50))))
+    for first_group in (1, 2):
+        use_all_space(small_disk)
+        with pytest.raises(RepositoryFull):
+            write_archive(archive.repository, "c0ffee", [make_change(50)])
+        assert prune_archive(archive, first_group, 0)
 
 
 def test_data_and_name_are_synced_in_order_before_return(
