@@ -16,8 +16,10 @@ import math
 import os
 import sys
 import time
+import traceback
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import NoReturn, TypeVar
 
 import msgspec
@@ -28,6 +30,7 @@ from quiesce.client import AsyncClient
 from quiesce.errors import (
     ArchiveDiverged,
     ArchiveGap,
+    ArchiverFailed,
     ChangesNotArchived,
     DamagedObject,
     QuiesceError,
@@ -301,8 +304,8 @@ class Archiver:
                 self._send_report()
                 await self._call_repository(lambda: summarize_full_groups(archive), _LONG_READ_S)
                 self._window_error = ""
-            except QuiesceError as error:
-                self._window_error, pause_s = error.message(), _REFRESH_RETRY_S
+            except Exception as error:  # noqa: BLE001 — not even a bug here may stop the change files
+                self._window_error, pause_s = _describe_failure(error), _REFRESH_RETRY_S
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
                     await self._window_is_stale.wait()
@@ -333,6 +336,17 @@ def _hash_changes(digest: hashlib.blake2b, changes: Iterable[Change]) -> None:
         digest.update(change.SerializeToString(deterministic=True))
 
 
+def _describe_failure(error: BaseException) -> str:
+    """Return the cause for the status. For a bug it has the place, because the log ends with the process."""
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    if isinstance(error, QuiesceError):
+        return error.message()
+    frame = traceback.extract_tb(error.__traceback__)[-1]
+    detail = f"{type(error).__name__} at {Path(frame.filename).name}:{frame.lineno}: {error!s:.300}"
+    return ArchiverFailed(detail=detail).message()
+
+
 async def _run_task(task: ArchiverTask, report: Callable[[ArchiverReport], None]) -> NoReturn:
     async with AsyncClient(
         task.cluster, name="archiver", timeout_s=_CALL_TIMEOUT_S, **get_daemon_credentials()
@@ -341,8 +355,8 @@ async def _run_task(task: ArchiverTask, report: Callable[[ArchiverReport], None]
         asyncio.get_running_loop().add_signal_handler(REFRESH_SIGNAL, archiver.request_refresh)
         try:
             await archiver.run()
-        except QuiesceError as error:
-            report(ArchiverReport(error=error.message()))
+        except Exception as error:  # noqa: BLE001 — the status must show every cause
+            report(ArchiverReport(error=_describe_failure(error)))
         # A thread may hang in the repository, and Python would wait for it.
         os._exit(1)
 

@@ -342,8 +342,7 @@ class _ArchiverRunner:
         except TimeoutError:
             raise ArchiverFailed(detail=f"its process was silent for {format_duration(timeout_s)}") from None
         if not report.error:
-            log.warning("the archiver has ended", how=ending, log=child.read_last_log_line())
-            raise ArchiverFailed(detail=f"its process {ending}")
+            raise ArchiverFailed(detail=f"its process {ending} (last output: {child.read_last_log_line():.300})")
 
     def _handle_report(self, report: ArchiverReport) -> None:
         if (progress := report.progress) is None:

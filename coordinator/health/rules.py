@@ -519,12 +519,13 @@ def _check_archive(policy: BackupPolicy, state: HealthState) -> Iterator[Conditi
     delay_ms = archive.compute_delay_ms(state.now_ms)
     if archive.error or delay_ms > _ARCHIVE_DELAY_WARNING_MS:
         since = format_time(state.now_ms - delay_ms)
+        remedy = "Check that a coordinator leads, and that the repository keeps up with the writes."
+        if archive.error:
+            remedy = "Check the repository, and correct the cause. The archiver retries, but fails until then."
         yield Condition(
             Kind.ARCHIVE_BEHIND, name, _ERROR if delay_ms > _ARCHIVE_DELAY_ERROR_MS else _WARNING,
             f"The archive of policy {name} is {format_duration(delay_ms // 1000)} behind: it ends at {since}.",
-            "Check the repository, and read the log of the leading coordinator. Archiving continues by itself. If the "
-            "change log becomes full before that, the archive gets a gap.",
-            detail=archive.error,
+            f"{remedy} If the change log becomes full, the archive gets a gap.", detail=archive.error,
         )  # fmt: skip
 
 
@@ -597,7 +598,8 @@ def _check_repositories(state: HealthState) -> Iterator[Condition]:
         if space.free < _MIN_FREE_FRACTION * space.total:
             yield Condition(
                 Kind.REPOSITORY_LOW, name, _WARNING, f"The disk of repository {name} is nearly full.",
-                "Free some space, use a larger disk, or keep fewer snapshots: docs/guide/retention.md",
+                "Free some space, use a larger disk, or keep fewer snapshots: docs/guide/retention.md"
+                + _describe_window_space(state, name),
                 detail=f"{format_size(space.free)} of {format_size(space.total)} free",
             )  # fmt: skip
     for name, count in state.missing.items():
@@ -618,6 +620,17 @@ def _check_repositories(state: HealthState) -> Iterator[Condition]:
                 "with the next backup, or within ten minutes.",
                 shlex.join(["quiesce", "repository", "repair", status.address]),
             )  # fmt: skip
+
+
+def _describe_window_space(state: HealthState, repository: str) -> str:
+    """Return advice about the recovery window in a repository, if it has one. No --keep-… rule frees that space."""
+    for spec in (policy.spec for policy in state.policies or ()):
+        if spec.continuous_ms and repository in (name or DEFAULT_REPOSITORY for name in spec.repository_names):
+            return (
+                f". The recovery window of policy {spec.name} keeps {format_duration(spec.continuous_ms / 1000)} of "
+                "changes, and their snapshots. To shorten it, see `--continuous` in `quiesce policies update --help`."
+            )
+    return ""
 
 
 def _check_recovery_kit(state: HealthState) -> Iterator[Condition]:
