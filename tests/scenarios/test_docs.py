@@ -17,8 +17,9 @@ from pathlib import Path
 import pytest
 
 from quiesce import create
-from quiesce.errors import ExitCode, NodeRemoved
+from quiesce.errors import ExitCode, NodeRemoved, NotAuthenticated
 from tests.s3_server import running_s3
+from tests.scenarios.cli import refused
 from tests.scenarios.cluster import CREDENTIAL_VARIABLES, STABLE_LEADER, free_port_range
 from tests.scenarios.console import Step, program, section, steps, with_ports
 from tests.scenarios.daemon import Daemon, until
@@ -301,7 +302,7 @@ def test_guide_runs_on_production_fixture(page: str, tmp_path: Path, project_roo
 
 
 @pytest.mark.timeout(600)
-def test_production_then_disaster_guide_keeps_writes_and_alarms(tmp_path: Path, project_root: Path) -> None:
+def test_production_then_disaster_guide_keeps_writes_users_and_alarms(tmp_path: Path, project_root: Path) -> None:
     """P15, for an operator who does only what the two pages say."""
     guides = project_root / "docs" / "guide"
     restore_steps, resume_steps = section((guides / "disaster.md").read_text(), "all-nodes-are-lost").split("**3. ")
@@ -314,8 +315,13 @@ def test_production_then_disaster_guide_keeps_writes_and_alarms(tmp_path: Path, 
         assert not step.missing(reader.do(step))
 
         site.application_ca = site.kit.with_name("ca.crt")
-        site.application_token = site.kit.with_name("web.token").read_text().strip()
+        site.run("users", "create", "leaver", "--role", "reader", "--no-password")
+        deleted_token = site.run("users", "token", "leaver").strip()
+        site.back_up()
         site.run("console", "--database", "orders", "-c", "CREATE CLASS Sale")
+        site.run("users", "create", "joiner", "--role", "writer", "--no-password")
+        site.application_token = site.run("users", "token", "joiner").strip()
+        site.run("users", "delete", "leaver", "--yes")
         with site.connect_application() as client:
             client.write("orders", [create({"must_survive": True}, class_name="Sale")])
             loss_s = time.monotonic() + _RPO_S
@@ -329,6 +335,7 @@ def test_production_then_disaster_guide_keeps_writes_and_alarms(tmp_path: Path, 
         reader.follow(restore_steps)
         with site.connect_application(4, 5, 6) as client:
             assert list(client.query("orders", "SELECT FROM Sale WHERE must_survive = true"))
+        refused(site.try_run("databases", QUIESCE_TOKEN=deleted_token), NotAuthenticated)
         until(lambda: "error    Policy nightly is paused" in site.try_run("status").output, 60, "the pause is an error")
         reader.follow(resume_steps)
         until(lambda: receiver.heartbeats, 60, "the new cluster sends a heartbeat")
