@@ -81,6 +81,11 @@ SEEDS ?= 200
 simulate: $(BUILT) ## Run SEEDS fresh seeds (200) of whole clusters under simulated faults; a failing one says how to see it again
 	@$(BIN)/python -m tests.simulation --seeds $(SEEDS)
 
+HISTORIES ?= 2000
+.PHONY: histories
+histories: $(BUILT) ## Compare each time and position of HISTORIES generated histories of backups (2000) with a model; SEED=7
+	@$(BIN)/python -m tests.histories --count $(HISTORIES) $(if $(SEED),--seed $(SEED))
+
 .PHONY: costs
 costs: $(BUILT) ## Search for the requests whose apply takes the most processor time; MINUTES=10, SEED=7
 	@$(BIN)/python -m tests.costs --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))

@@ -14,13 +14,14 @@ from typing import cast
 from benchmarks.graph_export import VERTICES
 from benchmarks.recovery import DATABASE, DELAY_S, Results, Site, open_site
 from quiesce.records import create
-from quiesce.records.changes import format_statement_id
-from quiesce_core.repository import Repository, open_repository
-from quiesce_core.repository.archive import Archive, list_archived_clusters
+from quiesce.records.changes import ChangePosition, format_statement_id
+from quiesce.v1.change_pb2 import Change, LogEvent
+from quiesce_core.repository import Repository, open_repository, storage
+from quiesce_core.repository.archive import Archive, ArchiveEnd, list_archived_clusters
 from quiesce_core.repository.archive_format import ChangeFile, ChangeFileHeader, Header
 from quiesce_core.repository.archive_history import StatementFilter, list_statements
 from quiesce_core.repository.archive_outline import summarize_full_groups
-from tests.archives import get_position
+from tests.archives import get_position, read_timeline
 from tests.scenarios.archiving import turn_on, wait_until_restorable
 
 FILES = int(os.environ.get("FILES", "43200"))
@@ -36,7 +37,7 @@ def run(directory: Path) -> None:
         _write_day(site)
         site.cluster.coordinator.stop()
         archive = _split_archive(site)
-        [statement] = list_statements(archive, StatementFilter(min_records=_UPDATED_RECORDS), 1)
+        [statement] = list_statements(read_timeline(archive), StatementFilter(min_records=_UPDATED_RECORDS), 1)
         site.proxy.delay_s = DELAY_S
         options = ("--repository", site.repository, "--data", str(site.directory / "restored"), "--nodes", "1")
         statement_id = format_statement_id(statement.statement_id)
@@ -75,6 +76,9 @@ class _RewrittenArchive(Archive):
     def prepare_keys(self) -> None:
         """The keys do not change."""
 
+    def record_end(self, end: ArchiveEnd) -> None:
+        """The benchmark loses no files."""
+
     def put_file(self, file: ChangeFile) -> bool:
         self.files[file.header.number] = file
         return True
@@ -101,8 +105,13 @@ def _split_archive(site: Site) -> Archive:
     first, old_end = archive.read_file(0).header.span, archive.read_end()
     assert old_end is not None
     changes = list(archive.read_changes(first.after))
-    for number in range(old_end.number + 1):
-        repository.objects.delete(archive.format_name(number))
+    for entry in read_timeline(archive).outline.spans[0].checkpoints:
+        event = LogEvent(checkpoint_log_time_ms=entry.log_time_ms)
+        changes.append(Change(position=ChangePosition(entry.index, 0).to_message(), time_ms=entry.time_ms, event=event))
+    changes.sort(key=get_position)
+    for folder in (storage.CHANGES, storage.ARCHIVE_ENDS):
+        for info in list(repository.objects.list_objects(folder)):
+            repository.objects.delete(info.name)
     end = rewritten.start(first.after, first.after_ms)
     for change in changes:
         end = rewritten.append(end, [change], get_position(change), change.time_ms)

@@ -33,6 +33,7 @@ from quiesce.text import clock_ms
 from quiesce_core.base.durable_files import remove_tree
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys import create_repository, generate_key
+from quiesce_core.repository.targets import find_snapshot
 from tests.s3_proxy import Proxy, running_proxy
 from tests.s3_server import running_s3
 from tests.scenarios import archiving
@@ -103,7 +104,7 @@ class Site:
 
     def back_up(self) -> str:
         self.run("backup")
-        return open_repository(self.repository).find_snapshot("latest").snapshot_id
+        return find_snapshot(open_repository(self.repository), "latest").snapshot_id
 
     def change_scattered_records(self) -> list[RID]:
         with self.cluster.client() as client:
@@ -217,7 +218,7 @@ def run_replay(directory: Path) -> None:
     results, name = Results(), f"restore with {RECORDS:,} changes"
     with open_site(directory, RECORDS) as site:
         archiving.turn_on(site.cluster)
-        snapshot_id = open_repository(site.repository).find_snapshot("latest").snapshot_id
+        snapshot_id = find_snapshot(open_repository(site.repository), "latest").snapshot_id
         with site.cluster.client() as client:
             for size in WRITE_SIZES * (RECORDS // sum(WRITE_SIZES)):
                 site.update_scattered_records(client, size)

@@ -73,6 +73,8 @@ class CoordinatorConfig:
     garbage_grace_ms: int
     # The maximum bytes per second of all copies to other repositories together; 0: no limit.
     copy_rate_limit: int
+    # Each byte in the repositories of policies is read once in this time; 0: never.
+    scrub_period_ms: int
     # None: no TLS.
     certificates: Path | None
     insecure: bool
@@ -80,6 +82,10 @@ class CoordinatorConfig:
     key_file: Path | None
     log_format: str
     log_level: str
+
+
+def _parse_scrub_period(key: str, value: object) -> int:
+    return 0 if str(value) in ("0", "0s", "off") else make_duration_parser(1_000, 365 * DAY_MS)(key, value)
 
 
 def _parse_address(key: str, value: object) -> str:
@@ -218,6 +224,10 @@ KEYS = (
     ),
     ConfigKey("copy_rate_limit", parse_size_setting, "0",
         "Maximum bytes per second of all copies (default: no limit).", SIZE, rare=True),
+    ConfigKey(
+        "scrub_period", _parse_scrub_period, "7d",
+        "Time in which all bytes in the repositories of policies are read once. 0 or off: none are read.", rare=True,
+    ),
     *SECURITY_KEYS,
     *LOG_KEYS,
 )  # fmt: skip
@@ -261,6 +271,7 @@ def parse_coordinator_config(values: Mapping[str, object]) -> CoordinatorConfig:
         timeouts=timeouts,
         garbage_grace_ms=parsed["garbage_grace"],
         copy_rate_limit=parsed["copy_rate_limit"],
+        scrub_period_ms=parsed["scrub_period"],
         certificates=resolve_certificates_directory(parsed),
         insecure=parsed["insecure"],
         key_file=parsed["key_file"],

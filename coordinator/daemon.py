@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Callable
 import structlog
 from prometheus_client import Metric
 
+from coordinator.archive.repository_monitor import RepositoryMonitor
 from coordinator.archive.supervisor import ArchiverSettings, ArchiveSupervisor
 from coordinator.backup.cluster import read_majority_clock_ms
 from coordinator.backup.jobs import BackupJobManager
@@ -26,7 +27,7 @@ from coordinator.drills.drills import RestoreDrills
 from coordinator.drills.temporary_cluster import ScratchDirectory, TemporaryCluster
 from coordinator.health.coordinators import CoordinatorRegistry
 from coordinator.health.monitor import CONDITIONS_SERVICE, HealthMonitor
-from coordinator.health.report import build_archive_status
+from coordinator.health.state import build_archive_status
 from coordinator.monitoring.heartbeats import Heartbeats
 from coordinator.monitoring.metrics import (
     CoordinatorMetrics,
@@ -35,7 +36,6 @@ from coordinator.monitoring.metrics import (
     build_archive_metrics,
     build_condition_metrics,
 )
-from coordinator.monitoring.missing_snapshots import MissingSnapshotMonitor
 from coordinator.monitoring.webhook import Webhook
 from coordinator.recovery.jobs import RecoveryJobs
 from coordinator.recovery.process import RecoveryProcesses
@@ -218,8 +218,6 @@ async def _serve_cluster(
             client, config.repositories, config.profiled_addresses, config.timeouts.stall_ms / 1000
         )
         threads = RepositoryThreads(known_repositories)
-        # A search may take long. With threads of its own, it delays no backup.
-        statements = StatementSearch(client, RepositoryThreads(known_repositories))
         policies = PolicyStore(client)
         repositories = Repositories(threads, policies.build_manifest_documents)
         address, holder = config.advertise or config.listen, _get_own_name(config)
@@ -233,6 +231,8 @@ async def _serve_cluster(
             addresses=", ".join(config.cluster),
             leadership=leadership,
         )
+        # A search may take long. With threads of its own, it delays no backup.
+        statements = StatementSearch(client, RepositoryThreads(known_repositories), jobs.histories)
         server = RpcServer(config.listen)
         if server.authorizer is not None:
             callers = CallerCache(client.users)
@@ -248,29 +248,6 @@ async def _serve_cluster(
             clock=clock_ms,
             locate=locate_repository,
             find_stall=repositories.find_stall,
-        )
-        archive = ArchiveSupervisor(
-            client=client,
-            leadership=leadership,
-            policies=policies,
-            scheduler=scheduler,
-            repositories=repositories,
-            histories=jobs.histories,
-            locate=locate_repository,
-            settings=ArchiverSettings(
-                config.cluster, config.transfer_directory / "archiver", config.timeouts.stall_ms / 1000
-            ),
-        )
-        policy_pb2_grpc.add_PoliciesServicer_to_server(
-            PoliciesService(
-                policies=policies,
-                scheduler=scheduler,
-                clock=clock_ms,
-                locate=locate_repository,
-                lock_days=repositories.read_lock_days,
-                admit=archive.admit_policy,
-            ),
-            server.grpc,
         )
         drill_pb2_grpc.add_DrillsServicer_to_server(
             DrillsService(drills=drills, scheduler=scheduler, locate=locate_repository), server.grpc
@@ -295,19 +272,50 @@ async def _serve_cluster(
             locate=locate_repository,
             rate_limit=config.copy_rate_limit,
         )
+        checks = RepositoryMonitor(
+            client,
+            known_repositories,
+            jobs.histories,
+            clock=clock_ms,
+            start_backup=scheduler.start_manual_backup,
+            throttle=copier.throttle,
+            scrub_period_ms=config.scrub_period_ms,
+        )
+        archive = ArchiveSupervisor(
+            client=client,
+            leadership=leadership,
+            policies=policies,
+            monitor=checks,
+            repositories=repositories,
+            histories=jobs.histories,
+            locate=locate_repository,
+            settings=ArchiverSettings(
+                config.cluster, config.transfer_directory / "archiver", config.timeouts.stall_ms / 1000
+            ),
+        )
+        policy_pb2_grpc.add_PoliciesServicer_to_server(
+            PoliciesService(
+                policies=policies,
+                scheduler=scheduler,
+                clock=clock_ms,
+                locate=locate_repository,
+                lock_days=repositories.read_lock_days,
+                admit=archive.admit_policy,
+            ),
+            server.grpc,
+        )
         change_copier = ChangeCopier(
             known_repositories=known_repositories,
             policies=policies,
-            cluster_id=lambda: client.cluster_id,
+            fetch_timeline_id=jobs.histories.fetch_timeline_id,
+            on_stored=checks.add_file,
             read_change_log=lambda: read_change_log_status(client.admin),
             clock=clock_ms,
             locate=locate_repository,
             throttle=copier.throttle,
         )
         repositories.on_accepted = copier.reset_backoff
-        missing = MissingSnapshotMonitor(client, known_repositories, clock_ms)
-        jobs.on_ended.append(missing.wake)
-        jobs.on_ended.append(archive.refresh_window)
+        jobs.on_ended.append(checks.wake)
 
         def wake_after_backup() -> None:
             pruner.wake()
@@ -323,14 +331,13 @@ async def _serve_cluster(
         snapshots = SnapshotsService(
             repositories=repositories,
             pruner=pruner,
-            missing=missing,
+            monitor=checks,
             histories=jobs.histories,
             locate=locate_repository,
             clock=clock_ms,
             connect=_connect_to_restore_targets,
             idle_s=config.timeouts.stall_ms / 1000,
         )
-        snapshots.on_deleted = archive.refresh_window
         snapshot_pb2_grpc.add_SnapshotsServicer_to_server(snapshots, server.grpc)
         snapshot_records_pb2_grpc.add_SnapshotRecordsServicer_to_server(
             SnapshotRecordsService(
@@ -351,7 +358,7 @@ async def _serve_cluster(
                 stored_policies,
                 await jobs.list_jobs(0),
                 await spaces.read_free_space(),
-                await missing.load_missing_counts(),
+                {name: len(inventory.missing) for name, inventory in (await checks.load_inventories()).items()},
             )
 
         metrics = CoordinatorMetrics(fetch_state=fetch_metrics_state, is_leader=jobs.ready.is_set, clock=clock_ms)
@@ -371,9 +378,8 @@ async def _serve_cluster(
             policies=policies,
             list_repositories=lambda skipped: snapshots.list_repositories(skipped=skipped),
             read_spaces=spaces.read_free_space,
-            load_missing_counts=missing.load_missing_counts,
-            load_damaged_counts=missing.load_damaged_counts,
-            load_lost_snapshot_ids=missing.load_lost_snapshot_ids,
+            checks=checks,
+            histories=jobs.histories,
             web_servers=config.web_servers,
             expected_policies=list(config.heartbeats),
             databases_without_backup=config.databases_without_backup,
@@ -400,7 +406,7 @@ async def _serve_cluster(
         endpoint = serve_metrics(config.metrics, collect_metrics, jobs.ready.is_set, lambda: server.admission)
         leader_loops = [
             jobs.run_as_leader, scheduler.run, recoveries.run_as_leader, lambda: archive.run(jobs.ready),
-            lambda: pruner.run(jobs.ready), lambda: copier.run(jobs.ready), lambda: missing.run(jobs.ready),
+            lambda: pruner.run(jobs.ready), lambda: copier.run(jobs.ready), lambda: checks.run(jobs.ready),
             lambda: change_copier.run(jobs.ready),
         ]  # fmt: skip
         audit_task = (

@@ -656,14 +656,20 @@ class ObjectArchived(DamagedObject, status=Status.FAILED_PRECONDITION):
     """Object {object} in repository {repository} cannot be read now: {detail}."""
 
 
+class ArchiveDamaged(DamagedObject, status=Status.DATA_LOSS):
+    """Change file {object} in repository {repository} is damaged: {detail}. Use a copy of the repository, if there is
+    one. Otherwise the last good position is {position}: `{command}`.
+    """
+
+
 class ArchiveAdvanced(QuiesceError, status=Status.ABORTED):
     """Another archiver has written change file {number} in repository {repository}. Continue after the last file."""
 
 
 class ArchiveDiverged(QuiesceError, status=Status.FAILED_PRECONDITION):
-    """The archive in repository {repository} has other changes than the cluster after position {position}: the cluster
-    was set back to an earlier state. To get those changes back, restore with `--at end` before the next backup. To
-    continue with the present data, give the policy another repository.
+    """The archive in repository {repository} has changes that the cluster lacks, because the cluster was set back to an
+    earlier state. Backups and archiving have stopped. To get those changes back, run `quiesce restore --at end`. To
+    continue with the present data, run `quiesce snapshots new-history`. Both histories stay restorable.
     """
 
 

@@ -22,6 +22,7 @@ TIMESTAMP_FIELDS = frozenset(
         "created_ms", "deadline_ms", "delete_before_ms", "end_ms", "ended_ms", "expires_ms", "first_ms", "last_ms",
         "last_success_ms", "last_verified_ms", "log_time_ms", "next_ms", "recorded_ms", "since_ms", "sole_base_end_ms",
         "start_ms", "started_ms", "time_ms", "until_ms", "verified_ms", "written_ms",
+        "checkpoint_log_time_ms", "clock_after_ms", "clock_before_ms",
     )
 )  # fmt: skip
 
@@ -131,7 +132,9 @@ def health_to_json(report: HealthReport) -> dict[str, Any]:
 def archive_to_json(archive: ArchiveStatus) -> dict[str, Any]:
     """Return the lag, the recovery window and the gaps of continuous backup in their JSON form."""
     return {
-        **fields_to_json(archive, "policy", "repository", "lag_ms"),
+        **fields_to_json(archive, "policy", "repository", "lag_ms", "cluster_id", "snapshot_id"),
+        "copies": list(map(archive_to_json, archive.copies)),
+        "earlier": list(map(archive_to_json, archive.earlier)),
         "archived": str(ChangePosition.from_message(archive.archived)) if archive.HasField("archived") else None,
         "restorable": str(ChangePosition.from_message(archive.restorable)) if archive.HasField("restorable") else None,
         "window": [fields_to_json(period, "start_ms", "end_ms") for period in archive.periods if not period.gap],

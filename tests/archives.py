@@ -15,6 +15,7 @@ from quiesce_core.repository import Repository
 from quiesce_core.repository.archive import Archive
 from quiesce_core.repository.archive_format import measure_header
 from quiesce_core.repository.storage import CHANGES, SNAPSHOTS, SUMMARIES, TABLES
+from quiesce_core.repository.window import Timeline, compute_window
 from quiesce_core.snapshot.manifest import Manifest, ManifestPosition, TableSummary, Totals
 from quiesce_core.snapshot.pages import PageTable, compute_table_content_id
 
@@ -64,7 +65,7 @@ def write_archive(
 
     A last, empty file reaches `until` (default: the end of the last change's entry), a second after the last change.
     """
-    archive = Archive(repository, cluster_id)
+    archive = Archive(repository, cluster_id, lambda: changes[-1].time_ms)
     end = archive.read_end() or archive.start(after, after_ms or max(changes[0].time_ms - 1000, 0))
     commands = [list(command) for _, command in groupby(changes, get_position)]
     for first in range(0, len(commands), commands_per_file):
@@ -73,6 +74,10 @@ def write_archive(
         end = archive.append(end, [change for command in batch for change in command], get_position(last), last.time_ms)
     archive.append(end, [], until or ChangePosition(end.position.log_index), end.time_ms + 1000)
     return archive
+
+
+def read_timeline(archive: Archive) -> Timeline:
+    return compute_window(archive.repository).get_timeline(archive.cluster_id)
 
 
 def publish_empty_snapshot(repository: Repository, cluster_id: str, index: int, **fields: Any) -> Manifest:

@@ -11,31 +11,28 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
 import math
 import os
 import sys
 import time
 import traceback
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import NoReturn, TypeVar
 
 import msgspec
 
-from coordinator.archive.model import REFRESH_SIGNAL, ArchiveProgress, ArchiverReport, ArchiverTask
-from coordinator.archive.window import WindowTracker
+from coordinator.archive.model import ArchiveProgress, ArchiverReport, ArchiverTask
+from coordinator.state.change_log import fetch_log_end, has_diverged
 from quiesce.client import AsyncClient
 from quiesce.errors import (
     ArchiveDiverged,
-    ArchiveGap,
     ArchiverFailed,
-    ChangesNotArchived,
-    DamagedObject,
+    NoLeader,
     QuiesceError,
     RepositoryStalled,
-    WrongCluster,
 )
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.text import clock_ms
@@ -44,8 +41,13 @@ from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.paths import resolve_shared_repository, strip_profile
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive import Archive, ArchiveEnd
-from quiesce_core.repository.archive_format import FILE_BYTES, GROUP_FILES, count_changes_by_minute
-from quiesce_core.repository.archive_outline import describe_archive, select_base_snapshots, summarize_full_groups
+from quiesce_core.repository.archive_format import (
+    FILE_BYTES,
+    IDLE_FILE_INTERVAL_S,
+    ChangeFileHeader,
+    get_group,
+)
+from quiesce_core.repository.archive_outline import summarize_full_groups
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 
 Result = TypeVar("Result")
@@ -53,11 +55,9 @@ REPORT_INTERVAL_S = 5.0
 # The minimum time between two files that are not full. Requests cost money.
 FLUSH_INTERVAL_S = 2.0
 # Without changes, an empty file says that time has passed. The first one comes soon after the last change.
-IDLE_PAUSES_S = (5.0, 55.0, 120.0)
-# The window is read from the repository after so many files, or after this time. Each group then gets its summary.
-_REFRESH_FILES, _REFRESH_INTERVAL_S = GROUP_FILES // 4, 3_600.0
-_REFRESH_RETRY_S = 30.0
-# Reading the window, or files for a comparison, may take thousands of requests.
+IDLE_PAUSES_S = (5.0, 55.0, IDLE_FILE_INTERVAL_S)
+_SUMMARY_RETRY_S = 30.0
+# A summary, or a comparison with the change log, may take thousands of requests.
 _LONG_READ_S = 1_800.0
 # An upload gets as much time as it needs at this rate.
 _MIN_BYTES_PER_S = 64 << 10
@@ -99,30 +99,25 @@ class Archiver:
         self._batch = _Batch(self._enabled_at, 0)
         # The last file of this process, and the time up to which the archive is complete.
         self._written: tuple[ChangePosition, int] | None = None
-        self._is_writing = False
-        self._window: WindowTracker | None = None
-        self._window_read_s, self._window_error = 0.0, ""
-        # The files that were written since the last read of the window began.
-        self._recent_files: list[tuple[ChangePosition, int, dict[int, int]]] = []
-        self._may_be_due, self._has_space, self._window_is_stale = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._is_writing = self._is_watch_over = False
+        self._summary_error = ""
+        self._unreported_files: list[ChangeFileHeader] = []
+        self._may_be_due, self._has_space, self._has_full_group = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
-    async def run(self) -> NoReturn:
-        """Archive until an error occurs. Raises QuiesceError."""
+    async def run(self) -> None:
+        """Archive until the node that sends the changes fails. Raises QuiesceError."""
         try:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self._report_regularly())
+                reports = tasks.create_task(self._report_regularly())
                 archive = await self._call_repository(self._open_archive)
                 end, responses = await self._resume(archive)
                 tasks.create_task(self._receive_changes(responses))
-                tasks.create_task(self._refresh_window(archive))
+                summaries = tasks.create_task(self._write_summaries(archive))
                 await self._write_files(archive, end)
+                reports.cancel()
+                summaries.cancel()
         except* QuiesceError as errors:
             raise errors.exceptions[0] from None
-        raise AssertionError
-
-    def request_refresh(self) -> None:
-        """Read the window again, because snapshots were added or deleted."""
-        self._window_is_stale.set()
 
     async def _call_repository(self, call: Callable[[], Result], extra_s: float = 0.0) -> Result:
         timeout_s = self._task.stall_s + extra_s
@@ -139,7 +134,9 @@ class Archiver:
 
     def _open_archive(self) -> Archive:
         repository = open_repository(resolve_shared_repository(self._task.repository), expected=self._task.protection)
-        return Archive(repository, self._task.cluster_id)
+        archive = Archive(repository, self._task.timeline_id)
+        archive.are_nodes_behind, archive.on_stored = self._task.are_nodes_behind, self._unreported_files.append
+        return archive
 
     # --- where to continue
 
@@ -156,12 +153,14 @@ class Archiver:
         end = await self._call_repository(archive.read_end)
         complete_after = ChangePosition.from_message(self._change_log.complete_after)
         if end is not None and end.position >= complete_after:
-            await self._check_same_history(archive, end.position, complete_after)
+            read = partial(self._call_repository, extra_s=_LONG_READ_S)
+            if await has_diverged(self._client, self._task.cluster_id, self._change_log, archive, end, read):
+                raise ArchiveDiverged(repository=self._location)
             self._batch = _Batch(end.position, end.time_ms)
             return end, self._watch_for_archive(archive, end.position)
         # A full change log loses its oldest changes all the time. They have no snapshot, so no restore needs them.
         is_trimmed = complete_after > self._enabled_at
-        start = await self._fetch_log_end() if is_trimmed else self._enabled_at
+        start = await fetch_log_end(self._client, self._task.cluster_id) if is_trimmed else self._enabled_at
         start_ms = await self._fetch_time_after(start)
         if end is None and is_trimmed and (since_ms := self._task.archived_since_ms):
             # All files are lost. Without a gap, the window would shrink to nothing, and raise no alarm.
@@ -184,49 +183,13 @@ class Archiver:
             return "the repository has lost change files, or the policy used another repository"
         return "the change log reached its limit before its changes were archived"
 
-    async def _fetch_log_end(self) -> ChangePosition:
-        """Return a position that is after every write that was confirmed before."""
-        async with contextlib.aclosing(self._watch(None)) as responses:
-            token = WatchToken.from_message((await anext(responses)).token)
-        if token.cluster_id != self._task.cluster_id:
-            raise WrongCluster(actual=token.cluster_id, expected=self._task.cluster_id)
-        return token.position
-
     async def _fetch_time_after(self, position: ChangePosition) -> int:
         """Return a time between those of a position and of the next change."""
         async with contextlib.aclosing(self._watch(position)) as responses:
-            while not (response := await anext(responses)).changes and not response.time_ms:
-                pass
-        return response.changes[0].time_ms if response.changes else response.time_ms
-
-    async def _check_same_history(self, archive: Archive, end: ChangePosition, complete_after: ChangePosition) -> None:
-        """Compare the last changes of the archive with the change log. Usually, these are none or those of one file.
-
-        A cluster that starts from old copies of its disks keeps its id, and uses the same positions for other changes.
-        The position that was last reported to it goes back with it, so the histories are equal up to there.
-
-        Raises:
-            ArchiveDiverged: they differ.
-        """
-        after = max(ChangePosition.from_message(self._change_log.archived), complete_after)
-        if end <= after:
-            return
-        diverged = ArchiveDiverged(repository=self._location, position=after)
-        if await self._fetch_log_end() < end:
-            raise diverged
-        archived, committed = hashlib.blake2b(), hashlib.blake2b()
-        try:
-            await self._call_repository(lambda: _hash_changes(archived, archive.read_changes(after, end)), _LONG_READ_S)
-        except (ArchiveGap, ChangesNotArchived, DamagedObject):
-            # No restore passes this place, so it cannot mix two histories.
-            return
-        async with contextlib.aclosing(self._watch(after)) as responses:
             async for response in responses:
-                _hash_changes(committed, (change for change in response.changes if _get_change_position(change) <= end))
-                if _get_position(response) >= end:
-                    break
-        if archived.digest() != committed.digest():
-            raise diverged
+                if response.changes or response.time_ms:
+                    return response.changes[0].time_ms if response.changes else response.time_ms
+        raise NoLeader
 
     # --- changes
 
@@ -238,12 +201,16 @@ class Archiver:
             if self._batch.size_bytes >= FILE_BYTES:
                 self._has_space.clear()
                 await self._has_space.wait()
+        self._is_watch_over = True
+        self._may_be_due.set()
 
-    async def _write_files(self, archive: Archive, end: ArchiveEnd) -> NoReturn:
+    async def _write_files(self, archive: Archive, end: ArchiveEnd) -> None:
         # The first file comes at once, also without changes. It fences the archiver of an earlier coordinator.
         last_file_s, idle_files = -math.inf, 0
         while True:
             await self._wait_until_due(end, last_file_s, IDLE_PAUSES_S[min(idle_files, len(IDLE_PAUSES_S) - 1)])
+            if self._is_watch_over and not self._batch.changes:
+                return
             batch, self._batch = self._batch, replace(self._batch, changes=[], size_bytes=0)
             self._has_space.set()
             last_file_s, idle_files = time.monotonic(), 0 if batch.changes else idle_files + 1
@@ -251,10 +218,9 @@ class Archiver:
             del batch
 
     async def _wait_until_due(self, end: ArchiveEnd, last_file_s: float, idle_pause_s: float) -> None:
-        while (batch := self._batch).size_bytes < FILE_BYTES:
+        while (batch := self._batch).size_bytes < FILE_BYTES and not self._is_watch_over:
             self._may_be_due.clear()
-            is_urgent = batch.changes or (self._window and self._window.has_snapshot_after_end(batch.until))
-            wait_s = last_file_s + (FLUSH_INTERVAL_S if is_urgent else idle_pause_s) - time.monotonic()
+            wait_s = last_file_s + (FLUSH_INTERVAL_S if batch.changes else idle_pause_s) - time.monotonic()
             has_advanced = batch.until > end.position
             if has_advanced and wait_s <= 0:
                 return
@@ -265,50 +231,38 @@ class Archiver:
     async def _write_batch(self, archive: Archive, end: ArchiveEnd, batch: _Batch) -> ArchiveEnd:
         def append_changes() -> ArchiveEnd:
             # After a wipe or a lost mount, the upload would succeed, but no restore could use it.
-            with archive.report_damage(name := archive.format_name(end.number)):
-                archive.repository.objects.get_size(name)
+            # The next archiver opens the repository again, and continues after a file that is lost.
+            if self._written is not None and not archive.has_file(end.number):
+                raise archive.repository.build_damage_error(archive.format_name(end.number), "it is missing")
             hit_failpoint("archive.append.before")
             return archive.append(end, batch.changes, batch.until, batch.time_ms)
 
         self._is_writing = True
         new_end = await self._call_repository(append_changes, batch.size_bytes / _MIN_BYTES_PER_S)
         hit_failpoint("archive.append.after")
-        if new_end.number // _REFRESH_FILES != end.number // _REFRESH_FILES:
-            self.request_refresh()
-        self._is_writing, self._written = False, (new_end.position, batch.complete_ms)
-        self._recent_files.append((new_end.position, new_end.time_ms, count_changes_by_minute(batch.changes)))
-        if self._window is not None:
-            self._window.add_files(*self._recent_files[-1])
+        if get_group(new_end.number) != get_group(end.number):
+            self._has_full_group.set()
+        self._is_writing = False
+        # The cluster may come back with another log, so it must not get a position from after its failure.
+        if not self._is_watch_over:
+            self._written = new_end.position, batch.complete_ms
         self._send_report()
         return new_end
 
-    # --- the window, and reports
+    # --- summaries and reports
 
-    async def _refresh_window(self, archive: Archive) -> NoReturn:
-        """Read the window, and write summaries. A failure is reported, and does not stop the change files."""
-
-        def read_window() -> WindowTracker:
-            bases = select_base_snapshots(archive.repository.list_snapshots(lambda _: None), archive.cluster_id)
-            return WindowTracker(describe_archive(archive), bases, self._enabled_at)
-
+    async def _write_summaries(self, archive: Archive) -> NoReturn:
+        """Give each full group its summary. A failure is reported, and does not stop the change files."""
         while True:
-            self._window_is_stale.clear()
-            self._recent_files.clear()
-            began_s, pause_s = time.monotonic(), _REFRESH_INTERVAL_S
+            self._has_full_group.clear()
             try:
-                window = await self._call_repository(read_window, _LONG_READ_S)
-                for file in self._recent_files:
-                    window.add_files(*file)
-                self._window, self._window_read_s = window, began_s
-                self._may_be_due.set()
-                self._send_report()
                 await self._call_repository(lambda: summarize_full_groups(archive), _LONG_READ_S)
-                self._window_error = ""
             except Exception as error:  # noqa: BLE001 — not even a bug here may stop the change files
-                self._window_error, pause_s = _describe_failure(error), _REFRESH_RETRY_S
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause_s):
-                    await self._window_is_stale.wait()
+                self._summary_error = _describe_failure(error)
+                await asyncio.sleep(_SUMMARY_RETRY_S)
+            else:
+                self._summary_error = ""
+                await self._has_full_group.wait()
 
     async def _report_regularly(self) -> NoReturn:
         while True:
@@ -318,22 +272,14 @@ class Archiver:
             await asyncio.sleep(REPORT_INTERVAL_S)
 
     def _send_report(self) -> None:
-        window = self._window.describe() if self._window else None
-        progress = ArchiveProgress(*self._written, window) if self._written else None
-        self._report(ArchiverReport(progress, self._window_read_s, self._window_error))
+        progress, files = ArchiveProgress(*self._written) if self._written else None, self._unreported_files[:]
+        # Another thread may append a header meanwhile.
+        del self._unreported_files[: len(files)]
+        self._report(ArchiverReport(progress, files, self._summary_error))
 
 
 def _get_position(response: WatchResponse) -> ChangePosition:
     return ChangePosition.from_message(response.token.position)
-
-
-def _get_change_position(change: Change) -> ChangePosition:
-    return ChangePosition.from_message(change.position)
-
-
-def _hash_changes(digest: hashlib.blake2b, changes: Iterable[Change]) -> None:
-    for change in changes:
-        digest.update(change.SerializeToString(deterministic=True))
 
 
 def _describe_failure(error: BaseException) -> str:
@@ -352,11 +298,11 @@ async def _run_task(task: ArchiverTask, report: Callable[[ArchiverReport], None]
         task.cluster, name="archiver", timeout_s=_CALL_TIMEOUT_S, **get_daemon_credentials()
     ) as client:
         archiver = Archiver(task, client, report)
-        asyncio.get_running_loop().add_signal_handler(REFRESH_SIGNAL, archiver.request_refresh)
         try:
             await archiver.run()
+            report(ArchiverReport(wants_restart=True))
         except Exception as error:  # noqa: BLE001 — the status must show every cause
-            report(ArchiverReport(error=_describe_failure(error)))
+            report(ArchiverReport(error=_describe_failure(error), has_diverged=isinstance(error, ArchiveDiverged)))
         # A thread may hang in the repository, and Python would wait for it.
         os._exit(1)
 

@@ -1,16 +1,14 @@
 """Makes the cluster do what the policy with continuous backup says. It runs in the leading coordinator.
 
-`ArchiveSupervisor` follows the policies: it turns the change log on and off, and starts the backups that the archive
-needs. `_ArchiverRunner` keeps one archiver alive, and passes its reports on to the cluster.
+`ArchiveSupervisor` follows the policies: it turns the change log on and off, and tells the repository monitor
+what has changed. `_ArchiverRunner` keeps one archiver alive, and passes its reports on to the cluster.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
-import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -20,18 +18,16 @@ import structlog
 from msgspec.structs import replace
 
 from coordinator.archive.model import (
-    REFRESH_SIGNAL,
     ArchiverReport,
     ArchiverTask,
     ArchiveState,
     ArchiveStateStore,
-    Period,
-    WindowState,
 )
+from coordinator.archive.repository_monitor import RepositoryMonitor
 from coordinator.backup.lineage import LineageChecker
 from coordinator.repositories.access import Repositories, RepositoryThreads
 from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec, find_continuous_policy
-from coordinator.schedule.scheduler import PolicyStore, Scheduler, run_periodically
+from coordinator.schedule.scheduler import PolicyStore, run_periodically
 from coordinator.state.leadership import Leadership
 from coordinator.transfer.process import Spool
 from quiesce.client import AsyncClient
@@ -40,6 +36,7 @@ from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.text import clock_ms, format_duration
 from quiesce.v1.change_pb2 import ChangeLogStatus
 from quiesce_core.base.failpoints import get_failpoint_environment, hit_failpoint
+from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.daemon.child_process import ChildCommand, describe_exit_code
 from quiesce_core.server.shares import AdmissionController
 
@@ -54,8 +51,6 @@ _MAX_PUBLISH_PAUSE_S = 60.0
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.25, 8.0
 # An archiver reports every five seconds. On a busy machine, the start of Python may take longer.
 _SILENCE_S, _START_TIMEOUT_S = 30.0, 120.0
-# If a backup for the archive has failed with all its retries, or was cancelled, the next one starts after this time.
-_BACKUP_PAUSE_S = 600.0
 _ARCHIVER_MODULE = f"{__package__}.archiver"
 
 
@@ -77,7 +72,7 @@ class ArchiveSupervisor:
         client: AsyncClient,
         leadership: Leadership,
         policies: PolicyStore,
-        scheduler: Scheduler,
+        monitor: RepositoryMonitor,
         repositories: Repositories,
         histories: LineageChecker,
         locate: Callable[[str], str],
@@ -86,7 +81,8 @@ class ArchiveSupervisor:
         self._client = client
         self._leadership = leadership
         self._policies = policies
-        self._scheduler = scheduler
+        self._monitor = monitor
+        self._histories = histories
         self._locate = locate
         self._states = ArchiveStateStore(client)
         self._wake_event = asyncio.Event()
@@ -99,16 +95,13 @@ class ArchiveSupervisor:
             histories=histories,
             settings=settings,
             spool=Spool(settings.directory, AdmissionController(""), "archiver", max_bytes=0, max_transfers=1),
-            on_window=self._wake_event.set,
+            monitor=monitor,
         )
         self._running: tuple[_ArchiverRunner, asyncio.Task[None]] | None = None
         # A request must not turn the change log on between "no policy needs it" and turning it off.
         self._switch_lock = asyncio.Lock()
-        # What the policy last said about its snapshots.
-        self._snapshots_key: object = None
-        # When this process may start the next backup for the archive, on the monotonic clock, and after which gap.
-        self._next_backup_s = -math.inf
-        self._backup_gap: Period | None = None
+        # What the recovery windows depend on, as the monitor last heard it.
+        self._window_key: object = None
         policies.on_changed = self._wake_event.set
 
     @contextlib.asynccontextmanager
@@ -140,12 +133,6 @@ class ArchiveSupervisor:
             finally:
                 self._wake_event.set()
 
-    def refresh_window(self) -> None:
-        """Read the recovery window again, because snapshots were added or deleted."""
-        if self._running is not None:
-            self._running[0].refresh_window()
-        self._wake_event.set()
-
     async def run(self, ready: asyncio.Event) -> None:
         """Follow the policies until cancelled. The archiver is dead afterwards."""
         await ready.wait()
@@ -169,8 +156,18 @@ class ArchiveSupervisor:
                 # The change log stays as it is. So a short pause leaves no gap, and a restored cluster has no cost.
                 await self._stop_runner()
             else:
-                runner = await self._start_runner(self._locate(policy.spec.repository_names[0]), tasks)
-                await self._back_up_if_needed(policy, runner)
+                await self._start_runner(self._locate(policy.spec.repository_names[0]), tasks)
+        key = policy and (
+            policy.spec,
+            policy.paused,
+            policy.backups.table.running,
+            policy.last_snapshot_id,
+            policy.retained_ms,
+            policy.copies,
+        )
+        if key != self._window_key:
+            self._window_key = key
+            self._monitor.wake()
         return CHECK_INTERVAL_S
 
     async def _turn_off(self) -> None:
@@ -184,19 +181,24 @@ class ArchiveSupervisor:
             log.info("continuous backup is off")
 
     async def _load_or_begin_state(self, location: str) -> ArchiveState:
-        state = await self._states.load_state()
-        if state is None or state.location != location:
-            state = ArchiveState(self._client.cluster_id or "", location, since_ms=clock_ms())
-            await self._states.store_state(state)
+        state, decisions = await self._states.load_state(), await self._histories.load_decisions()
+        timeline_id = decisions.get_timeline_id(cluster_id := self._client.cluster_id or "")
+        if state is None or (state.location, state.timeline_id) != (location, timeline_id):
+            # The runner would write its state again.
+            await self._stop_runner()
+            await self._states.store_state(
+                state := ArchiveState(cluster_id, location, clock_ms(), timeline_id=timeline_id)
+            )
+            self._monitor.wake()
         return state
 
-    async def _start_runner(self, location: str, tasks: asyncio.TaskGroup) -> _ArchiverRunner:
-        """Return the runner for a repository. Start it if it does not run."""
-        if self._running is None or self._running[0].state.location != location:
+    async def _start_runner(self, location: str, tasks: asyncio.TaskGroup) -> None:
+        """Start the runner for a repository and the present timeline, unless it runs."""
+        state = await self._load_or_begin_state(location)
+        if self._running is None or self._running[0].state.since_ms != state.since_ms:
             await self._stop_runner()
-            runner = self._create_runner(await self._load_or_begin_state(location))
-            self._running, self._next_backup_s = (runner, tasks.create_task(runner.run())), -math.inf
-        return self._running[0]
+            runner = self._create_runner(state)
+            self._running = runner, tasks.create_task(runner.run())
 
     async def _stop_runner(self) -> None:
         if self._running is not None:
@@ -204,23 +206,9 @@ class ArchiveSupervisor:
             task.cancel()
             await asyncio.wait([task])
 
-    async def _back_up_if_needed(self, policy: BackupPolicy, runner: _ArchiverRunner) -> None:
-        """Start a backup if no snapshot is in the unbroken end of the archive: at first, and after a gap."""
-        if self._snapshots_key != (key := (policy.last_snapshot_id, policy.retained_ms)):
-            self._snapshots_key = key
-            runner.refresh_window()
-        if (window := runner.current_window) is None:
-            return
-        if not window.needs_snapshot or window.new_gap != self._backup_gap:
-            self._next_backup_s, self._backup_gap = -math.inf, window.new_gap
-        if window.needs_snapshot and not policy.backups.table.running and time.monotonic() > self._next_backup_s:
-            await self._scheduler.start_manual_backup(policy.spec.name, "continuous backup needs a snapshot")
-            self._next_backup_s = time.monotonic() + _BACKUP_PAUSE_S
-            hit_failpoint("archive.backup")
-
 
 class _ArchiverRunner:
-    """Keeps one archiver alive for the repository of `state`. `on_window` is called when it has read the window."""
+    """Keeps one archiver alive for the repository of `state`. `monitor` gets its files."""
 
     def __init__(
         self,
@@ -233,7 +221,7 @@ class _ArchiverRunner:
         histories: LineageChecker,
         settings: ArchiverSettings,
         spool: Spool,
-        on_window: Callable[[], None],
+        monitor: RepositoryMonitor,
     ) -> None:
         self.state = state
         self._client = client
@@ -244,25 +232,14 @@ class _ArchiverRunner:
         self._histories = histories
         self._settings = settings
         self._spool = spool
-        self._on_window = on_window
+        self._monitor = monitor
         self._state_changed = asyncio.Event()
         self._is_repository_checked = False
-        # Set after its first report.
-        self._child: ChildCommand | None = None
-        # On the monotonic clock: when the snapshots last changed, and when the archiver last read them.
-        self._snapshots_changed_s, self._window_read_s = time.monotonic(), 0.0
         self._pause_s = FIRST_PAUSE_S
+        # The last position of the running archiver, and the last one that the cluster has got.
+        self._written: ChangePosition | None = None
         self._reported: ChangePosition | None = None
-
-    @property
-    def current_window(self) -> WindowState | None:
-        """The recovery window, if the archiver has read it after the last change of the snapshots."""
-        return self.state.window if self._window_read_s > self._snapshots_changed_s else None
-
-    def refresh_window(self) -> None:
-        self._snapshots_changed_s = time.monotonic()
-        if self._child is not None:
-            self._child.send_signal(REFRESH_SIGNAL)
+        self._are_nodes_behind = False
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as tasks:
@@ -280,7 +257,9 @@ class _ArchiverRunner:
         self._leadership.check_is_leader()
         location, known_repositories = self.state.location, self._repositories.known_repositories
         # If the repository is away, the changes must already be collected.
-        change_log = await self._client.admin.set_change_log(enabled=True)
+        change_log = await self._compare_clocks(self._client.admin.set_change_log(enabled=True))
+        if await self._histories.fetch_timeline_id() != self.state.timeline_id:
+            return
         await known_repositories.load()
         if not self._is_repository_checked:
             # Threads that hang cannot be killed, so later attempts leave the repository to the child.
@@ -295,9 +274,16 @@ class _ArchiverRunner:
             try:
                 await self._read_reports(child)
             finally:
-                self._child, self._window_read_s = None, 0.0
+                # A cluster that was set back must not get a position of its lost log.
+                self._written = None
                 with contextlib.suppress(TimeoutError):
                     await child.kill()
+
+    async def _compare_clocks(self, command: Awaitable[ChangeLogStatus]) -> ChangeLogStatus:
+        """Send a command, and compare the time that the nodes give it with the clock of this machine."""
+        sent_ms, change_log = clock_ms(), await command
+        self._are_nodes_behind = min(sent_ms, clock_ms()) - change_log.time_ms > CLOCK_TOLERANCE_MS
+        return change_log
 
     async def _start_child(self, change_log: ChangeLogStatus, directory: Path) -> ChildCommand:
         location, known_repositories = self.state.location, self._repositories.known_repositories
@@ -309,6 +295,8 @@ class _ArchiverRunner:
             change_log=change_log.SerializeToString(),
             stall_s=self._settings.stall_s,
             archived_since_ms=self.state.since_ms if self.state.progress else 0,
+            timeline_id=self.state.timeline_id,
+            are_nodes_behind=self._are_nodes_behind,
         )
         try:
             return await ChildCommand.start(
@@ -326,6 +314,7 @@ class _ArchiverRunner:
     async def _read_reports(self, child: ChildCommand) -> None:
         """Follow an archiver until it ends. Raises ArchiverFailed unless it has reported the reason."""
         lines, timeout_s, report = child.read_lines(), _START_TIMEOUT_S, ArchiverReport()
+        were_nodes_behind = self._are_nodes_behind
         try:
             while True:
                 async with asyncio.timeout(timeout_s):
@@ -335,36 +324,34 @@ class _ArchiverRunner:
                         ending = describe_exit_code(await child.wait())
                         break
                 report, timeout_s = msgspec.json.decode(line, type=ArchiverReport), _SILENCE_S
-                if self._child is None:
-                    self._child = child
-                    self.refresh_window()
                 self._handle_report(report)
+                if report.has_diverged:
+                    await self._histories.record_divergence(self.state.timeline_id, self.state.location)
+                if report.wants_restart or self._are_nodes_behind != were_nodes_behind:
+                    return
         except TimeoutError:
             raise ArchiverFailed(detail=f"its process was silent for {format_duration(timeout_s)}") from None
         if not report.error:
             raise ArchiverFailed(detail=f"its process {ending} (last output: {child.read_last_log_line():.300})")
 
     def _handle_report(self, report: ArchiverReport) -> None:
+        for header in report.files:
+            self._monitor.add_file(self.state.location, header)
         if (progress := report.progress) is None:
             # Only a new file shows that the error of the previous archiver is over.
             self._set_state(replace(self.state, error=report.error or self.state.error))
             return
-        # Until this archiver has read the window, the last known one is better than none.
-        progress = replace(progress, window=progress.window or self.state.window)
+        if self._written is None:
+            # The previous archiver may have ended because files were lost.
+            self._monitor.wake()
+        self._written, self._pause_s = progress.position, FIRST_PAUSE_S
         self._set_state(replace(self.state, progress=progress, error=report.error))
-        self._pause_s = FIRST_PAUSE_S
-        if report.window_read_s != self._window_read_s:
-            self._window_read_s = report.window_read_s
-            self._on_window()
 
     def _set_state(self, state: ArchiveState) -> None:
         if state.error and state.error != self.state.error:
             log.warning("changes are not archived", repository=state.location, error=state.error)
         elif self.state.error and not state.error:
             log.info("changes are archived again", repository=state.location)
-        gap = state.window and state.window.new_gap
-        if gap and gap != (self.state.window and self.state.window.new_gap):
-            log.error("the archive has a gap", repository=state.location, **msgspec.structs.asdict(gap))
         if state != self.state:
             self.state = state
             self._state_changed.set()
@@ -374,12 +361,14 @@ class _ArchiverRunner:
 
         async def publish_state() -> float:
             self._leadership.check_is_leader()
-            state = self.state
-            if state.progress is not None and state.progress.position != self._reported:
+            state, position = self.state, self._written
+            if position is not None and position != self._reported:
                 # The next archiver turns the change log on again. Until then, its error must be stored.
                 with contextlib.suppress(ChangeLogOff):
-                    await self._client.admin.report_archived(WatchToken(state.cluster_id, state.progress.position))
-                self._reported = state.progress.position
+                    await self._compare_clocks(
+                        self._client.admin.report_archived(WatchToken(state.cluster_id, position))
+                    )
+                self._reported = position
                 hit_failpoint("archive.reported")
             await self._states.store_state(state)
             return _MAX_PUBLISH_PAUSE_S

@@ -1,88 +1,109 @@
-"""Keeps the recovery window up to date while the archive grows, without requests to the repository. Pure."""
+"""Compares the recovery window of one repository with its policy, and describes it for the status. Pure."""
 
 from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Sequence
+from typing import NamedTuple
 
-from coordinator.archive.model import Histogram, Period, WindowState
-from quiesce.records.changes import ChangePosition
-from quiesce_core.repository.archive_format import MINUTE_MS, ArchiveSpan
-from quiesce_core.repository.archive_outline import ArchiveOutline, build_window, get_snapshot_position, join_spans
-from quiesce_core.snapshot.manifest import Manifest
+import msgspec
+
+from coordinator.backup.lineage import WindowMark
+from quiesce.v1.health_pb2 import ArchivePeriod, ArchiveStatus, ChangeHistogram
+from quiesce_core.repository.archive_format import MINUTE_MS
+from quiesce_core.repository.archive_outline import ArchiveOutline
+from quiesce_core.repository.window import Period, Timeline
 
 # The state is stored with each change file, so it must stay small. These are the newest ones.
 _MAX_PERIODS, _MAX_SNAPSHOTS = 40, 100
 # The intervals of the histograms of the last hour and the last day: their length in minutes, and their number.
 _HOUR_SCALE, _DAY_SCALE = (1, 60), (15, 96)
 _ARCHIVE_INTERVALS = 96
-# The first snapshot after a gap is taken at once. An alarm that ended with it would last only some seconds.
-_SNAPSHOTS_THAT_END_AN_ALARM = 2
 
 
-class WindowTracker:
-    """The window as it was read from the repository, and extended by the files that were written since.
+class WindowState(msgspec.Struct, frozen=True):
+    """The document about the window in one repository. The leading coordinator writes it, and each one reports it.
 
     Args:
-        outline: what the archive covers. It has at least one file.
-        bases: the snapshots to which its changes can be applied.
-        enabled_at: where the change log was turned on. The gaps up to there are intended.
+        location: the address of the repository.
+        since_ms: that of the `ArchiveState`. Another value means that continuous backup has begun again.
+        status: an encoded `ArchiveStatus`, without the lag.
+        promised_start: where the window began when it was last whole. This tells a loss from a young window.
+        needs_snapshot: the newest changes cannot be restored.
+        gap: the newest gap of the archive that makes the window shorter than the policy says.
+        loss: without such a gap, other times that the window has lost.
     """
 
-    def __init__(self, outline: ArchiveOutline, bases: Sequence[Manifest], enabled_at: ChangePosition) -> None:
-        self._outline = outline
-        self._bases = bases
-        self._enabled_at = enabled_at
-        self._spans = sorted([*outline.ranges, *outline.gaps], key=lambda span: (span.after, span.until))
-        hours = (self._spans[-1].until_ms - self._spans[0].after_ms) / (60 * MINUTE_MS)
-        # The archive may grow by two intervals before it is read again.
-        archive_scale = 60 * max(math.ceil(hours / (_ARCHIVE_INTERVALS - 3)), 1), _ARCHIVE_INTERVALS
-        self._counts = {scale: Counter[int]() for scale in (_HOUR_SCALE, _DAY_SCALE, archive_scale)}
-        self._add_counts(outline.changes_by_minute)
+    location: str
+    since_ms: int
+    status: bytes = b""
+    promised_start: WindowMark | None = None
+    needs_snapshot: bool = False
+    gap: Period | None = None
+    loss: Period | None = None
 
-    def add_files(self, until: ChangePosition, until_ms: int, changes_by_minute: Mapping[int, int]) -> None:
-        """Extend the archive up to a position. Files that the outline has are ignored."""
-        last = self._spans[-1]
-        if until > last.until:
-            added = ArchiveSpan(after=last.until, after_ms=last.until_ms, until=until, until_ms=until_ms)
-            self._spans[-1:] = join_spans([last, added])
-            self._add_counts(changes_by_minute)
 
-    def _add_counts(self, changes_by_minute: Mapping[int, int]) -> None:
-        for (minutes, _), counts in self._counts.items():
-            for minute, count in changes_by_minute.items():
-                counts[minute // minutes] += count
+class WindowPromise(NamedTuple):
+    """What a window is compared with: a policy that has asked for `window_ms` since `since_ms`."""
 
-    def has_snapshot_after_end(self, until: ChangePosition) -> bool:
-        """Return whether a file up to a position would bring a snapshot into the window."""
-        return any(self._spans[-1].until < get_snapshot_position(base) <= until for base in self._bases)
+    since_ms: int = 0
+    window_ms: int = 0
+    # An operator has accepted the losses up to here.
+    accepted: WindowMark = WindowMark()
+    # The windows of earlier timelines, which the status shows too.
+    earlier: Sequence[ArchiveStatus] = ()
 
-    def describe(self) -> WindowState:
-        """Return the present window."""
-        gaps = [span for span in self._spans if span.gap]
-        outline = replace(self._outline, ranges=[span for span in self._spans if not span.gap], gaps=gaps)
-        ranges = build_window(outline, self._bases).ranges
-        periods = [Period(restorable.start_ms, restorable.end_ms) for restorable in ranges]
-        periods += map(_to_period, gaps)
-        unbroken_after = gaps[-1].until if gaps else self._spans[0].after
-        later_snapshots = sum(get_snapshot_position(base) >= unbroken_after for base in self._bases)
-        has_new_gap = gaps and unbroken_after > self._enabled_at and later_snapshots < _SNAPSHOTS_THAT_END_AN_ALARM
-        return WindowState(
-            periods=sorted(periods, key=lambda period: (period.start_ms, period.end_ms))[-_MAX_PERIODS:],
-            snapshots_ms=[base.log_position.time_ms for base in self._bases[-_MAX_SNAPSHOTS:]],
-            histograms=[self._build_histogram(*scale) for scale in self._counts],
-            restorable=ranges[-1].end if ranges else None,
-            needs_snapshot=not later_snapshots,
-            new_gap=_to_period(gaps[-1]) if has_new_gap else None,
+
+def assess_window(previous: WindowState, timeline: Timeline, promise: WindowPromise) -> WindowState:
+    """Return the state that follows `previous`."""
+    since_ms, window_ms, accepted, earlier = promise
+    spans, promised = timeline.outline.spans, previous.promised_start if previous.since_ms == since_ms else None
+    # The archive reaches a new snapshot some seconds later. Until then, the range before it counts.
+    based = [part for part in timeline.ranges if part.span]
+    unbroken = timeline.list_joined_ranges(based[-1]) if based and based[-1].span is spans[-1] else []
+    gap = loss = None
+    if unbroken:
+        start = WindowMark(unbroken[0].start.log_index, unbroken[0].start_ms)
+        is_whole = promised is None or start.index <= max(promised.index, accepted.index)
+        if is_whole or timeline.measure_ms(unbroken) >= window_ms:
+            promised = start
+        oldest_ms = max(spans[-1].until_ms - window_ms, accepted.time_ms)
+        loss = max(
+            (gap for gap in timeline.list_clock_gaps(with_downtime=False) if gap.end_ms > oldest_ms), default=None
         )
+    if promised and not (unbroken and unbroken[0].start.log_index == promised.index):
+        end_ms = unbroken[0].start_ms if unbroken else max(timeline.list_times_ms(), default=promised.time_ms)
+        loss = Period(promised.time_ms, end_ms, "a snapshot or the change files were deleted or damaged")
+        if any(span.until.log_index >= promised.index for span in timeline.outline.gaps):
+            gap, loss = max(timeline.list_gaps()), None
+    status = describe_timeline(timeline)
+    status.earlier.extend(earlier)
+    return WindowState(previous.location, since_ms, status.SerializeToString(), promised, not unbroken, gap, loss)
 
-    def _build_histogram(self, minutes: int, length: int) -> Histogram:
-        step_ms, counts = minutes * MINUTE_MS, self._counts[minutes, length]
-        first = max(self._spans[-1].until_ms // step_ms - length + 1, 0)
-        return Histogram(first * step_ms, step_ms, [counts[first + number] for number in range(length)])
+
+def describe_timeline(timeline: Timeline) -> ArchiveStatus:
+    """Return what a timeline can restore, for the status and the page."""
+    status = ArchiveStatus(
+        periods=[ArchivePeriod(**msgspec.structs.asdict(period)) for period in timeline.list_periods()[-_MAX_PERIODS:]],
+        snapshots_ms=[part.start_ms for part in timeline.ranges[-_MAX_SNAPSHOTS:]],
+    )
+    if ranges := timeline.outline.ranges:
+        status.archived.CopyFrom(ranges[-1].until.to_message())
+        hours = (ranges[-1].until_ms - ranges[0].after_ms) / (60 * MINUTE_MS)
+        archive_scale = 60 * max(math.ceil(hours / (_ARCHIVE_INTERVALS - 1)), 1), _ARCHIVE_INTERVALS
+        status.histograms.extend(
+            _build_histogram(timeline.outline, *scale) for scale in (_HOUR_SCALE, _DAY_SCALE, archive_scale)
+        )
+    if last := next((part for part in reversed(timeline.ranges) if part.span), None):
+        status.restorable.CopyFrom(last.end.to_message())
+        status.cluster_id, status.snapshot_id = last.snapshot.cluster_id, last.snapshot.snapshot_id
+    return status
 
 
-def _to_period(gap: ArchiveSpan) -> Period:
-    return Period(gap.after_ms, gap.until_ms, gap.gap)
+def _build_histogram(outline: ArchiveOutline, minutes: int, length: int) -> ChangeHistogram:
+    step_ms, counts = minutes * MINUTE_MS, Counter[int]()
+    for minute, count in outline.changes_by_minute.items():
+        counts[minute // minutes] += count
+    first = max(outline.spans[-1].until_ms // step_ms - length + 1, 0)
+    return ChangeHistogram(start_ms=first * step_ms, step_ms=step_ms, counts=[counts[first + n] for n in range(length)])

@@ -6,9 +6,11 @@ old copy of its disks. Their snapshots must not take the place of those with the
 
 from __future__ import annotations
 
+import contextlib
 import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import msgspec
 from msgspec.structs import replace
@@ -16,13 +18,36 @@ from msgspec.structs import replace
 from coordinator.backup.model import BackupJob
 from coordinator.repositories.access import RepositoryThreads
 from coordinator.repositories.known_repositories import KnownRepositories
+from coordinator.state.change_log import fetch_change_log, has_diverged
 from coordinator.state.documents import DocumentStore, define_json_class
 from coordinator.state.runs import RunHistory
 from quiesce.client import AsyncClient
-from quiesce.errors import HistoryConflict, InvalidRequest, SeveralClusters, UnknownSnapshot
+from quiesce.errors import (
+    ArchiveDiverged,
+    DamagedObject,
+    HistoryConflict,
+    InvalidRequest,
+    SeveralClusters,
+    UnknownSnapshot,
+)
 from quiesce.v1.node_pb2 import NodeStatus
+from quiesce_core.repository.archive import Archive
+from quiesce_core.repository.window import RecoveryWindow, compute_window
 from quiesce_core.snapshot import Manifest
-from quiesce_core.snapshot.history import Lineage, build_exact_selector, select_cluster_snapshots
+from quiesce_core.snapshot.history import (
+    Lineage,
+    build_exact_selector,
+    generate_timeline_id,
+    is_timeline_of,
+    select_cluster_snapshots,
+)
+
+
+class WindowMark(msgspec.Struct, frozen=True):
+    """A log index, and its time among the changes in Unix milliseconds."""
+
+    index: int = 0
+    time_ms: int = 0
 
 
 class HistoryDecisions(msgspec.Struct, frozen=True):
@@ -32,11 +57,27 @@ class HistoryDecisions(msgspec.Struct, frozen=True):
         unrelated_clusters: ids of clusters that have the same name, and another history.
         abandoned_snapshots: ids of snapshots that this cluster made before it was set back to an earlier state.
         handed_over: by the id of another cluster, the log index up to which retention applies to its snapshots.
+        timeline: the timeline that began with the last confirmation after the cluster was set back.
+        earlier_timelines: the timelines that it has left.
+        diverged: by timeline, the repository whose archive has diverged. The evidence may be trimmed, so it is stored.
+        accepted_loss: up to here, the recovery window may be shorter than its policy says.
     """
 
     unrelated_clusters: frozenset[str] = frozenset()
     abandoned_snapshots: frozenset[str] = frozenset()
     handed_over: dict[str, int] = {}
+    timeline: str = ""
+    earlier_timelines: frozenset[str] = frozenset()
+    diverged: dict[str, str] = {}
+    accepted_loss: WindowMark = WindowMark()
+
+    def get_timeline_id(self, cluster_id: str) -> str:
+        """Return the present timeline of the cluster. A salvaged cluster has this document from its ancestor."""
+        return self.timeline if self.timeline and is_timeline_of(self.timeline, cluster_id) else cluster_id
+
+    def list_strangers(self, window: RecoveryWindow, lineage: Lineage) -> list[Manifest]:
+        """Return those of `RecoveryWindow.list_strangers` that no operator has accepted."""
+        return [entry for entry in window.list_strangers(lineage) if entry.cluster_id not in self.unrelated_clusters]
 
 
 _DECISIONS = define_json_class("History", HistoryDecisions, get_key=lambda _: "decisions")
@@ -77,7 +118,11 @@ def find_conflicts(
 
     def is_conflict(manifest: Manifest) -> bool:
         if manifest.cluster_id == lineage.cluster_id:
-            return manifest.snapshot_id not in decisions.abandoned_snapshots and log.lacks_snapshot(manifest)
+            is_decided = (
+                manifest.snapshot_id in decisions.abandoned_snapshots
+                or manifest.timeline_id in decisions.earlier_timelines
+            )
+            return not is_decided and log.lacks_snapshot(manifest)
         is_known = manifest.cluster_id in accepted or lineage.descends_from(manifest.cluster_id)
         return Lineage.from_manifest(manifest).name == lineage.name and not is_known
 
@@ -116,12 +161,42 @@ class LineageChecker:
         """Return what operators have decided."""
         return next((entry.value for entry in await self._store.load_all()), HistoryDecisions())
 
+    async def fetch_timeline_id(self) -> str:
+        """Return the timeline to which the cluster adds snapshots and changes. Raises ArchiveDiverged."""
+        if location := await self.load_diverged_location():
+            raise ArchiveDiverged(repository=location)
+        return (await self.load_decisions()).get_timeline_id(self._client.cluster_id or "")
+
+    async def load_diverged_location(self) -> str:
+        """Return the address of the repository whose archive is known to have diverged, or an empty text."""
+        decisions = await self.load_decisions()
+        return decisions.diverged.get(decisions.get_timeline_id(self._client.cluster_id or ""), "")
+
+    async def record_divergence(self, timeline_id: str, location: str) -> None:
+        """Refuse all backups until an operator has confirmed a new history."""
+        await self._update_decisions(lambda decisions: replace(decisions, diverged={timeline_id: location}))
+
+    async def check_archive(self, location: str, threads: RepositoryThreads) -> str:
+        """Return the present timeline. Raise ArchiveDiverged if its archive has other changes than the cluster."""
+        timeline_id, run = await self.fetch_timeline_id(), partial(threads.run, location)
+        archive = await threads.run_with_repository(location, lambda repository: Archive(repository, timeline_id))
+        # An archive that cannot be read must not stop the backups, which are then the only protection.
+        with contextlib.suppress(DamagedObject):
+            if (end := await threads.run(location, archive.read_end)) is not None:
+                change_log = await fetch_change_log(self._client)
+                if await has_diverged(self._client, self._client.cluster_id or "", change_log, archive, end, run):
+                    await self.record_divergence(timeline_id, location)
+                    raise ArchiveDiverged(repository=location)
+        return timeline_id
+
     async def check_history_conflicts(self, location: str, threads: RepositoryThreads | None = None) -> None:
         """Check that the cluster may add snapshots to a repository. Callers other than backups bring their `threads`.
 
         Raises:
             HistoryConflict: it has snapshots of this name from another history.
+            ArchiveDiverged: an archive has changes that the cluster lacks.
         """
+        await self.check_archive(location, threads or self._threads)
         lineage, conflicts = await self._find_repository_conflicts(location, threads or self._threads)
         if not conflicts:
             return
@@ -138,27 +213,54 @@ class LineageChecker:
             option=f"--repository {shlex.quote(location)}",
         )
 
-    async def is_abandoned(self, manifest: Manifest) -> bool:
-        """Return whether a snapshot is of a state from which this cluster, or an ancestor, was set back."""
-        if manifest.snapshot_id in (await self.load_decisions()).abandoned_snapshots:
+    async def is_abandoned(self, manifest: Manifest, *, with_changes: bool) -> bool:
+        """Return whether this cluster, or an ancestor, was set back from a snapshot, or from the changes after it."""
+        decisions = await self.load_decisions()
+        is_left = manifest.timeline_id in decisions.earlier_timelines or manifest.timeline_id in decisions.diverged
+        if manifest.snapshot_id in decisions.abandoned_snapshots or (with_changes and is_left):
             return True
-        is_own = manifest.cluster_id == (await self._fetch_lineage()).cluster_id
+        is_own = manifest.cluster_id == (await self.fetch_lineage()).cluster_id
         return is_own and (await self._read_own_log()).lacks_snapshot(manifest)
 
-    async def confirm_new_history(self, location: str, threads: RepositoryThreads, *, dry_run: bool) -> list[Manifest]:
-        """Accept and return the snapshots that `check_history_conflicts` refuses. They are not changed."""
+    async def confirm_new_history(
+        self, location: str, threads: RepositoryThreads, *, dry_run: bool
+    ) -> tuple[list[Manifest], bool]:
+        """Accept what `check_history_conflicts` refuses, and the strangers. Nothing in the repository is changed.
+
+        Return these snapshots, and whether an archive has diverged.
+        """
+        with contextlib.suppress(ArchiveDiverged):
+            await self.check_archive(location, threads)
         lineage, conflicts = await self._find_repository_conflicts(location, threads)
+        window, known = await threads.run_with_repository(location, compute_window), await self.load_decisions()
+        conflicts += await threads.run(location, lambda: known.list_strangers(window, lineage))
         unrelated = {manifest.cluster_id for manifest in conflicts} - {lineage.cluster_id}
         abandoned = {manifest.snapshot_id for manifest in conflicts if manifest.cluster_id == lineage.cluster_id}
-        if not dry_run:
-            await self._update_decisions(
-                lambda decisions: replace(
-                    decisions,
-                    unrelated_clusters=decisions.unrelated_clusters | unrelated,
-                    abandoned_snapshots=decisions.abandoned_snapshots | abandoned,
+        left_id = known.get_timeline_id(lineage.cluster_id)
+
+        def add_confirmation(decisions: HistoryDecisions) -> HistoryDecisions:
+            if abandoned or left_id in decisions.diverged:
+                stored_ids = (timeline.id for timeline in window.list_timelines(lineage.cluster_id))
+                timeline_id, left_ids = (
+                    generate_timeline_id(lineage.cluster_id),
+                    decisions.earlier_timelines | {left_id, *stored_ids},
                 )
+                decisions = replace(decisions, timeline=timeline_id, earlier_timelines=left_ids, diverged={})
+            return replace(
+                decisions,
+                unrelated_clusters=decisions.unrelated_clusters | unrelated,
+                abandoned_snapshots=decisions.abandoned_snapshots | abandoned,
             )
-        return conflicts
+
+        if not dry_run:
+            await self._update_decisions(add_confirmation)
+        return conflicts, left_id in known.diverged
+
+    async def accept_window_loss(self) -> None:
+        """Let the recovery window count as young again, so that the times which it has lost raise no alarm."""
+        change_log = await fetch_change_log(self._client)
+        mark = WindowMark(change_log.last.index, change_log.time_ms)
+        await self._update_decisions(lambda decisions: replace(decisions, accepted_loss=mark))
 
     async def find_other_cluster_snapshots(
         self, location: str, threads: RepositoryThreads, selector: str
@@ -172,7 +274,7 @@ class LineageChecker:
         """
         if not selector:
             raise InvalidRequest(detail="the id of the other cluster is missing; `quiesce snapshots` shows the ids")
-        manifests, lineage = await _read_manifests(location, threads), await self._fetch_lineage()
+        manifests, lineage = await _read_manifests(location, threads), await self.fetch_lineage()
         others = [
             manifest
             for manifest in select_cluster_snapshots(manifests, selector)
@@ -204,22 +306,25 @@ class LineageChecker:
 
     async def build_manifest_fields(self) -> dict[str, object]:
         """Return the fields of a new manifest that say to which history it belongs."""
-        lineage, decisions = await self._fetch_lineage(), await self.load_decisions()
+        lineage, decisions = await self.fetch_lineage(), await self.load_decisions()
         return {
             "cluster_name": lineage.name,
+            "timeline": await self.fetch_timeline_id(),
+            "earlier_timelines": sorted(decisions.earlier_timelines),
             "ancestors": list(lineage.ancestors),
             "unrelated_clusters": sorted(decisions.unrelated_clusters),
             "abandoned_snapshots": sorted(decisions.abandoned_snapshots),
         }
 
-    async def _fetch_lineage(self) -> Lineage:
+    async def fetch_lineage(self) -> Lineage:
+        """Return the id, the name and the ancestors of the cluster."""
         return Lineage.from_member_list(await self._client.admin.members())
 
     async def _find_repository_conflicts(
         self, location: str, threads: RepositoryThreads
     ) -> tuple[Lineage, list[Manifest]]:
         # Read the repository first. Then the log that is read next has the jobs and positions of all own snapshots.
-        manifests, lineage = await _read_manifests(location, threads), await self._fetch_lineage()
+        manifests, lineage = await _read_manifests(location, threads), await self.fetch_lineage()
         decisions = await self._update_decisions(lambda stored: inherit_decisions(stored, manifests, lineage))
         return lineage, find_conflicts(manifests, lineage, await self._read_own_log(), decisions)
 
@@ -237,11 +342,8 @@ class LineageChecker:
         entry = next(iter(await self._store.load_all()), None)
         before = entry.value if entry else HistoryDecisions()
         after = change(before)
-        if after != before and entry is not None:
-            await self._store.compare_and_set(entry, after)
-        elif after != before:
-            await self._store.ensure_class()
-            await self._store.create(after)
+        if after != before:
+            await self._store.put(entry, after)
         return after
 
 

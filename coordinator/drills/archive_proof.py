@@ -19,11 +19,11 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.base.paths import resolve_shared_repository
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive import Archive
-from quiesce_core.repository.archive_outline import compute_window, get_snapshot_position
 from quiesce_core.repository.protection import Protection
 from quiesce_core.repository.recovery_point import RecoveryPoint, read_checked_table
 from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.targets import resolve_target
+from quiesce_core.repository.window import compute_window, get_snapshot_position
 from quiesce_core.snapshot.history import build_exact_selector
 from quiesce_core.snapshot.manifest import Manifest
 
@@ -61,17 +61,16 @@ def prove_snapshot(repository: Repository, snapshot: Manifest, on_progress: Call
         ChangesDoNotFit: the two states differ.
         The errors of `RecoveryPoint`.
     """
-    archive, position = Archive(repository, snapshot.cluster_id), get_snapshot_position(snapshot)
-    window = compute_window(archive)
-    span = next((span for span in reversed(window.ranges) if span.start < position), None)
-    if span is None or (span.end < position and any(gap.after >= span.end for gap in window.outline.gaps)):
+    timeline, position = compute_window(repository).get_timeline(snapshot.timeline_id), get_snapshot_position(snapshot)
+    part = next((part for part in reversed(timeline.ranges) if part.span and part.start < position), None)
+    if part is None or (part.end < position and any(gap.after >= part.end for gap in timeline.outline.gaps)):
         return ""
-    if span.end < position and snapshot.log_position.time_ms > span.end_ms + _MAX_IDLE_MS:
+    if part.end < position and snapshot.log_position.time_ms > part.end_ms + _MAX_IDLE_MS:
         return ""
-    base = [earlier for earlier in span.snapshots if get_snapshot_position(earlier) < position][-1]
+    archive, base = timeline.archive, part.snapshot
 
     # If the cluster is idle, its archive has all changes long before it has the position. So an earlier one is tried.
-    until, deadline_s = min(span.end, position), time.monotonic() + ARCHIVE_WAIT_S
+    until, deadline_s = min(part.end, position), time.monotonic() + ARCHIVE_WAIT_S
     with pin_while_reading(repository, base.snapshot_id, "a drill reads it", on_pin_failure=lambda _: None):
         while True:
             try:
@@ -126,7 +125,7 @@ def main() -> None:
         repository = open_repository(resolve_shared_repository(task.repository), expected=task.protection)
         snapshot = repository.read_manifest(task.snapshot_id)
         base_id = prove_snapshot(repository, snapshot, report_progress)
-        selector = build_exact_selector(repository.list_snapshots(), snapshot.cluster_id)
+        selector = build_exact_selector(repository.list_snapshots(lambda _: None), snapshot.cluster_id)
         end = resolve_target(repository, RecoveryTarget(end=True), cluster_id=selector)
         result = ProofResult(base_id, end.SerializeToString())
     except QuiesceError as error:

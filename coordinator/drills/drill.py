@@ -306,7 +306,7 @@ class RunningDrill:
     async def _choose(self) -> tuple[Manifest, bool]:
         manifest = await self._repositories.find_manifest(self.drill.repository, self.drill.snapshot_id)
         return manifest, manifest.complete and await self._repositories.has_archive(
-            self.drill.repository, manifest.cluster_id
+            self.drill.repository, manifest.timeline_id
         )
 
     async def _test_archive(self) -> None:

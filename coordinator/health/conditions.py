@@ -70,12 +70,16 @@ class ConditionKind(StrEnum):
     COPY_BEHIND = "copy-behind", Topic.BACKUPS
     ARCHIVE_BEHIND = "archive-behind", Topic.BACKUPS
     ARCHIVE_GAP = "archive-gap", Topic.BACKUPS
+    ARCHIVE_DIVERGED = "archive-diverged", Topic.BACKUPS
+    WINDOW_SHORT = "window-short", Topic.BACKUPS
     DRILL_FAILED = "drill-failed", Topic.BACKUPS
     DRILL_OVERDUE = "drill-overdue", Topic.BACKUPS
     REPOSITORY_UNUSABLE = "repository-unusable", Topic.REPOSITORIES
     REPOSITORY_LOW = "repository-low", Topic.REPOSITORIES
     SNAPSHOT_MISSING = "snapshot-missing", Topic.REPOSITORIES
     SNAPSHOT_DAMAGED = "snapshot-damaged", Topic.REPOSITORIES
+    CHECK_FAILED = "check-failed", Topic.REPOSITORIES
+    OTHER_HISTORY = "other-history", Topic.REPOSITORIES
     KIT_OUTDATED = "kit-outdated", Topic.KIT
 
     topic: Topic

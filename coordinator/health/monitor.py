@@ -13,6 +13,8 @@ from typing import Any
 import structlog
 
 from coordinator.archive.model import ArchiveStateStore
+from coordinator.archive.repository_monitor import RepositoryMonitor
+from coordinator.backup.lineage import LineageChecker
 from coordinator.health.conditions import Condition, ConditionKind, Severity
 from coordinator.health.coordinators import CoordinatorRegistry
 from coordinator.health.report import build_report
@@ -22,6 +24,7 @@ from coordinator.health.state import (
     HealthState,
     RepositorySpace,
     await_result_or_error,
+    build_archive_status,
     compute_clock_skews,
     fetch_node_state,
 )
@@ -49,6 +52,8 @@ FULL_REFRESH_INTERVAL_S = 30.0
 # The change files of continuous backup show that their buckets work. So these buckets are opened less often.
 ARCHIVE_PROBE_INTERVAL_S = 1_800.0
 _READ_TIMEOUT_S = 6.0
+# The result of a slower check of a repository is in a later answer.
+_CHECK_WAIT_S = 0.8
 # After this time, a client gets the previous conditions.
 _ANSWER_TIMEOUT_S = 7.0
 # However many clients ask, the cluster is not read more often.
@@ -78,9 +83,8 @@ class HealthMonitor(ConditionsServicer):
         policies: the policies of the cluster.
         list_repositories: asks the repositories for their states, except those with the given names.
         read_spaces: returns the free space by the name of the repository.
-        load_missing_counts: returns the number of missing snapshots by the name of the repository.
-        load_damaged_counts: the same for snapshots that need a damaged object.
-        load_lost_snapshot_ids: returns the last snapshots of policies that are no longer in their repositories.
+        checks: has the results of the checks of repositories.
+        histories: knows whether an archive has diverged.
         web_servers: the addresses of the web servers whose certificates are watched.
         expected_policies: the names of the policies that have a heartbeat.
         databases_without_backup: the names of the databases that need no policy.
@@ -104,9 +108,8 @@ class HealthMonitor(ConditionsServicer):
         policies: PolicyStore,
         list_repositories: Callable[[Collection[str]], Awaitable[Sequence[RepositoryStatus]]],
         read_spaces: Callable[[], Awaitable[Mapping[str, RepositorySpace]]],
-        load_missing_counts: Callable[[], Awaitable[Mapping[str, int]]],
-        load_damaged_counts: Callable[[], Awaitable[Mapping[str, int]]],
-        load_lost_snapshot_ids: Callable[[], Awaitable[Collection[str]]],
+        checks: RepositoryMonitor,
+        histories: LineageChecker,
         web_servers: Sequence[str],
         expected_policies: Collection[str],
         databases_without_backup: Collection[str],
@@ -120,13 +123,16 @@ class HealthMonitor(ConditionsServicer):
         self._policies = policies
         self._leadership = leadership
         self._registry = registry
+        self._checks = checks
         self._list_repositories = list_repositories
         self._get_diverged_nodes = get_diverged_nodes
         # By the field of HealthState that they fill.
         self._readers: dict[str, Callable[[], Awaitable[Any]]] = {
             "policies": load_policies,
             "archive": ArchiveStateStore(client).load_state,
-            "missing": load_missing_counts,
+            "inventories": checks.load_inventories,
+            "windows": checks.load_windows,
+            "diverged_archive": histories.load_diverged_location,
             "spaces": read_spaces,
         }
         self._costly_readers: dict[str, Callable[[], Awaitable[Any]]] = {
@@ -134,8 +140,6 @@ class HealthMonitor(ConditionsServicer):
             "databases": client.list_databases,
             "staging": self._read_is_staging,
             "web_certificates": lambda: fetch_web_certificates(web_servers),
-            "damaged": load_damaged_counts,
-            "lost_snapshot_ids": load_lost_snapshot_ids,
         }
         # On the monotonic clock.
         self._next_full_refresh_s = self._next_bucket_probe_s = -math.inf
@@ -171,6 +175,9 @@ class HealthMonitor(ConditionsServicer):
 
     async def refresh(self) -> None:
         """Read the whole state now, and wait for the result. Callers share a refresh."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_CHECK_WAIT_S):
+                await self._checks.refresh()
         self._next_full_refresh_s = self._next_bucket_probe_s = -math.inf
         self._wake_event.set()
         await self._next_refresh_ended.wait()
@@ -252,6 +259,9 @@ class HealthMonitor(ConditionsServicer):
         return leadership.error or leadership.build_not_leading_error()
 
     def _set_state(self, state: HealthState) -> None:
+        copies = archive.copies if (archive := build_archive_status(state)) else ()
+        complete_ms = {copy.repository: state.now_ms for copy in copies if not copy.lag_ms}
+        state = replace(state, copies_complete_ms={**state.copies_complete_ms, **complete_ms})
         previous = {condition.key: condition for condition in self.conditions if condition is not _NOT_READ_YET}
         conditions = []
         for condition in find_conditions(state):

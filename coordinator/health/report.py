@@ -9,19 +9,16 @@ from typing import TYPE_CHECKING
 
 from coordinator.health.conditions import Condition
 from coordinator.health.rules import find_conditions
-from coordinator.health.state import HealthState, await_result_or_error, fetch_node_state
-from coordinator.schedule.policies import find_continuous_policy
+from coordinator.health.state import HealthState, await_result_or_error, build_archive_status, fetch_node_state
 from quiesce.client import AsyncClient
 from quiesce.client.connections import ConnectionPool, split_addresses
 from quiesce.errors import InvalidRequest, QuiesceError, Unavailable, WrongCluster
 from quiesce.limits import STATUS_CONDITIONS
-from quiesce.records.changes import ChangePosition
 from quiesce.rpc.credentials import Credentials
-from quiesce.v1.health_pb2 import ArchiveStatus, GetHealthRequest, HealthReport
+from quiesce.v1.health_pb2 import GetHealthRequest, HealthReport
 from quiesce.v1.health_pb2_grpc import ConditionsStub
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
-from quiesce_core.base.paths import DEFAULT_REPOSITORY
 
 if TYPE_CHECKING:
     from quiesce.v1.health_pb2_grpc import ConditionsAsyncStub
@@ -48,17 +45,6 @@ def build_report(state: HealthState, conditions: Sequence[Condition], *, leads: 
         ],
         archive=build_archive_status(state),
     )
-
-
-def build_archive_status(state: HealthState) -> ArchiveStatus | None:
-    """Return the window and the lag of continuous backup, or None if no policy has it."""
-    if (policy := find_continuous_policy(state.policies or ())) is None:
-        return None
-    change_logs = (status.change_log for status in state.statuses.values() if status.change_log.enabled)
-    last_change = max((ChangePosition.from_message(change_log.last) for change_log in change_logs), default=None)
-    status = state.archive.to_message(last_change, state.now_ms) if state.archive else ArchiveStatus()
-    status.policy, status.repository = policy.spec.name, policy.spec.repository_names[0] or DEFAULT_REPOSITORY
-    return status
 
 
 async def fetch_health(

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from coordinator.health.conditions import Condition, Severity
 from coordinator.health.conditions import ConditionKind as Kind
 from coordinator.health.state import OBSERVER, ClockOffset, HealthState, compute_clock_skews, get_cluster_levels
+from coordinator.health.window_rules import check_inventories, check_windows, format_run_command
 from coordinator.schedule.policies import BackupPolicy, RunKind, find_continuous_policy, format_suggested_policy
 from coordinator.schedule.timetable import Schedule
 from quiesce.errors import (
@@ -19,7 +20,7 @@ from quiesce.errors import (
     WrongCluster,
     build_error_from_reason,
 )
-from quiesce.text import DAY_MS, format_age, format_amount, format_duration, format_size, format_time
+from quiesce.text import DAY_MS, format_age, format_duration, format_size, format_time
 from quiesce.v1.health_pb2 import CoordinatorStatus
 from quiesce.v1.node_pb2 import SERVING_STATE_SERVING, NodeStatus, SpaceHolder
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
@@ -414,11 +415,14 @@ def _check_policies(state: HealthState) -> Iterator[Condition]:
             yield from _check_archive(policy, state)
         yield from _check_copies(policy, state.now_ms)
         # With continuous backup, the recovery window tells whether a snapshot is missing.
-        if policy.last_snapshot_id in state.lost_snapshot_ids and not policy.spec.continuous_ms:
+        if (
+            any(policy.last_snapshot_id in inventory.lost for inventory in state.inventories.values())
+            and not policy.spec.continuous_ms
+        ):
             yield Condition(
                 Kind.NO_SNAPSHOT, policy.spec.name, _WARNING,
                 f"The last snapshot of policy {policy.spec.name} is no longer in its repository.", "Make a backup.",
-                _format_run_command(policy), f"Its id was {policy.last_snapshot_id}",
+                format_run_command(policy), f"Its id was {policy.last_snapshot_id}",
             )  # fmt: skip
         yield from _check_drills(policy, state.now_ms)
 
@@ -430,11 +434,6 @@ def compute_backup_deadline_ms(schedule: Schedule, since_ms: int) -> int:
     return due_ms + max_delay_ms - min(max_delay_ms // 2, _DELIVERY_MARGIN_MS)
 
 
-def _format_run_command(policy: BackupPolicy) -> str:
-    resume = f"quiesce policies resume {policy.spec.name} && " if policy.paused else ""
-    return f"{resume}quiesce policies run {policy.spec.name} --wait"
-
-
 def _check_backups(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
     name, backups, schedule = policy.spec.name, policy.backups, policy.get_schedule(RunKind.BACKUP)
     failures = backups.table.failures
@@ -444,7 +443,7 @@ def _check_backups(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
         # Otherwise no alarm would come before that time.
         yield Condition(
             Kind.SNAPSHOT_TOO_OLD, name, _ERROR, f"The age of the newest snapshot of policy {name} is not known.",
-            "Check the clocks, and make a backup.", _format_run_command(policy),
+            "Check the clocks, and make a backup.", format_run_command(policy),
             f"The policy has a time in the future: {format_time(since_ms)}",
         )  # fmt: skip
     elif since_ms and now_ms > compute_backup_deadline_ms(schedule, since_ms):
@@ -456,17 +455,17 @@ def _check_backups(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
         if backups.table.running:
             remedy = "A backup has started, or waits for another one: see `quiesce jobs`. Wait for it, or cancel it."
         yield Condition(
-            Kind.SNAPSHOT_TOO_OLD, name, _ERROR, summary, remedy, _format_run_command(policy),
+            Kind.SNAPSHOT_TOO_OLD, name, _ERROR, summary, remedy, format_run_command(policy),
             f"A backup was due at {format_time(schedule.find_next_ms(since_ms))}",
         )  # fmt: skip
     elif not backups.last_success_ms and not policy.paused and not failures and not policy.spec.continuous_ms:
         summary = f"Policy {name} has made no snapshot yet."
-        yield Condition(Kind.NO_SNAPSHOT, name, _WARNING, summary, "Try it now.", _format_run_command(policy))
+        yield Condition(Kind.NO_SNAPSHOT, name, _WARNING, summary, "Try it now.", format_run_command(policy))
     if failures:
         yield Condition(
             Kind.BACKUP_FAILED, name, _ERROR if failures > schedule.retry.attempts else _WARNING,
             f"The last backup of policy {name} failed.", "Correct the cause, and make a backup.",
-            _format_run_command(policy), backups.last_error,
+            format_run_command(policy), backups.last_error,
         )  # fmt: skip
 
 
@@ -499,22 +498,7 @@ def _check_database_coverage(state: HealthState) -> Iterator[Condition]:
 
 def _check_archive(policy: BackupPolicy, state: HealthState) -> Iterator[Condition]:
     name, archive = policy.spec.name, state.archive
-    window = archive.window if archive else None
-    if window is not None and (gap := window.new_gap) is not None:
-        remedy = "The times in the gap are lost. Find the cause. This warning ends with the next backup."
-        if window.needs_snapshot:
-            remedy = "Later changes cannot be restored without a new snapshot. Its backup starts by itself."
-        yield Condition(
-            Kind.ARCHIVE_GAP, name, _ERROR if window.needs_snapshot else _WARNING,
-            f"The archive of policy {name} has a gap from {format_time(gap.start_ms)} to {format_time(gap.end_ms)}.",
-            remedy, _format_run_command(policy), f"Cause: {gap.gap}",
-        )  # fmt: skip
-    elif (window is None or window.needs_snapshot) and not policy.paused:
-        yield Condition(
-            Kind.NO_SNAPSHOT, name, _WARNING, f"Policy {name} has no snapshot from which its changes can be restored.",
-            "Its backup starts by itself: see `quiesce jobs`.", _format_run_command(policy),
-        )  # fmt: skip
-    if archive is None or policy.paused:
+    if archive is None or policy.paused or state.diverged_archive:
         return
     delay_ms = archive.compute_delay_ms(state.now_ms)
     if archive.error or delay_ms > _ARCHIVE_DELAY_WARNING_MS:
@@ -545,7 +529,7 @@ def _check_copies(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
                 _ERROR if copies.failures > schedule.retry.attempts else _WARNING,
                 f"The newest {subject} not copied to repository {target}.",
                 "Correct the cause. The copy is tried again by itself, and after each backup.",
-                _format_run_command(policy), copies.last_error,
+                format_run_command(policy), copies.last_error,
             )  # fmt: skip
 
 
@@ -559,7 +543,7 @@ def _check_drills(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
         yield Condition(
             Kind.DRILL_FAILED, name, _ERROR, f"The last test restore of policy {name} failed.",
             f"Correct the cause. If the snapshot is damaged, run `{shlex.join(full_backup)}`, and then "
-            f"`{_format_run_command(policy)}`. Test again.",
+            f"`{format_run_command(policy)}`. Test again.",
             command, drills.last_error,
         )  # fmt: skip
         return
@@ -601,24 +585,6 @@ def _check_repositories(state: HealthState) -> Iterator[Condition]:
                 "Free some space, use a larger disk, or keep fewer snapshots: docs/guide/retention.md"
                 + _describe_window_space(state, name),
                 detail=f"{format_size(space.free)} of {format_size(space.total)} free",
-            )  # fmt: skip
-    for name, count in state.missing.items():
-        if count:
-            yield Condition(
-                Kind.SNAPSHOT_MISSING, name, _ERROR,
-                f"{format_amount(count, 'snapshots')} disappeared from repository {name}.",
-                "Find out what has deleted them. The list names them, and says how to copy them back or to accept "
-                "the loss.",
-                shlex.join(["quiesce", "snapshots", "--repository", name]),
-            )  # fmt: skip
-    for status in state.repositories:
-        if count := state.damaged.get(status.name, 0):
-            yield Condition(
-                Kind.SNAPSHOT_DAMAGED, status.name, _ERROR,
-                f"Repository {status.name} has {format_amount(count, 'damaged snapshots')}.",
-                "Repair it, with --from if it has a copy. Delete the snapshots that stay damaged. This error ends "
-                "with the next backup, or within ten minutes.",
-                shlex.join(["quiesce", "repository", "repair", status.address]),
             )  # fmt: skip
 
 
@@ -670,10 +636,12 @@ _RULES = (
     _check_policies,
     _check_paused_policies,
     _check_database_coverage,
+    check_windows,
     _check_members,
     _check_scrubs,
     _check_disks,
     _check_repositories,
+    check_inventories,
     _check_certificates,
     _check_web_servers,
     _check_clocks,

@@ -7,18 +7,24 @@ import time
 from collections.abc import Awaitable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median
-from typing import NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from coordinator.archive.model import ArchiveState
-from coordinator.schedule.policies import BackupPolicy
+from coordinator.schedule.policies import BackupPolicy, find_continuous_policy
 from quiesce.client import AsyncAdmin
 from quiesce.errors import NoAnswer, NotAuthenticated, QuiesceError, Unavailable, WrongCluster
+from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
 from quiesce.v1.database_pb2 import Database
-from quiesce.v1.health_pb2 import CoordinatorStatus
+from quiesce.v1.health_pb2 import ArchiveStatus, CoordinatorStatus
 from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, ClusterLevel, Member, NodeStatus
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
+from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.server.expiry import CertificateExpiry
+
+if TYPE_CHECKING:
+    from coordinator.archive.repository_monitor import RepositoryInventory
+    from coordinator.archive.window import WindowState
 
 Result = TypeVar("Result")
 NodeStatuses = Sequence[tuple[Member, NodeStatus | QuiesceError]]
@@ -82,14 +88,16 @@ class HealthState:
     archive: ArchiveState | None = None
     # By the name of the policy: why this coordinator cannot decode it.
     unreadable_policies: Mapping[str, str] = field(default_factory=dict)
-    # The last snapshots of policies that are no longer in their repositories.
-    lost_snapshot_ids: Collection[str] = ()
+    # The address of the repository whose archive has changes that the cluster lacks.
+    diverged_archive: str = ""
     databases: Sequence[Database] = ()
     repositories: Sequence[RepositoryStatus] = ()
-    # By the name of the repository: its free space, and the numbers of snapshots that have disappeared or are damaged.
+    # By the name of the repository: its free space, and the results of its last check.
     spaces: Mapping[str, RepositorySpace] = field(default_factory=dict)
-    missing: Mapping[str, int] = field(default_factory=dict)
-    damaged: Mapping[str, int] = field(default_factory=dict)
+    inventories: Mapping[str, RepositoryInventory] = field(default_factory=dict)
+    windows: Mapping[str, WindowState] = field(default_factory=dict)
+    # By the name of a copy: when this coordinator last saw that it had all changes.
+    copies_complete_ms: Mapping[str, int] = field(default_factory=dict)
     # By the address of the web server. A text says why the certificate cannot be read.
     web_certificates: Mapping[str, CertificateExpiry | str] = field(default_factory=dict)
 
@@ -102,6 +110,28 @@ class HealthState:
     def has_leader(self) -> bool:
         """Whether a node that answered knows a leader."""
         return any(status.leader_id for status in self.statuses.values())
+
+
+def build_archive_status(state: HealthState) -> ArchiveStatus | None:
+    """Return the window and the lag of continuous backup in each repository, or None if no policy has it."""
+    if (policy := find_continuous_policy(state.policies or ())) is None:
+        return None
+    change_logs = (status.change_log for status in state.statuses.values() if status.change_log.enabled)
+    last_change = max((ChangePosition.from_message(change_log.last) for change_log in change_logs), default=None)
+    statuses: list[ArchiveStatus] = []
+    for name in (name or DEFAULT_REPOSITORY for name in policy.spec.repository_names):
+        status = ArchiveStatus.FromString(state.windows[name].status if name in state.windows else b"")
+        status.policy, status.repository = policy.spec.name, name
+        is_complete = last_change is not None and last_change <= ChangePosition.from_message(status.archived)
+        if state.archive is not None and (state.diverged_archive or not is_complete):
+            status.lag_ms = max(state.archive.compute_delay_ms(state.now_ms), 1)
+            if statuses:
+                ends_ms = (period.end_ms for period in status.periods if not period.gap)
+                complete_ms = max(state.archive.since_ms, state.copies_complete_ms.get(name, 0), *ends_ms)
+                status.lag_ms = max(status.lag_ms, state.now_ms - complete_ms)
+        statuses.append(status)
+    statuses[0].copies.extend(statuses[1:])
+    return statuses[0]
 
 
 async def fetch_node_state(admin: AsyncAdmin, addresses: Sequence[str], cluster_id: str | None) -> HealthState:

@@ -69,24 +69,28 @@ def build_archive_metrics(status: ArchiveStatus | None) -> list[Metric]:
     """Return the lag and the window of continuous backup. Without it, the metrics have no series."""
     if status is None:
         return []
-    ranges = [period for period in status.periods if not period.gap]
-    gauges: list[tuple[str, str, list[float]]] = [
-        ("archive_lag_seconds", "Time since the archive last had all changes.", [status.lag_ms / 1000]),
-        ("archive_gaps", "Number of gaps in the archive.", [len(status.periods) - len(ranges)]),
-        (
-            "recovery_window_start_timestamp_seconds",
-            "The start of the newest unbroken part of the recovery window.",
+    values: dict[tuple[str, ...], list[list[float]]] = {}
+    for copy in (status, *status.copies):
+        ranges = [period for period in copy.periods if not period.gap]
+        values[copy.policy, copy.repository] = [
+            [copy.lag_ms / 1000],
+            [len(copy.periods) - len(ranges)],
             [period.start_ms / 1000 for period in ranges[-1:]],
-        ),
-        (
-            "recovery_window_end_timestamp_seconds",
-            "The latest time that can be restored.",
             [period.end_ms / 1000 for period in ranges[-1:]],
-        ),
+        ]
+    gauges = [
+        ("archive_lag_seconds", "Time since the archive last had all changes."),
+        ("archive_gaps", "Number of gaps in the recovery window."),
+        ("recovery_window_start_timestamp_seconds", "The start of the newest unbroken part of the recovery window."),
+        ("recovery_window_end_timestamp_seconds", "The latest time that can be restored."),
     ]
     return [
-        build_gauge(name, help_text, [((status.policy,), value) for value in values], ["policy"])
-        for name, help_text, values in gauges
+        build_gauge(
+            *gauge,
+            [(labels, value) for labels, row in values.items() for value in row[number]],
+            ["policy", "repository"],
+        )
+        for number, gauge in enumerate(gauges)
     ]
 
 

@@ -49,6 +49,7 @@ from quiesce_core.recovery.undo import undo_statement
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.repository.snapshot_file import open_snapshot_file
+from quiesce_core.repository.targets import find_snapshot
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.snapshot.manifest import LATEST
@@ -113,7 +114,7 @@ def _open_point(source: RecoverySource, request: RecoverRequest, attempt: Recove
         repository = open_repository(resolve_shared_repository(source.repository), expected=source.protection)
         point = RecoveryPoint(
             repository,
-            repository.find_snapshot(request.snapshot_id),
+            find_snapshot(repository, request.snapshot_id),
             until=ChangePosition.from_message(request.point.position) if request.HasField("point") else None,
             on_progress=lambda: attempt.report_progress("changes"),
         )

@@ -95,10 +95,10 @@ class RecoveryProcesses:
             return
         location, snapshot_id = self._locate(request.repository), request.snapshot_id or LATEST
         if request.HasField("undo"):
-            await self._statements.resolve_undo(location, lineage.cluster_id, request)
+            await self._statements.resolve_undo(location, request)
             return
         if request.HasField("at"):
-            point = await self._repositories.resolve_target(
+            point = await self._statements.resolve_target(
                 location,
                 request.at,
                 snapshot_id=snapshot_id,
@@ -109,12 +109,14 @@ class RecoveryProcesses:
             request.point.CopyFrom(point)
             manifest = await self._repositories.find_manifest(location, point.snapshot_id)
         elif snapshot_id == LATEST and not request.cluster_id:
-            manifest = await self._repositories.find_latest_in_history(location, lineage)
+            manifest = await self._repositories.find_manifest(location, LATEST, lineage=lineage)
             if manifest.cluster_id != lineage.cluster_id and not request.HasField("selection"):
                 manifest = await self._choose_latest_of_ancestor(location, lineage, manifest)
         else:
             manifest = await self._repositories.find_manifest(location, snapshot_id, request.cluster_id)
-        if request.HasField("selection") and await self._histories.is_abandoned(manifest):
+        if request.HasField("selection") and await self._histories.is_abandoned(
+            manifest, with_changes=request.HasField("at")
+        ):
             detail = "the cluster was set back to a state before the snapshot"
             raise PartOfOtherDatabase(database=request.database, detail=detail)
         request.snapshot_id = manifest.snapshot_id

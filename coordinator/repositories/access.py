@@ -11,7 +11,7 @@ import shlex
 import threading
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
@@ -35,7 +35,6 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, parse_repository_address, strip_profile
 from quiesce_core.repository import Repository, VerifyProgress, verify_snapshot
 from quiesce_core.repository.archive import list_archived_clusters
-from quiesce_core.repository.archive_outline import find_sole_base_end_ms
 from quiesce_core.repository.protection import (
     ANY_PROTECTION,
     Protection,
@@ -53,12 +52,13 @@ from quiesce_core.repository.summary import (
     summarise_all_snapshots,
     summarise_snapshots,
 )
-from quiesce_core.repository.targets import resolve_target
+from quiesce_core.repository.targets import find_snapshot, resolve_target
+from quiesce_core.repository.window import compute_window
 from quiesce_core.server.daemon_certificate import get_process_certificate
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController
 from quiesce_core.snapshot import Manifest, decode_manifest
 from quiesce_core.snapshot.containers import MalformedObject
-from quiesce_core.snapshot.history import Lineage, build_exact_selector, find_latest_snapshot
+from quiesce_core.snapshot.history import Lineage
 from quiesce_core.snapshot.manifest import PolicyDocument
 
 log = structlog.get_logger()
@@ -74,6 +74,25 @@ _PROBE_WAIT_S = 3.0
 # An answer that is only a warning is not worth a longer wait. Clients wait ten seconds for the whole call.
 _LOCK_DAYS_TIMEOUT_S = 6.0
 _MEASURE_TIMEOUT_S = 10.0
+
+
+class _ThreadCancelled(Exception):
+    """Another coordinator leads now, or this one ends. Raised in the thread that copies or scrubs."""
+
+
+@contextlib.contextmanager
+def stop_on_exit() -> Iterator[Callable[[int, int], None]]:
+    """Yield a callback for the progress of a thread. After the block, it ends the thread with _ThreadCancelled."""
+    stopped = threading.Event()
+
+    def check_stopped(_done: int, _total: int) -> None:
+        if stopped.is_set():
+            raise _ThreadCancelled
+
+    try:
+        yield check_stopped
+    finally:
+        stopped.set()
 
 
 class BackgroundThreads:
@@ -374,6 +393,7 @@ class Repositories:
                 msgspec.structs.replace(
                     manifest,
                     log_position=msgspec.structs.replace(position, time_ms=origin.taken_ms or position.time_ms),
+                    checkpoint_log_time_ms=position.time_ms,
                     impact=dict(impact),
                     replica_content_ids=content_ids or None,
                     policy=origin.policy,
@@ -419,21 +439,23 @@ class Repositories:
     async def get_snapshot_details(
         self, location: str, snapshot_id: str, cluster_id: str = "", *, with_window: bool = False
     ) -> snapshot_pb2.SnapshotDetails:
-        """Return a snapshot with its manifest; see `Repository.find_snapshot`."""
+        """Return a snapshot with its manifest; see `find_snapshot`."""
 
         def read_details(repository: Repository) -> snapshot_pb2.SnapshotDetails:
-            resolved_id = repository.find_snapshot(snapshot_id, cluster_id).snapshot_id
+            resolved_id = find_snapshot(repository, snapshot_id, cluster_id).snapshot_id
             manifest, data = repository.read_manifest_bytes(resolved_id)
             [summary] = summarise_snapshots(repository, [manifest])
-            end_ms = find_sole_base_end_ms(repository, manifest) if with_window else 0
+            end_ms = compute_window(repository).find_sole_base_end_ms(manifest) if with_window else 0
             return snapshot_pb2.SnapshotDetails(summary=summary, manifest=data, sole_base_end_ms=end_ms)
 
         return await self._threads.run_with_repository(location, read_details)
 
-    async def find_manifest(self, location: str, snapshot_id: str, cluster_id: str = "") -> Manifest:
-        """Return the manifest of a snapshot; see `Repository.find_snapshot`."""
+    async def find_manifest(
+        self, location: str, snapshot_id: str, cluster_id: str = "", lineage: Lineage | None = None
+    ) -> Manifest:
+        """Return the manifest of a snapshot; see `find_snapshot`."""
         return await self._threads.run_with_repository(
-            location, lambda repository: repository.find_snapshot(snapshot_id, cluster_id)
+            location, lambda repository: find_snapshot(repository, snapshot_id, cluster_id, lineage)
         )
 
     async def has_archive(self, location: str, cluster_id: str) -> bool:
@@ -445,23 +467,6 @@ class Repositories:
         return await self._threads.run_with_repository(
             location, lambda repository: resolve_target(repository, target, **options)
         )
-
-    async def find_latest_in_history(self, location: str, lineage: Lineage) -> Manifest:
-        """Return the newest snapshot of all databases of a cluster, or else of its nearest ancestor that has one.
-
-        If the repository has none of them, return `latest` as `Repository.find_snapshot` does, with its errors.
-        """
-
-        def find_latest(repository: Repository) -> Manifest:
-            manifests = repository.list_snapshots()
-            history = [manifest for manifest in manifests if lineage.includes(manifest)]
-            cluster_ids = {manifest.cluster_id for manifest in history if manifest.complete}
-            for cluster_id in (lineage.cluster_id, *(ancestor.cluster_id for ancestor in lineage.ancestors)):
-                if cluster_id in cluster_ids:
-                    return find_latest_snapshot(history, build_exact_selector(history, cluster_id), location)
-            return find_latest_snapshot(manifests, "", location)
-
-        return await self._threads.run_with_repository(location, find_latest)
 
     async def read_protection(self, location: str) -> RepositoryProtection:
         """Check a repository, and return its protection. A node that restores from it must find the same."""
@@ -496,7 +501,7 @@ class Repositories:
         """
 
         def pin_and_verify(repository: Repository) -> None:
-            resolved_id = repository.find_snapshot(snapshot_id).snapshot_id
+            resolved_id = find_snapshot(repository, snapshot_id).snapshot_id
             with pin_while_reading(repository, resolved_id, "it is being checked", on_pin_failure=_warn_unpinned):
                 verify_snapshot(repository, resolved_id, on_progress)
 

@@ -12,7 +12,7 @@ from itertools import takewhile
 
 from coordinator.schedule.policies import RetentionSettings
 from quiesce.limits import COPY_WAIT_DAYS
-from quiesce.text import DAY_MS, format_exact_duration
+from quiesce.text import DAY_MS
 
 # The clocks of a cluster and its coordinator may differ by this much. A later time of a snapshot is in the future.
 _CLOCK_SKEW_MS = 300_000
@@ -38,6 +38,8 @@ class RetentionCandidate:
     manual: bool = False
     # The repositories that still wait for a copy of it.
     pending_copies: tuple[str, ...] = ()
+    # Why the recovery window needs it. Empty: it does not.
+    window_reason: str = ""
 
     def contains_databases(self, databases: frozenset[str] | None) -> bool:
         """Return whether the snapshot contains these databases."""
@@ -61,7 +63,6 @@ def plan_retention(
     rules: RetentionSettings,
     pins: Mapping[str, str],
     now_ms: int,
-    window_ms: int = 0,
 ) -> list[SnapshotDecision]:
     """Return a decision for each snapshot of one policy in one repository, newest first.
 
@@ -70,7 +71,6 @@ def plan_retention(
         rules: what to keep.
         pins: reasons by snapshot id, for snapshots that are pinned or being read by a restore.
         now_ms: Unix milliseconds.
-        window_ms: the length of the recovery window; 0: the policy has no continuous backup.
     """
     newest_first = sorted(snapshots, key=lambda snapshot: (snapshot.at_ms, snapshot.snapshot_id), reverse=True)
     reasons: dict[str, list[str]] = defaultdict(list)
@@ -96,8 +96,9 @@ def plan_retention(
             if ordered is usable or not reasons[snapshot_id]:
                 reasons[snapshot_id] += snapshot_reasons
         _keep_minimum(ordered, rules, reasons)
-    if window_ms:
-        _keep_window(usable, window_ms, now_ms, reasons)
+    for snapshot in usable:
+        if snapshot.window_reason:
+            reasons[snapshot.snapshot_id].append(snapshot.window_reason)
     return [_decide_snapshot(snapshot, reasons[snapshot.snapshot_id], now_ms) for snapshot in newest_first]
 
 
@@ -154,22 +155,6 @@ def _match_rules(
                 break
             counted_periods.add(period)
             yield snapshot, f"{name} {len(counted_periods)} of {count}"
-
-
-def _keep_window(
-    newest_first: Sequence[RetentionCandidate], window_ms: int, now_ms: int, reasons: dict[str, list[str]]
-) -> None:
-    """Add a reason to the snapshots in the recovery window, and to the one from which its first time is restored.
-
-    The first one would be enough without gaps. But a restore would then have to read the changes of the whole window.
-    """
-    window = f"the recovery window of {format_exact_duration(window_ms)}"
-    for snapshot in newest_first:
-        if snapshot.databases is None:
-            if snapshot.at_ms <= now_ms - window_ms:
-                reasons[snapshot.snapshot_id].append(f"{window} starts from it, and older change files are deleted")
-                return
-            reasons[snapshot.snapshot_id].append(f"in {window}")
 
 
 def _keep_minimum(

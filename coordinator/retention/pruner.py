@@ -29,11 +29,11 @@ from quiesce.errors import (
     UnknownRepository,
     wrap_errors_after_change,
 )
-from quiesce.text import DAY_MS, format_amount
+from quiesce.records.changes import ChangePosition
+from quiesce.text import DAY_MS, format_amount, format_exact_duration
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.repository import Repository
-from quiesce_core.repository.archive import Archive
-from quiesce_core.repository.archive_upkeep import delete_abandoned_archives, prune_before_window
+from quiesce_core.repository.archive_upkeep import delete_abandoned_archives, find_first_needed_group, prune_archive
 from quiesce_core.repository.garbage import CollectionResult, collect_garbage
 from quiesce_core.repository.removal import (
     RemovalContext,
@@ -44,6 +44,7 @@ from quiesce_core.repository.removal import (
     select_intact_snapshots,
 )
 from quiesce_core.repository.summary import read_verified_times
+from quiesce_core.repository.window import RecoveryWindow, compute_window
 from quiesce_core.snapshot import Manifest
 
 log = structlog.get_logger("retention")
@@ -70,7 +71,18 @@ class SnapshotOwner:
         if manifest.policy != self.policy or manifest.snapshot_id in self.decisions.abandoned_snapshots:
             return False
         handed_over = manifest.log_position.index <= self.decisions.handed_over.get(manifest.cluster_id, -1)
-        return manifest.cluster_id == self.cluster_id or handed_over
+        return manifest.timeline_id == self.timeline_id or handed_over
+
+    @property
+    def timeline_id(self) -> str:
+        """The present timeline of the cluster. Retention leaves its earlier ones alone, so they stay restorable."""
+        return self.decisions.get_timeline_id(self.cluster_id)
+
+    def find_window_starts(self, window: RecoveryWindow) -> dict[str, int]:
+        """Return from which log index on the policy's recovery window needs each timeline."""
+        adopted_ids = sorted(self.decisions.handed_over, key=self.decisions.handed_over.__getitem__, reverse=True)
+        timeline_ids = [self.timeline_id, *(timeline.id for timeline in window.list_timelines(*adopted_ids))]
+        return window.find_retention_starts(timeline_ids, self.window_ms, self.owns_snapshot) if self.window_ms else {}
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +130,22 @@ def _plan_from_manifests(
     own_manifests = [manifest for manifest in manifests if owner.owns_snapshot(manifest)]
     intact_ids = {manifest.snapshot_id for manifest in select_intact_snapshots(repository, own_manifests)}
     verified = read_verified_times(repository, intact_ids)
+    window_starts = owner.find_window_starts(compute_window(repository)) if owner.window_ms else {}
+
+    def explain_window(manifest: Manifest) -> str:
+        # The first snapshot would be enough without gaps. But a restore would then read all changes of the window.
+        window, start = (
+            f"the recovery window of {format_exact_duration(owner.window_ms)}",
+            window_starts.get(manifest.timeline_id),
+        )
+        if start is None or not manifest.complete or manifest.log_position.index < start:
+            return ""
+        return (
+            f"in {window}"
+            if manifest.log_position.index > start
+            else f"{window} starts from it, and older change files are deleted"
+        )
+
     snapshots = [
         RetentionCandidate(
             manifest.snapshot_id,
@@ -127,21 +155,22 @@ def _plan_from_manifests(
             databases=None if manifest.complete else frozenset(database.name for database in manifest.databases),
             log_index=manifest.log_position.index if manifest.cluster_id == owner.cluster_id else 0,
             manual=manifest.manual_run,
+            window_reason=explain_window(manifest),
             pending_copies=constraints.find_pending_copies(manifest) if manifest.cluster_id == owner.cluster_id else (),
         )
         for manifest in own_manifests
     ]
     candidates = [*snapshots, upcoming] if upcoming else snapshots
-    return plan_retention(candidates, owner.rules, {**constraints.pins, **pins}, now_ms, owner.window_ms)
+    return plan_retention(candidates, owner.rules, {**constraints.pins, **pins}, now_ms)
 
 
 def prune_change_files(repository: Repository, owner: SnapshotOwner, now_ms: int) -> int:
     """Delete the change files before the policy's window, and abandoned archives. Return the number of files."""
-    deleted = delete_abandoned_archives(repository, {owner.cluster_id, *owner.decisions.handed_over}, now_ms)
-    if owner.window_ms:
-        snapshots = list(filter(owner.owns_snapshot, repository.list_snapshots(lambda _: None)))
-        archive = Archive(repository, owner.cluster_id)
-        deleted += prune_before_window(archive, snapshots, now_ms - owner.window_ms, now_ms)
+    window, live_id = compute_window(repository), owner.timeline_id if owner.window_ms else ""
+    deleted = delete_abandoned_archives(window, {owner.cluster_id, *owner.decisions.handed_over}, live_id, now_ms)
+    if live_id:
+        archive, start = window.get_timeline(live_id).archive, ChangePosition(owner.find_window_starts(window)[live_id])
+        deleted += prune_archive(archive, find_first_needed_group(archive, start), now_ms)
     return deleted
 
 

@@ -7,17 +7,16 @@ whether there are new changes. So an idle cluster causes few requests.
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 
 import structlog
 
-from coordinator.repositories.access import RepositoryThreads
+from coordinator.repositories.access import RepositoryThreads, stop_on_exit
 from coordinator.repositories.known_repositories import KnownRepositories
 from coordinator.schedule.policies import BackupPolicy, RunKind
 from coordinator.schedule.scheduler import PolicyStore, run_periodically
-from coordinator.snapshots.copier import CopyCancelled, record_copy_failure
+from coordinator.snapshots.copier import record_copy_failure
 from quiesce.client import AsyncAdmin
 from quiesce.errors import QuiesceError, UnknownPolicy
 from quiesce.records.changes import ChangePosition
@@ -25,7 +24,9 @@ from quiesce.v1.change_pb2 import ChangeLogStatus
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.base.throttle import Throttle
+from quiesce_core.repository import Repository
 from quiesce_core.repository.archive import Archive
+from quiesce_core.repository.archive_format import ChangeFileHeader
 from quiesce_core.repository.archive_upkeep import copy_archive
 
 log = structlog.get_logger("copies")
@@ -59,7 +60,8 @@ class ChangeCopier:
     Args:
         known_repositories: what the cluster remembers about its repositories.
         policies: the policies of the cluster.
-        cluster_id: returns the cluster's id, or None before the cluster was reached.
+        fetch_timeline_id: returns the present timeline of the cluster.
+        on_stored: gets the address of a repository, and the header of each file that was copied to it.
         read_change_log: returns the state of the cluster's change log.
         clock: returns Unix milliseconds.
         locate: returns the address of a repository that a policy names.
@@ -71,14 +73,16 @@ class ChangeCopier:
         *,
         known_repositories: KnownRepositories,
         policies: PolicyStore,
-        cluster_id: Callable[[], str | None],
+        fetch_timeline_id: Callable[[], Awaitable[str]],
+        on_stored: Callable[[str, ChangeFileHeader], None],
         read_change_log: Callable[[], Awaitable[ChangeLogStatus]],
         clock: Callable[[], int],
         locate: Callable[[str], str],
         throttle: Throttle,
     ) -> None:
         self._policies = policies
-        self._cluster_id = cluster_id
+        self._fetch_timeline_id = fetch_timeline_id
+        self._on_stored = on_stored
         self._read_change_log = read_change_log
         self._clock = clock
         self._locate = locate
@@ -160,22 +164,16 @@ class ChangeCopier:
     async def _copy_files(self, policy: BackupPolicy, repository: str) -> ChangePosition | None:
         """Copy all missing files, and return the position that the target has reached."""
         source, target = self._locate(policy.spec.repository_names[0]), self._locate(repository)
-        cluster_id, stopped = self._cluster_id() or "", threading.Event()
+        timeline_id, loop = await self._fetch_timeline_id(), asyncio.get_running_loop()
+        original = await self._threads.run_with_repository(source, lambda opened: Archive(opened, timeline_id))
 
-        def check_stopped(_done: int, _total: int) -> None:
-            if stopped.is_set():
-                raise CopyCancelled
+        def copy_new_files(opened: Repository) -> ChangePosition | None:
+            copy = Archive(opened, timeline_id)
+            copy.on_stored = lambda header: loop.call_soon_threadsafe(self._on_stored, target, header)
+            return copy_archive(original, copy, check_stopped, self._throttle).position
 
-        archive = await self._threads.run_with_repository(source, lambda opened: Archive(opened, cluster_id))
-        try:
-            copy = await self._threads.run_with_repository(
-                target,
-                lambda opened: copy_archive(archive, Archive(opened, cluster_id), check_stopped, self._throttle),
-                source=source,
-            )
-        finally:
-            stopped.set()
-        return copy.position
+        with stop_on_exit() as check_stopped:
+            return await self._threads.run_with_repository(target, copy_new_files, source=source)
 
 
 def _clear_failures(policy: BackupPolicy, repository: str) -> BackupPolicy:

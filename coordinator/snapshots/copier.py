@@ -9,14 +9,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shlex
-import threading
 from collections.abc import Callable
 from dataclasses import replace
 
+import msgspec
 import structlog
 
-from coordinator.backup.lineage import HistoryDecisions, LineageChecker
-from coordinator.repositories.access import RepositoryThreads, build_lost_repository_error
+from coordinator.backup.lineage import LineageChecker
+from coordinator.repositories.access import RepositoryThreads, build_lost_repository_error, stop_on_exit
 from coordinator.repositories.known_repositories import KnownRepositories
 from coordinator.retention.pruner import SnapshotOwner
 from coordinator.schedule.policies import BackupPolicy, CopyState, RunKind
@@ -42,10 +42,6 @@ from quiesce_core.repository.removal import copy_pins
 log = structlog.get_logger("copies")
 
 CHECK_INTERVAL_S = 60.0
-
-
-class CopyCancelled(Exception):
-    """Another coordinator leads now, or this one ends. Raised in the thread that copies."""
 
 
 def find_uncopied_snapshots(
@@ -248,13 +244,9 @@ class Copier:
             state = CopyState(repository)
         await self._histories.check_history_conflicts(target, self._threads)
         # Snapshots that were handed over are not copied: their log indexes are those of another log.
-        decisions = HistoryDecisions(abandoned_snapshots=(await self._histories.load_decisions()).abandoned_snapshots)
+        decisions = msgspec.structs.replace(await self._histories.load_decisions(), handed_over={})
         owner = SnapshotOwner(self._cluster_id() or "", policy.spec.name, policy.spec.rules, decisions)
-        stopped, errors, log_indexes, count = threading.Event(), dict[str, QuiesceError](), dict[str, int](), 0
-
-        def check_stopped(_done: int, _total: int) -> None:
-            if stopped.is_set():
-                raise CopyCancelled
+        errors, log_indexes, count = dict[str, QuiesceError](), dict[str, int](), 0
 
         def copy_next_snapshot() -> tuple[str, int]:
             """Copy the newest missing snapshot, and return its id. If none is missing, return the newest log index."""
@@ -285,13 +277,11 @@ class Copier:
                 return "", source_repository.read_manifest(policy.last_snapshot_id).log_position.index
             return "", state.index
 
-        try:
+        with stop_on_exit() as check_stopped:
             # List again after each snapshot: if a backup has succeeded in the meantime, its snapshot is the next one.
             while (result := await self._threads.run(target, copy_next_snapshot, source=source))[0]:
                 count += 1
                 log.info("snapshot copied", policy=policy.spec.name, snapshot=result[0], to=target)
-        finally:
-            stopped.set()
         for error in errors.values():
             raise error
         new_state = CopyState(

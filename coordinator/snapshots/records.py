@@ -163,7 +163,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         snapshot_id, point = require_snapshot_id(request.snapshot_id), None
         if request.HasField("at"):
             resolve = partial(
-                self._repositories.resolve_target,
+                self._statements.resolve_target,
                 location,
                 request.at,
                 snapshot_id=snapshot_id,
@@ -172,16 +172,8 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
                 database=request.database,
             )
             point = await self._run_in_slot(location, resolve)
-
-        async def find_manifest() -> Manifest:
-            if point is not None:
-                return await self._repositories.find_manifest(location, point.snapshot_id)
-            if snapshot_id == LATEST and not request.cluster_id:
-                return await self._repositories.find_latest_in_history(location, lineage)
-            return await self._threads.run_with_repository(
-                location, lambda repository: repository.find_snapshot(snapshot_id, request.cluster_id)
-            )
-
+            snapshot_id = point.snapshot_id
+        find_manifest = partial(self._repositories.find_manifest, location, snapshot_id, request.cluster_id, lineage)
         request.snapshot_id, caller = (await self._run_in_slot(location, find_manifest)).snapshot_id, CALLER.get()
         return await self._read(
             request,
@@ -257,10 +249,8 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
 
     async def GetHistory(self, request: GetHistoryRequest, context: Context) -> GetHistoryResponse:
         """Return the newest statements of a database, or the newest versions of a record."""
-        location, cluster_id = self._locate(request.repository), (await self._fetch_lineage()).cluster_id
-        history = await self._run_in_slot(
-            location, lambda: self._statements.read_history(location, cluster_id, request)
-        )
+        location = self._locate(request.repository)
+        history = await self._run_in_slot(location, lambda: self._statements.read_history(location, request))
         entries = history.versions or history.statements
         while len(entries) > 1 and history.ByteSize() > get_max_response_bytes(request):
             del entries[len(entries) * 3 // 4 :]

@@ -9,8 +9,8 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 
+from coordinator.archive.repository_monitor import RepositoryMonitor
 from coordinator.backup.lineage import LineageChecker
-from coordinator.monitoring.missing_snapshots import MissingSnapshotMonitor
 from coordinator.repositories.access import Repositories, require_snapshot_id
 from coordinator.restore import (
     build_node_exclusions,
@@ -44,7 +44,7 @@ from quiesce_core.repository.removal import (
     unpin_snapshot,
 )
 from quiesce_core.repository.restore_check import check_restorable
-from quiesce_core.repository.targets import check_no_later_changes
+from quiesce_core.repository.targets import check_no_later_changes, find_snapshot
 from quiesce_core.server.access import CALLER, require_right
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context
@@ -65,7 +65,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
     Args:
         repositories: the repositories.
         pruner: the retention of snapshots.
-        missing: the snapshots that have disappeared.
+        monitor: knows the snapshots that have disappeared, and the recovery windows.
         histories: the decisions about snapshots of other histories.
         locate: returns the path of the repository that a request names.
         clock: returns Unix milliseconds.
@@ -78,7 +78,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         *,
         repositories: Repositories,
         pruner: Pruner,
-        missing: MissingSnapshotMonitor,
+        monitor: RepositoryMonitor,
         histories: LineageChecker,
         locate: Callable[[str], str],
         clock: Callable[[], int],
@@ -87,12 +87,10 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
     ) -> None:
         self._repositories = repositories
         self._pruner = pruner
-        self._missing = missing
+        self._monitor = monitor
         self._histories = histories
         # The number of restores that run.
         self.running_restores = 0
-        # Called after a request to delete a snapshot.
-        self.on_deleted: Callable[[], None] = lambda: None
         self._threads = pruner.threads
         self._locate = locate
         self._clock = clock
@@ -105,7 +103,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         """List the snapshots of a repository, oldest first. Those that are damaged or missing come before them."""
         location = self._locate(request.repository)
         summaries = await self._repositories.list_snapshots(location)
-        summaries = self._missing.list_missing(location, {summary.id for summary in summaries}) + summaries
+        summaries = self._monitor.list_missing(location, {summary.id for summary in summaries}) + summaries
         page_items, token = paginate(request, summaries, lambda summary: summary.id)
         return snapshot_pb2.ListSnapshotsResponse(snapshots=page_items, next_page_token=token)
 
@@ -222,9 +220,18 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
     ) -> snapshot_pb2.OtherSnapshots:
         """Let the cluster back up although the repository has snapshots of its name from another history."""
         location = self._locate(request.repository)
-        return _build_other_snapshots_message(
-            await self._histories.confirm_new_history(location, self._threads, dry_run=request.dry_run)
+        manifests, has_diverged = await self._histories.confirm_new_history(
+            location, self._threads, dry_run=request.dry_run
         )
+        response = _build_other_snapshots_message(manifests)
+        response.archive_diverged = has_diverged
+        response.window_short = any(
+            window.gap or window.loss for window in (await self._monitor.load_windows()).values()
+        )
+        if response.window_short and not request.dry_run:
+            await self._histories.accept_window_loss()
+        self._monitor.wake()
+        return response
 
     async def HandOver(
         self, request: snapshot_pb2.HandOverSnapshotsRequest, context: Context
@@ -239,6 +246,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             require_right(RIGHT_PURGE)
         if not request.dry_run:
             await self._histories.adopt_snapshots(manifests)
+            self._monitor.wake()
         return _build_other_snapshots_message(manifests)
 
     async def Explain(
@@ -258,7 +266,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
                     f"its policy {manifest.policy} belongs to another cluster, {manifest.cluster_id}: "
                     "see `quiesce snapshots hand-over --help`"
                 )
-                if manifest.snapshot_id in (await self._histories.load_decisions()).abandoned_snapshots:
+                if await self._histories.is_abandoned(manifest, with_changes=True):
                     fallback_reason = "its cluster was set back after it: only an operator deletes it"
         else:
             fallback_reason = "no policy created it: only an operator deletes it"
@@ -295,13 +303,13 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
                 raise
             require_right(RIGHT_PURGE)
             existed = await self._threads.run_with_repository(location, delete_unchecked)
-        self.on_deleted()
+        self._monitor.wake()
         if not existed:
-            if not any(summary.id == request.snapshot_id for summary in self._missing.list_missing(location, ())):
+            if not any(summary.id == request.snapshot_id for summary in self._monitor.list_missing(location, ())):
                 raise UnknownSnapshot(snapshot_id=request.snapshot_id, repository=location)
             # If this fails, the next look finds the deletion.
             with contextlib.suppress(QuiesceError):
-                await self._missing.check_repository(location)
+                await self._monitor.check_repository(location)
         return snapshot_pb2.DeleteSnapshotResponse(snapshot_id=request.snapshot_id)
 
     async def Pin(self, request: snapshot_pb2.PinSnapshotRequest, context: Context) -> snapshot_pb2.PinSnapshotResponse:
@@ -314,7 +322,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             author = caller.name
 
         def pin_in_repository(repository: Repository) -> str:
-            snapshot_id = repository.find_snapshot(require_snapshot_id(request.snapshot_id)).snapshot_id
+            snapshot_id = find_snapshot(repository, require_snapshot_id(request.snapshot_id)).snapshot_id
             pin_snapshot(repository, snapshot_id, request.reason, owner=author, now_ms=now_ms)
             return snapshot_id
 

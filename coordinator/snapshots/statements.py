@@ -7,31 +7,38 @@ all writes that were confirmed before the call (neondatabase/neon#2579).
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import threading
 import time
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Any, TypeVar
 
+from coordinator.backup.lineage import LineageChecker
 from coordinator.repositories.access import RepositoryThreads
+from coordinator.state.change_log import fetch_change_log
 from quiesce.client import AsyncClient
 from quiesce.errors import (
     ArchiveBehind,
+    ArchiveDiverged,
     ChangeLogOff,
     HistoryTimeout,
     NoArchive,
+    OutsideRecoveryWindow,
     QuiesceError,
     RecoveryTooLarge,
     StatementRunning,
 )
 from quiesce.limits import ARCHIVE_WAIT_S, RECOVERY_S, SNAPSHOT_READ_S
 from quiesce.records.changes import ChangePosition, format_statement_id
-from quiesce.text import format_duration, format_time
+from quiesce.text import clock_ms, format_duration, format_time
 from quiesce.v1.change_pb2 import ChangeLogStatus
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, StatementSummary
 from quiesce.v1.recovery_pb2 import RecoverRequest
-from quiesce.v1.recovery_target_pb2 import ResolvedTarget
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
+from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.recovery.history import ObservedArchive, find_statement, read_history
 from quiesce_core.repository.archive import Archive
+from quiesce_core.repository.targets import resolve_target
 from quiesce_core.server.access import CALLER
 
 Result = TypeVar("Result")
@@ -43,27 +50,54 @@ _HISTORY_S = SNAPSHOT_READ_S - ARCHIVE_WAIT_S - 5
 
 
 class StatementSearch:
-    """Finds statements in the repositories of the coordinator. All methods raise ChangeLogOff and NoArchive."""
+    """Finds statements and times in the archive of the running cluster. Searches raise ChangeLogOff and NoArchive."""
 
-    def __init__(self, client: AsyncClient, threads: RepositoryThreads) -> None:
+    def __init__(self, client: AsyncClient, threads: RepositoryThreads, histories: LineageChecker) -> None:
         self._client = client
         self._threads = threads
+        self._histories = histories
 
-    async def read_history(self, location: str, cluster_id: str, request: GetHistoryRequest) -> GetHistoryResponse:
-        """Answer a request. If the archive stays behind, the answer has a warning. Raises HistoryTimeout."""
-        warnings = []
+    async def resolve_target(self, location: str, target: RecoveryTarget, **options: Any) -> ResolvedTarget:
+        """Return what `targets.resolve_target` does, also for a time that the archive has not reached yet."""
+
+        async def resolve(live_log: tuple[str, ChangeLogStatus] | None) -> ResolvedTarget:
+            return await self._threads.run_with_repository(
+                location, lambda repository: resolve_target(repository, target, live_log=live_log, **options)
+            )
+
         try:
-            await self._wait_for_archive(location, cluster_id, request.until_ms)
+            return await resolve(None)
+        except OutsideRecoveryWindow:
+            if 0 < target.time_ms <= clock_ms() + CLOCK_TOLERANCE_MS:
+                with contextlib.suppress(ChangeLogOff, NoArchive, ArchiveBehind, ArchiveDiverged):
+                    timeline_id = await self._histories.check_archive(location, self._threads)
+                    await self._wait_for_log_time(target.time_ms)
+                    return await resolve(
+                        (timeline_id, await self._wait_for_archive(location, timeline_id, target.time_ms))
+                    )
+            raise
+
+    async def _wait_for_log_time(self, time_ms: int) -> None:
+        """Wait until no more changes can get this time. The time of an idle log advances every two seconds."""
+        deadline_s = time.monotonic() + ARCHIVE_WAIT_S
+        while (await self._fetch_change_log()).time_ms <= time_ms and time.monotonic() < deadline_s:  # noqa: ASYNC110 — it asks the nodes
+            await asyncio.sleep(_POLL_S)
+
+    async def read_history(self, location: str, request: GetHistoryRequest) -> GetHistoryResponse:
+        """Answer a request. If the archive stays behind, the answer has a warning. Raises HistoryTimeout."""
+        warnings, timeline_id = [], await self._histories.fetch_timeline_id()
+        try:
+            await self._wait_for_archive(location, timeline_id, request.until_ms)
         except ArchiveBehind as error:
             warnings.append(error.message())
         timeout = HistoryTimeout(seconds=_HISTORY_S)
         response = await self._search(
-            location, cluster_id, lambda archive: read_history(archive, request, _HISTORY_S / 2), _HISTORY_S, timeout
+            location, timeline_id, lambda archive: read_history(archive, request, _HISTORY_S / 2), _HISTORY_S, timeout
         )
         response.warnings.extend(warnings)
         return response
 
-    async def resolve_undo(self, location: str, cluster_id: str, request: RecoverRequest) -> None:
+    async def resolve_undo(self, location: str, request: RecoverRequest) -> None:
         """Put the statement, its database and the recovery point before it into a request.
 
         Raises:
@@ -71,19 +105,20 @@ class StatementSearch:
             StatementRunning: the statement still writes.
             QuiesceError: the errors of `find_statement`. Statements in databases of other users are unknown.
         """
-        now_ms = await self._wait_for_archive(location, cluster_id)
-        statement, point = await self._find_statement(location, cluster_id, request)
+        timeline_id = await self._histories.check_archive(location, self._threads)
+        now_ms = (await self._wait_for_archive(location, timeline_id)).time_ms
+        statement, point = await self._find_statement(location, timeline_id, request)
         if now_ms - statement.last_ms < _QUIET_S * 1000:
             await asyncio.sleep(_QUIET_S)
-            await self._wait_for_archive(location, cluster_id)
-            if (await self._find_statement(location, cluster_id, request))[0].last != statement.last:
+            await self._wait_for_archive(location, timeline_id)
+            if (await self._find_statement(location, timeline_id, request))[0].last != statement.last:
                 raise StatementRunning(statement=format_statement_id(statement.id))
         request.undo.statement.CopyFrom(statement)
         request.point.CopyFrom(point)
         request.database, request.snapshot_id = statement.database, point.snapshot_id
 
     async def _find_statement(
-        self, location: str, cluster_id: str, request: RecoverRequest
+        self, location: str, timeline_id: str, request: RecoverRequest
     ) -> tuple[StatementSummary, ResolvedTarget]:
         caller = CALLER.get()
 
@@ -92,36 +127,27 @@ class StatementSearch:
 
         timeout = RecoveryTooLarge(limit=format_duration(RECOVERY_S))
         return await self._search(
-            location, cluster_id, lambda archive: find_statement(archive, request, is_allowed), RECOVERY_S, timeout
+            location, timeline_id, lambda archive: find_statement(archive, request, is_allowed), RECOVERY_S, timeout
         )
 
-    async def _wait_for_archive(self, location: str, cluster_id: str, until_ms: int = 0) -> int:
-        """Wait until the archive has the cluster's last change, or is past `until_ms`. Return the time of the call.
-
-        Both times are those of the change log, in Unix milliseconds.
-        """
+    async def _wait_for_archive(self, location: str, timeline_id: str, until_ms: int = 0) -> ChangeLogStatus:
+        """Wait until the archive has the cluster's last change, or is past `until_ms`. Return the change log."""
         change_log, deadline_s = await self._fetch_change_log(), time.monotonic() + ARCHIVE_WAIT_S
         last = ChangePosition.from_message(change_log.last)
         while True:
             end = await self._threads.run_with_repository(
-                location, lambda repository: Archive(repository, cluster_id).read_end()
+                location, lambda repository: Archive(repository, timeline_id).read_end()
             )
             if end is None:
                 raise NoArchive(repository=location)
             if end.position >= last or 0 < until_ms < end.time_ms:
-                return change_log.time_ms
+                return change_log
             if time.monotonic() > deadline_s:
                 raise ArchiveBehind(repository=location, time=format_time(end.time_ms), seconds=ARCHIVE_WAIT_S)
             await asyncio.sleep(_POLL_S)
 
     async def _fetch_change_log(self) -> ChangeLogStatus:
-        # This read is linearizable. After it, at least one node has applied all confirmed writes.
-        await self._client.list_databases()
-        answers = [answer for _, answer in await self._client.admin.statuses()]
-        statuses = [answer for answer in answers if not isinstance(answer, QuiesceError)]
-        if not statuses:
-            raise next(answer for answer in answers if isinstance(answer, QuiesceError))
-        change_log = max(statuses, key=lambda status: status.applied_index).change_log
+        change_log = await fetch_change_log(self._client)
         if not change_log.enabled:
             raise ChangeLogOff
         return change_log
@@ -129,7 +155,7 @@ class StatementSearch:
     async def _search(
         self,
         location: str,
-        cluster_id: str,
+        timeline_id: str,
         search: Callable[[Archive], Result],
         timeout_s: float,
         timeout: QuiesceError,
@@ -143,7 +169,7 @@ class StatementSearch:
 
         try:
             return await self._threads.run_with_repository(
-                location, lambda repository: search(ObservedArchive(repository, cluster_id, check_deadline))
+                location, lambda repository: search(ObservedArchive(repository, timeline_id, check_deadline))
             )
         finally:
             is_abandoned.set()

@@ -154,6 +154,14 @@ class DocumentStore(Generic[Value]):
                 return
         entry.version, entry.value, entry.unconfirmed_value = version, value, None
 
+    async def put(self, entry: StoredDocument[Value] | None, value: Value) -> None:
+        """Create a document if `entry` is None, or update it if it differs. Raises the errors of these two."""
+        if entry is None:
+            await self.ensure_class()
+            await self.create(value)
+        elif value != entry.value:
+            await self.compare_and_set(entry, value)
+
     async def remove(self, entry: StoredDocument[Value]) -> None:
         """Remove a document if it has not changed since it was read.
 

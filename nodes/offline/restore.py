@@ -59,6 +59,8 @@ from quiesce_core.repository.pack_reads import Segment
 from quiesce_core.repository.recovery_point import RecoveryPoint, SnapshotDatabase
 from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.restore_check import check_exclusions, read_restored_accounts
+from quiesce_core.repository.targets import find_snapshot
+from quiesce_core.repository.window import compute_window
 from quiesce_core.schema.changes import build_new_database, change_schema
 from quiesce_core.schema.system import (
     POLICY,
@@ -141,11 +143,13 @@ def restore_node(
         RestoreWorkerFailed: another process has ended.
     """
     opened_repository = repository if isinstance(repository, Repository) else open_repository(repository)
-    manifest = opened_repository.find_snapshot(snapshot_id)
+    manifest = find_snapshot(opened_repository, snapshot_id)
     position = until or ChangePosition(manifest.log_position.index)
     # The history has only whole entries. Otherwise a snapshot with more commands of the last one would belong to it.
     last_index = position.log_index - (position.number != END_OF_ENTRY)
-    lineage = Lineage.from_manifest(manifest).derive_successor(cluster_id, last_index, cluster_name)
+    timelines = compute_window(opened_repository).list_timelines(manifest.cluster_id)
+    end_index = max((timeline.end for timeline in timelines), default=position).log_index
+    lineage = Lineage.from_manifest(manifest).derive_successor(cluster_id, last_index, cluster_name, end_index)
     data = DataDirectory(data_directory)
     try:
         data_directory.mkdir(parents=True, exist_ok=True)

@@ -87,7 +87,9 @@ class ClusterMembers:
             cluster_id=self._lineage.cluster_id,
             cluster_name=self._lineage.name,
             ancestors=[
-                node_pb2.ClusterAncestor(cluster_id=ancestor.cluster_id, index=ancestor.index)
+                node_pb2.ClusterAncestor(
+                    cluster_id=ancestor.cluster_id, index=ancestor.index, end_index=ancestor.end_index
+                )
                 for ancestor in self._lineage.ancestors
             ],
             removed_node_ids=current.removed if current is not None else (),

@@ -53,6 +53,7 @@ from quiesce.text import clock_ms
 from quiesce.v1 import peer_pb2, record_pb2
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.peer_pb2 import Account
+from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, Caller, hash_token
@@ -502,6 +503,8 @@ class Proposer:
         self._consensus = consensus
         self._clock = clock
         self._level = level
+        # Calendar time minus monotonic time, at the last command.
+        self._clock_offset_ms: float | None = None
 
     def calendar_ms(self) -> int:
         """Return the Unix milliseconds that the clocks of a majority have reached. Unlike log time, it can go back."""
@@ -599,6 +602,10 @@ class Proposer:
             if command.time_ms - clock_ms() > _MIN_CLOCK_LEAD_MS:
                 lead_ms = command.time_ms - self.calendar_ms()
                 command.clock_lead_ms = lead_ms if lead_ms > _MIN_CLOCK_LEAD_MS else 0
+            offset_ms = command.time_ms - command.clock_lead_ms - 1000 * time.monotonic()
+            if abs(offset_ms - (self._clock_offset_ms or offset_ms)) > CLOCK_TOLERANCE_MS:
+                command.clock_jumped = True
+            self._clock_offset_ms = offset_ms
         return command
 
 

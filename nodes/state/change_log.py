@@ -21,10 +21,11 @@ from nodes.store.engine import CHANGES, META, RECORDS
 from quiesce.errors import ChangeLogOff, ChangeTooLarge, InvalidRequest
 from quiesce.limits import CHANGE_BYTES, CHANGE_KEYS_BYTES
 from quiesce.records.changes import ChangePosition, derive_statement_id
-from quiesce.v1.change_pb2 import AccountChange, Change
+from quiesce.v1.change_pb2 import AccountChange, Change, LogEvent
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.peer_pb2 import Command, TrimChanges
 from quiesce_core._native import encode_change
+from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.schema.system import SYSTEM
 
@@ -51,7 +52,9 @@ def apply_change_log_command(working: WorkingState, command: Command, position: 
     elif working.state.change_log is None:
         working.store.engine.create_change_family()
         limit_bytes, time_ms = command.set_change_log.limit_bytes, _get_calendar_ms(command)
-        working.set_change_log(ChangeLogState(position, position, position, limit_bytes=limit_bytes, time_ms=time_ms))
+        working.set_change_log(
+            ChangeLogState(position, position, position, limit_bytes=limit_bytes, time_ms=time_ms, clock_ms=time_ms)
+        )
 
 
 def delete_change_log(working: WorkingState) -> None:
@@ -79,7 +82,9 @@ def _trim_changes(working: WorkingState, request: TrimChanges) -> None:
     if through > state.complete_after:
         end_key = get_key_after(through)
         oldest = next(working.store.engine.scan(CHANGES, end_key, KEYS_END), None)
-        begin_offset = state.end_offset if oldest is None else ChangeKey.unpack(oldest[0]).offset
+        # The event of a clock jump at this command is not in the store yet.
+        stored_end_offset = (working.store.state.change_log or state).end_offset
+        begin_offset = stored_end_offset if oldest is None else ChangeKey.unpack(oldest[0]).offset
         working.pending.deleted_ranges.append((CHANGES, b"", end_key))
         state = replace(state, complete_after=through, begin_offset=begin_offset)
     working.set_change_log(replace(state, limit_bytes=request.limit_bytes))
@@ -90,12 +95,29 @@ def _get_calendar_ms(command: Command) -> int:
     return min(max(command.time_ms - command.clock_lead_ms, 0), _MAX_TIME_MS)
 
 
-def advance_time(working: WorkingState, command: Command) -> None:
-    """Advance the time of the change log to that of a command."""
+def advance_time(working: WorkingState, command: Command, log_index: int, number: int) -> None:
+    """Advance the time of the change log to that of a command, and record an event if the clocks may have jumped.
+
+    The nodes record jumps, and not the archiver, because no archiver may be running at that time.
+    """
     state = working.state.change_log
-    # Most commands have the time of the one before, and the first comparison is cheaper.
-    if state is not None and command.time_ms > state.time_ms and (time_ms := _get_calendar_ms(command)) > state.time_ms:
-        working.set_change_log(replace(state, time_ms=time_ms))
+    # Most commands have the time of the one before. Without a lead, an earlier time only means that a command waited.
+    if state is None or (command.time_ms <= state.clock_ms and not command.clock_lead_ms):
+        return
+    before_ms, now_ms = state.clock_ms, _get_calendar_ms(command)
+    working.set_change_log(replace(state, time_ms=max(state.time_ms, now_ms), clock_ms=now_ms))
+    turns_off = command.HasField("set_change_log") and not command.set_change_log.enabled
+    if before_ms and abs(now_ms - before_ms) > CLOCK_TOLERANCE_MS and not turns_off:
+        event = LogEvent(clock_before_ms=before_ms, clock_after_ms=now_ms, clock_jumped=command.clock_jumped)
+        _append_event(working, ChangePosition(log_index, number), event)
+
+
+def _append_event(working: WorkingState, position: ChangePosition, event: LogEvent) -> None:
+    state = working.state.change_log
+    if state is None:
+        raise AssertionError
+    change = Change(position=position.to_message(), time_ms=state.time_ms, hidden=True, event=event)
+    _append_change(working, state, position, change.SerializeToString(deterministic=True))
 
 
 # --- writes
@@ -183,6 +205,8 @@ def record_command(
         secret = b"" if account is None else account.SerializeToString(deterministic=True)
         change = Change(hidden=True, account=AccountChange(name=name, deleted=account is None, secret=secret))
         _append_command_change(working, command, position, change)
+    if command.HasField("checkpoint"):
+        _append_event(working, position, LogEvent(checkpoint_log_time_ms=working.state.log_time_ms))
     if databases_before is working.state.databases and not index_entries:
         return
     before = {schema.id: schema for schema in databases_before.values()}

@@ -111,7 +111,7 @@ def apply_command(working: WorkingState, command: Command, position: CommandPosi
     if kind in _DIRECT_STORE_COMMANDS:
         working.flush(commands_done=position.number)
     _advance_log_time(working, command.time_ms)
-    change_log.advance_time(working, command)
+    change_log.advance_time(working, command, position.index, position.number)
     try:
         if kind == "write":
             return _apply_write_command(working, command, position)

@@ -23,7 +23,7 @@ CHANGE_KEY = struct.Struct(">QIQQ")
 KEYS_END = get_prefix_end(b"")
 _POSITION = struct.Struct(">QI")
 _OFFSET = slice(_POSITION.size, _POSITION.size + 8)
-_STATE = struct.Struct(">QIQIQIQIQQQQ")
+_STATE = struct.Struct(">QIQIQIQIQQQQQ")
 _NOT_ARCHIVED = ChangePosition(0, 0)
 
 
@@ -59,6 +59,8 @@ class ChangeLogState(Struct, frozen=True):
     end_offset: int = 0
     limit_bytes: int = 0
     time_ms: int = 0
+    # What the clocks showed at the last command. Unlike `time_ms`, it goes back if they jump back.
+    clock_ms: int = 0
 
     @property
     def size_bytes(self) -> int:
@@ -68,7 +70,9 @@ class ChangeLogState(Struct, frozen=True):
     def encode(self) -> bytes:
         """Return the value of the key `log-of-changes`."""
         positions = (*self.enabled_at, *self.complete_after, *self.last, *self.archived)
-        return _STATE.pack(*positions, self.begin_offset, self.end_offset, self.limit_bytes, self.time_ms)
+        return _STATE.pack(
+            *positions, self.begin_offset, self.end_offset, self.limit_bytes, self.time_ms, self.clock_ms
+        )
 
     @classmethod
     def decode(cls, value: bytes) -> ChangeLogState:

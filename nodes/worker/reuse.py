@@ -159,7 +159,7 @@ def _find_sparse_packs(table: PageTable, pack_sizes: Mapping[str, int]) -> set[b
     budget_bytes = max(PACK_BYTES * SPARSE_FRACTION, sum(used_bytes.values()) * _MAX_REPACK_FRACTION)
     sparse_packs = set()
     for used_fraction, pack in sorted(
-        (length / pack_sizes[pack], pack) for pack, length in used_bytes.items() if pack in pack_sizes
+        (length / pack_sizes[pack], pack) for pack, length in used_bytes.items() if pack_sizes.get(pack)
     ):
         budget_bytes -= used_bytes[pack]
         if used_fraction >= SPARSE_FRACTION or budget_bytes < 0:

@@ -347,7 +347,7 @@ class AsyncAdmin:
     ) -> AsyncGenerator[WatchResponse, None]:
         """For coordinators: yield the changes of all databases, also hidden ones, and progress about each second.
 
-        Answers have whole changes and no fragments. Errors and failures of nodes are as in `AsyncClient.watch`.
+        Answers have whole changes and no fragments. Unlike `AsyncClient.watch`, the stream ends if its node fails.
         Changes of users lack the hashes of passwords and tokens. Only the archiver needs them, and sets `with_secrets`.
         """
         request = build_watch_request("", after)

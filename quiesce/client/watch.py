@@ -89,6 +89,9 @@ async def stream_changes(calls: CallDispatcher, request: WatchRequest) -> AsyncG
                 raise
         finally:
             await messages.aclose()
+        if not request.database:
+            # The nodes may have restarted from old disks, so an archiver must compare the histories first.
+            return
 
 
 async def stream_events(

@@ -90,6 +90,7 @@ class Change(_message.Message):
     HIDDEN_FIELD_NUMBER: _builtins.int
     KEY_OWNERS_FIELD_NUMBER: _builtins.int
     ACCOUNT_FIELD_NUMBER: _builtins.int
+    EVENT_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
     """When the leader proposed the command, in Unix milliseconds on the clocks of a majority, as in a manifest. It never
     decreases while the change log stays on.
@@ -127,6 +128,10 @@ class Change(_message.Message):
     def account(self) -> Global___AccountChange:
         """Set if a user, its password or its tokens have changed. Such a change has no database."""
 
+    @_builtins.property
+    def event(self) -> Global___LogEvent:
+        """Only in WatchAll. If set, the change is hidden, belongs to no database, and has no effect."""
+
     def __init__(
         self,
         *,
@@ -141,14 +146,48 @@ class Change(_message.Message):
         hidden: _builtins.bool = ...,
         key_owners: _abc.Iterable[Global___KeyOwnerChange] | None = ...,
         account: Global___AccountChange | None = ...,
+        event: Global___LogEvent | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "position", b"position", "schema", b"schema"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "event", b"event", "position", b"position", "schema", b"schema"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "clusters", b"clusters", "database", b"database", "database_id", b"database_id", "hidden", b"hidden", "key_owners", b"key_owners", "position", b"position", "schema", b"schema", "statement_id", b"statement_id", "time_ms", b"time_ms", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "clusters", b"clusters", "database", b"database", "database_id", b"database_id", "event", b"event", "hidden", b"hidden", "key_owners", b"key_owners", "position", b"position", "schema", b"schema", "statement_id", b"statement_id", "time_ms", b"time_ms", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Change: _TypeAlias = Change  # noqa: Y015
+
+@_typing.final
+class LogEvent(_message.Message):
+    """A fact about the log that the recovery window needs. The archive keeps it in the header of a change file."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHECKPOINT_LOG_TIME_MS_FIELD_NUMBER: _builtins.int
+    CLOCK_BEFORE_MS_FIELD_NUMBER: _builtins.int
+    CLOCK_AFTER_MS_FIELD_NUMBER: _builtins.int
+    CLOCK_JUMPED_FIELD_NUMBER: _builtins.int
+    checkpoint_log_time_ms: _builtins.int
+    """Not 0: a backup took its checkpoint here, at this log time. The manifest of its snapshot has the same value."""
+    clock_before_ms: _builtins.int
+    """Not 0: the clocks showed these times at the previous command and at this one, and they are far apart."""
+    clock_after_ms: _builtins.int
+    clock_jumped: _builtins.bool
+    """The leader has measured the jump with its monotonic clock. Otherwise the cluster may only have been down."""
+    def __init__(
+        self,
+        *,
+        checkpoint_log_time_ms: _builtins.int = ...,
+        clock_before_ms: _builtins.int = ...,
+        clock_after_ms: _builtins.int = ...,
+        clock_jumped: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_log_time_ms", b"checkpoint_log_time_ms", "clock_after_ms", b"clock_after_ms", "clock_before_ms", b"clock_before_ms", "clock_jumped", b"clock_jumped"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LogEvent: _TypeAlias = LogEvent  # noqa: Y015
 
 @_typing.final
 class AccountChange(_message.Message):

@@ -139,10 +139,17 @@ class ArchiveStatus(_message.Message):
     SNAPSHOTS_MS_FIELD_NUMBER: _builtins.int
     HISTOGRAMS_FIELD_NUMBER: _builtins.int
     RESTORABLE_FIELD_NUMBER: _builtins.int
+    COPIES_FIELD_NUMBER: _builtins.int
+    EARLIER_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     policy: _builtins.str
     repository: _builtins.str
     lag_ms: _builtins.int
     """The time since the archive last had all changes. 0: it has them now."""
+    cluster_id: _builtins.str
+    snapshot_id: _builtins.str
+    """The snapshot from which the end of the window is restored. It selects this history if there are several."""
     @_builtins.property
     def archived(self) -> _change_pb2.ChangePosition:
         """The repository has all changes up to this position, except those of gaps. Not set: it has no change file yet."""
@@ -163,6 +170,14 @@ class ArchiveStatus(_message.Message):
     def restorable(self) -> _change_pb2.ChangePosition:
         """The end of the recovery window. It is before `archived` while the changes lack a snapshot. Not set: there is none."""
 
+    @_builtins.property
+    def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___ArchiveStatus]:
+        """The other repositories of the policy. Their `lag_ms` is the RPO if only they survive."""
+
+    @_builtins.property
+    def earlier(self) -> _containers.RepeatedCompositeFieldContainer[Global___ArchiveStatus]:
+        """The windows from before a restore or a new history, in the same repository. The newest first, and 3 at most."""
+
     def __init__(
         self,
         *,
@@ -174,10 +189,14 @@ class ArchiveStatus(_message.Message):
         snapshots_ms: _abc.Iterable[_builtins.int] | None = ...,
         histograms: _abc.Iterable[Global___ChangeHistogram] | None = ...,
         restorable: _change_pb2.ChangePosition | None = ...,
+        copies: _abc.Iterable[Global___ArchiveStatus] | None = ...,
+        earlier: _abc.Iterable[Global___ArchiveStatus] | None = ...,
+        cluster_id: _builtins.str = ...,
+        snapshot_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["archived", b"archived", "restorable", b"restorable"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archived", b"archived", "histograms", b"histograms", "lag_ms", b"lag_ms", "periods", b"periods", "policy", b"policy", "repository", b"repository", "restorable", b"restorable", "snapshots_ms", b"snapshots_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archived", b"archived", "cluster_id", b"cluster_id", "copies", b"copies", "earlier", b"earlier", "histograms", b"histograms", "lag_ms", b"lag_ms", "periods", b"periods", "policy", b"policy", "repository", b"repository", "restorable", b"restorable", "snapshot_id", b"snapshot_id", "snapshots_ms", b"snapshots_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -193,7 +212,7 @@ class ArchivePeriod(_message.Message):
     start_ms: _builtins.int
     end_ms: _builtins.int
     gap: _builtins.str
-    """Why the changes of this period are missing. Empty: each time of this period can be restored."""
+    """Why these times cannot be restored. Empty: each time of this period, with both ends, can be restored."""
     def __init__(
         self,
         *,

@@ -716,18 +716,22 @@ class ClusterAncestor(_message.Message):
 
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    END_INDEX_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     index: _builtins.int
     """The last index of its log that its successor took over."""
+    end_index: _builtins.int
+    """The last index of its log that the repository had when its successor was restored. 0: unknown."""
     def __init__(
         self,
         *,
         cluster_id: _builtins.str = ...,
         index: _builtins.int = ...,
+        end_index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "index", b"index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "end_index", b"end_index", "index", b"index"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

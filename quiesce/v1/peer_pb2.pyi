@@ -447,6 +447,7 @@ class Command(_message.Message):
     LEVEL_FIELD_NUMBER: _builtins.int
     USER_FIELD_NUMBER: _builtins.int
     CLOCK_LEAD_MS_FIELD_NUMBER: _builtins.int
+    CLOCK_JUMPED_FIELD_NUMBER: _builtins.int
     WORK_LIMIT_FIELD_NUMBER: _builtins.int
     OPEN_SESSION_FIELD_NUMBER: _builtins.int
     WRITE_FIELD_NUMBER: _builtins.int
@@ -489,6 +490,8 @@ class Command(_message.Message):
     """From cluster level 3 on. Who has asked for the command. Empty: no user is known."""
     clock_lead_ms: _builtins.int
     """For the change log, from cluster level 3 on. How far `time_ms` is ahead of the clocks. Usually 0."""
+    clock_jumped: _builtins.bool
+    """For the change log. The clocks have jumped since the previous command of this leader."""
     work_limit: _builtins.int
     """For a write, from cluster level 3 on. It is refused if the count of the work of `user` has reached this value.
     0: the write is neither refused nor counted.
@@ -577,6 +580,7 @@ class Command(_message.Message):
         level: _builtins.int = ...,
         user: _builtins.str = ...,
         clock_lead_ms: _builtins.int = ...,
+        clock_jumped: _builtins.bool = ...,
         work_limit: _builtins.int = ...,
         open_session: _record_pb2.OpenSessionRequest | None = ...,
         write: _record_pb2.WriteRequest | None = ...,
@@ -608,7 +612,7 @@ class Command(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "checkpoint", b"checkpoint", "command", b"command", "compute_checksums", b"compute_checksums", "create_database", b"create_database", "drain", b"drain", "drop_database", b"drop_database", "hold_level", b"hold_level", "open_session", b"open_session", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "rebuild_index", b"rebuild_index", "record_archived", b"record_archived", "record_verification", b"record_verification", "renew_drain", b"renew_drain", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "trim_changes", b"trim_changes", "undrain", b"undrain", "write", b"write"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "checkpoint", b"checkpoint", "clock_lead_ms", b"clock_lead_ms", "command", b"command", "compute_checksums", b"compute_checksums", "create_database", b"create_database", "drain", b"drain", "drop_database", b"drop_database", "hold_level", b"hold_level", "level", b"level", "open_session", b"open_session", "proposal_id", b"proposal_id", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "rebuild_index", b"rebuild_index", "record_archived", b"record_archived", "record_verification", b"record_verification", "renew_drain", b"renew_drain", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "time_ms", b"time_ms", "trim_changes", b"trim_changes", "undrain", b"undrain", "user", b"user", "work_limit", b"work_limit", "write", b"write"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "checkpoint", b"checkpoint", "clock_jumped", b"clock_jumped", "clock_lead_ms", b"clock_lead_ms", "command", b"command", "compute_checksums", b"compute_checksums", "create_database", b"create_database", "drain", b"drain", "drop_database", b"drop_database", "hold_level", b"hold_level", "level", b"level", "open_session", b"open_session", "proposal_id", b"proposal_id", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "rebuild_index", b"rebuild_index", "record_archived", b"record_archived", "record_verification", b"record_verification", "renew_drain", b"renew_drain", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "time_ms", b"time_ms", "trim_changes", b"trim_changes", "undrain", b"undrain", "user", b"user", "work_limit", b"work_limit", "write", b"write"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "drain", "renew_drain", "undrain", "checkpoint", "advance_clock", "change_membership", "adopt_membership", "change_addresses", "build_index", "change_account", "raise_level", "hold_level", "append_audit_entries", "compute_checksums", "record_verification", "rebuild_index", "set_key_owners", "publish_recovered", "set_change_log", "record_archived", "trim_changes"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015

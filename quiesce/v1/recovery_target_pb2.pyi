@@ -72,10 +72,13 @@ class ResolvedTarget(_message.Message):
     POSITION_FIELD_NUMBER: _builtins.int
     TIME_MS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    FALLBACK_SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     snapshot_id: _builtins.str
     cluster_id: _builtins.str
     time_ms: _builtins.int
     """Unix milliseconds: a time at which the cluster had this state."""
+    fallback_snapshot_id: _builtins.str
+    """An earlier snapshot that gives the same position, in case `snapshot_id` is damaged. Empty: there is none."""
     @_builtins.property
     def position(self) -> _change_pb2.ChangePosition: ...
     @_builtins.property
@@ -90,10 +93,11 @@ class ResolvedTarget(_message.Message):
         position: _change_pb2.ChangePosition | None = ...,
         time_ms: _builtins.int = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        fallback_snapshot_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "position", b"position", "snapshot_id", b"snapshot_id", "time_ms", b"time_ms", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "fallback_snapshot_id", b"fallback_snapshot_id", "position", b"position", "snapshot_id", b"snapshot_id", "time_ms", b"time_ms", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -629,8 +629,14 @@ class OtherSnapshots(_message.Message):
     CLUSTER_IDS_FIELD_NUMBER: _builtins.int
     NEWEST_SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     POLICIES_FIELD_NUMBER: _builtins.int
+    ARCHIVE_DIVERGED_FIELD_NUMBER: _builtins.int
+    WINDOW_SHORT_FIELD_NUMBER: _builtins.int
     count: _builtins.int
     newest_snapshot_id: _builtins.str
+    archive_diverged: _builtins.bool
+    """ConfirmNewHistory: the archive has changes that the cluster lacks, so the cluster begins a new timeline."""
+    window_short: _builtins.bool
+    """ConfirmNewHistory: the recovery window is shorter than the policy says, and the request accepts that loss."""
     @_builtins.property
     def cluster_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """At most 100."""
@@ -646,10 +652,12 @@ class OtherSnapshots(_message.Message):
         cluster_ids: _abc.Iterable[_builtins.str] | None = ...,
         newest_snapshot_id: _builtins.str = ...,
         policies: _abc.Iterable[_builtins.str] | None = ...,
+        archive_diverged: _builtins.bool = ...,
+        window_short: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_ids", b"cluster_ids", "count", b"count", "newest_snapshot_id", b"newest_snapshot_id", "policies", b"policies"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive_diverged", b"archive_diverged", "cluster_ids", b"cluster_ids", "count", b"count", "newest_snapshot_id", b"newest_snapshot_id", "policies", b"policies", "window_short", b"window_short"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,6 +2,9 @@
 
 from quiesce.v1.node_pb2 import NodeStatus
 
+# Smaller jumps of clocks, and smaller differences between them, count as noise. An idle leader proposes every 2 s.
+CLOCK_TOLERANCE_MS = 5_000
+
 
 def compute_lease_end_ms(status: NodeStatus) -> int:
     """Return when the lease in a node's status ends, as calendar time. Log time stays ahead after wrong clocks."""

@@ -9,6 +9,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from itertools import islice
 
 from quiesce.errors import (
@@ -39,12 +40,11 @@ from quiesce_core.repository.archive_history import (
 )
 from quiesce_core.repository.archive_outline import (
     ArchiveOutline,
-    SnapshotPeriod,
-    compute_window,
-    get_snapshot_position,
 )
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.repository.repository import Repository
+from quiesce_core.repository.targets import resolve_position
+from quiesce_core.repository.window import Timeline, compute_window
 from quiesce_core.snapshot.history import select_cluster_snapshots
 from quiesce_core.snapshot.manifest import Manifest
 
@@ -73,7 +73,7 @@ def open_only_archive(repository: Repository, cluster: str) -> Archive:
         NoArchive, SeveralClusters: there is none, or there are several.
     """
     manifests = repository.list_snapshots(lambda _: None)
-    selected_ids = {manifest.cluster_id for manifest in select_cluster_snapshots(manifests, cluster)} | {cluster}
+    selected_ids = {manifest.timeline_id for manifest in select_cluster_snapshots(manifests, cluster)} | {cluster}
     ids = [cluster_id for cluster_id in list_archived_clusters(repository) if not cluster or cluster_id in selected_ids]
     if not ids:
         raise NoArchive(repository=repository.location)
@@ -81,6 +81,11 @@ def open_only_archive(repository: Repository, cluster: str) -> Archive:
         choices = ", or ".join(f"--cluster-id {cluster_id}" for cluster_id in ids)
         raise SeveralClusters(repository=repository.location, clusters=choices)
     return Archive(repository, cluster if cluster in ids else ids[0])
+
+
+def _read_timeline(archive: Archive) -> Timeline:
+    """Return the timeline of an archive. It reads through that object, which may be an ObservedArchive."""
+    return replace(compute_window(archive.repository).get_timeline(archive.cluster_id), archive=archive)
 
 
 def read_history(archive: Archive, request: GetHistoryRequest, search_s: float = math.inf) -> GetHistoryResponse:
@@ -104,12 +109,12 @@ def read_history(archive: Archive, request: GetHistoryRequest, search_s: float =
 
     _check_request(request)
     deadline_s = time.monotonic() + search_s
-    window = compute_window(archive)
-    if not window.outline.ranges:
+    timeline = _read_timeline(archive)
+    if not timeline.outline.ranges:
         raise NoArchive(repository=archive.repository.location)
     limit, response = (
         request.limit or _DEFAULT_LIMIT,
-        GetHistoryResponse(warnings=_describe_gaps(window.outline, request)),
+        GetHistoryResponse(warnings=_describe_gaps(timeline.outline, request)),
     )
     selection = StatementFilter(
         request.database,
@@ -119,21 +124,19 @@ def read_history(archive: Archive, request: GetHistoryRequest, search_s: float =
         request.until_ms or None,
         request.min_records,
     )
-    periods = window.list_periods()
-    snapshots = [period.snapshot for period in periods]
     if request.HasField("record"):
-        database_id = _find_database_id(archive, request, snapshots)
-        versions = list(islice(_iterate_versions(archive, request, database_id, periods, limit + 1), limit + 1))
+        database_id = _find_database_id(timeline, request)
+        versions = list(islice(_iterate_versions(timeline, request, database_id, limit + 1), limit + 1))
         response.versions.extend(versions[:limit])
         response.more = len(versions) > limit
-        if not window.ranges or window.ranges[-1].end < window.outline.ranges[-1].until:
+        if timeline.find_range(timeline.outline.ranges[-1].until) is None:
             response.warnings.append("The newest versions may be missing, because their snapshot is not finished.")
-    elif statements := list_statements(archive, selection, limit + 1, is_time_over):
+    elif statements := list_statements(timeline, selection, limit + 1, is_time_over):
         response.statements.extend(map(summarize_statement, statements[:limit]))
         response.more = len(statements) > limit
     else:
         # A misspelt name must not look like a quiet database.
-        _find_database_id(archive, GetHistoryRequest(database=request.database), snapshots)
+        _find_database_id(timeline, GetHistoryRequest(database=request.database))
     return response
 
 
@@ -195,25 +198,19 @@ def find_statement(
     def is_selected(change: Change) -> bool:
         return is_allowed(change.database) and (not undo.HasField("user") or change.user == undo.user)
 
-    statement = find_unique_statement(archive, undo.statement_id, request.database, is_selected)
+    timeline = _read_timeline(archive)
+    statement = find_unique_statement(timeline, undo.statement_id, request.database, is_selected)
     if statement is None:
         raise UnknownStatement(statement=statement_id, repository=location)
-    before = statement.first.previous()
-    for part in compute_window(archive).ranges:
-        if part.start <= before <= part.end:
-            base = [snapshot for snapshot in part.snapshots if get_snapshot_position(snapshot) <= before][-1]
-            return summarize_statement(statement), ResolvedTarget(
-                snapshot_id=base.snapshot_id,
-                cluster_id=archive.cluster_id,
-                position=before.to_message(),
-                time_ms=statement.first_ms,
-            )
+    if (point := resolve_position(timeline, statement.first.previous(), statement.first_ms)) is not None:
+        return summarize_statement(statement), point
     detail = "no snapshot is before it without a gap in between. `quiesce status` shows the recovery window"
     raise OutsideRecoveryWindow(repository=location, target=f"the state before statement {statement_id}", detail=detail)
 
 
-def _find_database_id(archive: Archive, request: GetHistoryRequest, snapshots: list[Manifest]) -> int:
+def _find_database_id(timeline: Timeline, request: GetHistoryRequest) -> int:
     """Return the id of the last database that had the name, up to the request's time."""
+    snapshots = [part.snapshot for part in timeline.ranges if part.span]
     earlier = [snapshot for snapshot in snapshots if not 0 < request.until_ms < snapshot.log_position.time_ms]
     since_ms, database_id = 0, None
     for snapshot in earlier or snapshots[:1]:
@@ -221,37 +218,33 @@ def _find_database_id(archive: Archive, request: GetHistoryRequest, snapshots: l
             if database.name == request.database:
                 since_ms, database_id = snapshot.log_position.time_ms, database.id
     selection = StatementFilter(request.database, since_ms=since_ms, until_ms=request.until_ms or None)
-    for statement in list_statements(archive, selection, 1):
+    for statement in list_statements(timeline, selection, 1):
         database_id = statement.database_id
     if database_id is None:
-        raise DatabaseNotInHistory(database=request.database, repository=archive.repository.location)
+        raise DatabaseNotInHistory(database=request.database, repository=timeline.archive.repository.location)
     return database_id
 
 
 def _iterate_versions(
-    archive: Archive,
-    request: GetHistoryRequest,
-    database_id: int,
-    periods: list[SnapshotPeriod],
-    limit: int,
+    timeline: Timeline, request: GetHistoryRequest, database_id: int, limit: int
 ) -> Iterator[RecordVersion]:
-    """Yield the selected versions of a record, the newest first. It reads only the periods that it needs."""
+    """Yield the selected versions of a record, the newest first. It reads only the ranges that it needs."""
 
     def is_selected(version: RecordVersion) -> bool:
         is_in_time = version.time_ms >= request.since_ms and not 0 < request.until_ms < version.time_ms
         return is_in_time and request.user in ("", version.user)
 
-    rid = RID.from_proto(request.record)
-    for snapshot, until, _, is_first in reversed(periods):
-        position = get_snapshot_position(snapshot)
+    rid, archive = RID.from_proto(request.record), timeline.archive
+    for part in (part for part in reversed(timeline.ranges) if part.span):
+        snapshot, position = part.snapshot, part.start
         if 0 < request.until_ms < snapshot.log_position.time_ms:
             continue
         record = _read_snapshot_record(archive.repository, snapshot, database_id, rid)
-        changes = read_record_changes(archive, database_id, [rid], position, until)
+        changes = read_record_changes(archive, database_id, [rid], position, part.end)
         yield from reversed(deque(filter(is_selected, _follow_record(rid, record, changes)), maxlen=limit))
         if snapshot.log_position.time_ms < request.since_ms:
             return
-        if record is not None and is_first and not request.user:
+        if record is not None and timeline.list_joined_ranges(part)[0] is part and not request.user:
             message = RecordVersion(position=position.to_message(), time_ms=snapshot.log_position.time_ms)
             yield _describe_version(message, RecordVersion.EVENT_FOUND, None, record)
 

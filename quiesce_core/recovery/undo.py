@@ -82,7 +82,7 @@ class _StatementTracer:
         self._before = ChangePosition.from_message(self._statement.first).previous()
         self._last = ChangePosition.from_message(self._statement.last)
         self._archive = ObservedArchive(
-            point.repository, point.snapshot.cluster_id, lambda: attempt.report_progress("read the archive")
+            point.repository, point.snapshot.timeline_id, lambda: attempt.report_progress("read the archive")
         )
 
     def _is_own(self, change: Change) -> bool:

@@ -11,21 +11,35 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import shlex
 from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from operator import attrgetter
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
-from quiesce.errors import ArchiveAdvanced, ArchiveGap, ChangesNotArchived, DamagedObject
+import msgspec
+
+from quiesce.errors import (
+    ArchiveAdvanced,
+    ArchiveDamaged,
+    ArchiveGap,
+    ChangesDoNotFit,
+    ChangesNotArchived,
+    DamagedObject,
+    ObjectArchived,
+)
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms, format_time
 from quiesce.v1.change_pb2 import Change
+from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.repository import archive_format, markers, storage
-from quiesce_core.repository.archive_format import ArchiveSpan, ChangeFile, ChangeFileHeader, Header
+from quiesce_core.repository.archive_clocks import ClockJump
+from quiesce_core.repository.archive_format import ArchivedCheckpoint, ArchiveSpan, ChangeFile, ChangeFileHeader, Header
 from quiesce_core.repository.repository import Repository, list_format_and_key_objects
 from quiesce_core.repository.request_pool import run_ahead
 from quiesce_core.snapshot.containers import MalformedObject
+from quiesce_core.snapshot.manifest import Count, Manifest, Time
 
 Result = TypeVar("Result")
 # Nearly all headers are shorter.
@@ -39,17 +53,17 @@ _LOCKED_KEY_SLOTS: set[tuple[str, str]] = set()
 _get_position, _get_index_and_number = attrgetter("position"), attrgetter("index", "number")
 
 
-class ArchiveEnd(NamedTuple):
+class ArchiveEnd(msgspec.Struct, frozen=True):
     """The last file of an archive. The archive reaches `position`, and no later change has a time before `time_ms`.
 
-    `written_ms` is on the archiver's clock. Both times are Unix milliseconds. If the last file is damaged, `digest` is
-    empty, and position and times are those of the last undamaged file.
+    `written_ms` is on the archiver's clock. Both times are Unix milliseconds. If the last file is damaged and its
+    end was not recorded, `digest` is empty, and position and times are those of the last undamaged file.
     """
 
-    number: int
+    number: Count
     position: ChangePosition
-    time_ms: int
-    written_ms: int
+    time_ms: Time
+    written_ms: Time
     digest: str
 
     @classmethod
@@ -60,7 +74,7 @@ class ArchiveEnd(NamedTuple):
 
 def list_archived_clusters(repository: Repository) -> list[str]:
     """Return the ids of the clusters that may have change files in a repository."""
-    folders = repository.objects.list_folders(storage.CHANGES)
+    folders = {name for top in (storage.CHANGES, storage.ARCHIVE_ENDS) for name in repository.objects.list_folders(top)}
     return sorted(filter(None, map(archive_format.parse_archive_folder, folders)))
 
 
@@ -78,8 +92,13 @@ class Archive:
         self.folder = archive_format.format_archive_folder(cluster_id)
         self._clock = clock
         self._locked_number = -1
+        self._end_marker = ""
+        # A writer sets this if the clocks of the nodes are behind its own. Late changes look the same in a file.
+        self.are_nodes_behind = False
+        # Gets the header of each file that this object has stored.
+        self.on_stored: Callable[[ChangeFileHeader], object] = lambda _: None
         # By the name and the length of their objects.
-        self._headers: dict[tuple[str, int], archive_format.ObjectHeader] = {}
+        self.headers: dict[tuple[str, int], archive_format.ObjectHeader] = {}
 
     # --- writing
 
@@ -142,11 +161,12 @@ class Archive:
             _LOCKED_KEY_SLOTS.add(slot)
 
     def _prepare_append(self, end: ArchiveEnd) -> None:
-        if abs(self._clock() - end.written_ms) > _MAX_WRITER_PAUSE_MS and self.find_last_number() != end.number:
+        if abs(self._clock() - end.written_ms) > _MAX_WRITER_PAUSE_MS and (self.find_last_number() or 0) > end.number:
             raise ArchiveAdvanced(repository=self.repository.location, number=end.number + 1)
         if self._locked_number != end.number:
             # The writer of that file may have died before it locked the file.
-            self.lock_file(end.number)
+            if self.has_file(end.number):
+                self.lock_file(end.number)
             self._delete_summaries_from(end.number + 1)
 
     def _delete_summaries_from(self, number: int) -> None:
@@ -167,19 +187,51 @@ class Archive:
         if until < end.position:
             raise ValueError(f"the archive cannot go back from {end.position} to {until}")
         until_ms = max(end.time_ms, time_ms, changes[-1].time_ms if changes else 0)
+        written_ms, events = self._clock(), [change for change in changes if change.HasField("event")]
+        if events:
+            messages = [data for change, data in zip(changes, messages, strict=True) if not change.HasField("event")]
+            changes = [change for change in changes if not change.HasField("event")]
+        is_skewed = self.are_nodes_behind or until_ms - written_ms > CLOCK_TOLERANCE_MS
+        span = ArchiveSpan(
+            after=end.position,
+            after_ms=end.time_ms,
+            until=until,
+            until_ms=until_ms,
+            gap=gap,
+            checkpoints=tuple(
+                ArchivedCheckpoint(change.position.index, change.event.checkpoint_log_time_ms, change.time_ms)
+                for change in events
+                if change.event.checkpoint_log_time_ms
+            ),
+            clock_jumps=tuple(
+                ClockJump(change.event.clock_before_ms, change.event.clock_after_ms, change.event.clock_jumped)
+                for change in events
+                if change.event.clock_before_ms
+            ),
+            skewed_ms=((end.time_ms, until_ms),) if is_skewed else (),
+        )
         header, data = archive_format.encode_object(
             ChangeFileHeader,
             *archive_format.separate_secrets(changes, messages),
             cluster_id=self.cluster_id,
             number=end.number + 1,
             previous=end.digest,
-            span=ArchiveSpan(after=end.position, after_ms=end.time_ms, until=until, until_ms=until_ms, gap=gap),
-            written_ms=self._clock(),
+            span=span,
+            written_ms=written_ms,
             changes_by_minute=archive_format.count_changes_by_minute(changes),
         )
         if not self.put_file(ChangeFile(header, data)):
             raise ArchiveAdvanced(repository=self.repository.location, number=header.number)
-        return ArchiveEnd.from_header(header)
+        self.record_end(new_end := ArchiveEnd.from_header(header))
+        return new_end
+
+    def record_end(self, end: ArchiveEnd) -> None:
+        """Store the end apart from the files. Otherwise an archive that has lost its last files would look complete."""
+        ends, previous_name = self.open_end_markers(archive_format.get_group(end.number)), self._end_marker
+        self._end_marker = ends.add(f"{end.number:012}", end)
+        # In a bucket with locks, a deletion frees nothing. The other markers go with their group.
+        if previous_name and self.repository.locking is None:
+            ends.remove(previous_name)
 
     def put_file(self, file: ChangeFile) -> bool:
         """Store and lock a file. Return False, without any change, if its number is taken."""
@@ -188,6 +240,7 @@ class Archive:
             return False
         self._remember_header(name, len(file.data), file.header)
         self.lock_file(file.header.number)
+        self.on_stored(file.header)
         return True
 
     def replace_file(self, file: ChangeFile) -> None:
@@ -214,6 +267,30 @@ class Archive:
         """Return the name of a change file."""
         return archive_format.format_change_file_name(self.cluster_id, number)
 
+    def has_file(self, number: int) -> bool:
+        """Return whether a change file exists, even if it is damaged."""
+        try:
+            self.repository.objects.get_size(self.format_name(number))
+        except FileNotFoundError:
+            return False
+        return True
+
+    def open_end_markers(self, group: int) -> markers.MarkerStore[ArchiveEnd]:
+        """Return what `record_end` has stored for the files of a group."""
+        return markers.MarkerStore(
+            self.repository.objects, ArchiveEnd, f"{storage.ARCHIVE_ENDS}/{self.folder}/{group:09}"
+        )
+
+    def read_recorded_end(self, first_group: int) -> ArchiveEnd | None:
+        """Return the latest end that a writer has recorded. Its file may be lost."""
+        for group in reversed(self.list_groups(first_group, storage.ARCHIVE_ENDS)):
+            ends = self.open_end_markers(group)
+            for name, _ in sorted(ends.list_names(), reverse=True):
+                with contextlib.suppress(DamagedObject):
+                    if (end := ends.read(name)) is not None:
+                        return end
+        return None
+
     def read_first_group(self) -> int:
         """Return the group with which the archive begins. Retention has deleted the groups before it, or is at work."""
         starts, first_group = markers.open_archive_starts(self.repository.objects, self.folder), 0
@@ -224,9 +301,9 @@ class Archive:
                     first_group = max(first_group, start.group)
         return first_group
 
-    def list_groups(self, first_group: int = 0) -> list[int]:
+    def list_groups(self, first_group: int = 0, top_folder: str = storage.CHANGES) -> list[int]:
         """Return the groups that may have files, in order."""
-        folders = self.repository.objects.list_folders(f"{storage.CHANGES}/{self.folder}")
+        folders = self.repository.objects.list_folders(f"{top_folder}/{self.folder}")
         groups = map(archive_format.parse_group_name, folders)
         return sorted(group for group in groups if group is not None and group >= first_group)
 
@@ -251,23 +328,28 @@ class Archive:
         return next(self._iter_numbers_backwards(), None)
 
     def read_end(self) -> ArchiveEnd | None:
-        """Return the end of the archive, None if it has no files.
+        """Return the end of the archive, None if it never had files.
+
+        Lost files count, so that a writer never uses their numbers again: a copy may still have them.
 
         Raises:
             DamagedObject: no file can be read.
         """
         last_number, last_damage = 0, None
+        recorded = self.read_recorded_end(self.read_first_group())
         for number in self._iter_numbers_backwards():
+            if recorded and recorded.number >= number and not last_damage:
+                return recorded
             try:
                 end = ArchiveEnd.from_header(self.read_file(number).header)
             except DamagedObject as damage:
                 if last_damage is None:
                     last_number, last_damage = number, damage
             else:
-                return end._replace(number=last_number, digest="") if last_damage else end
+                return msgspec.structs.replace(end, number=last_number, digest="") if last_damage else end
         if last_damage:
             raise last_damage
-        return None
+        return recorded
 
     # --- reading objects
 
@@ -287,7 +369,7 @@ class Archive:
         Raises:
             DamagedObject: the object is missing, its header was changed, or it belongs to another name.
         """
-        if isinstance(cached := self._headers.get((name, size or 0)), header_type):
+        if isinstance(cached := self.headers.get((name, size or 0)), header_type):
             return cached
         with self.report_damage(name):
             objects = self.repository.objects
@@ -300,9 +382,9 @@ class Archive:
         return header
 
     def _remember_header(self, name: str, size: int, header: archive_format.ObjectHeader) -> None:
-        if len(self._headers) >= _MAX_CACHED_HEADERS:
-            self._headers = dict(list(self._headers.items())[_MAX_CACHED_HEADERS // 2 :])
-        self._headers[name, size] = header
+        if len(self.headers) >= _MAX_CACHED_HEADERS:
+            self.headers = dict(list(self.headers.items())[_MAX_CACHED_HEADERS // 2 :])
+        self.headers[name, size] = header
 
     def _check_identity(self, header: Header, number: int) -> Header:
         if (header.cluster_id, header.number) != (self.cluster_id, number):
@@ -367,6 +449,37 @@ class Archive:
                 # This also overwrites a secret in the frame, which only a forged file has.
                 change.account.secret = next(secrets, b"")
             yield change
+
+    def check_base(self, snapshot: Manifest) -> None:
+        """Raise ChangesDoNotFit if a snapshot is of another history than the changes at its position."""
+        if snapshot.checkpoint_log_time_ms:
+            index = snapshot.log_position.index
+            numbers = self.find_files(ChangePosition(index - 1), ChangePosition(index))
+            if not any(self.read_file_header(number).span.find_checkpoint(snapshot) for number in numbers):
+                detail = "the archive does not have its checkpoint, so it is of another history"
+                raise ChangesDoNotFit(snapshot_id=snapshot.snapshot_id, detail=detail)
+
+    def read_file_header(self, number: int, size: int | None = None) -> ChangeFileHeader:
+        """Return the header of a change file, as `read_header` does."""
+        return self.read_header(self.format_name(number), number, ChangeFileHeader, size)
+
+    @contextlib.contextmanager
+    def explain_damage(self, snapshot: Manifest) -> Iterator[None]:
+        """If the block meets a damaged file, raise ArchiveDamaged with the last position that a snapshot reaches."""
+        try:
+            yield
+        except ObjectArchived:
+            raise
+        except DamagedObject as damage:
+            position = ChangePosition(snapshot.log_position.index)
+            with contextlib.suppress(DamagedObject, ChangesNotArchived, ArchiveGap):
+                self.check_base(snapshot)
+                first = self.find_files(position, ChangePosition(position.log_index + 1, 0)).start
+                for file in self.read_files(range(first, (self.find_last_number() or 0) + 1)):
+                    self.refuse_gap(file.header.span)
+                    position = file.header.span.until
+            command = format_restore_command(self.repository, snapshot, position)
+            raise ArchiveDamaged(**damage.fields, position=position, command=command) from damage
 
     def decode_changes(self, file: ChangeFile) -> Iterator[Change]:
         """Yield all changes of a file. Raises DamagedObject."""
@@ -451,6 +564,12 @@ class Archive:
         return header.span.until
 
 
+def format_restore_command(repository: Repository, snapshot: Manifest, position: ChangePosition) -> str:
+    """Return the command that restores a position, even if the repository has several histories."""
+    options = ["--at", str(position), "--repository", repository.location, "--data", "restored"]
+    return shlex.join(["quiesce", "restore", snapshot.snapshot_id, *options])
+
+
 def select_changes(
     changes: Iterator[Change],
     span: ArchiveSpan,
@@ -496,7 +615,7 @@ class _FileSearch:
             return header
         if not numbers:
             raise self._build_error(target, "there are no change files of this cluster")
-        span = self._read_header(numbers[-1]).span
+        span = self._archive.read_file_header(numbers[-1]).span
         raise self._build_error(target, f"it ends at {format_time(span.until_ms)} (position {span.until})")
 
     def explain_absence(self, header: ChangeFileHeader, target: str) -> DamagedObject | ChangesNotArchived:
@@ -505,23 +624,20 @@ class _FileSearch:
             span = header.span
             return self._build_error(target, f"it begins at {format_time(span.after_ms)} (position {span.after})")
         try:
-            self._archive.check_chain(self._read_header(header.number - 1), header)
+            self._archive.check_chain(self._archive.read_file_header(header.number - 1), header)
         except DamagedObject as damage:
             return damage
         return self._build_error(target, "its files were changed at this moment")
 
-    def _read_header(self, number: int) -> ChangeFileHeader:
-        return self._archive.read_header(self._archive.format_name(number), number, ChangeFileHeader)
-
     def _read_next_header_uncached(self, number: int) -> ChangeFileHeader | None:
         """Return the header of this file, or of the next one that can be read."""
         with contextlib.suppress(DamagedObject):
-            return self._read_header(number)
+            return self._archive.read_file_header(number)
         for group in self._groups[bisect_left(self._groups, archive_format.get_group(number)) :]:
             for later_number in self._list_files(group):
                 if number < later_number < self._numbers.stop:
                     with contextlib.suppress(DamagedObject):
-                        return self._read_header(later_number)
+                        return self._archive.read_file_header(later_number)
         return None
 
     def _build_error(self, target: str, detail: str) -> ChangesNotArchived:

@@ -23,8 +23,9 @@ from google.protobuf.message import DecodeError
 from quiesce.records.changes import ChangePosition, remove_secret
 from quiesce.v1.change_pb2 import Change
 from quiesce_core.repository import storage
+from quiesce_core.repository.archive_clocks import ClockJump
 from quiesce_core.snapshot.containers import MalformedObject, compute_digest, decompress_frame
-from quiesce_core.snapshot.manifest import Count, Time
+from quiesce_core.snapshot.manifest import Count, Manifest, Time
 
 FORMAT_VERSION = 1
 # One request lists a group.
@@ -33,6 +34,8 @@ GROUP_FILES = 1_000
 FILE_BYTES = 16 << 20
 # Readers refuse longer objects, and frames with longer contents.
 MAX_FILE_BYTES = 128 << 20
+# The longest time between two files of an idle cluster.
+IDLE_FILE_INTERVAL_S = 120.0
 MINUTE_MS = 60_000
 _MAX_HEADER_BYTES = 16 << 20
 _MAGIC = b"QCF\x01"
@@ -42,6 +45,14 @@ _PLAIN_ID = re.compile(r"[A-Za-z0-9_-]+")
 _ENCODED_ID_PREFIX = "hex."
 _FILE_NAME = re.compile(r"([0-9]{12})\.changes")
 _GROUP_NAME = re.compile(r"[0-9]{9}")
+
+
+class ArchivedCheckpoint(msgspec.Struct, frozen=True):
+    """The checkpoint of a backup: its log index, its log time, and its time among the changes."""
+
+    index: Count
+    log_time_ms: Count
+    time_ms: Time
 
 
 class ArchiveSpan(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,6 +66,15 @@ class ArchiveSpan(msgspec.Struct, frozen=True, kw_only=True):
     until: ChangePosition
     until_ms: Time
     gap: str = ""
+    checkpoints: tuple[ArchivedCheckpoint, ...] = ()
+    clock_jumps: tuple[ClockJump, ...] = ()
+    # From when to when the clocks of the nodes and of the archiver disagreed. None: an earlier version wrote the span.
+    skewed_ms: tuple[tuple[Time, Time], ...] | None = None
+
+    def find_checkpoint(self, snapshot: Manifest) -> ArchivedCheckpoint | None:
+        """Return the checkpoint of a snapshot. It proves that the snapshot and these changes come from the same log."""
+        key = snapshot.log_position.index, snapshot.checkpoint_log_time_ms
+        return next((entry for entry in self.checkpoints if (entry.index, entry.log_time_ms) == key), None)
 
 
 class ObjectHeader(msgspec.Struct, frozen=True, kw_only=True):

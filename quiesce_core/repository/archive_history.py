@@ -19,7 +19,8 @@ from quiesce.v1.change_pb2 import Change, ClusterChange
 from quiesce_core.repository import archive_format
 from quiesce_core.repository.archive import Archive, select_changes
 from quiesce_core.repository.archive_format import ArchiveSpan
-from quiesce_core.repository.archive_outline import describe_archive, read_summarized_files
+from quiesce_core.repository.archive_outline import read_summarized_files
+from quiesce_core.repository.window import Timeline
 
 # Nothing marks the first write of a statement. So a search continues for this long before the earliest write that it
 # has found. A list needs less, because it only shows numbers.
@@ -140,20 +141,21 @@ def _decode_changes(archive: Archive, number: int, messages: list[bytes]) -> Ite
         yield from archive_format.decode_changes(messages)
 
 
-def _scan_backwards(archive: Archive, until_ms: int | None = None) -> Generator[_ScannedFile]:
+def _scan_backwards(timeline: Timeline, until_ms: int | None = None) -> Generator[_ScannedFile]:
     """Yield the files from a time or from the end back to the beginning, without those in gaps."""
-    for span in reversed(describe_archive(archive).ranges):
+    archive = timeline.archive
+    for span in reversed(timeline.outline.ranges):
         if until_ms is None or span.after_ms <= until_ms:
             until = span.until if until_ms is None or span.until_ms <= until_ms else archive.find_position(until_ms)
             yield from _scan_files(archive, archive.find_files(span.after, until)[::-1])
 
 
 def list_statements(
-    archive: Archive, selection: StatementFilter, limit: int, should_stop: Callable[[int], bool] = lambda _: False
+    timeline: Timeline, selection: StatementFilter, limit: int, should_stop: Callable[[int], bool] = lambda _: False
 ) -> list[ArchivedStatement]:
     """Return the newest `limit` statements that the filter selects, the newest first.
 
-    Hidden changes are left out. So are the changes in gaps, which `describe_archive` returns.
+    Hidden changes are left out. So are the changes in gaps.
     `should_stop` gets the time that the search has reached, and can end it there.
 
     Raises:
@@ -177,9 +179,9 @@ def list_statements(
                 (heapq.heappush if len(newest) < limit else heapq.heappushpop)(newest, entry)
 
     start_ms = None if selection.until_ms is None else selection.until_ms + _MAX_LISTED_PAUSE_MS
-    with closing(_scan_backwards(archive, start_ms)) as files:
+    with closing(_scan_backwards(timeline, start_ms)) as files:
         for file in files:
-            for change in _decode_changes(archive, file.number, file.messages[::-1]):
+            for change in _decode_changes(timeline.archive, file.number, file.messages[::-1]):
                 if change.hidden or selection.database not in ("", change.database):
                     continue
                 if selection.user not in ("", change.user):
@@ -202,7 +204,7 @@ def list_statements(
 
 
 def find_unique_statement(
-    archive: Archive, statement_id: int, database: str = "", is_selected: Callable[[Change], bool] = lambda _: True
+    timeline: Timeline, statement_id: int, database: str = "", is_selected: Callable[[Change], bool] = lambda _: True
 ) -> ArchivedStatement | None:
     """Return the statement with an id among the selected changes of a database (empty: of all). None: there is none.
 
@@ -213,7 +215,7 @@ def find_unique_statement(
         DamagedObject: a file is damaged, and no check has found that yet.
     """
     by_origin: dict[tuple[str, int, bool], ArchivedStatement] = {}
-    for change in _scan_statement_changes(archive, statement_id):
+    for change in _scan_statement_changes(timeline, statement_id):
         if not change.hidden and database in ("", change.database) and is_selected(change):
             # A command without an id is a whole statement, so not even its own user can add writes to it.
             origin = change.user, change.database_id, _has_derived_id(change)
@@ -230,7 +232,7 @@ def find_unique_statement(
     return statements[0] if statements else None
 
 
-def _scan_statement_changes(archive: Archive, statement_id: int) -> Iterator[Change]:
+def _scan_statement_changes(timeline: Timeline, statement_id: int) -> Iterator[Change]:
     """Yield the changes with an id, backwards, up to MAX_STATEMENT_PAUSE_MS before the id was created or first used.
 
     If the search ended near the newest use, a later copy of the id would hide the original. So it reads the whole
@@ -238,13 +240,13 @@ def _scan_statement_changes(archive: Archive, statement_id: int) -> Iterator[Cha
     """
     # Protocol Buffers store the id in these bytes. Looking for them is much faster than decoding each change.
     id_bytes, created_ms, earliest_ms = struct.pack("<Q", statement_id), get_statement_hour_ms(statement_id), 0
-    with closing(_scan_backwards(archive)) as files:
+    with closing(_scan_backwards(timeline)) as files:
         for file in files:
             is_plausible = created_ms <= earliest_ms + MAX_STATEMENT_PAUSE_MS
             if is_plausible and file.span.until_ms < min(created_ms, earliest_ms) - MAX_STATEMENT_PAUSE_MS:
                 break
             messages = [message for message in reversed(file.messages) if id_bytes in message]
-            for change in _decode_changes(archive, file.number, messages):
+            for change in _decode_changes(timeline.archive, file.number, messages):
                 if change.statement_id == statement_id:
                     created_ms, earliest_ms = change.time_ms if _has_derived_id(change) else created_ms, change.time_ms
                     yield change

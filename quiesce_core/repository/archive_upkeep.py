@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import math
-from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import closing
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
-from itertools import takewhile
 from typing import NamedTuple
 
 from quiesce.errors import DamagedObject, RepositoryUnusable
@@ -15,22 +12,19 @@ from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS, clock_ms
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.throttle import Throttle
-from quiesce_core.repository import archive_format, markers
-from quiesce_core.repository.archive import Archive, ArchiveEnd, list_archived_clusters
+from quiesce_core.repository import archive_format, markers, storage
+from quiesce_core.repository.archive import Archive, ArchiveEnd
 from quiesce_core.repository.archive_format import ChangeFile, ChangeFileHeader, SummaryHeader
 from quiesce_core.repository.archive_outline import (
     build_summary,
-    compute_window,
-    get_snapshot_position,
+    describe_archive,
     read_file_headers,
     read_summary_headers,
-    select_base_snapshots,
     summarize_full_groups,
 )
-from quiesce_core.repository.removal import has_snapshot, list_active_pins, select_intact_snapshots
-from quiesce_core.repository.repository import Repository
+from quiesce_core.repository.removal import has_snapshot, list_active_pins
 from quiesce_core.repository.request_pool import run_ahead
-from quiesce_core.snapshot.manifest import Manifest
+from quiesce_core.repository.window import RecoveryWindow, get_snapshot_position
 
 # An archive without a new file for this long has no archiver that waits for its first snapshot.
 ABANDONED_ARCHIVE_MS = 7 * DAY_MS
@@ -49,6 +43,7 @@ class ArchiveCheck:
 def check_archive(archive: Archive, known_damaged: Collection[str]) -> ArchiveCheck:
     """Check the header and the length of each file, and their chain. `known_damaged` objects are read completely."""
     check, first_group = ArchiveCheck(), archive.read_first_group()
+    recorded_end = archive.read_recorded_end(first_group)
     summarized = set(archive.list_summarized_groups(first_group))
     groups = sorted(summarized.union(archive.list_groups(first_group)))
     next_number, previous = archive_format.list_group_numbers(first_group).start, None
@@ -85,6 +80,7 @@ def check_archive(archive: Archive, known_damaged: Collection[str]) -> ArchiveCh
             if len(archive.list_files(group)) == len(sizes):
                 report_missing(end)
             next_number = end
+    report_missing(recorded_end.number + 1 if recorded_end else 0)
     return check
 
 
@@ -132,10 +128,8 @@ def _read_files_or_damage(archive: Archive, sizes: dict[int, int]) -> Iterator[t
 
 def repair_archive(archive: Archive, source: Archive | None, damaged_names: Collection[str]) -> None:
     """Replace damaged and missing files by those of another repository, if it has them. Build summaries again."""
-    files = filter(None, map(archive_format.parse_change_file_name, damaged_names))
-    for first in sorted(number for cluster_id, number in files if cluster_id == archive.cluster_id):
-        if source is not None:
-            _replace_files(archive, source, first)
+    if source is not None:
+        fill_holes(source, archive, describe_archive(archive, damaged_names).lost_numbers)
     for name in damaged_names:
         group = archive_format.parse_summary_group(name)
         if group is not None and name == archive_format.format_summary_name(archive.cluster_id, group):
@@ -143,23 +137,40 @@ def repair_archive(archive: Archive, source: Archive | None, damaged_names: Coll
                 archive.repository.objects.replace(name, build_summary(archive, group))
 
 
-def _replace_files(archive: Archive, source: Archive, first: int) -> None:
-    """Replace a file, and the missing files directly after it."""
-    for group in source.list_groups(archive_format.get_group(first)):
-        present = archive.list_files(group)
-        sizes = {number: size for number, size in source.list_files(group).items() if number >= first}
-        selected = dict(takewhile(lambda entry: entry[0] == first or entry[0] not in present, sizes.items()))  # noqa: B023
-        for _, file in _read_files_or_damage(source, selected):
-            if isinstance(file, ChangeFile):
-                archive.replace_file(file)
-        if len(selected) < len(sizes):
-            return
+def fill_holes(source: Archive, target: Archive, holes: Iterable[range], throttle: Throttle | None = None) -> int:
+    """Replace lost files by those of another repository, as far as it has them. Return their number."""
+    names = []
+    for hole in holes:
+        if any(_has_other_file(source, target, neighbour) for neighbour in (hole.start - 1, hole.stop)):
+            continue
+        target.prepare_keys()
+        for group in source.list_groups(archive_format.get_group(hole.start)):
+            if group > archive_format.get_group(hole[-1]):
+                break
+            sizes = {number: size for number, size in source.list_files(group).items() if number in hole}
+            for number, file in _read_files_or_damage(source, sizes):
+                if isinstance(file, ChangeFile):
+                    (throttle or Throttle(0)).consume(len(file.data))
+                    target.replace_file(file)
+                    names.append(target.format_name(number))
+    if names:
+        markers.update_damaged_objects(target.repository.objects, (), names, clock_ms())
+        summarize_full_groups(target)
+    return len(names)
+
+
+def _has_other_file(source: Archive, target: Archive, number: int) -> bool:
+    """Return whether two archives have different files under one number. They are then of different histories."""
+    try:
+        return number >= 0 and source.read_file_header(number).digest != target.read_file_header(number).digest
+    except DamagedObject:
+        return False
 
 
 def measure_archive(archive: Archive) -> tuple[int, int]:
     """Return the number of change files, and their bytes. Only the groups without a summary are listed."""
     groups = archive.list_groups()
-    summaries, files, stored_bytes = read_summary_headers(archive, groups), 0, 0
+    summaries, files, stored_bytes = read_summary_headers(archive), 0, 0
     for group in groups:
         sizes = {} if group in summaries else archive.list_files(group)
         files += archive_format.GROUP_FILES if group in summaries else len(sizes)
@@ -188,7 +199,7 @@ def copy_archive(
         DamagedObject: a file of the source is missing or damaged. The others are copied, so the target has a gap.
         RepositoryUnusable: the target has other change files of this cluster, or a repository cannot be used.
     """
-    first_group, end = source.read_first_group(), target.read_end()
+    first_group, source_end, end = source.read_first_group(), source.read_end(), target.read_end()
     if end is None:
         _begin_empty_archive(target, first_group)
     start = max(archive_format.list_group_numbers(first_group).start, end.number + 1 if end else 0)
@@ -206,12 +217,17 @@ def copy_archive(
             target.lock_file(file.header.number)
         end, copied = ArchiveEnd.from_header(file.header), copied + 1
         progress(archive_format.get_group(end.number) - groups[0], groups[-1] - groups[0] + 1)
+    if source_end and source_end.digest and source_end.number > (end.number if end else -1):
+        # The copy must know that its last files are lost. Otherwise a restore from it would stop short in silence.
+        end = source_end
+        damage = damage or source.repository.build_damage_error(source.format_name(end.number), "it is missing")
+    if end and end.number >= start:
+        target.record_end(end)
     if copied and end and archive_format.get_group(end.number) > archive_format.get_group(max(start - 1, 0)):
         summarize_full_groups(target)
     if damage is not None:
         raise damage
     # A source with fewer files and later changes has another chain. Otherwise each copy would succeed, and do nothing.
-    source_end = None if copied else source.read_end()
     if end and source_end and source_end.number <= end.number and source_end.position > end.position:
         raise _build_other_chain_error(source, target, source_end.number)
     return ArchiveCopy(copied, end.position if end else None)
@@ -259,15 +275,14 @@ def _prepare_target(source: Archive, target: Archive, end: ArchiveEnd | None, he
     target.lock_file(end.number)
 
 
-def find_first_needed_group(archive: Archive, position: ChangePosition, time_ms: float = math.inf) -> int:
-    """Return the first group that may have changes after a position, or after a time. The last group always counts."""
+def find_first_needed_group(archive: Archive, position: ChangePosition) -> int:
+    """Return the first group that has the checkpoint at a position, or later changes. The last group always counts."""
     needed_group = 0
     for group in archive.list_groups():
         number = archive_format.list_group_numbers(group).start
         # If this file cannot be read, a later group decides.
         with contextlib.suppress(DamagedObject):
-            span = archive.read_header(archive.format_name(number), number, ChangeFileHeader).span
-            if span.after > position or span.after_ms > time_ms:
+            if archive.read_file_header(number).span.after.log_index >= position.log_index:
                 break
             needed_group = group
     return needed_group
@@ -281,6 +296,9 @@ def prune_archive(archive: Archive, first_group: int, now_ms: int) -> int:
     """
     first_group = min(first_group, _find_first_pinned_group(archive, now_ms, first_group))
     groups = [group for group in archive.list_groups() if group < first_group and archive.list_files(group)]
+    groups = sorted(
+        {*groups, *(group for group in archive.list_groups(0, storage.ARCHIVE_ENDS) if group < first_group)}
+    )
     if not groups:
         return 0
     objects = archive.repository.objects
@@ -294,9 +312,10 @@ def prune_archive(archive: Archive, first_group: int, now_ms: int) -> int:
     for group in groups:
         # A summary without its files would look like a loss.
         objects.delete(archive_format.format_summary_name(archive.cluster_id, group))
-        names = [(archive.format_name(number), 0) for number in archive.list_files(group)]
-        with closing(run_ahead(objects.delete, names, archive.repository.location)) as deletions:
-            deleted += sum(1 for _ in deletions)
+        names = list(map(archive.format_name, archive.list_files(group)))
+        deleted += len(names)
+        names += (name for name, _ in archive.open_end_markers(group).list_names())
+        list(run_ahead(objects.delete, ((name, 0) for name in names), archive.repository.location))
     for name, group_text in starts.list_names():
         if group_text.isdecimal() and int(group_text) < first_group:
             starts.remove(name)
@@ -314,44 +333,27 @@ def _find_first_pinned_group(archive: Archive, now_ms: int, default: int) -> int
     for pin in list_active_pins(archive.repository, now_ms):
         if pin.value.until_ms is not None and has_snapshot(archive.repository, pin.subject):
             manifest = archive.repository.read_manifest(pin.subject)
-            if manifest.cluster_id == archive.cluster_id:
+            if manifest.timeline_id == archive.cluster_id:
                 positions.append(get_snapshot_position(manifest))
     return find_first_needed_group(archive, min(positions)) if positions else default
 
 
-def prune_before_window(archive: Archive, snapshots: Sequence[Manifest], window_start_ms: int, now_ms: int) -> int:
-    """Delete the groups that are older than the window, and than the snapshot from which its first time is restored.
+def delete_abandoned_archives(window: RecoveryWindow, cluster_ids: Collection[str], live_id: str, now_ms: int) -> int:
+    """Delete those archives of these clusters that have ended, and in which no snapshot lies any more.
 
-    `snapshots` are those of the policy. Return the number of deleted files. Without a usable snapshot, all files stay.
-    """
-    bases = select_intact_snapshots(archive.repository, select_base_snapshots(snapshots, archive.cluster_id))
-    if not bases:
-        return 0
-    base = next((base for base in reversed(bases) if base.log_position.time_ms <= window_start_ms), bases[0])
-    return prune_archive(
-        archive, find_first_needed_group(archive, get_snapshot_position(base), window_start_ms), now_ms
-    )
-
-
-def delete_abandoned_archives(repository: Repository, cluster_ids: Collection[str], now_ms: int) -> int:
-    """Delete those archives of these clusters that have ended, and with which no snapshot can be restored any more.
-
-    Return the number of deleted files.
+    The timeline `live_id` stays, whatever the clock says. Return the number of deleted files.
     """
     deleted = 0
-    for cluster_id in set(cluster_ids).intersection(list_archived_clusters(repository)):
-        archive = Archive(repository, cluster_id)
-        try:
-            end = archive.read_end()
-            if end is None:
-                # An earlier deletion may have stopped after its announcement.
-                deleted += prune_archive(archive, archive.read_first_group(), now_ms)
-                continue
-            if now_ms - max(end.written_ms, end.time_ms) < ABANDONED_ARCHIVE_MS:
-                continue
-            if compute_window(archive, repository.list_snapshots()).ranges:
-                continue
-        except DamagedObject:
-            continue  # in doubt, the files stay
-        deleted += prune_archive(archive, archive_format.get_group(end.number) + 1, now_ms)
+    # In doubt the files stay, because a damaged snapshot can be repaired.
+    for timeline in () if window.damaged_manifests else window.list_timelines(*cluster_ids):
+        if timeline.id == live_id:
+            continue
+        archive, spans = timeline.archive, timeline.outline.spans
+        if not spans:
+            # An earlier deletion may have stopped after its announcement.
+            deleted += prune_archive(archive, archive.read_first_group(), now_ms)
+        elif now_ms - spans[-1].until_ms >= ABANDONED_ARCHIVE_MS and not any(
+            spans[0].after <= get_snapshot_position(snapshot) <= spans[-1].until for snapshot in timeline.snapshots
+        ):
+            deleted += prune_archive(archive, archive_format.get_group(timeline.outline.numbers[-1]) + 1, now_ms)
     return deleted

@@ -33,6 +33,7 @@ from quiesce_core.repository.s3_connection import (
     is_cut_listing,
 )
 from quiesce_core.repository.storage import (
+    ARCHIVE_ENDS,
     CHANGES,
     DRILLS,
     FORMAT,
@@ -271,7 +272,7 @@ class BucketStore:
             if get_error_code(error) != ARCHIVED_CODE:
                 raise
             detail = f"it is in an archive class. Thaw it with `{self._connection.format_thaw_command(name)}`"
-            if name.partition("/")[0] not in (PACKS, TABLES, SNAPSHOTS, DRILLS, CHANGES, SUMMARIES):
+            if name.partition("/")[0] not in (PACKS, TABLES, SNAPSHOTS, DRILLS, CHANGES, SUMMARIES, ARCHIVE_ENDS):
                 # Keys and markers must not count as damaged: they would be skipped or removed.
                 detail = f"reading {name}: {detail}, and remove the lifecycle rule that archives it"
                 raise RepositoryUnusable(repository=self.location, detail=detail) from None

@@ -6,6 +6,8 @@ last pack of the previous check, in the order of their digests. So twenty checks
 coordinator reports them, new snapshots do not use them, and the next check reads them again. Of each change file, a
 check reads the header. A group of change files takes its turn among the packs to be read completely.
 
+The coordinator scrubs instead: the recovery window shows what is missing, and `scrub_repository` reads the bytes.
+
 A repair replaces damaged and missing objects by equal ones. The name of a pack or a page table is the digest of its
 content. So the content may come from anywhere: from another repository, or from segments in other packs. Nothing is
 deleted.
@@ -14,24 +16,30 @@ deleted.
 from __future__ import annotations
 
 import contextlib
+import zlib
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
 
 import msgspec
 
 from quiesce.errors import DamagedObject, ObjectArchived, RepositoryFull, RepositoryUnusable, UnknownSnapshot
+from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import archive_format, archive_upkeep, markers, storage
 from quiesce_core.repository.archive import Archive, list_archived_clusters
 from quiesce_core.repository.copying import copy_snapshot
 from quiesce_core.repository.markers import MarkerStore
 from quiesce_core.repository.pack_rebuild import rebuild_packs
 from quiesce_core.repository.recovery_point import read_checked_table
-from quiesce_core.repository.repository import Repository
+from quiesce_core.repository.repository import Repository, list_snapshot_objects
 from quiesce_core.repository.users import read_user_table
+from quiesce_core.repository.window import RecoveryWindow
 from quiesce_core.snapshot.containers import MAX_PACK_BYTES, compute_digest
 from quiesce_core.snapshot.manifest import Manifest
 from quiesce_core.snapshot.pages import MAX_TABLE_BYTES
+
+_MIN_SCRUB_BYTES_PER_S = 4 << 20
 
 
 class CheckCursor(msgspec.Struct, frozen=True):
@@ -243,6 +251,59 @@ def _save_cursor(cursors: MarkerStore[CheckCursor], cursor: CheckCursor) -> None
     cursors.add("check", cursor)
     for name, _ in old_names:
         cursors.remove(name)
+
+
+def scrub_repository(
+    window: RecoveryWindow, since_ms: int, until_ms: int, period_ms: int, progress: Callable[[int, int], None]
+) -> bool:
+    """Read the objects whose turn is between two Unix times, and note their damage. Return whether the notes changed.
+
+    The name of an object gives it one time in each `period_ms`. So each object is read once in a period, however
+    others come and go. Objects with a damage note are read each time. `progress` may raise an error to stop.
+    """
+    repository = window.repository
+    known_damaged = markers.read_damaged_objects(repository.objects)
+
+    def is_due(name: str) -> bool:
+        turn_ms = zlib.crc32(name.encode()) * period_ms >> 32
+        return (turn_ms - since_ms) % period_ms < until_ms - since_ms or name in known_damaged
+
+    objects = {name: entry for manifest in window.manifests for name, entry in list_snapshot_objects(manifest).items()}
+    reads: dict[str, Callable[[], bytes]] = {
+        name: partial(repository.get_verified, name, entry.digest, entry.size)
+        for name, entry in objects.items()
+        if is_due(name)
+    }
+    total_bytes = sum(entry.size for entry in objects.values())
+    for timeline in list(window.timelines.values()):
+        total_bytes += timeline.outline.listed_bytes
+        for number in timeline.outline.numbers:
+            if is_due(name := timeline.archive.format_name(number)):
+                reads[name] = partial(_read_file_if_present, timeline.archive, number)
+    # Twice the average rate lets a scrub catch up after a pause.
+    throttle, damaged = Throttle(max(2_000 * total_bytes // period_ms, _MIN_SCRUB_BYTES_PER_S)), set[str]()
+    for done, (name, read) in enumerate(reads.items()):
+        progress(done, len(reads))
+        try:
+            throttle.consume(len(read()))
+        except ObjectArchived:
+            continue  # it is intact, but a restore must thaw it first
+        except DamagedObject:
+            damaged.add(name)
+    intact = known_damaged & (reads.keys() - damaged)
+    if has_changed := bool(intact or damaged - known_damaged):
+        markers.update_damaged_objects(repository.objects, damaged, intact, until_ms)
+    return has_changed
+
+
+def _read_file_if_present(archive: Archive, number: int) -> bytes:
+    try:
+        return archive.read_file(number).data
+    except DamagedObject:
+        # A missing file needs no note: retention has just deleted it, or the window shows its loss.
+        if archive.has_file(number):
+            raise
+        return b""
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,19 +6,30 @@ plain target does not get the user table.
 
 from __future__ import annotations
 
+import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from msgspec.structs import replace
 
-from quiesce.errors import CopyLessProtected, DamagedObject, RepositoryMissing, SnapshotObjectGone, UnknownSnapshot
+from quiesce.errors import (
+    CopyLessProtected,
+    DamagedObject,
+    RepositoryMissing,
+    SnapshotBeingRemoved,
+    SnapshotObjectGone,
+    UnknownSnapshot,
+)
 from quiesce.text import clock_ms
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import markers, storage
+from quiesce_core.repository.archive import Archive
+from quiesce_core.repository.archive_upkeep import fill_holes
 from quiesce_core.repository.garbage import WriterLease
 from quiesce_core.repository.protection import ANY_PROTECTION, Protection
-from quiesce_core.repository.removal import pin_while_reading
+from quiesce_core.repository.removal import pin_while_reading, select_intact_snapshots
 from quiesce_core.repository.repository import Repository, list_snapshot_objects, list_snapshot_tables, open_repository
+from quiesce_core.repository.window import RecoveryWindow
 from quiesce_core.snapshot.manifest import Manifest, encode_manifest
 
 # A collection in the target may remove an object that the copy has just found there. Then the object is copied again.
@@ -70,7 +81,7 @@ def copy_snapshot(
     progress: Callable[[int, int], None],
     throttle: Throttle | None = None,
 ) -> bool:
-    """Copy a snapshot with the results of its restore drills. Return False if the target has it already.
+    """Copy a snapshot with the results of its restore drills. Return False if the target has all of it already.
 
     A damaged manifest in the target is replaced, and so are packs that are known to be damaged, or are archived.
 
@@ -84,12 +95,14 @@ def copy_snapshot(
         DamagedObject: an object of the source is damaged. The target does not get the snapshot.
         RepositoryFull, RepositoryUnusable: the target cannot be written.
     """
-    snapshot_id, manifest_damaged = manifest.snapshot_id, False
+    snapshot_id, manifest_damaged, is_published = manifest.snapshot_id, False, False
     manifest = target.adapt_manifest(manifest)
     try:
-        if _is_same_snapshot(target.read_manifest(snapshot_id), manifest):
-            _copy_drills(source, target, snapshot_id)
-            return False
+        if _is_same_snapshot(existing := target.read_manifest(snapshot_id), manifest):
+            if select_intact_snapshots(target, [existing]):
+                _copy_drills(source, target, snapshot_id)
+                return False
+            manifest, is_published = existing, True
     except UnknownSnapshot:
         pass
     except DamagedObject:
@@ -100,7 +113,13 @@ def copy_snapshot(
         writer_lease = WriterLease(target, snapshot_id, clock_ms)
         try:
             for attempt in range(_ATTEMPTS):
-                _copy_objects(source, target, manifest, writer_lease, progress, throttle or Throttle(0))
+                _copy_objects(
+                    source, target, manifest, writer_lease, progress, throttle or Throttle(0), is_repair=is_published
+                )
+                if is_published:
+                    # Its manifest may have the bytes of an earlier version, so it cannot be published again.
+                    writer_lease.release()
+                    break
                 if manifest_damaged:
                     target.objects.delete(storage.format_manifest_name(snapshot_id))
                     manifest_damaged = False
@@ -118,6 +137,28 @@ def copy_snapshot(
     return True
 
 
+def heal_copy(
+    source: Repository,
+    copy: RecoveryWindow,
+    vanished_ids: Collection[str],
+    progress: Callable[[int, int], None],
+    throttle: Throttle,
+) -> int:
+    """Replace what the window of a copy shows as lost, as far as the source has it. Return how many repairs were made.
+
+    `vanished_ids` are the snapshots that the copy has lost completely. `progress` may raise an error to stop.
+    """
+    count = 0
+    for timeline in list(copy.timelines.values()):
+        archives = Archive(source, timeline.id), Archive(copy.repository, timeline.id)
+        count += fill_holes(*archives, timeline.outline.lost_numbers, throttle)
+    for snapshot_id in sorted({*copy.damaged_ids, *copy.damaged_manifests, *vanished_ids}, reverse=True):
+        # The next window of the copy reports what stays damaged.
+        with contextlib.suppress(UnknownSnapshot, SnapshotBeingRemoved, DamagedObject):
+            count += copy_snapshot(source, copy.repository, source.read_manifest(snapshot_id), progress, throttle)
+    return count
+
+
 def _is_same_snapshot(first: Manifest, second: Manifest) -> bool:
     # One of them may have come through a plain repository.
     return encode_manifest(replace(first, user_table=None)) == encode_manifest(replace(second, user_table=None))
@@ -130,14 +171,18 @@ def _copy_objects(
     writer_lease: WriterLease,
     progress: Callable[[int, int], None],
     throttle: Throttle,
+    *,
+    is_repair: bool,
 ) -> None:
     target_pack_sizes, total = target.list_pack_sizes(), len(manifest.packs) + 1
     damaged_names = markers.read_damaged_objects(target.objects)
     archived_names = target.list_archived_objects()
 
     def copy_object(name: str, digest: str, size: int) -> None:
-        # A thawed object can be read now, but only for some days.
-        store = target.replace_content_addressed if name in archived_names else target.put_content_addressed
+        # A thawed object can be read now, but only for some days. After a repair, no publication locks the objects.
+        store = (
+            target.replace_content_addressed if is_repair or name in archived_names else target.put_content_addressed
+        )
         store(name, source.get_verified(name, digest, size))
 
     for name, table in list_snapshot_tables(manifest).items():

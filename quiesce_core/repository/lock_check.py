@@ -8,10 +8,9 @@ from contextlib import closing
 from quiesce.errors import RepositoryUnusable, SnapshotNotLocked
 from quiesce.text import DAY_MS, format_time
 from quiesce_core.repository import storage
-from quiesce_core.repository.archive import Archive
-from quiesce_core.repository.archive_outline import compute_window, get_snapshot_position
 from quiesce_core.repository.repository import Repository, list_format_and_key_objects, list_snapshot_objects
 from quiesce_core.repository.versions import BucketVersions
+from quiesce_core.repository.window import compute_window, get_snapshot_position
 from quiesce_core.snapshot.manifest import Manifest
 
 
@@ -58,9 +57,9 @@ def check_locks(repository: Repository, manifest: Manifest, progress: Callable[[
 
 def _list_change_files(repository: Repository, manifest: Manifest) -> list[str]:
     """Return the names of the change files that a restore applies to this snapshot."""
-    archive = Archive(repository, manifest.cluster_id)
-    periods = compute_window(archive).list_periods()
-    until = next((period.end for period in periods if period.snapshot.snapshot_id == manifest.snapshot_id), None)
+    timeline = compute_window(repository).get_timeline(manifest.timeline_id)
+    archive = timeline.archive
+    until = next((part.end for part in timeline.ranges if part.snapshot.snapshot_id == manifest.snapshot_id), None)
     if until is None:
         return []
     # The writer of the last file may be about to lock it.

@@ -138,11 +138,13 @@ class RecoveryPoint:
                 detail=f"snapshot {snapshot.snapshot_id} cannot give log position {until}: it {problem}"
             )
         replay.begin(self.table)
-        changes = Archive(self.repository, snapshot.cluster_id).read_changes(self.position, until, with_secrets=True)
-        for count, change in enumerate(changes):
-            replay.apply(change)
-            if count % _CHANGES_PER_PROGRESS == 0:
-                self._on_progress()
+        archive = Archive(self.repository, snapshot.timeline_id)
+        with archive.explain_damage(snapshot):
+            archive.check_base(snapshot)
+            for count, change in enumerate(archive.read_changes(self.position, until, with_secrets=True)):
+                replay.apply(change)
+                if count % _CHANGES_PER_PROGRESS == 0:
+                    self._on_progress()
         self.manifest, self.position = replay.finish(until), until
         self._changed = {database.name: database for database in replay.databases.values() if database.is_changed}
 

@@ -23,7 +23,7 @@ from quiesce.errors import (
 from quiesce.text import clock_ms
 from quiesce_core.repository import markers, storage
 from quiesce_core.repository.markers import Pin, StoredMarker
-from quiesce_core.repository.repository import Repository, find_missing_object, list_snapshot_objects
+from quiesce_core.repository.repository import Repository, list_snapshot_objects
 from quiesce_core.snapshot.manifest import Manifest, is_snapshot_id
 
 
@@ -289,14 +289,19 @@ def pin_while_reading(
             markers.open_pins(repository.objects).remove(name)
 
 
-def select_intact_snapshots(repository: Repository, manifests: list[Manifest]) -> list[Manifest]:
-    """Return the snapshots whose objects all exist with the right lengths, and are not known to be damaged."""
-    pack_sizes, damaged_names = repository.list_pack_sizes(), markers.read_damaged_objects(repository.objects)
+def select_intact_snapshots(
+    repository: Repository, manifests: list[Manifest], damaged_names: Collection[str] | None = None
+) -> list[Manifest]:
+    """Return the snapshots whose objects all exist with the right lengths. `damaged_names` default to the notes."""
+    objects = repository.objects
+    if damaged_names is None:
+        damaged_names = markers.read_damaged_objects(objects)
+    infos = (info for folder in (storage.PACKS, storage.TABLES) for info in objects.list_objects(folder))
+    sizes = {info.name: info.size for info in infos if info.name not in damaged_names}
     return [
         manifest
         for manifest in manifests
-        if find_missing_object(repository, manifest, pack_sizes) is None
-        and damaged_names.isdisjoint(list_snapshot_objects(manifest))
+        if all(sizes.get(name) == summary.size for name, summary in list_snapshot_objects(manifest).items())
     ]
 
 

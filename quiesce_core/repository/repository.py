@@ -56,10 +56,9 @@ from quiesce_core.snapshot.containers import (
     compute_digest,
     parse_pack_index,
 )
-from quiesce_core.snapshot.history import find_latest_snapshot, select_cluster_snapshots
 from quiesce_core.snapshot.manifest import (
-    LATEST,
     Manifest,
+    PackSummary,
     TableSummary,
     UserTableSummary,
     decode_manifest,
@@ -337,26 +336,6 @@ class Repository:
         """
         return manifest if self.encrypted else replace(manifest, user_table=None)
 
-    def find_snapshot(self, snapshot_id: str, cluster_id: str = "") -> Manifest:
-        """Return the manifest of a snapshot.
-
-        Args:
-            snapshot_id: its id, or `latest` for the newest snapshot that contains all databases of a cluster.
-            cluster_id: the name of the snapshot's cluster, its id, or the beginning of that id. If it is empty,
-                `latest` requires that all snapshots are of one history.
-
-        Raises:
-            UnknownSnapshot: there is no such snapshot.
-            SeveralClusters: `latest` is ambiguous, because there are snapshots of several histories.
-            DamagedObject: the manifest is damaged. With `latest`, any manifest is, because it might be the newest one.
-        """
-        if snapshot_id == LATEST:
-            return find_latest_snapshot(self.list_snapshots(), cluster_id, self.location)
-        manifest = self.read_manifest(snapshot_id)
-        if not select_cluster_snapshots([manifest], cluster_id):
-            raise UnknownSnapshot(snapshot_id=f"{snapshot_id} of cluster {cluster_id}", repository=self.location)
-        return manifest
-
     def publish_manifest(self, manifest: Manifest) -> None:
         """Publish a snapshot atomically. The repository must already contain all objects that the manifest names.
 
@@ -515,9 +494,12 @@ class Repository:
         return DamagedObject(object=self.objects.to_stored_name(name), repository=self.location, detail=detail)
 
 
-def list_snapshot_objects(manifest: Manifest) -> list[str]:
-    """Return the names of all objects that a snapshot needs, without its manifest."""
-    return [*list_snapshot_tables(manifest), *(storage.format_pack_name(pack.digest) for pack in manifest.packs)]
+def list_snapshot_objects(manifest: Manifest) -> dict[str, TableSummary | UserTableSummary | PackSummary]:
+    """Return all objects that a snapshot needs, without its manifest, by their names."""
+    return {
+        **list_snapshot_tables(manifest),
+        **{storage.format_pack_name(pack.digest): pack for pack in manifest.packs},
+    }
 
 
 def list_snapshot_tables(manifest: Manifest) -> dict[str, TableSummary | UserTableSummary]:
@@ -532,7 +514,7 @@ def list_snapshot_tables(manifest: Manifest) -> dict[str, TableSummary | UserTab
 
 def publish_snapshot(repository: Repository, manifest: Manifest, now_ms: int) -> None:
     """Publish a snapshot atomically. `Repository.publish_manifest` describes the errors."""
-    objects, object_names = repository.objects, list_snapshot_objects(manifest)
+    objects, object_names = repository.objects, list(list_snapshot_objects(manifest))
     name, data = storage.format_manifest_name(manifest.snapshot_id), encode_manifest(manifest)
     # The beginning of this file explains the claim.
     claims, writers = markers.open_claims(objects), markers.open_writers(objects)

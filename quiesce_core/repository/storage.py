@@ -314,7 +314,7 @@ class DirectoryStore:
                     os.unlink(file_name, dir_fd=descriptor)
                 # Sync the directory even if the object was gone: the process that removed it may have died before this.
                 os.fsync(descriptor)
-            if name.startswith(f"{CHANGES}/"):
+            if name.startswith((f"{CHANGES}/", f"{ARCHIVE_ENDS}/")):
                 # The folders of groups are never used again. This fails until the last file is gone.
                 with contextlib.suppress(OSError), self._open_nofollow(folders[:-1]) as descriptor:
                     os.rmdir(folders[-1], dir_fd=descriptor)
@@ -517,6 +517,7 @@ TABLES = "tables"
 CHANGES = "changes"
 SUMMARIES = "summaries"
 ARCHIVE_STARTS = "starts"
+ARCHIVE_ENDS = "ends"
 # Drill records. The folder is named after their purpose: they show whether a snapshot is verified.
 DRILLS = "verified"
 # Notes by which the processes that use a repository coordinate their work.

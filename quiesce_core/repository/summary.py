@@ -21,6 +21,7 @@ from quiesce_core.repository.archive_upkeep import measure_archive
 from quiesce_core.repository.protection import Protection
 from quiesce_core.repository.removal import read_pin_reasons
 from quiesce_core.repository.repository import Repository
+from quiesce_core.repository.window import compute_window
 from quiesce_core.snapshot.containers import MalformedObject, compute_pack_size, seal_json, unseal_json_as
 from quiesce_core.snapshot.manifest import Manifest, Time
 
@@ -178,14 +179,16 @@ def summarise_all_snapshots(
     repository: Repository, on_damaged_drill: Callable[[DamagedObject], None] = lambda _: None
 ) -> list[snapshot_pb2.SnapshotSummary]:
     """Return the summaries of all snapshots: first those with a damaged manifest, then the others, the oldest first."""
-    damaged_summaries: list[snapshot_pb2.SnapshotSummary] = []
-
-    def record_damage(damage: DamagedObject) -> None:
-        snapshot_id = storage.parse_manifest_name(damage.fields["object"]) or damage.fields["object"]
-        damaged_summaries.append(snapshot_pb2.SnapshotSummary(id=snapshot_id, damage=damage.fields["detail"]))
-
-    manifests = repository.list_snapshots(record_damage)
-    return damaged_summaries + summarise_snapshots(repository, manifests, on_damaged_drill)
+    window = compute_window(repository)
+    summaries = summarise_snapshots(repository, window.manifests, on_damaged_drill)
+    for summary in summaries:
+        if summary.id in window.damaged_ids:
+            summary.damage = "it needs an object that is missing or damaged: see `quiesce repository check --help`"
+    damages = window.damaged_manifests.items()
+    return [
+        *(snapshot_pb2.SnapshotSummary(id=key, damage=error.fields["detail"]) for key, error in damages),
+        *summaries,
+    ]
 
 
 @dataclass(frozen=True, slots=True)

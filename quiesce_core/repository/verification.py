@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.repository.repository import Repository
+from quiesce_core.repository.targets import find_snapshot
 from quiesce_core.repository.users import read_user_table
 from quiesce_core.snapshot.manifest import Manifest
 from quiesce_core.snapshot.pages import DATABASE_PAGE
@@ -35,7 +36,7 @@ class VerifyReport:
 def verify_snapshot(
     repository: Repository, snapshot_id: str, progress: Callable[[VerifyProgress], None] | None = None
 ) -> VerifyReport:
-    """Check a snapshot. `latest` is accepted as in `Repository.find_snapshot`.
+    """Check a snapshot. `latest` is accepted as in `find_snapshot`.
 
     `progress` is called after each segment. It may raise an error to stop the check.
 
@@ -43,7 +44,7 @@ def verify_snapshot(
         UnknownSnapshot: no snapshot has this id.
         DamagedObject: an object is missing, or any byte of it was changed. The error names the object.
     """
-    point = RecoveryPoint(repository, repository.find_snapshot(snapshot_id))
+    point = RecoveryPoint(repository, find_snapshot(repository, snapshot_id))
     read_user_table(repository, point.manifest)
     rows = point.table.rows
     for done, segment in enumerate(point.read_whole_packs(), 1):

@@ -20,7 +20,7 @@ from quiesce.errors import RepositoryUnusable
 from quiesce_core.base.paths import Bucket
 from quiesce_core.repository.bucket import BucketStore
 from quiesce_core.repository.s3_connection import API_THREADS, S3Connection, get_error_code
-from quiesce_core.repository.storage import CHANGES, MAX_LISTED_OBJECTS, ObjectInfo, is_object_name
+from quiesce_core.repository.storage import ARCHIVE_ENDS, CHANGES, MAX_LISTED_OBJECTS, ObjectInfo, is_object_name
 
 if TYPE_CHECKING:
     from obstore import GetOptions, GetResult
@@ -140,7 +140,7 @@ class PastBucketStore(BucketStore):
     def _list_folder(self, name: str) -> dict[str, ObjectInfo]:
         """Return the objects in the top folder of a name. Change files are too many, so only their group is listed."""
         parts = name.split("/")
-        return self._list_folder_cached("/".join(parts[: 3 if parts[0] == CHANGES else 1]))
+        return self._list_folder_cached("/".join(parts[: 3 if parts[0] in (CHANGES, ARCHIVE_ENDS) else 1]))
 
     def _get_object(self, store: S3Store, name: str, options: GetOptions) -> GetResult:
         return super()._get_object(store, name, {**options, "version": self._get_object_info(name).version})

@@ -37,8 +37,8 @@ class DaemonCertificate:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.authorities = tls.TrustedAuthorities(directory / AUTHORITY)
-        # The signed token. In seconds of the monotonic clock: when to look whether the certificate has changed, and
-        # until when to use the token. Then the time of its certificate.
+        # The signed token. In seconds of the monotonic clock: when to look whether the certificate has changed.
+        # In Unix seconds: until when to use the token. Then the time of its certificate.
         self._cached_token: tuple[str, float, float, int] = "", 0.0, 0.0, 0
         # By protocol, from the latest files that fit.
         self._contexts: dict[int, ssl.SSLContext] = {}
@@ -58,13 +58,14 @@ class DaemonCertificate:
         certificate = self.directory / CERTIFICATE
         try:
             mtime_ns = certificate.stat().st_mtime_ns
-            if refresh_at_s < now_s or mtime_ns != signed_mtime_ns:
+            # By the wall clock, because the token has that time, and becomes invalid if the clock jumps.
+            if not 0 <= refresh_at_s - time.time() <= _TOKEN_REFRESH_S or mtime_ns != signed_mtime_ns:
                 # Imported here, because it takes 100 ms, and most commands have no certificate.
                 from quiesce_core.server.signed_tokens import sign_token
 
                 user = os.environ.get(ON_BEHALF_OF_VARIABLE, "")
                 token = sign_token(certificate, self.directory / KEY, on_behalf_of=user)
-                refresh_at_s, signed_mtime_ns = now_s + _TOKEN_REFRESH_S, mtime_ns
+                refresh_at_s, signed_mtime_ns = time.time() + _TOKEN_REFRESH_S, mtime_ns
         except (FileUnusable, OSError) as error:
             if not token:
                 raise

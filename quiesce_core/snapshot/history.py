@@ -29,6 +29,16 @@ def generate_cluster_id() -> str:
     return uuid.uuid4().hex
 
 
+def generate_timeline_id(cluster_id: str) -> str:
+    """Return the id for the history of a cluster after its disks were set back, as PostgreSQL has after a recovery."""
+    return f"{cluster_id}_{uuid.uuid4().hex[:8]}"
+
+
+def is_timeline_of(timeline_id: str, cluster_id: str) -> bool:
+    """Return whether a timeline belongs to a cluster."""
+    return cluster_id in (timeline_id, timeline_id.rpartition("_")[0])
+
+
 @dataclass(frozen=True, slots=True)
 class Lineage:
     """One life of a cluster: its id, its name, and its ancestors, the nearest first."""
@@ -45,13 +55,20 @@ class Lineage:
     @classmethod
     def from_member_list(cls, member_list: MemberList) -> Lineage:
         """Return the lineage that a node has reported."""
-        ancestors = tuple(Ancestor(ancestor.cluster_id, ancestor.index) for ancestor in member_list.ancestors)
+        ancestors = tuple(
+            Ancestor(ancestor.cluster_id, ancestor.index, ancestor.end_index) for ancestor in member_list.ancestors
+        )
         return cls(member_list.cluster_id, member_list.cluster_name or member_list.cluster_id, ancestors)
 
-    def derive_successor(self, cluster_id: str, index: int, name: str = "") -> Lineage:
+    def derive_successor(self, cluster_id: str, index: int, name: str = "", end_index: int = 0) -> Lineage:
         """Return the lineage of a new cluster that continues this one after a log index. By default the name stays."""
-        ancestors = (Ancestor(self.cluster_id, index), *self.ancestors)
+        ancestors = (Ancestor(self.cluster_id, index, end_index), *self.ancestors)
         return Lineage(cluster_id, name or self.name, ancestors[:MAX_ANCESTORS])
+
+    @property
+    def cluster_ids(self) -> tuple[str, ...]:
+        """The id of this cluster, and then those of its ancestors."""
+        return self.cluster_id, *(ancestor.cluster_id for ancestor in self.ancestors)
 
     def descends_from(self, cluster_id: str) -> bool:
         """Return whether a cluster is an ancestor of this one."""
@@ -95,6 +112,8 @@ def find_latest_snapshot(manifests: Sequence[Manifest], selector: str, repositor
     """
     selected = select_cluster_snapshots(manifests, selector)
     abandoned_ids = {snapshot_id for manifest in selected for snapshot_id in manifest.abandoned_snapshots}
+    left_ids = {timeline_id for manifest in selected for timeline_id in manifest.earlier_timelines}
+    abandoned_ids.update(manifest.snapshot_id for manifest in selected if manifest.timeline_id in left_ids)
     current = sorted(
         (manifest for manifest in selected if manifest.snapshot_id not in abandoned_ids), key=_get_log_order_key
     )

@@ -79,6 +79,8 @@ class Ancestor(msgspec.Struct, frozen=True):
 
     cluster_id: Name
     index: Count
+    # Its last index in the repository at the restore. A later one shows that it has continued. 0: unknown.
+    end_index: Count = 0
 
 
 class DatabaseSummary(msgspec.Struct, frozen=True):
@@ -217,6 +219,11 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     # snapshots that this cluster made before it was set back to an earlier state.
     unrelated_clusters: list[Name] = []
     abandoned_snapshots: list[Name] = []
+    # The timeline that began when an operator confirmed such a new history, and the timelines before it.
+    timeline: Name = ""
+    earlier_timelines: list[Name] = []
+    # The archive of the snapshot's own history has a checkpoint with this log time. 0: an earlier version wrote it.
+    checkpoint_log_time_ms: Count = 0
     # What the cluster remembers about its repositories. A restored cluster remembers the same.
     repositories: Annotated[list[ProtectionDocument], msgspec.Meta(max_length=MAX_KNOWN_REPOSITORIES)] = []
     # None: the repository is plain, the backup selected databases, or a version before 0.3.0 took part.
@@ -224,6 +231,11 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     # The certificate authorities that the cluster trusted. A staging cluster must trust none of them.
     authority_fingerprints: list[Digest] = []
     format: int = FORMAT_VERSION
+
+    @property
+    def timeline_id(self) -> str:
+        """The id of the archive that has the later changes. The first timeline of a cluster has the cluster's id."""
+        return self.timeline or self.cluster_id
 
     def contains_databases_of(self, other: Manifest) -> bool:
         """Return whether this snapshot contains all databases of the other one, and can therefore replace it."""

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import getpass
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from quiesce.text import (
     escape_to_single_line,
     format_amount,
     format_duration,
+    format_exact_time,
     format_protection,
     format_size,
     format_time,
@@ -22,6 +23,10 @@ from quiesce.v1.node_pb2 import RestoreProgress, RestoreStep
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
 from quiesce_tools.cli.output import Output, StagedProgress
 from quiesce_tools.json_forms import fields_to_json, format_job_state, impact_to_json
+
+if TYPE_CHECKING:
+    from quiesce.v1.health_pb2 import ArchivePeriod
+    from quiesce_core.repository.window import Period
 
 
 def format_index_status(database: Database, index: IndexDefinition) -> str:
@@ -213,3 +218,10 @@ class ProgressPrinter:
             uploaded = pages.bytes_uploaded if self._output.json else format_size(pages.bytes_uploaded)
             details = {"reused": pages.pages_reused, "records": pages.records, "uploaded": uploaded}
             self._progress.show_stage("Snapshot", pages.pages_done, pages.pages_total, "pages", **details)
+
+
+def format_periods(periods: Iterable[ArchivePeriod | Period], label: str) -> Iterator[str]:
+    """Yield a line for each part of a recovery window. With milliseconds, `--at` accepts both ends."""
+    for period in periods:
+        times = f"{format_exact_time(period.start_ms)} to {format_exact_time(period.end_ms)}"
+        yield f"Gap: {times}: {escape_to_single_line(period.gap)}." if period.gap else f"{label}: {times}."

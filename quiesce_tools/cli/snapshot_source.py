@@ -13,6 +13,7 @@ from quiesce.records.recovery_target import format_point, point_to_json
 from quiesce.text import format_rfc3339, format_time
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_tools.cli.options import find_credentials, is_repository_address
+from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.cli.snapshot_files import is_snapshot_file, open_user_file
 
 if TYPE_CHECKING:
@@ -108,13 +109,18 @@ def open_snapshot(
     from quiesce_core.repository import open_repository
     from quiesce_core.repository.recovery_point import RecoveryPoint
     from quiesce_core.repository.removal import pin_while_reading
-    from quiesce_core.repository.targets import resolve_target
+    from quiesce_core.repository.targets import find_snapshot, resolve_target
 
     repository = open_repository(source.repository)
     resolved = target and resolve_target(
-        repository, target, snapshot_id=snapshot, cluster_id=source.cluster_id, database=database
+        repository,
+        target,
+        snapshot_id=snapshot,
+        cluster_id=source.cluster_id,
+        database=database,
+        on_wait=pass_output(Output.print_message),
     )
-    manifest = repository.find_snapshot(resolved.snapshot_id if resolved else snapshot, source.cluster_id)
+    manifest = find_snapshot(repository, resolved.snapshot_id if resolved else snapshot, source.cluster_id)
     pin_errors: list[QuiesceError] = []
     with pin_while_reading(
         repository, manifest.snapshot_id, "its records are being read", on_pin_failure=pin_errors.append

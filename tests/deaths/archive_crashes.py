@@ -18,7 +18,7 @@ from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.policy_pb2 import PolicySpec, Schedule
 from quiesce_core.repository import RecoveryPoint, open_repository
 from quiesce_core.repository.archive import Archive
-from quiesce_core.repository.archive_outline import compute_window
+from tests.archives import read_timeline
 from tests.deaths.harness import CHANGE_LOG_BYTES, JOB_ENDS_S, REACHED_S, CrashHarness, InvariantViolated, held_at
 from tests.scenarios.archiving import CONTINUOUS_POLICY, find_archiver, read_report, wait_until_restorable
 from tests.scenarios.cluster import Cluster
@@ -65,8 +65,10 @@ def check_archive(cluster: Cluster) -> None:
         raise InvariantViolated("the change log is off")
     wait_until_restorable(cluster)
     archive = Archive(open_repository(cluster.repository), token.cluster_id)
-    newest = compute_window(archive).ranges[-1]
-    database = RecoveryPoint(archive.repository, newest.snapshots[0]).open_database(DATABASE)
+    timeline = read_timeline(archive)
+    ranges = timeline.list_joined_ranges([part for part in timeline.ranges if part.span][-1])
+    newest = ranges[0]._replace(end=ranges[-1].end)
+    database = RecoveryPoint(archive.repository, newest.snapshot).open_database(DATABASE)
     records = (record for page in database.read_pages(database.list_pages()) for record in page)
     versions = {RID(record.cluster, record.position): record.version for record in records}
     for change in archive.read_changes(newest.start, min(token.position, newest.end)):
@@ -240,7 +242,7 @@ class ArchiveCrashes:
 
     def _count_gaps(self) -> int:
         archive = Archive(open_repository(self._cluster.repository), read_report(self._cluster).cluster_id)
-        return len(compute_window(archive).outline.gaps)
+        return len(read_timeline(archive).outline.gaps)
 
     def _list_statuses(self) -> list[NodeStatus]:
         with self._cluster.client() as client:

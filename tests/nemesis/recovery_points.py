@@ -26,13 +26,14 @@ from quiesce.v1.policy_pb2 import PolicySpec, Schedule
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.repository import RecoveryPoint, Repository, open_repository
 from quiesce_core.repository.archive import Archive, list_archived_clusters
-from quiesce_core.repository.archive_outline import RecoveryRange, compute_window
 from quiesce_core.repository.archive_upkeep import copy_archive
 from quiesce_core.repository.check import check_repository
 from quiesce_core.repository.copying import copy_snapshot
 from quiesce_core.repository.keys import create_repository, generate_key
 from quiesce_core.repository.targets import resolve_target
+from quiesce_core.repository.window import RecoveryRange
 from quiesce_core.schema.system import SYSTEM
+from tests.archives import read_timeline
 from tests.nemesis.backup_site import ARCHIVE_REPOSITORY, COORDINATOR, USUAL_FAILURE_SHARE, FailingBucket
 from tests.nemesis.workload_context import Contents, HistoryCut, Workload, WorkloadContext
 from tests.scenarios.daemon import Daemon, until
@@ -101,8 +102,8 @@ class RecoveryPointCheck:
         deadline_s, archives = recorder.seconds() + _ARCHIVED_WITHIN_S, list[Archive]()
         while not recorder.violated.is_set():
             archives = archives or [Archive(repository, name) for name in list_archived_clusters(repository)]
-            ranges = (await asyncio.to_thread(compute_window, archives[0])).ranges if archives else []
-            if ranges and ranges[-1].end >= position:
+            ranges = (await asyncio.to_thread(read_timeline, archives[0])).ranges if archives else []
+            if any(part.span and part.end >= position for part in ranges):
                 return
             if recorder.seconds() > deadline_s:
                 recorder.violate(f"the recovery window lacks position {position} after {_ARCHIVED_WITHIN_S:g} s")
@@ -113,20 +114,22 @@ class RecoveryPointCheck:
         recorder, rng = self._world.recorder, self._world.random("recovery points")
         archive = self._copy_repository()
         final = {name: records for name, records in final.items() if name != SYSTEM}
-        window = compute_window(archive)
+        window = read_timeline(archive)
+        ranges = [part for part in window.ranges if part.span]
         # The change log never reaches its limit, so no fault excuses a gap.
-        if window.outline.gaps or len(window.ranges) != 1:
+        if window.outline.gaps or window.list_foreign_snapshots() or not ranges:
             recorder.violate(f"the archive has {len(window.ranges)} ranges, and the gaps {window.outline.gaps}")
             return
-        [span] = window.ranges
+        span, periods = ranges[0]._replace(end=ranges[-1].end), window.list_restorable_times(ranges)
         if _read_point(archive.repository, RecoveryTarget(end=True))[1] != final:
             recorder.violate("the end of the archive differs from the content of the nodes")
         positions = [ChangePosition.from_message(change.position) for change in archive.read_changes(span.start)]
         for number in range(self._count):
             if recorder.violated.is_set():
                 return
+            period = rng.choice(periods)
             kind, target = _choose_target(
-                number, span, rng.choice(positions), rng.randrange(span.start_ms, span.end_ms)
+                number, span, rng.choice(positions), rng.randint(period.start_ms, period.end_ms)
             )
             position, contents = _read_point(archive.repository, target)
             last_whole_entry = position.log_index - (position.number != END_OF_ENTRY)

@@ -1,10 +1,9 @@
-"""Continuous backup in real coordinators: on and off, a repository that is away, a salvage, an old disk."""
+"""Continuous backup in real coordinators: on and off, a repository that is away, a salvage."""
 
 from __future__ import annotations
 
 import itertools
 import os
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -80,8 +79,12 @@ def test_policy_turns_the_archive_on_and_off(archived: Cluster) -> None:
         assert os.getpriority(os.PRIO_PROCESS, archiver) == os.getpriority(os.PRIO_PROCESS, cluster.coordinator.pid)
         for address in map(cluster.metrics.__getitem__, cluster.coordinator_address.split(",")):
             name = "recovery_window_end_timestamp_seconds"
-            until(lambda: value(address, name, CONTINUOUS_POLICY) >= status.periods[0].end_ms / 1000, 60, name)  # noqa: B023
-            assert scrape(address)["archive_gaps"] == {CONTINUOUS_POLICY: 0}
+            until(
+                lambda: value(address, name, f"{CONTINUOUS_POLICY},default") >= status.periods[0].end_ms / 1000,  # noqa: B023
+                60,
+                name,
+            )
+            assert scrape(address)["archive_gaps"] == {f"{CONTINUOUS_POLICY},default": 0}
 
         # benbjohnson/litestream#781: a paused archive was not reported.
         policies.pause(CONTINUOUS_POLICY)
@@ -168,21 +171,3 @@ def test_salvaged_cluster_begins_an_archive_of_its_own(archived: Cluster) -> Non
     check_archive(cluster)
     answer = quiesce(*drill, timeout_s=200)
     assert not answer.code, answer.error
-
-
-def test_cluster_from_an_old_copy_of_its_disk_does_not_continue_the_archive(archived: Cluster) -> None:
-    cluster, node = archived, archived.nodes[1]
-    turn_on(cluster)
-    node.stop()
-    old_copy = shutil.copytree(cluster.data(1), cluster.directory / "old-copy")
-    cluster.start()
-    with cluster.client() as client:
-        write_person(client)
-    wait_until_restorable(cluster)
-    cluster.kill()
-    files = sorted((cluster.repository / "changes").rglob("*.changes"))
-    shutil.rmtree(cluster.data(1))
-    old_copy.rename(cluster.data(1))
-    cluster.start()
-    wait_for_report(cluster, lambda report: any("set back" in one.detail for one in report.conditions), "an alarm")
-    assert sorted((cluster.repository / "changes").rglob("*.changes")) == files

@@ -12,6 +12,7 @@ import pytest
 from quiesce import Recoveries, create
 from quiesce.errors import HistoryConflict, PartOfOtherDatabase, SeveralClusters, WrongCluster
 from quiesce_core.repository import open_repository
+from quiesce_core.repository.targets import find_snapshot
 from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import until
@@ -86,7 +87,7 @@ def test_an_empty_cluster_with_the_same_name_backs_up_only_after_a_confirmation(
     repository = open_repository(cluster.repository)
     assert repository.list_snapshot_ids() == {old, new}
     with pytest.raises(SeveralClusters):
-        repository.find_snapshot("latest")
+        find_snapshot(repository, "latest")
 
 
 @pytest.mark.long
@@ -102,7 +103,7 @@ def test_successive_cluster_ids_share_configuration_and_coordinator(tmp_path: Pa
         write(cluster, "shop")
         run(cluster, "policies", "create", "nightly", *DAILY, "--keep-last", "1", "--retries", "0")
         run_policy("published")
-        first = repository.find_snapshot("latest")
+        first = find_snapshot(repository, "latest")
 
         # Installed again: the policy raises its alarm, and the snapshot stays.
         wipe(cluster)
@@ -127,7 +128,7 @@ def test_successive_cluster_ids_share_configuration_and_coordinator(tmp_path: Pa
         restart_refusing_coordinator(cluster, 2)
         run(cluster, "policies", "resume", "nightly")
         run_policy("published")
-        second = repository.find_snapshot("latest")
+        second = find_snapshot(repository, "latest")
         assert (second.cluster_name, second.ancestors[0].cluster_id) == (first.cluster_name, first.cluster_id)
         assert "would go" not in run(cluster, "snapshots", "prune", "--policy", "nightly", "--dry-run")
         run(cluster, "snapshots", "hand-over", "--cluster-id", first.cluster_id[:8], "--yes")
@@ -144,8 +145,8 @@ def test_successive_cluster_ids_share_configuration_and_coordinator(tmp_path: Pa
         cluster.nodes[1].kill()
         cluster.start()
         wait_for_coordinator(cluster, 1)
-        assert back_up(cluster) == repository.find_snapshot("latest").snapshot_id
-        assert len(repository.find_snapshot("latest").ancestors) == 2
+        assert back_up(cluster) == find_snapshot(repository, "latest").snapshot_id
+        assert len(find_snapshot(repository, "latest").ancestors) == 2
         run(cluster, *shlex.split(hand_over), "--yes")
         run(cluster, "drills", "run")
 
@@ -171,4 +172,4 @@ def test_rolled_back_cluster_is_rejected_even_after_its_log_grows(tmp_path: Path
         check_no_part_is_recovered(cluster, abandoned)
         repository = open_repository(cluster.repository)
         current = repository.read_manifest(back_up(cluster))
-    assert repository.find_snapshot("latest", current.cluster_name) == current
+    assert find_snapshot(repository, "latest", current.cluster_name) == current

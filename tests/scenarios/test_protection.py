@@ -15,6 +15,7 @@ from quiesce.errors import NodeRefusesRepository, RepositoryChanged, RepositoryM
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys import create_repository, generate_key
 from quiesce_core.repository.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
+from quiesce_core.repository.targets import find_snapshot
 from quiesce_tools.cli.main import run
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import until
@@ -48,7 +49,7 @@ def test_a_cluster_keeps_its_encryption_through_attack_loss_and_restart(
             client.write("shop", [create({"text": "canary"}, class_name="Note")])
         assert run(["backup", "--output", "json"]) == 0
         assert json.loads(capsys.readouterr().out.splitlines()[-1])["snapshot"]["encrypted"]
-        assert open_repository(cluster.repository).find_snapshot("latest").repositories
+        assert find_snapshot(open_repository(cluster.repository), "latest").repositories
 
         shutil.rmtree(cluster.repository)
         with pytest.raises(RepositoryMissing) as lost:

@@ -18,6 +18,7 @@ from quiesce.errors import NotAllowed, StagingSharesAuthority, UnknownTokenId
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_WRITER
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys import create_repository, generate_key
+from quiesce_core.repository.targets import find_snapshot
 from quiesce_core.repository.users import read_user_table
 from quiesce_core.server.access import hash_token
 from quiesce_core.server.certificates import create_authority, issue_certificate
@@ -166,7 +167,7 @@ def test_staging_and_production_refuse_each_other(source: Source, certificates: 
 @pytest.mark.long
 def test_no_output_has_a_hash_from_the_snapshot(source: Source, tmp_path: Path) -> None:
     cluster, repository = source.cluster, open_repository(source.cluster.repository)
-    ada, _ = read_user_table(repository, repository.find_snapshot("latest"))
+    ada, _ = read_user_table(repository, find_snapshot(repository, "latest"))
     secrets = (ada.password_hash.rpartition("$")[2], hash_token(source.tokens["kept"]))
     coordinator = f"--coordinator={cluster.coordinator_address}"
     outputs = [

@@ -27,6 +27,7 @@ from quiesce.sql.point_queries import query_point_database
 from quiesce.sql.rows import Row
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.recovery_point import RecoveryPoint
+from quiesce_core.repository.targets import find_snapshot
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from tests.interop.sql_generator import INDEXES, SCHEMA, SqlGenerator
 from tests.interop.sql_pair import create_engine_records
@@ -76,7 +77,7 @@ def test_generated_queries_give_the_rows_of_a_restored_cluster(tmp_path: Path) -
                 list(snapshots.restore("latest", new.members))
             new.wait_until_serving()
             repository = open_repository(old.repository)
-            point, verdicts = RecoveryPoint(repository, repository.find_snapshot("latest")), Counter[str]()
+            point, verdicts = RecoveryPoint(repository, find_snapshot(repository, "latest")), Counter[str]()
             with (
                 new.client() as restored,
                 SnapshotRecords(old.coordinator_address, **get_daemon_credentials()) as records,

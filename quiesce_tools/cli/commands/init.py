@@ -6,6 +6,7 @@ their keys. So the command can be repeated after any error or crash.
 
 from __future__ import annotations
 
+import math
 import os
 import shlex
 import shutil
@@ -21,6 +22,7 @@ from coordinator.schedule.policies import format_suggested_policy
 from quiesce.addresses import parse_cluster_id
 from quiesce.contexts import ClusterContext, read_contexts, write_contexts
 from quiesce.errors import (
+    DamagedObject,
     FileUnusable,
     InvalidRequest,
     QuiesceError,
@@ -49,12 +51,13 @@ from quiesce_core.repository.recovery_kit import (
     write_authority,
     write_kit,
 )
+from quiesce_core.repository.targets import find_snapshot
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY
 from quiesce_core.server.signed_tokens import sign_token
 from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.containers import COMPRESSIONS, DEFAULT_COMPRESSION, Compression
-from quiesce_core.snapshot.history import find_latest_snapshot, select_cluster_snapshots
+from quiesce_core.snapshot.history import select_cluster_snapshots
 from quiesce_core.snapshot.manifest import LATEST
 from quiesce_tools.cli.alarm_options import heartbeat_option, update_alarms, webhook_option
 from quiesce_tools.cli.options import DIRECTORY, REPOSITORY
@@ -84,7 +87,7 @@ class PreparedRepositories:
         addresses: by name, for the coordinators.
         keys: for the hosts.
         kit_entries: for the new recovery kit.
-        latest_snapshots: by the name of each repository that can be restored. None: there are several histories.
+        latest_snapshots: by the name of each repository that can be restored. None: it is not known.
         manifests: the snapshots with the cluster's name, of all repositories and histories.
         report: one line for the operator about each repository that can be used.
         warnings: what will not work, each with its remedy.
@@ -100,7 +103,10 @@ class PreparedRepositories:
 
     def find_newest_snapshot(self) -> tuple[str, Manifest | None]:
         """Return a repository with the newest snapshot, and that snapshot. Among equal ones, the first is preferred."""
-        return max(self.latest_snapshots.items(), key=lambda item: item[1].log_position.time_ms if item[1] else 0)
+        # A repository that needs a choice comes first, because a copy may lack one of its histories.
+        return max(
+            self.latest_snapshots.items(), key=lambda item: item[1].log_position.time_ms if item[1] else math.inf
+        )
 
 
 @click.command("init")
@@ -418,13 +424,13 @@ def _find_latest_snapshot(
 ) -> None:
     """Record and report the newest snapshot of a cluster in a repository. Raises the errors of `open_repository`."""
     repository = open_repository(address, key=key_file)
-    manifests = repository.list_snapshots()
+    manifests = repository.list_snapshots(lambda _: None)
     prepared.manifests += select_cluster_snapshots(manifests, cluster_name)
     try:
-        manifest = find_latest_snapshot(manifests, cluster_name, repository.location)
+        manifest = find_snapshot(repository, LATEST, cluster_name)
     except UnknownSnapshot:
         text = "It has no snapshot of all databases."
-    except SeveralClusters as error:
+    except (SeveralClusters, DamagedObject) as error:
         prepared.latest_snapshots[name], text = None, error.message()
     else:
         prepared.latest_snapshots[name] = manifest
@@ -485,7 +491,9 @@ def _format_next_command(plan: ClusterPlan, prepared: PreparedRepositories) -> s
 def _format_restore_command(prepared: PreparedRepositories) -> str:
     name, manifest = prepared.find_newest_snapshot()
     option = "" if name == DEFAULT_REPOSITORY else f" --repository {name}"
-    return f"quiesce restore {manifest.snapshot_id if manifest else LATEST} --at end{option}"
+    # The name of a snapshot would also choose a history, and insist on that snapshot even if it is damaged.
+    option += f" --cluster-id {shlex.quote(manifest.cluster_name or manifest.cluster_id)}" if manifest else ""
+    return f"quiesce restore --at end{option}"
 
 
 def _format_policy_command(plan: ClusterPlan) -> str:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shlex
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +13,8 @@ import click
 
 from quiesce.client import Snapshots
 from quiesce.errors import (
+    DamagedObject,
+    ExitCode,
     FileUnusable,
     InvalidRequest,
     ObjectArchived,
@@ -25,7 +29,8 @@ from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import keys as repository_keys
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive import Archive, list_archived_clusters
-from quiesce_core.repository.archive_upkeep import copy_archive
+from quiesce_core.repository.archive_outline import describe_archive
+from quiesce_core.repository.archive_upkeep import copy_archive, fill_holes
 from quiesce_core.repository.check import ObjectDamage, check_repository, repair_repository
 from quiesce_core.repository.copying import copy_snapshot, open_copy_target
 from quiesce_core.repository.encrypted import EncryptedStore
@@ -37,6 +42,8 @@ from quiesce_core.repository.protection import KEY_FILE_VARIABLE, Protection, fo
 from quiesce_core.repository.recovery_kit import format_write_command, has_current_master_keys, restore_key_objects
 from quiesce_core.repository.storage import KEYS
 from quiesce_core.repository.summary import read_statistics
+from quiesce_core.repository.targets import find_snapshot
+from quiesce_core.repository.window import compute_window
 from quiesce_core.snapshot.containers import COMPRESSIONS, DEFAULT_COMPRESSION, Compression
 from quiesce_core.snapshot.history import select_cluster_snapshots
 from quiesce_tools.cli.formatting import format_properties
@@ -53,6 +60,7 @@ from quiesce_tools.cli.options import (
     find_credentials,
 )
 from quiesce_tools.cli.output import Output, pass_output
+from quiesce_tools.cli.window_report import describe_window
 from quiesce_tools.json_forms import protection_to_json
 
 _AFTER_REPAIR_HINT = (
@@ -305,6 +313,25 @@ def run_repository_repair(output: Output, repository: str, source: str | None, r
     _report_and_raise_damages(output, report.remaining_damages, _AFTER_REPAIR_HINT)
 
 
+@repository_group.command("window")
+@_repository_argument
+@pass_output
+def show_recovery_window(output: Output, repository: str) -> int:
+    """Show which times can be restored. This needs no cluster.
+
+    $ quiesce repository window s3://backups/shop
+
+    It shows each history with its gaps, and all missing objects. Changed bytes show after `quiesce repository check`,
+    or the coordinator, has read them. The exit code is 9 if objects are lost, or if the newest writes are.
+    """
+    json_form, lines = describe_window(compute_window(open_repository(repository)))
+    if not lines:
+        raise UnknownSnapshot(snapshot_id="of all databases", repository=repository)
+    output.print_result(json_form, "\n".join(lines))
+    has_loss = json_form["damage"] or any(history["lost_end"] for history in json_form["histories"])
+    return ExitCode.ATTENTION if has_loss else ExitCode.SUCCESS
+
+
 @repository_group.command("copy")
 @_repository_argument
 @click.argument("target", type=REPOSITORY)
@@ -326,37 +353,57 @@ def copy_repository_snapshots(
 
     $ quiesce repository copy /mnt/backups s3://backups/shop
 
-    Only missing objects are transferred. If the repositories have different keys, QUIESCE_KEY_FILE names a file with
+    Only objects that the target lacks, or has lost, are transferred. The command fails unless the copy is then whole.
+
+    If the repositories have different keys, QUIESCE_KEY_FILE names a file with
     one key in each line. A missing target is created with the locks of the source. If the source is encrypted, create
     the target with `quiesce repository init` first.
     """
     source = open_repository(repository)
     lock_days = 0 if allow_unlocked else source.protection.lock_days
     destination = open_copy_target(target, lock_days, create=True, remedy="add --allow-unlocked")
+    damages: list[DamagedObject] = []
     if snapshot_id:
-        manifests = [source.find_snapshot(snapshot_id, cluster_id)]
-    elif not (manifests := select_cluster_snapshots(source.list_snapshots(), cluster_id)) and cluster_id:
-        raise UnknownSnapshot(snapshot_id=f"of cluster {cluster_id}", repository=source.location)
-    copied, throttle = list[str](), Throttle(rate_limit)
+        manifests = [find_snapshot(source, snapshot_id, cluster_id)]
+    elif not (manifests := select_cluster_snapshots(source.list_snapshots(damages.append), cluster_id)) and not damages:
+        raise UnknownSnapshot(
+            snapshot_id=f"of cluster {cluster_id}" if cluster_id else "to copy", repository=source.location
+        )
+    copied, change_files, throttle = list[str](), 0, Throttle(rate_limit)
     for manifest in manifests:
-        with output.show_progress(f"Copy {manifest.snapshot_id}", unit="objects") as bar:
+        with output.show_progress(f"Copy {manifest.snapshot_id}", unit="objects") as bar, _collect_damage(damages):
             if copy_snapshot(source, destination, manifest, bar.update, throttle):
                 copied.append(manifest.snapshot_id)
+    for timeline_id in [] if snapshot_id else list_archived_clusters(source):
+        if not cluster_id or any(manifest.timeline_id == timeline_id for manifest in manifests):
+            with output.show_progress("Copy changes", unit="groups") as bar, _collect_damage(damages):
+                original, copy = Archive(source, timeline_id), Archive(destination, timeline_id)
+                change_files += fill_holes(original, copy, describe_archive(copy).lost_numbers, throttle)
+                change_files += copy_archive(original, copy, bar.update, throttle).files
+                for hole in describe_archive(copy).lost_numbers:
+                    raise destination.build_damage_error(copy.format_name(hole.start), "the source lacks it, too")
+    if damages:
+        command = shlex.join(["quiesce", "repository", "window", target])
+        output.print_message(f"The copy is incomplete, but has all that is undamaged. See `{command}`.")
+        raise damages[0]
     text = f"{format_amount(len(copied), 'snapshots')} copied to {target}."
     if already_present := len(manifests) - len(copied):
         text += f" Already there: {format_amount(already_present, 'snapshots')}."
-    cluster_ids, change_files = {manifest.cluster_id for manifest in manifests}, 0
-    for archived_id in [] if snapshot_id else list_archived_clusters(source):
-        if archived_id in cluster_ids or not cluster_id:
-            with output.show_progress("Copy changes", unit="groups") as bar:
-                archives = Archive(source, archived_id), Archive(destination, archived_id)
-                change_files += copy_archive(*archives, bar.update, throttle).files
     if change_files:
         text += f"\n{format_amount(change_files, 'change files')} copied."
     protection = destination.protection
     text += f"\nProtection of the copy: {format_protection(protection.encrypted, protection.lock_days)}."
     json_form = {"copied": copied, "snapshots": len(manifests), "change_files": change_files}
     output.print_result({**json_form, **protection_to_json(protection.to_message())}, text)
+
+
+@contextlib.contextmanager
+def _collect_damage(damages: list[DamagedObject]) -> Iterator[None]:
+    """Let a copy continue after damage, so that the damage costs only what depends on it."""
+    try:
+        yield
+    except DamagedObject as damage:
+        damages.append(damage)
 
 
 @repository_group.command("accept", cls=MutatingCommand)

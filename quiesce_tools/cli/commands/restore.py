@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import shlex
 import time
-from collections.abc import Callable, Iterable
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from operator import attrgetter
 from pathlib import Path
@@ -16,13 +16,18 @@ import click
 
 from quiesce.addresses import format_members, parse_members, to_client_address
 from quiesce.errors import (
+    ArchiveDamaged,
     ClusterAwaitsRestore,
+    DamagedObject,
     DeadlineExceeded,
     InvalidConfiguration,
     InvalidRequest,
+    LaterChangesExist,
     NotAwaitingRestore,
+    OutsideRecoveryWindow,
     QuiesceError,
     RepositoryUnusable,
+    SeveralClusters,
     Unavailable,
     UnknownSnapshot,
 )
@@ -243,23 +248,61 @@ def restore_snapshot(
         )
     elif data is not None and repository is not None:
         from quiesce_core.repository import open_repository
-        from quiesce_core.repository.targets import check_no_later_changes, resolve_target
+        from quiesce_core.repository.targets import find_snapshot, resolve_target
 
         opened_repository = open_repository(require_repository_address(repository))
-        resolved = target and resolve_target(opened_repository, target, snapshot_id=snapshot_id, cluster_id=cluster_id)
-        manifest = opened_repository.find_snapshot(resolved.snapshot_id if resolved else snapshot_id, cluster_id)
-        if target is None and snapshot_id == LATEST:
-            check_no_later_changes(manifest, resolve_target(opened_repository, _END, snapshot_id=manifest.snapshot_id))
-        print_point(output, resolved)
-        _restore_into_directories(
-            output, opened_repository, manifest, resolved, data, count, host, first_port, workers, options
+        resolved = target and resolve_target(
+            opened_repository, target, snapshot_id=snapshot_id, cluster_id=cluster_id, on_wait=output.print_message
         )
+        manifest = find_snapshot(opened_repository, resolved.snapshot_id if resolved else snapshot_id, cluster_id)
+        if target is None:
+            _check_later_changes(
+                output,
+                snapshot_id,
+                manifest,
+                lambda: resolve_target(opened_repository, _END, snapshot_id=manifest.snapshot_id),
+            )
+        print_point(output, resolved)
+        with _suggest_earlier_snapshot(output, resolved):
+            _restore_into_directories(
+                output, opened_repository, manifest, resolved, data, count, host, first_port, workers, options
+            )
     else:
         wait = DaemonStartWait(output, wait_ms)
         nodes = _parse_member_options(members) if members else _fetch_waiting_members(cluster, wait)
         _restore_into_waiting_nodes(
             output, snapshot_id, cluster_id, repository or "", coordinator, nodes, options, wait
         )
+
+
+def _check_later_changes(
+    output: Output, name: str, manifest: Manifest, resolve_end: Callable[[], ResolvedTarget]
+) -> None:
+    """Refuse `latest` if it would leave out archived changes. An id asks for the snapshot alone, and gets a warning."""
+    from quiesce_core.repository.targets import check_no_later_changes
+
+    try:
+        if manifest.complete:
+            check_no_later_changes(manifest, resolve_end())
+    except (LaterChangesExist, OutsideRecoveryWindow, SeveralClusters, DamagedObject):
+        if name == LATEST:
+            raise
+        output.print_message("Warning: this leaves out the archived changes after the snapshot. See `--at end`.")
+
+
+@contextmanager
+def _suggest_earlier_snapshot(output: Output, point: ResolvedTarget | None) -> Iterator[None]:
+    """If the block meets damage in the snapshot of a point, name another way to the same position."""
+    try:
+        yield
+    except DamagedObject as damage:
+        if point and point.fallback_snapshot_id and not isinstance(damage, ArchiveDamaged):
+            command = f"quiesce restore {point.fallback_snapshot_id} --at {ChangePosition.from_message(point.position)}"
+            output.print_message(
+                f"An earlier snapshot gives the same state, unless it needs this object too: `{command}`, with the "
+                "same other options."
+            )
+        raise
 
 
 def _parse_member_options(members: tuple[str, ...]) -> dict[int, str]:
@@ -400,7 +443,6 @@ def _restore_into_waiting_nodes(
     wait: DaemonStartWait,
 ) -> None:
     from quiesce.client import Snapshots
-    from quiesce_core.repository.targets import check_no_later_changes
 
     # For `latest`, a new coordinator first reads every manifest in the bucket.
     with Snapshots(coordinator, timeout_s=LONG_TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
@@ -419,8 +461,13 @@ def _restore_into_waiting_nodes(
         point = details.point if details.HasField("point") else None
         if options.target is not None and point is None:
             raise InvalidRequest(detail="the coordinator is too old for --at and --before. Upgrade it")
-        if options.target is None and snapshot_id == LATEST:
-            check_no_later_changes(manifest, snapshots.get(manifest.snapshot_id, repository=repository, at=_END).point)
+        if options.target is None:
+            _check_later_changes(
+                output,
+                snapshot_id,
+                manifest,
+                lambda: snapshots.get(manifest.snapshot_id, repository=repository, at=_END).point,
+            )
         print_point(output, point)
         until = point and ChangePosition.from_message(point.position)
         has_changes = until is not None and until != ChangePosition(manifest.log_position.index)
@@ -435,7 +482,8 @@ def _restore_into_waiting_nodes(
             plan = snapshots.plan_restore(manifest.snapshot_id, members, **arguments)
         if not options.dry_run:
             progresses = snapshots.restore(manifest.snapshot_id, members, **arguments)
-            plan = _follow_node_restore(output, progresses, options.exclusions)
+            with _suggest_earlier_snapshot(output, point):
+                plan = _follow_node_restore(output, progresses, options.exclusions)
     if has_changes and not plan.point_manifest:
         detail = "a coordinator of version 0.2.0 has answered, and has left out the changes after the snapshot"
         raise InvalidRequest(detail=f"{detail}. Upgrade it, and restore again")

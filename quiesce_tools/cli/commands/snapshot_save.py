@@ -15,6 +15,7 @@ from quiesce.errors import InvalidRequest
 from quiesce.text import escape_to_single_line, format_amount, format_size, format_time
 from quiesce_core.repository import RecoveryPoint, open_repository
 from quiesce_core.repository.removal import pin_while_reading
+from quiesce_core.repository.targets import find_snapshot
 from quiesce_core.snapshot import SegmentRow, decode_manifest
 from quiesce_core.snapshot.manifest import LATEST
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
@@ -116,7 +117,7 @@ def _open_in_repository(
     from quiesce_core.repository.snapshot_file import select_databases_to_save
 
     repository = open_repository(source.repository)
-    manifest = repository.find_snapshot(snapshot, source.cluster_id)
+    manifest = find_snapshot(repository, snapshot, source.cluster_id)
     if not manifest.databases:
         raise InvalidRequest(detail=f"snapshot {manifest.snapshot_id} has no database to save")
     with pin_while_reading(repository, manifest.snapshot_id, "it is being saved", on_pin_failure=lambda _: None):

@@ -32,6 +32,8 @@ from quiesce_core.repository.removal import (
     unpin_snapshot,
 )
 from quiesce_core.repository.summary import summarise_all_snapshots, summarise_snapshots
+from quiesce_core.repository.targets import find_snapshot
+from quiesce_core.repository.window import compute_window
 from quiesce_core.snapshot.manifest import LATEST, Manifest
 from quiesce_core.snapshot.omissions import describe_omissions
 from quiesce_tools.cli.commands.policies import retention_decision_to_json
@@ -226,7 +228,7 @@ def _read_summary_and_manifest(
 ) -> tuple[SnapshotSummary, dict[str, Any]]:
     """Return the summary and the manifest of a snapshot."""
     if (direct_repository := open_repository_if_address(repository)) is not None:
-        manifest = direct_repository.find_snapshot(snapshot_id, cluster_id)
+        manifest = find_snapshot(direct_repository, snapshot_id, cluster_id)
         return summarise_snapshots(direct_repository, [manifest])[0], msgspec.to_builtins(manifest)
     with Snapshots(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
         details = snapshots.get(snapshot_id, repository=repository, cluster_id=cluster_id)
@@ -254,7 +256,7 @@ def run_snapshot_verification(
         return
     with output.show_progress("Verify", unit="pages") as bar:
         if (direct_repository := open_repository_if_address(repository)) is not None:
-            resolved_id = direct_repository.find_snapshot(snapshot_id, cluster_id).snapshot_id
+            resolved_id = find_snapshot(direct_repository, snapshot_id, cluster_id).snapshot_id
             pages, bytes_read = _verify_directly(direct_repository, resolved_id, bar)
         else:
             resolved_id = resolve_snapshot_id(coordinator, snapshot_id, cluster_id, repository)
@@ -270,7 +272,7 @@ def _verify_object_locks(output: Output, repository: Repository, snapshot_id: st
     # Imported here, because the library takes time to load.
     from quiesce_core.repository.lock_check import check_locks
 
-    manifest = repository.find_snapshot(snapshot_id, cluster_id)
+    manifest = find_snapshot(repository, snapshot_id, cluster_id)
     with output.show_progress("Verify locks", unit="objects") as bar:
         until_ms = check_locks(repository, manifest, bar.update)
     resolved_id = manifest.snapshot_id
@@ -317,7 +319,10 @@ def run_snapshot_deletion(output: Output, snapshot_id: str, force: bool, reposit
     $ quiesce snapshots delete 20261218T183000Z-3fa9c1
     """
     _refuse_latest(snapshot_id)
-    output.confirm_loss(lambda: _describe_snapshot_loss(snapshot_id, repository, coordinator, force=force))
+    window_loss = _describe_window_loss(snapshot_id, repository, coordinator)
+    output.confirm_loss(
+        lambda: _describe_snapshot_loss(snapshot_id, repository, coordinator, force=force) + window_loss
+    )
     if (direct_repository := open_repository_if_address(repository)) is not None:
         if not has_snapshot(direct_repository, snapshot_id):
             raise UnknownSnapshot(snapshot_id=snapshot_id, repository=direct_repository.location)
@@ -332,7 +337,7 @@ def run_snapshot_deletion(output: Output, snapshot_id: str, force: bool, reposit
     else:
         with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
             snapshots.delete(snapshot_id, repository=repository, force=force)
-    output.print_result({"id": snapshot_id, "deleted": True}, f"Snapshot {snapshot_id} deleted.")
+    output.print_result({"id": snapshot_id, "deleted": True}, f"Snapshot {snapshot_id} deleted.{window_loss}")
 
 
 def _refuse_latest(snapshot_id: str) -> None:
@@ -350,24 +355,27 @@ def _describe_snapshot_loss(snapshot_id: str, repository: str, coordinator: str,
         if not force or is_repository_address(repository):
             raise
         return f"Snapshot {snapshot_id} has disappeared. This ends the warnings about it."
-    taken_ms, window_loss = summary.log_position.time_ms, ""
-    if (end_ms := _fetch_sole_base_end_ms(snapshot_id, repository, coordinator)) > taken_ms:
-        window_loss = f" The recovery window loses all times from this snapshot to {format_time(end_ms)}."
+    taken_ms = summary.log_position.time_ms
     return (
         f"This deletes snapshot {summary.id} of {format_time(taken_ms)} ({format_age(clock_ms() - taken_ms)}). "
         f"Databases: {_format_snapshot_databases(summary)}. "
-        f"It has {format_amount(summary.records, 'records')}, {format_size(summary.bytes_raw)}.{window_loss}"
+        f"It has {format_amount(summary.records, 'records')}, {format_size(summary.bytes_raw)}."
     )
 
 
-def _fetch_sole_base_end_ms(snapshot_id: str, repository: str, coordinator: str) -> int:
-    # Imported here, because the other commands do not need the archive.
-    from quiesce_core.repository.archive_outline import find_sole_base_end_ms
-
-    if (direct_repository := open_repository_if_address(repository)) is not None:
-        return find_sole_base_end_ms(direct_repository, direct_repository.find_snapshot(snapshot_id))
-    with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
-        return snapshots.get(snapshot_id, repository=repository, with_window=True).sole_base_end_ms
+def _describe_window_loss(snapshot_id: str, repository: str, coordinator: str) -> str:
+    """Return a sentence about the times that only this snapshot restores, or an empty text."""
+    try:
+        if (direct_repository := open_repository_if_address(repository)) is not None:
+            end_ms = compute_window(direct_repository).find_sole_base_end_ms(
+                direct_repository.read_manifest(snapshot_id)
+            )
+        else:
+            with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
+                end_ms = snapshots.get(snapshot_id, repository=repository, with_window=True).sole_base_end_ms
+    except (DamagedObject, UnknownSnapshot):
+        return ""
+    return f" The recovery window loses all times from this snapshot to {format_time(end_ms)}." if end_ms else ""
 
 
 @snapshots_group.command(name="pin", cls=MutatingCommand)
@@ -384,7 +392,7 @@ def pin_snapshot_command(
     $ quiesce snapshots pin latest --reason "before the migration"
     """
     if (direct_repository := open_repository_if_address(repository)) is not None:
-        resolved_id = direct_repository.find_snapshot(snapshot_id, cluster_id).snapshot_id
+        resolved_id = find_snapshot(direct_repository, snapshot_id, cluster_id).snapshot_id
         pin_snapshot(direct_repository, resolved_id, reason, owner=get_os_user_name(), now_ms=clock_ms())
     else:
         resolved_id = resolve_snapshot_id(coordinator, snapshot_id, cluster_id, repository)
@@ -527,22 +535,28 @@ def confirm_new_history(output: Output, repository: str, coordinator: str) -> No
 
     Backups are refused if the repository has snapshots of this cluster's name from another history. That happens after
     a new installation, or if the disks were set back. If you need the data of those snapshots, restore one instead.
-    They stay in the repository, and retention does not delete them.
+    They stay restorable with their archive, and retention does not delete them.
+
+    The command also accepts a trial cluster that has used the repository, and times that the recovery window has lost.
     """
     with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
-
-        def describe_loss() -> str:
-            others = snapshots.confirm_new_history(repository=repository, dry_run=True)
-            return (
-                f"This cluster continues without the data of {_format_other_snapshots(others)}." if others.count else ""
-            )
-
-        output.confirm_loss(describe_loss)
+        output.confirm_loss(
+            lambda: _describe_new_history(snapshots.confirm_new_history(repository=repository, dry_run=True))
+        )
         others = snapshots.confirm_new_history(repository=repository)
-    text = f"New history confirmed. The repository keeps {_format_other_snapshots(others)}."
+    text = "Nothing to confirm: no snapshot is in conflict."
+    if accepted := _describe_new_history(others):
+        text = f"New history confirmed. {accepted} Nothing is deleted."
     output.print_result(
-        _other_snapshots_to_json(others), text if others.count else "Nothing to confirm: no snapshot is in conflict."
+        _other_snapshots_to_json(others) | fields_to_json(others, "archive_diverged", "window_short"), text
     )
+
+
+def _describe_new_history(others: OtherSnapshots) -> str:
+    losses = [f"the data of {_format_other_snapshots(others)}"] if others.count else []
+    losses += ["the archived writes from before it was set back"] if others.archive_diverged else []
+    losses += ["the times that its recovery window has lost"] if others.window_short else []
+    return f"This cluster continues without {', and without '.join(losses)}." if losses else ""
 
 
 @snapshots_group.command(name="hand-over", cls=MutatingCommand)

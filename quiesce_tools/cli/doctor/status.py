@@ -12,8 +12,9 @@ from coordinator.health.state import HealthState
 from quiesce.client import AsyncClient
 from quiesce.errors import ExitCode
 from quiesce.records.changes import ChangePosition
-from quiesce.text import clock_ms, escape_to_single_line, format_age, format_amount, format_duration, format_time
+from quiesce.text import clock_ms, escape_to_single_line, format_age, format_amount, format_duration
 from quiesce.v1.health_pb2 import ArchiveStatus, HealthReport
+from quiesce_tools.cli.formatting import format_periods
 from quiesce_tools.cli.options import cluster_option, coordinator_option, find_credentials
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.json_forms import health_to_json
@@ -60,15 +61,20 @@ async def read_health(cluster: str, coordinator: str) -> tuple[HealthReport, Hea
 
 def _format_archive(archive: ArchiveStatus) -> list[str]:
     """Return the lag, and the newest parts of the recovery window with the gaps between them."""
-    position = f"position {ChangePosition.from_message(archive.archived)}" if archive.HasField("archived") else ""
-    progress = f"archived up to {position}, lag {format_duration(archive.lag_ms / 1000)}" if position else "not begun"
-    lines = [f"Continuous backup of policy {archive.policy}: {progress}."]
-    for period in archive.periods[-_MAX_PERIODS:]:
-        times = f"{format_time(period.start_ms)} to {format_time(period.end_ms)}"
-        lines.append(
-            f"Gap: {times}: {escape_to_single_line(period.gap)}." if period.gap else f"Recovery window: {times}."
-        )
+    lines = [f"Continuous backup of policy {archive.policy}: {_format_progress(archive)}."]
+    lines += format_periods(archive.periods[-_MAX_PERIODS:], "Recovery window")
+    for earlier in archive.earlier:
+        lines.append(f"Earlier history, of cluster {earlier.cluster_id}, with snapshot {earlier.snapshot_id}:")
+        lines += (f"  {line}" for line in format_periods(earlier.periods[-_MAX_PERIODS:], "Window"))
+    for copy in archive.copies:
+        lines.append(f"Copy in {copy.repository}: {_format_progress(copy)}.")
+        lines += (f"  {line}" for line in format_periods(copy.periods[-_MAX_PERIODS:], "Window"))
     return lines
+
+
+def _format_progress(archive: ArchiveStatus) -> str:
+    position, lag = ChangePosition.from_message(archive.archived), format_duration(archive.lag_ms / 1000)
+    return f"archived up to position {position}, lag {lag}" if archive.HasField("archived") else "not begun"
 
 
 def _format_overview(report: HealthReport) -> str:

@@ -10,12 +10,13 @@ import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
+from coordinator.archive.repository_monitor import RepositoryMonitor
 from coordinator.backup.jobs import JOBS, MAX_ENDED_JOBS, BackupJobManager
 from coordinator.backup.lineage import LineageChecker
 from coordinator.backup.model import JobTimeouts
 from coordinator.daemon import read_clocks
-from coordinator.monitoring.missing_snapshots import MissingSnapshotMonitor
 from coordinator.repositories.access import Repositories, RepositoryThreads
 from coordinator.repositories.known_repositories import KnownRepositories
 from coordinator.retention.pruner import Pruner
@@ -39,6 +40,7 @@ from quiesce.v1.node_pb2 import (
     RestoreProgress,
 )
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress, RecordVerificationRequest
+from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import open_repository
 from quiesce_core.server.measurements import Latencies
 from quiesce_core.snapshot import (
@@ -198,6 +200,8 @@ def make_snapshot_id_generator(name: str = "one") -> Callable[[], str]:
 
 class FakeCluster(FakeDocuments):
     """Three nodes; the first leads. `fail[name]` holds errors that calls of that name raise, one after another."""
+
+    cluster_id = "fake"
 
     def __init__(self) -> None:
         super().__init__()
@@ -465,6 +469,18 @@ def make_histories(cluster: FakeCluster) -> LineageChecker:
     )
 
 
+def make_monitor(cluster: FakeCluster, known: KnownRepositories, clock: Callable[[], int]) -> RepositoryMonitor:
+    return RepositoryMonitor(
+        cluster,
+        known,
+        make_histories(cluster),
+        clock=clock,
+        start_backup=AsyncMock(),
+        throttle=Throttle(0),
+        scrub_period_ms=0,
+    )
+
+
 def make_pruner(
     cluster: FakeCluster, repository: str, clock: Callable[[], int], cluster_clock: Callable[[], int] = lambda: 0
 ) -> Pruner:
@@ -496,9 +512,7 @@ def make_snapshots_service(pruner: Pruner, repository: str, clock: Callable[[], 
     return SnapshotsService(
         repositories=Repositories(pruner.threads),
         pruner=pruner,
-        missing=MissingSnapshotMonitor(
-            FakeCluster(), KnownRepositories(FakeDocuments(), {"default": repository}), clock
-        ),
+        monitor=make_monitor(FakeCluster(), KnownRepositories(FakeDocuments(), {"default": repository}), clock),
         histories=make_histories(FakeCluster()),
         locate=lambda name: name or repository,
         clock=clock,

@@ -15,7 +15,9 @@ from msgspec.structs import replace
 
 from coordinator.archive import archiver
 from coordinator.archive.archiver import IDLE_PAUSES_S, Archiver
-from coordinator.archive.model import ArchiverReport, ArchiverTask, WindowState
+from coordinator.archive.model import ArchiverReport, ArchiverTask
+from coordinator.archive.window import WindowPromise, WindowState, assess_window, describe_timeline
+from coordinator.backup.lineage import WindowMark
 from quiesce import errors
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.text import DAY_MS
@@ -25,6 +27,7 @@ from quiesce_core.repository.archive import Archive
 from quiesce_core.repository.archive_outline import describe_archive, summarize_full_groups
 from quiesce_core.repository.storage import DirectoryStore
 from quiesce_core.snapshot import ManifestPosition, build_snapshot_id, decode_manifest
+from tests.archives import read_timeline
 from tests.unit.coordinator.fakes import make_draft
 from tests.waiting import until
 
@@ -42,6 +45,7 @@ class FakeCluster:
         self.changes: list[Change] = []
         self.enabled_at = self.complete_after = ChangePosition(self.index, 0)
         self.archived = ChangePosition(0, 0)
+        self.window = WindowState("", 0)
         self.archived_since_ms = self.sent_changes = 0
 
     @property
@@ -100,7 +104,14 @@ class RunningArchiver:
         change_log = ChangeLogStatus(enabled=True, **positions).SerializeToString()
         repository = cluster.repository
         task = ArchiverTask(
-            [], CLUSTER_ID, repository.location, repository.protection, change_log, 60, cluster.archived_since_ms
+            [],
+            CLUSTER_ID,
+            repository.location,
+            repository.protection,
+            change_log,
+            60,
+            cluster.archived_since_ms,
+            CLUSTER_ID,
         )
         self.cluster = cluster
         self.reports = [ArchiverReport()]
@@ -120,14 +131,10 @@ class RunningArchiver:
         await self.wait_for(lambda: self.position.log_index >= self.cluster.index)
 
     async def read_window(self) -> WindowState:
-        read_s = asyncio.get_running_loop().time()
-        self.archiver.request_refresh()
-        await self.wait_for(lambda: self.reports[-1].window_read_s > read_s)
         await self.catch_up()
-        progress = self.reports[-1].progress
-        assert progress is not None
-        assert progress.window is not None
-        return progress.window
+        cluster = self.cluster
+        cluster.window = assess_window(cluster.window, read_timeline(cluster.archive), WindowPromise(0, DAY_MS))
+        return cluster.window
 
     async def wait_for_end(self) -> None:
         await self.wait_for(lambda: False)
@@ -145,7 +152,6 @@ async def archiving(cluster: FakeCluster) -> AsyncIterator[RunningArchiver]:
 
 async def archive_all(cluster: FakeCluster) -> WindowState:
     async with archiving(cluster) as running:
-        await running.catch_up()
         return await running.read_window()
 
 
@@ -241,28 +247,34 @@ async def test_trimmed_changes_give_a_gap_and_an_alarm(busy_cluster: FakeCluster
     assert not window.needs_snapshot
     cluster.write(3)
     cluster.trim()
-    async with archiving(cluster) as running:
-        after_gap = await running.read_window()
-        [restorable, gap] = after_gap.periods
-        assert restorable == window.periods[0]
-        assert (gap.start_ms, gap.end_ms) == (restorable.end_ms, cluster.time_ms)
-        assert "limit" in gap.gap
-        states = [(after_gap.needs_snapshot, after_gap.new_gap)]
-        for _ in range(2):
-            cluster.back_up()
-            window = await running.read_window()
-            states.append((window.needs_snapshot, window.new_gap))
-    assert states == [(True, gap), (False, gap), (False, None)]
-    assert [bool(period.gap) for period in window.periods] == [False, True, False]
+    gap = (window := await archive_all(cluster)).gap
+    assert window.needs_snapshot
+    assert gap is not None
+    assert "limit" in gap.gap
+    for _ in range(3):
+        cluster.back_up()
+        window = await archive_all(cluster)
+        assert (window.needs_snapshot, window.gap and window.gap.start_ms) == (False, gap.start_ms)
+    timeline = read_timeline(cluster.archive)
+    assert [bool(period.gap) for period in timeline.list_periods()] == [False, True, False]
+    # The alarm ends when the gap has left the window, is accepted, or continuous backup has begun again.
+    for promise in (
+        WindowPromise(0, 2_000),
+        WindowPromise(0, DAY_MS, WindowMark(cluster.index)),
+        WindowPromise(1, DAY_MS),
+    ):
+        assert assess_window(window, timeline, promise).gap is None
+    whole = assess_window(window, timeline, WindowPromise(0, 2_000))
+    assert assess_window(whole, timeline, WindowPromise(0, DAY_MS)).gap is None, "a longer window is young"
 
 
-async def test_time_without_change_log_is_a_gap_without_alarm(busy_cluster: FakeCluster) -> None:
+async def test_time_without_change_log_is_a_gap(busy_cluster: FakeCluster) -> None:
     busy_cluster.back_up()
     await archive_all(busy_cluster)
     busy_cluster.turn_off_and_on()
     busy_cluster.write(2)
-    window = await archive_all(busy_cluster)
-    assert (window.periods[-1].gap, window.needs_snapshot, window.new_gap) == ("continuous backup was off", True, None)
+    assert (await archive_all(busy_cluster)).needs_snapshot
+    assert [gap.gap for gap in describe_archive(busy_cluster.archive).gaps] == ["continuous backup was off"]
     assert busy_cluster.read_archived() == busy_cluster.changes
 
 
@@ -275,14 +287,15 @@ async def test_missing_file_needs_a_new_snapshot(busy_cluster: FakeCluster) -> N
     archive.repository.objects.delete(archive.format_name((archive.find_last_number() or 0) - 1))
     window = await archive_all(busy_cluster)
     assert window.needs_snapshot
-    assert window.new_gap is not None
-    assert "missing" in window.new_gap.gap
+    assert window.gap is not None
+    assert "missing" in window.gap.gap
 
 
 @pytest.mark.usefixtures("small_groups")
 @pytest.mark.parametrize("first_lost_group", [0, 1])
+@pytest.mark.parametrize("has_end_markers", [False, True])
 async def test_lost_last_groups_are_a_gap_although_their_summaries_remain(
-    busy_cluster: FakeCluster, first_lost_group: int
+    busy_cluster: FakeCluster, first_lost_group: int, has_end_markers: bool
 ) -> None:
     cluster = busy_cluster
     cluster.archived_since_ms = cluster.time_ms
@@ -297,12 +310,14 @@ async def test_lost_last_groups_are_a_gap_although_their_summaries_remain(
     cluster.trim()
     for group in cluster.archive.list_groups(first_lost_group):
         shutil.rmtree(Path(cluster.repository.location) / archive_format.format_group_name(CLUSTER_ID, group))
+    if not has_end_markers:
+        shutil.rmtree(Path(cluster.repository.location) / "ends")
     async with archiving(cluster) as running:
         await running.catch_up()
-    [gap] = describe_archive(cluster.archive).gaps
-    assert "has lost" in gap.gap
+    gaps = describe_archive(cluster.archive).gaps
+    assert ("missing" if has_end_markers else "has lost") in gaps[0].gap
     window = await archive_all(cluster)
-    assert (window.needs_snapshot, window.new_gap and window.new_gap.gap) == (True, gap.gap)
+    assert (window.needs_snapshot, window.gap and window.gap.gap) == (True, gaps[-1].gap)
 
 
 @pytest.mark.parametrize("later_writes", [0, 5])
@@ -345,10 +360,11 @@ async def test_idle_cluster_gives_a_file_only_for_a_snapshot(
         cluster.index += 10**7
         await running.wait_for(lambda: getattr(running.reports[-1].progress, "complete_ms", 0) == cluster.time_ms)
         assert cluster.archive.find_last_number() == number
-        cluster.back_up()
-        window = await running.read_window()
+        cluster.write()
+        cluster.changes[-1].event.checkpoint_log_time_ms = 1
+        await running.catch_up()
     assert cluster.archive.find_last_number() == number + 1
-    assert [period.end_ms for period in window.periods] == [cluster.time_ms]
+    assert (len(describe_archive(cluster.archive).spans[0].checkpoints), cluster.read_archived()) == (1, [])
 
 
 async def test_idle_hour_needs_at_most_200_requests(busy_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -362,14 +378,12 @@ async def test_idle_hour_needs_at_most_200_requests(busy_cluster: FakeCluster, m
     busy_cluster.back_up()
     async with archiving(busy_cluster) as running:
         await running.read_window()
-        for name in ("put_if_absent", "get", "get_range", "get_size", "list_objects", "list_folders"):
+        for name in ("put_if_absent", "delete", "get", "get_range", "get_size", "list_objects", "list_folders"):
             count_calls(name)
         for _ in range(int(3600 / IDLE_PAUSES_S[-1])):
             busy_cluster.index += 1
             await running.catch_up()
-        await running.read_window()
-    # In a bucket with locks, each file needs one more.
-    assert 0 < len(requests) + requests.count("put_if_absent") <= 200
+    assert 0 < len(requests) <= 200
 
 
 async def test_changes_wait_in_the_change_log_while_an_upload_hangs(
@@ -398,20 +412,20 @@ async def test_changes_wait_in_the_change_log_while_an_upload_hangs(
 async def test_window_that_follows_the_files_equals_the_one_that_is_read(busy_cluster: FakeCluster) -> None:
     busy_cluster.back_up()
     async with archiving(busy_cluster) as running:
-        await running.read_window()
+        await running.catch_up()
+        followed, known_reports = read_timeline(busy_cluster.archive), len(running.reports)
+        assert followed.ranges
         for _ in range(3):
             busy_cluster.write(20)
             await running.catch_up()
-        followed = getattr(running.reports[-1].progress, "window", None)
-        window = await running.read_window()
-    assert followed == window
+    assert all(followed.add_file(header) for report in running.reports[known_reports:] for header in report.files)
+    assert describe_timeline(followed) == (window := describe_timeline(read_timeline(busy_cluster.archive)))
     assert [sum(histogram.counts) for histogram in window.histograms] == [60, 60, 60]
     assert window.histograms[0].counts[-2:] == [47, 13]
 
 
 @pytest.mark.usefixtures("small_groups")
-async def test_full_group_gets_its_summary(busy_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(archiver, "_REFRESH_FILES", 4)
+async def test_full_group_gets_its_summary(busy_cluster: FakeCluster) -> None:
     async with archiving(busy_cluster) as running:
         await running.read_window()
         for _ in range(4):

@@ -71,11 +71,12 @@ def test_a_restored_cluster_inherits_only_what_was_confirmed_in_its_history() ->
     assert inherit_decisions(HistoryDecisions(), snapshots, RESTORED).unrelated_clusters == {"lost"}
 
 
-def publish(repository: str, snapshot_id: str, cluster_id: str, index: int) -> None:
+def publish(repository: str, snapshot_id: str, cluster_id: str, index: int, timeline: str = "") -> None:
     """Publish a snapshot of policy `nightly` of a cluster that has the name of the fake one."""
     snapshot = msgspec.structs.replace(
         decode_manifest(make_draft(repository, snapshot_id, 1, 1)),
         cluster_id=cluster_id,
+        timeline=timeline,
         cluster_name="fake",
         policy="nightly",
         log_position=ManifestPosition(1, index, index, 1),
@@ -89,13 +90,13 @@ async def test_a_confirmed_history_is_kept_and_the_next_one_is_refused(
 ) -> None:
     repository, histories = new_repository(tmp_path), make_histories(FakeCluster())
     publish(repository, "old", cluster_id, 5_000)
-    assert await histories.confirm_new_history(repository, new_threads(), dry_run=True)
+    assert (await histories.confirm_new_history(repository, new_threads(), dry_run=True))[0]
     with pytest.raises(HistoryConflict, match=f"{words}.*quiesce restore old .*snapshots new-history"):
         await histories.check_history_conflicts(repository)
     await histories.confirm_new_history(repository, new_threads(), dry_run=False)
     await histories.check_history_conflicts(repository)
 
-    publish(repository, "new", "fake", 7)
+    publish(repository, "new", "fake", 7, await histories.fetch_timeline_id())
     owner = SnapshotOwner("fake", "nightly", RetentionSettings(last=1), await histories.load_decisions())
     assert [
         decision.snapshot_id

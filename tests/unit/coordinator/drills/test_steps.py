@@ -35,6 +35,7 @@ from quiesce.errors import DirectoryInUse, FileUnusable, NoSpaceForDrill
 from quiesce_core.daemon.child_process import find_free_port
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.summary import DrillRecord
+from quiesce_core.repository.targets import find_snapshot
 from tests.unit.coordinator.drills.fakes import RECORDS, FakeTemporaryCluster, put_snapshot
 from tests.unit.coordinator.fakes import new_repository, new_threads
 from tests.virtual_time import in_virtual_time
@@ -90,7 +91,7 @@ class DrillHarness:
 
     async def find_manifest(self, location: str, snapshot_id: str) -> Any:
         await self.perform(DrillStep.CHOOSE)
-        return open_repository(location).find_snapshot(snapshot_id)
+        return find_snapshot(open_repository(location), snapshot_id)
 
     async def has_archive(self, _location: str, _cluster_id: str) -> bool:
         return DrillStep.PROVE in self.behaviour

@@ -7,20 +7,22 @@ from typing import Any
 
 import pytest
 
-from coordinator.archive.model import ArchiveProgress, ArchiveState, Period, WindowState
+from coordinator.archive.model import ArchiveProgress, ArchiveState
+from coordinator.archive.repository_monitor import RepositoryInventory
+from coordinator.archive.window import WindowState
 from coordinator.health.conditions import Condition, ConditionKind, Severity
 from coordinator.health.coordinators import CoordinatorRecord, is_obsolete
 from coordinator.health.monitor import find_working_buckets
-from coordinator.health.report import build_archive_status
 from coordinator.health.rules import find_conditions
-from coordinator.health.state import ClockOffset, HealthState
+from coordinator.health.state import ClockOffset, HealthState, build_archive_status
 from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec, CopyState, DrillSpec, RunKind
 from quiesce.errors import Unavailable
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS
-from quiesce.v1.health_pb2 import CoordinatorStatus
+from quiesce.v1.health_pb2 import ArchiveStatus, CoordinatorStatus
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED, SERVING_STATE_SERVING, Member, NodeStatus, ReplicaLease
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
+from quiesce_core.repository.window import Period
 from quiesce_core.server.expiry import CertificateExpiry
 
 HOUR_MS = 3_600_000
@@ -83,8 +85,13 @@ def test_success_in_the_future_is_not_recent() -> None:
 
 
 def test_policy_without_its_last_snapshot_is_not_healthy() -> None:
-    assert not find_problems(lost_snapshot_ids={"earlier"})
-    assert find_problems(lost_snapshot_ids={"s"})[ConditionKind.NO_SNAPSHOT].command == "quiesce policies run p --wait"
+    assert not find_problems(inventories={"default": RepositoryInventory("r", "", [], {}, lost=["earlier"])})
+    assert (
+        find_problems(inventories={"default": RepositoryInventory("r", "", [], {}, lost=["s"])})[
+            ConditionKind.NO_SNAPSHOT
+        ].command
+        == "quiesce policies run p --wait"
+    )
 
 
 def test_unreadable_policy_is_an_error_and_cannot_be_created() -> None:
@@ -122,9 +129,9 @@ def test_new_backups_do_not_hide_a_copy_that_hangs(copied_hours_ago: int, is_beh
 
 def make_archive(delay_ms: int = 0, error: str = "", **window: Any) -> dict[str, Any]:
     """Return the facts of a policy with continuous backup."""
-    state = WindowState([], [], [], None, **{"needs_snapshot": False, "new_gap": None} | window)
-    progress = ArchiveProgress(ChangePosition(5), NOW_MS - delay_ms, state)
-    return {"policies": [make_policy(continuous_ms=DAY_MS)], "archive": ArchiveState("c", "r", 1, progress, error)}
+    state = WindowState("r", 1, ArchiveStatus(archived=ChangePosition(5).to_message()).SerializeToString(), **window)
+    archive = ArchiveState("c", "r", 1, ArchiveProgress(ChangePosition(5), NOW_MS - delay_ms), error)
+    return {"policies": [make_policy(continuous_ms=DAY_MS)], "archive": archive, "windows": {"default": state}}
 
 
 @pytest.mark.parametrize(
@@ -135,9 +142,9 @@ def make_archive(delay_ms: int = 0, error: str = "", **window: Any) -> dict[str,
         (make_archive(31_000), {ConditionKind.ARCHIVE_BEHIND: Severity.WARNING}),
         (make_archive(121_000), {ConditionKind.ARCHIVE_BEHIND: Severity.ERROR}),
         (make_archive(needs_snapshot=True), {ConditionKind.NO_SNAPSHOT: Severity.WARNING}),
-        (make_archive() | {"archive": None}, {ConditionKind.NO_SNAPSHOT: Severity.WARNING}),
-        (make_archive(needs_snapshot=True, new_gap=Period(1, 2, "full")), {ConditionKind.ARCHIVE_GAP: Severity.ERROR}),
-        (make_archive(new_gap=Period(1, 2, "full")), {ConditionKind.ARCHIVE_GAP: Severity.WARNING}),
+        (make_archive() | {"archive": None, "windows": {}}, {ConditionKind.NO_SNAPSHOT: Severity.WARNING}),
+        (make_archive(needs_snapshot=True, gap=Period(1, 2, "full")), {ConditionKind.ARCHIVE_GAP: Severity.ERROR}),
+        (make_archive(gap=Period(1, 2, "full")), {ConditionKind.ARCHIVE_GAP: Severity.WARNING}),
     ],
 )
 def test_archive_conditions_have_their_severities(facts: dict[str, Any], expected: dict[str, Severity]) -> None:

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.monitoring.missing_snapshots import MissingSnapshotMonitor
 from coordinator.repositories.access import Repositories, RepositoryThreads
 from coordinator.repositories.known_repositories import KnownRepositories
 from quiesce.errors import NoLeader, NotAllowed, RepositoryChanged, RepositoryMissing
@@ -21,7 +20,7 @@ from quiesce_core.repository.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
 from quiesce_core.server.access import Caller, get_required_right
 from quiesce_core.snapshot.containers import seal_json
 from tests.s3_server import LOCKED_BUCKET, S3Server
-from tests.unit.coordinator.fakes import FakeCluster, make_draft
+from tests.unit.coordinator.fakes import FakeCluster, make_draft, make_monitor
 from tests.unit.coordinator.snapshots.test_copier import HOUR, CopierFixture
 from tests.unit.quiesce_core.repository.conftest import s3
 
@@ -45,9 +44,7 @@ async def location(cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setenv(KEY_FILE_VARIABLE, str(tmp_path / "key"))
     address = str(tmp_path / "repository")
     create_repository(address, {"cluster": KEY}, 1)
-    await MissingSnapshotMonitor(cluster, start(cluster, address).known_repositories, lambda: 1).check_repository(
-        address
-    )
+    await make_monitor(cluster, start(cluster, address).known_repositories, lambda: 1).check_repository(address)
     return address
 
 

@@ -17,6 +17,7 @@ from coordinator.repositories.access import resolve_repository
 from coordinator.repositories.known_repositories import KnownRepositories
 from coordinator.snapshots import records
 from coordinator.snapshots.records import SnapshotRecordsService
+from coordinator.snapshots.statements import StatementSearch
 from quiesce.client import AsyncSnapshotRecords, ServedDatabase, SnapshotRecords
 from quiesce.errors import (
     DamagedObject,
@@ -43,7 +44,7 @@ from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import AdmissionController
 from quiesce_core.snapshot import compress, decode_manifest
-from tests.unit.coordinator.fakes import FakeDocuments
+from tests.unit.coordinator.fakes import FakeDocuments, new_threads
 from tests.unit.coordinator.repositories.test_stalls import HangingMount
 from tests.unit.nodes.state.entries import alter, create, new_class, new_database, write
 from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, take_snapshot, take_snapshot_with_delta
@@ -97,7 +98,7 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
         known_repositories=KnownRepositories(FakeDocuments(), configured),
         locate=lambda name: resolve_repository(name, configured),
         fetch_members=fetch_members,
-        statements=cast("Any", None),
+        statements=StatementSearch(cast("Any", None), new_threads(), cast("Any", None)),
         admission=AdmissionController("here"),
     )
     server = RpcServer("127.0.0.1:0", lambda: None, lambda: None)

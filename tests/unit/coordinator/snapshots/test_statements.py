@@ -30,7 +30,13 @@ class World:
         self.site, self.admin = site, self
         self.is_enabled, self.requests_until_flush = True, -1
         world: Any = self
-        self.search = StatementSearch(world, world)
+        self.search = StatementSearch(world, world, world)
+        self.timeline_id = "c1"
+
+    async def fetch_timeline_id(self, *_: object) -> str:
+        return self.timeline_id
+
+    check_archive = fetch_timeline_id
 
     async def list_databases(self) -> None:
         pass
@@ -48,7 +54,8 @@ class World:
 
     def resolve_undo(self, statement_id: int, cluster_id: str = "c1") -> RecoverRequest:
         request = RecoverRequest(undo={"statement_id": statement_id})
-        asyncio.run(self.search.resolve_undo("here", cluster_id, request))
+        self.timeline_id = cluster_id
+        asyncio.run(self.search.resolve_undo("here", request))
         return request
 
 
@@ -80,7 +87,8 @@ def test_a_statement_that_still_writes_is_not_undone(world: World, monkeypatch: 
 
 def test_an_archive_that_is_behind_or_off_is_reported(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     def read_history() -> Any:
-        return asyncio.run(world.search.read_history("here", "c1", GetHistoryRequest(database=NAME)))
+        world.timeline_id = "c1"
+        return asyncio.run(world.search.read_history("here", GetHistoryRequest(database=NAME)))
 
     monkeypatch.setattr(statements, "ARCHIVE_WAIT_S", -1)
     statement_id = world.site.run("INSERT INTO Note SET n = 1")

@@ -23,7 +23,7 @@ from quiesce_core.repository.archive_upkeep import copy_archive
 from quiesce_core.repository.check import check_repository, repair_repository
 from quiesce_core.snapshot import encode_manifest
 from quiesce_tools.cli.main import run
-from tests.archives import read_plain_text, write_archive
+from tests.archives import read_plain_text, read_timeline, write_archive
 from tests.unit.nodes.offline.test_restored_users import HASHES, KEY, copy, create_encrypted, create_user, read_accounts
 from tests.unit.quiesce_core.repository.archived import ArchivedReplica
 
@@ -129,7 +129,7 @@ def test_summaries_and_history_have_no_hashes(source: ArchivedReplica) -> None:
     summaries = read_plain_text(source.repository, [storage.SUMMARIES])
     assert b"twice" in summaries
     assert not has_hashes(summaries)
-    assert not list_statements(source.archive, StatementFilter(), 10)
+    assert not list_statements(read_timeline(source.archive), StatementFilter(), 10)
 
 
 def test_plain_copy_has_the_same_chain_and_lengths_but_no_hashes(source: ArchivedReplica, plain: Archive) -> None:

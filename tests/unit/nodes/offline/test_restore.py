@@ -33,6 +33,7 @@ from quiesce.errors import (
 )
 from quiesce.v1.node_pb2 import RestoreProgress, RestoreStep
 from quiesce_core.repository import Repository, open_repository, verify_snapshot
+from quiesce_core.repository.targets import find_snapshot
 from quiesce_core.snapshot.manifest import PolicyDocument, ProtectionDocument
 from quiesce_tools.cli.commands.restore import restore_snapshot
 from quiesce_tools.cli.main import cli, run
@@ -79,7 +80,7 @@ def names(directory: Path) -> list[str]:
 
 
 def test_restore_creates_node_of_new_cluster_with_old_records(repository: Repository, tmp_path: Path) -> None:
-    manifest = repository.find_snapshot("s1")
+    manifest = find_snapshot(repository, "s1")
     progress: list[bool] = []
     report = restore_node(
         tmp_path / "n1", repository, "latest", 1, "new", MEMBERS, lambda told: progress.append(told.done)
@@ -406,7 +407,7 @@ def load_into_memory(root: Path, progress: list[RestoreProgress] | None = None) 
             kept.CopyFrom(report)
             progress.append(kept)
 
-    SnapshotLoad(repository, repository.find_snapshot("latest"), tell).run(store)
+    SnapshotLoad(repository, find_snapshot(repository, "latest"), tell).run(store)
     return store
 
 

@@ -115,7 +115,16 @@ def test_time_is_calendar_time_and_never_decreases(replica: LoggingReplica) -> N
     changes = replica.apply_and_read(
         ahead, write(create("Person"), time_ms=5_000), tick(20_000), write(create("Person"))
     )
-    assert [change.time_ms for change in changes] == [10_000, 10_000, 20_000]
+    assert [change.time_ms for change in changes if change.clusters] == [10_000, 10_000, 20_000]
+    assert (changes[2].event.clock_before_ms, changes[2].event.clock_after_ms) == (10_000, 20_000)
+
+
+def test_clock_jump_at_a_trim_stays_in_the_change_log(replica: LoggingReplica) -> None:
+    replica.apply_ok(write(create("Person"), time_ms=1_000))
+    late_trim = trim(replica.position)
+    late_trim.time_ms = 100_000
+    replica.apply_ok(late_trim)
+    assert [change.event.clock_after_ms for change in replica.read_changes()] == [100_000]
 
 
 def test_record_cluster_that_is_dropped_and_created_again(replica: LoggingReplica) -> None:

@@ -16,6 +16,7 @@ from quiesce_core.recovery.history import find_statement, read_history
 from quiesce_core.recovery.undo import undo_statement
 from quiesce_core.repository.archive import Archive
 from quiesce_core.repository.recovery_point import RecoveryPoint
+from quiesce_core.repository.targets import find_snapshot
 from tests.unit.nodes.state.changes import read_changes, set_change_log
 from tests.unit.quiesce_core.recovery.replica_client import NAME, Site
 
@@ -77,6 +78,6 @@ class ArchivedSite(Site):
         statement, point = find_statement(self.archive, request, lambda _: True)
         request.undo.statement.CopyFrom(statement)
         request.database = statement.database
-        manifest = self.repository.find_snapshot(point.snapshot_id)
+        manifest = find_snapshot(self.repository, point.snapshot_id)
         until = ChangePosition.from_message(point.position)
         return self.run_engine(undo_statement, RecoveryPoint(self.repository, manifest, until=until), request)

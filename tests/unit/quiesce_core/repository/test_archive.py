@@ -21,7 +21,7 @@ from quiesce_core.repository.archive_history import (
     read_record_changes,
 )
 from quiesce_core.repository.archive_outline import describe_archive, summarize_full_groups
-from tests.archives import START_MS, get_position, make_change, write_archive
+from tests.archives import START_MS, get_position, make_change, read_timeline, write_archive
 
 pytestmark = pytest.mark.usefixtures("no_power_is_lost", "small_groups")
 CLUSTER = "c0ffee"
@@ -118,7 +118,11 @@ def test_a_gap_is_named_and_never_crossed(repository: Repository) -> None:
         outline = describe_archive(archive)
         assert [(span.after.log_index, span.until.log_index) for span in outline.ranges] == [(0, 5), (10, 30)]
         assert [gap.gap for gap in outline.gaps] == ["the change log was trimmed"]
-        assert sum(outline.changes_by_minute.values()) == len(list_statements(archive, StatementFilter(), 99)) == 25
+        assert (
+            sum(outline.changes_by_minute.values())
+            == len(list_statements(read_timeline(archive), StatementFilter(), 99))
+            == 25
+        )
         for read in (
             lambda: list(archive.read_changes(ORIGIN)),
             lambda: list(read_record_changes(archive, 1, [(9, 0)], ORIGIN)),
@@ -164,7 +168,7 @@ def test_searches_give_the_same_with_and_without_summaries(
         repository.objects.replace(archive_format.format_summary_name(CLUSTER, 1), b"damaged")
 
     def list_last_indexes(limit: int = 99, **selection: object) -> list[int]:
-        statements = list_statements(archive, StatementFilter(**selection), limit)  # type: ignore[arg-type]
+        statements = list_statements(read_timeline(archive), StatementFilter(**selection), limit)  # type: ignore[arg-type]
         return [statement.last.log_index for statement in statements]
 
     assert list_last_indexes() == [index for index in range(40, 1, -1) if index not in (9, 18, 27)]
@@ -172,14 +176,14 @@ def test_searches_give_the_same_with_and_without_summaries(
     assert list_last_indexes(user="ann") == list_last_indexes(min_records=40, class_name="item") == [36]
     assert list_last_indexes(since_ms=START_MS + 10_000, until_ms=START_MS + 11_000) == [36, 11, 10]
     assert list_last_indexes(database="other") == list_last_indexes(class_name="Other") == []
-    assert list_statements(archive, StatementFilter(), 99)[-1].deleted == 1
-    large = find_unique_statement(archive, 77, is_selected=lambda change: change.user == "ann")
-    small = find_unique_statement(archive, 77, is_selected=lambda change: not change.user)
+    assert list_statements(read_timeline(archive), StatementFilter(), 99)[-1].deleted == 1
+    large = find_unique_statement(read_timeline(archive), 77, is_selected=lambda change: change.user == "ann")
+    small = find_unique_statement(read_timeline(archive), 77, is_selected=lambda change: not change.user)
     assert large
     assert small
     assert (large.first, large.writes, large.updated, large.classes) == (ChangePosition(9, 0), 4, 40, {"Item": 40})
     assert (small.user, small.records) == ("", 1)
-    assert list_statements(archive, StatementFilter(), 5)[-1] == large
+    assert list_statements(read_timeline(archive), StatementFilter(), 5)[-1] == large
     assert list(read_record_changes(archive, 1, [(9, 105), (8, 0)], ChangePosition(9))) == changes[17::9]
     assert summarize_full_groups(archive) == {"none": 3, "damaged": 1}.get(summaries, 0)
 
@@ -202,7 +206,7 @@ def test_a_later_copy_of_an_id_does_not_hide_the_statement(
         # These ids bound the search, so it does not reach this damage.
         repository.objects.replace(archive.format_name(2), archive.read_file(2).data[:-1] + b"!")
     with pytest.raises(AmbiguousStatement, match=r"eve.*--at 69999.*ann.*--at 49999"):
-        find_unique_statement(archive, statement_id, "db1")
+        find_unique_statement(read_timeline(archive), statement_id, "db1")
 
 
 def test_a_predicted_id_does_not_move_the_start_of_a_statement(repository: Repository) -> None:
@@ -212,12 +216,12 @@ def test_a_predicted_id_does_not_move_the_start_of_a_statement(repository: Repos
         *map(make_change, (3, 4)),
     ]
     archive = write_archive(repository, CLUSTER, changes)
-    statement = find_unique_statement(archive, derive_statement_id(3, 0), "db1")
+    statement = find_unique_statement(read_timeline(archive), derive_statement_id(3, 0), "db1")
     assert statement
     assert statement.first == ChangePosition(3, 0)
     for index, database in ((3, ""), (4, "db1")):
         with pytest.raises(AmbiguousStatement):
-            find_unique_statement(archive, derive_statement_id(index, 0), database)
+            find_unique_statement(read_timeline(archive), derive_statement_id(index, 0), database)
 
 
 def test_the_largest_command_fits_behind_a_full_file(repository: Repository) -> None:

@@ -23,7 +23,7 @@ from quiesce.text import DAY_MS, clock_ms, format_time
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.repository import Repository, archive_format, archive_upkeep, open_repository
 from quiesce_core.repository.archive import Archive
-from quiesce_core.repository.archive_outline import compute_window, describe_archive, summarize_full_groups
+from quiesce_core.repository.archive_outline import describe_archive, summarize_full_groups
 from quiesce_core.repository.archive_upkeep import copy_archive, find_first_needed_group, prune_archive
 from quiesce_core.repository.check import check_repository, repair_repository
 from quiesce_core.repository.garbage import collect_garbage
@@ -31,7 +31,7 @@ from quiesce_core.repository.keys import create_repository, generate_key, rotate
 from quiesce_core.repository.removal import pin_snapshot, pin_while_reading
 from quiesce_core.repository.targets import resolve_target
 from quiesce_tools.cli.main import run
-from tests.archives import START_MS, make_change, publish_empty_snapshot, write_archive
+from tests.archives import START_MS, make_change, publish_empty_snapshot, read_timeline, write_archive
 
 pytestmark = pytest.mark.usefixtures("no_power_is_lost", "small_groups")
 CLUSTER = "c0ffee"
@@ -115,8 +115,8 @@ def test_lost_last_groups_and_damaged_summaries_are_reported(tmp_path: Path) -> 
     assert repair_repository(repository, None, 0, clock_ms()).repaired == [summary]
     for group in (2, 3):
         shutil.rmtree(tmp_path / archive_format.format_group_name(CLUSTER, group))
-    assert [gap.gap for gap in describe_archive(archive).gaps] == ["change files 8 to 11 are missing or damaged"]
-    assert list_damaged(repository) == [archive.format_name(8)]
+    assert [gap.gap for gap in describe_archive(archive).gaps] == ["change files 8 to 14 are missing or damaged"]
+    assert list_damaged(repository) == [archive.format_name(8), archive.format_name(12)]
 
 
 def test_the_window_begins_with_the_first_complete_snapshot_of_each_range(tmp_path: Path) -> None:
@@ -129,12 +129,17 @@ def test_the_window_begins_with_the_first_complete_snapshot_of_each_range(tmp_pa
     publish_empty_snapshot(repository, "other", 2)
     for index in (0, 3, 5, 7, 10, 14):
         publish_empty_snapshot(repository, CLUSTER, index)
-    ranges = compute_window(archive).ranges
-    assert [(part.start.log_index, part.end.log_index, len(part.snapshots)) for part in ranges] == [
-        (3, 6, 2),
-        (10, 13, 1),
+    timeline = read_timeline(archive)
+    assert [(part.start.log_index, part.end.log_index) for part in timeline.ranges if part.span] == [
+        (3, 5),
+        (5, 6),
+        (10, 13),
     ]
-    assert (ranges[1].start_ms, ranges[1].end_ms) == (START_MS + 10_000, START_MS + 14_000)
+    assert [(period.start_ms - START_MS, period.end_ms - START_MS) for period in timeline.list_periods()] == [
+        (3_000, 6_999),
+        (7_000, 10_000),
+        (10_000, 13_999),
+    ]
 
 
 def test_a_time_between_the_first_snapshot_and_a_late_first_file_is_restorable(tmp_path: Path) -> None:
@@ -211,9 +216,8 @@ def test_a_deleted_archive_can_be_written_and_copied_again(tmp_path: Path, is_in
 
 def test_pruning_deletes_whole_old_groups_and_is_no_damage(tmp_path: Path) -> None:
     archive = fill(repository := create(tmp_path / "repository"))
-    groups = [find_first_needed_group(archive, ChangePosition(index)) for index in (0, 2, 3, 6, 7, 99)]
+    groups = [find_first_needed_group(archive, ChangePosition(index)) for index in (0, 3, 4, 7, 8, 99)]
     assert groups == [0, 0, 1, 1, 2, 3]
-    assert find_first_needed_group(archive, ChangePosition(99), START_MS + 6999) == 1
     assert [prune_archive(archive, group, clock_ms()) for group in (1, 2, 2)] == [4, 4, 0]
     collect_garbage(repository, clock_ms() + 9 * DAY_MS, grace_ms=0)
     assert archive.list_groups() == [2, 3]
@@ -232,7 +236,7 @@ def test_a_writer_that_stood_still_does_not_write_into_a_pruned_group(tmp_path: 
     old_end = archive_upkeep.ArchiveEnd.from_header(archive.read_file(2).header)
     prune_archive(archive, 2, clock_ms())
     with pytest.raises(ArchiveAdvanced):
-        Archive(repository, CLUSTER, lambda: clock_ms() + DAY_MS).append(old_end, [], ChangePosition(9), 0)
+        Archive(repository, CLUSTER, lambda: START_MS + DAY_MS).append(old_end, [], ChangePosition(9), 0)
 
 
 def test_pruning_at_each_step_of_a_reader_does_not_disturb_it(tmp_path: Path) -> None:

@@ -31,6 +31,7 @@ from quiesce_core.repository.lock_check import check_locks
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.repository import compute_lock_end_ms, list_snapshot_objects, publish_snapshot
 from quiesce_core.repository.s3_connection import S3Connection
+from quiesce_core.repository.targets import find_snapshot
 from quiesce_core.repository.versions import BucketVersions
 from quiesce_core.snapshot import Manifest
 from quiesce_tools.cli.main import run
@@ -107,7 +108,7 @@ def test_all_snapshots_restore_from_a_time_before_an_attack(s3: S3Server, addres
     for snapshot_id in ("s1", "s2"):
         restore_node(tmp_path / snapshot_id, past, snapshot_id, 1, "c2", {1: "127.0.0.1:1"})
     rescued = open_repository(tmp_path / "rescued", create=True)
-    assert copy_snapshot(past, rescued, past.find_snapshot("latest"), lambda _done, _total: None)
+    assert copy_snapshot(past, rescued, find_snapshot(past, "latest"), lambda _done, _total: None)
     verify_snapshot(rescued, "s2")
     with pytest.raises(RepositoryUnusable, match="past"):
         take_snapshot(store, past, "s3")
@@ -294,7 +295,7 @@ def test_site_recovers_from_a_bucket_whose_objects_were_deleted(
     assert run(init) != 0
     assert run(["repository", "copy", build_past_address(address, before), new_address]) == 0
     assert run(init) == 0
-    assert "quiesce restore s1" in capsys.readouterr().out
+    assert "quiesce restore --at end --cluster-id c1" in capsys.readouterr().out
 
 
 def test_lock_commands(s3: S3Server, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

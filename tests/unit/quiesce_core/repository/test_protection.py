@@ -15,6 +15,7 @@ from quiesce.errors import DamagedObject, RepositoryChanged, RepositoryMissing, 
 from quiesce_core.repository import open_repository, storage, verify_snapshot
 from quiesce_core.repository.keys import create_repository, generate_key
 from quiesce_core.repository.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE, Protection
+from quiesce_core.repository.targets import find_snapshot
 from quiesce_core.snapshot.containers import seal_json
 from quiesce_tools.cli.main import run
 from tests.s3_server import LOCKED_BUCKET, S3Server
@@ -117,7 +118,7 @@ def test_plain_objects_in_an_encrypted_repository_are_not_used(site: Path) -> No
     assert packs
     assert repository.list_pack_sizes() == {}
     with pytest.raises(DamagedObject, match="not encrypted"):
-        repository.find_snapshot("latest")
+        find_snapshot(repository, "latest")
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,7 @@ from quiesce.errors import (
 )
 from quiesce_core.repository import RecoveryPoint, Repository, VerifyProgress, open_repository, verify_snapshot
 from quiesce_core.repository.summary import DrillError, DrillRecord, put_drill_record, read_verified_times
+from quiesce_core.repository.targets import find_snapshot
 from quiesce_core.snapshot import MalformedObject, compute_digest
 from quiesce_core.snapshot.containers import seal_json, unseal_json_as
 from tests.unit.nodes.worker.snapshots import (
@@ -101,11 +102,11 @@ def test_finding_snapshots(address: str) -> None:
     second, _ = take_snapshot(store, open_repository(address, create=True), "aaa")
     repository = open_repository(address)
     assert repository.list_snapshots() == [first, second]
-    assert repository.find_snapshot("zzz") == first
-    assert repository.find_snapshot("latest") == second
+    assert find_snapshot(repository, "zzz") == first
+    assert find_snapshot(repository, "latest") == second
     for unknown in ("bbb", "../zzz", "", "snapshots/zzz"):
         with pytest.raises(UnknownSnapshot):
-            repository.find_snapshot(unknown)
+            find_snapshot(repository, unknown)
 
 
 def test_latest_is_the_newest_complete_snapshot_of_one_cluster(address: str) -> None:
@@ -116,34 +117,34 @@ def test_latest_is_the_newest_complete_snapshot_of_one_cluster(address: str) -> 
     newest, _ = take_snapshot(store, repository, "new", cluster_id="abc1")
     store.put(1, 3, 0, b"newer")
     take_snapshot(store, repository, "partial", cluster_id="abc1", databases=("world",))
-    assert repository.find_snapshot("latest") == newest
+    assert find_snapshot(repository, "latest") == newest
     # The clock of its node was late; its log position says that it is newer.
     store.put(1, 3, 0, b"newest")
     late, _ = take_snapshot(store, repository, "late", cluster_id="abc1", publish=False)
     late = msgspec.structs.replace(late, started_ms=1)
     repository.publish_manifest(late)
-    assert repository.find_snapshot("latest") == late
+    assert find_snapshot(repository, "latest") == late
     other, _ = take_snapshot(store, repository, "other", cluster_id="abc2")
     with pytest.raises(SeveralClusters, match=r"--cluster-id abc1 .*, or --cluster-id abc2 .* snapshot other\)"):
-        repository.find_snapshot("latest")
+        find_snapshot(repository, "latest")
     with pytest.raises(SeveralClusters):
-        repository.find_snapshot("latest", "abc")
-    assert repository.find_snapshot("latest", "abc1") == late
-    assert repository.find_snapshot("latest", "abc2") == repository.find_snapshot("other") == other
+        find_snapshot(repository, "latest", "abc")
+    assert find_snapshot(repository, "latest", "abc1") == late
+    assert find_snapshot(repository, "latest", "abc2") == find_snapshot(repository, "other") == other
     for snapshot_id, cluster_id in (("latest", "x"), ("other", "abc1")):
         with pytest.raises(UnknownSnapshot, match="of cluster"):
-            repository.find_snapshot(snapshot_id, cluster_id)
+            find_snapshot(repository, snapshot_id, cluster_id)
 
 
 def test_a_snapshot_of_one_database_is_never_the_latest(address: str) -> None:
     take_snapshot(build_sample_store(pages=1), open_repository(address, create=True), "partial", databases=("world",))
     with pytest.raises(UnknownSnapshot, match="of all databases"):
-        open_repository(address).find_snapshot("latest")
+        find_snapshot(open_repository(address), "latest")
 
 
 def test_latest_fails_without_snapshots(address: str) -> None:
     with pytest.raises(UnknownSnapshot):
-        open_repository(address, create=True).find_snapshot("latest")
+        find_snapshot(open_repository(address, create=True), "latest")
 
 
 def test_damaged_manifest_does_not_hide_others(address: str) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.monitoring.missing_snapshots import MissingSnapshotMonitor
+from coordinator.archive.repository_monitor import RepositoryMonitor
 from coordinator.repositories.known_repositories import KnownRepositories
 from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec
 from coordinator.schedule.scheduler import PolicyStore
@@ -19,11 +19,15 @@ from quiesce_core.repository.copying import copy_snapshot
 from quiesce_core.repository.garbage import ABANDONED_MS, collect_garbage
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.snapshot import decode_manifest
-from tests.unit.coordinator.fakes import FakeCluster, make_draft
+from tests.unit.coordinator.fakes import FakeCluster, make_draft, make_monitor
 from tests.unit.nodes.worker.snapshots import build_sample_store, take_snapshot, take_snapshot_with_delta
 from tests.unit.quiesce_core.repository.conftest import overwrite_object
 
 START = 1_795_000_000_000
+
+
+async def count_missing(monitor: RepositoryMonitor) -> dict[str, int]:
+    return {name: len(inventory.missing) for name, inventory in (await monitor.load_inventories()).items()}
 
 
 @pytest.fixture
@@ -40,7 +44,7 @@ def test_missing_snapshot_is_reported_until_restored_or_force_deleted(place: str
     now = [START]
     cluster, copy = FakeCluster(), open_repository(str(shutil.copytree(place, tmp_path / "copy")))
     repository, names = open_repository(place), {"default": place, "unused": str(tmp_path / "unused")}
-    watch = MissingSnapshotMonitor(cluster, KnownRepositories(cluster, names), lambda: now[0])
+    watch = make_monitor(cluster, KnownRepositories(cluster, names), lambda: now[0])
 
     def reported() -> list[str]:
         return [one.id for one in watch.list_missing(place, repository.list_snapshot_ids())]
@@ -59,14 +63,14 @@ def test_missing_snapshot_is_reported_until_restored_or_force_deleted(place: str
         collect_garbage(repository, now[0])
         await watch.check_repository(place)
         # Another coordinator learns it from the cluster.
-        other = MissingSnapshotMonitor(cluster, KnownRepositories(cluster, names), lambda: now[0])
-        assert await other.load_missing_counts() == {"default": 2, "unused": 0}
+        other = make_monitor(cluster, KnownRepositories(cluster, names), lambda: now[0])
+        assert await count_missing(other) == {"default": 2, "unused": 0}
         assert "since 2026-11-18" in other.list_missing(place, ())[0].damage
         copy_snapshot(copy, repository, copy.read_manifest("s2"), lambda _done, _total: None)
         assert reported() == ["s3"]
         remove_snapshot(repository, "s3", lambda _: None, now_ms=now[0])
         await watch.check_repository(place)
-        assert await other.load_missing_counts() == {"default": 0, "unused": 0}
+        assert await count_missing(other) == {"default": 0, "unused": 0}
         # A new repository in the same place has nothing to miss.
         shutil.rmtree(place)
         await watch.check_repository(place)
@@ -84,21 +88,21 @@ async def test_last_snapshot_of_a_policy_is_lost_also_after_a_deletion(place: st
     for snapshot_id, repository in (("s4", ""), ("elsewhere", "offsite"), ("", "")):
         spec = BackupPolicySpec(name=f"p{snapshot_id}", every_ms=60_000, repositories=(repository,))
         await PolicyStore(cluster).add_policy(replace(BackupPolicy.from_spec(spec, 1), last_snapshot_id=snapshot_id))
-    watch = MissingSnapshotMonitor(cluster, KnownRepositories(cluster, {"default": place}), lambda: START)
+    watch = make_monitor(cluster, KnownRepositories(cluster, {"default": place}), lambda: START)
     for deleted_id, lost_ids in (("s3", set()), ("s4", {"s4"})):
         remove_snapshot(open_repository(place), deleted_id, lambda _: None, now_ms=START)
         await watch.check_repository(place)
-        assert await watch.load_lost_snapshot_ids() == lost_ids
+        assert {*(await watch.load_inventories())["default"].lost} == lost_ids
 
 
 async def test_forged_tombstone_does_not_hide_missing_snapshot(place: str) -> None:
     cluster, objects = FakeCluster(), open_repository(place).objects
-    watch = MissingSnapshotMonitor(cluster, KnownRepositories(cluster, {"default": place}), lambda: START)
+    watch = make_monitor(cluster, KnownRepositories(cluster, {"default": place}), lambda: START)
     await watch.check_repository(place)
     objects.delete(storage.format_manifest_name("s4"))
     objects.put_if_absent(f"{storage.TOMBSTONES}/s4.0123456789abcdef.json", b"forged")
     await watch.check_repository(place)
-    assert await watch.load_missing_counts() == {"default": 1}
+    assert await count_missing(watch) == {"default": 1}
 
 
 @pytest.mark.parametrize(("finder", "damage"), [("backup", "flipped"), ("backup", "missing"), ("check", "missing")])
@@ -107,11 +111,11 @@ async def test_damaged_snapshot_counts_until_it_is_repaired_or_deleted(
 ) -> None:
     cluster, location, store = FakeCluster(), str(tmp_path / "backups"), build_sample_store(pages=1, per_page=3)
     repository = open_repository(location, create=True)
-    watch = MissingSnapshotMonitor(cluster, KnownRepositories(cluster, {"default": location}), lambda: START)
+    watch = make_monitor(cluster, KnownRepositories(cluster, {"default": location}), lambda: START)
 
     async def count_damaged() -> int:
         await watch.check_repository(location)
-        return (await watch.load_damaged_counts())["default"]
+        return (await watch.load_inventories())["default"].damaged
 
     manifest = take_snapshot_with_delta(store, repository, "s1")
     copy = open_repository(str(shutil.copytree(location, tmp_path / "copy")))
@@ -120,7 +124,7 @@ async def test_damaged_snapshot_counts_until_it_is_repaired_or_deleted(
     data = bytearray(repository.objects.get(name))
     data[base.offset + base.stored_length // 2] ^= 1
     overwrite_object(repository, name, None if damage == "missing" else bytes(data))
-    assert await count_damaged() == 0
+    assert await count_damaged() == (damage == "missing")
     if finder == "backup":
         store.put(1, 3, 0, b"{}")
         take_snapshot(store, repository, "s2")
