@@ -79,17 +79,21 @@ class SnapshotInventory:
         command = ["quiesce", "restore", snapshot.id, "--repository", address, "--data", "restored"]
         return shlex.join(command) if address and not snapshot.damage else ""
 
-    def format_end_restore_command(self, repository: str, lineage: Lineage | None) -> str:
-        """Return the command that restores the end of a cluster's archive. Empty: the repository cannot be read."""
-        if lineage is None or repository not in self.snapshots:
-            return ""
-        options = [
-            "--cluster-id",
-            lineage.cluster_id,
-            "--repository",
-            self.repositories[repository].address_with_profile,
-        ]
-        return shlex.join(["quiesce", "restore", "--at", "end", *options, "--data", "restored"])
+    def find_archive_end(self, archive: ArchiveStatus, newest: SnapshotSummary) -> tuple[ArchivePeriod | None, str]:
+        """Return the last restorable times of the archive that continues a snapshot, and the command for its end.
+
+        After a restore, that is the archive of the old cluster. Without such an archive, both results are empty.
+        """
+        for copy in (copy for copy in (archive, *archive.copies) if copy.repository in self.snapshots):
+            address = self.repositories[copy.repository].address_with_profile
+            for history in (copy, *copy.earlier):
+                if history.cluster_id == newest.cluster_id and history.restorable.index >= newest.log_position.index:
+                    # A cluster id means the present timeline. Only a snapshot can select an earlier one.
+                    source = ["--cluster-id", history.cluster_id] if history is copy else [history.snapshot_id]
+                    options = ["--at", "end", "--repository", address, "--data", "restored"]
+                    window = next((period for period in reversed(history.periods) if not period.gap), None)
+                    return window, shlex.join(["quiesce", "restore", *source, *options])
+        return None, ""
 
     def snapshot_to_json(self, snapshot: SnapshotSummary) -> dict[str, Any]:
         """Return a snapshot as JSON, with the repository to read it from, and all that have it."""
@@ -143,9 +147,8 @@ class BackupReader:
         inventory = await self._build_inventory(policies, jobs)
         snapshots = inventory.select_by_history(lineage)
         newest = find_newest_snapshot(snapshots)
-        archive = (await fetch_report()).archive if any(policy.spec.continuous_ms for policy in policies) else None
-        window = _find_current_window(archive, newest) if archive and newest else None
-        end_command = inventory.format_end_restore_command(archive.repository, lineage) if archive and window else ""
+        report = await fetch_report() if any(policy.spec.continuous_ms for policy in policies) else None
+        window, end_command = inventory.find_archive_end(report.archive, newest) if report and newest else (None, "")
         calendar_start_ms = now_ms - CALENDAR_DAYS * DAY_MS
         offered = [
             snapshot
@@ -174,8 +177,8 @@ class BackupReader:
             }
 
         return {
-            "answer": build_restore_headline(snapshots, inventory.repository_errors, window),
-            "archive": _timeline_to_json(archive) | {"restore_command": end_command} if archive else None,
+            "answer": build_restore_headline(snapshots, inventory.repository_errors, window, report),
+            "archive": _timeline_to_json(report.archive) | {"restore_command": end_command} if report else None,
             "newest": newest and newest.id,
             "restore_commands": {snapshot.id: inventory.format_restore_command(snapshot) for snapshot in offered},
             "list_commands": [
@@ -301,14 +304,9 @@ def _list_repository_names(policy: Policy) -> list[str]:
     return [name or DEFAULT_REPOSITORY for name in (policy.spec.repository, *policy.spec.copy_to)]
 
 
-def _find_current_window(archive: ArchiveStatus, newest: SnapshotSummary) -> ArchivePeriod | None:
-    """Return the newest part of the recovery window, unless a snapshot is newer than its end."""
-    last = next((period for period in reversed(archive.periods) if not period.gap), None)
-    return last if last is not None and last.end_ms >= newest.log_position.time_ms else None
-
-
 def _timeline_to_json(archive: ArchiveStatus) -> dict[str, Any]:
     return archive_to_json(archive) | {
+        "earlier": list(map(_timeline_to_json, archive.earlier)),
         "snapshots_ms": list(archive.snapshots_ms),
         "histograms": [fields_to_json(histogram, "start_ms", "step_ms", "counts") for histogram in archive.histograms],
     }

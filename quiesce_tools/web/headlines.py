@@ -11,12 +11,13 @@ from dataclasses import dataclass, field
 from datetime import date, datetime, timedelta, tzinfo
 from enum import StrEnum
 
+from coordinator.health.conditions import ConditionKind as Kind
 from coordinator.health.state import NodeStatuses
 from quiesce.errors import QuiesceError
 from quiesce.text import DAY_MS, format_amount, format_duration, format_exact_duration
 from quiesce.v1.backup_pb2 import Job, JobState
 from quiesce.v1.database_pb2 import Database
-from quiesce.v1.health_pb2 import ArchivePeriod
+from quiesce.v1.health_pb2 import CONDITION_SEVERITY_ERROR, ArchivePeriod, HealthReport
 from quiesce.v1.latency_pb2 import ClientWait
 from quiesce.v1.node_pb2 import NodeRole, NodeStatus, ServingState
 from quiesce.v1.retention_pb2 import RetentionDecision
@@ -26,6 +27,7 @@ from quiesce_core.base.log_time import compute_lease_end_ms
 CALENDAR_DAYS = 30
 # A run that starts this much later than planned is no missed run yet.
 _GRACE_MS = 10 * 60_000
+_UNPROTECTED = (Kind.ARCHIVE_BEHIND, Kind.ARCHIVE_DIVERGED, Kind.CHECK_FAILED, Kind.NO_SNAPSHOT, Kind.POLICY_PAUSED)
 
 
 class Urgency(StrEnum):
@@ -45,7 +47,8 @@ class Headline:
     """The first line of a view."""
 
     level: Urgency
-    parts: tuple[str | int, ...]
+    # A pair of times is a period that can be restored.
+    parts: tuple[str | int | tuple[int, int], ...]
     # Further facts that an operator should know, each with the same form.
     notes: tuple[tuple[str | int, ...], ...] = ()
     # Shown on demand.
@@ -65,11 +68,12 @@ def build_restore_headline(
     snapshots: Sequence[SnapshotSummary],
     repository_errors: Mapping[str, QuiesceError] | None = None,
     window: ArchivePeriod | None = None,
+    report: HealthReport | None = None,
 ) -> Headline:
     """Return the time to which the cluster can be restored.
 
-    `repository_errors` has the errors of repositories whose snapshots are unknown, by name. `window` is the part of the
-    recovery window that has the newest snapshot.
+    `repository_errors` has the errors of repositories whose snapshots are unknown, by name. With continuous backup,
+    `window` is the newest part of the recovery window, and `report` says whether it follows the writes.
     """
     detail = " ".join(f"Repository {name}: {error.message()}" for name, error in (repository_errors or {}).items())
     notes: list[tuple[str | int, ...]] = []
@@ -80,9 +84,11 @@ def build_restore_headline(
         text = "Unknown, because a repository cannot be read." if repository_errors else "No. There is no snapshot."
         return Headline(Urgency.BAD, (text,), tuple(notes), detail)
     beginning = "Yes, to " if newest.complete else f"Only {', '.join(newest.databases)}, to "
-    parts: tuple[str | int, ...] = (beginning, newest.log_position.time_ms)
+    parts: tuple[str | int | tuple[int, int], ...] = (beginning, newest.log_position.time_ms)
     if window is not None:
-        parts = ("Yes, to any second from ", window.start_ms, " to ", window.end_ms)
+        parts = ("Yes, to any second from ", (window.start_ms, window.end_ms))
+    if report and _are_new_writes_at_risk(report):
+        notes.append(("The newest writes may not be restorable: see the conditions above.",))
     verified_position_ms = max(
         (snapshot.log_position.time_ms for snapshot in snapshots if snapshot.verified_ms), default=0
     )
@@ -94,6 +100,16 @@ def build_restore_headline(
     elif verified_position_ms:
         notes.append(("The newest snapshot that a test restore has verified is from ", verified_position_ms, "."))
     return Headline(level, (*parts, "."), tuple(notes), detail)
+
+
+def _are_new_writes_at_risk(report: HealthReport) -> bool:
+    # A loss in the window is only a warning as soon as a snapshot follows it.
+    return any(
+        condition.kind in _UNPROTECTED
+        or (condition.kind in (Kind.ARCHIVE_GAP, Kind.WINDOW_SHORT) and condition.severity == CONDITION_SEVERITY_ERROR)
+        for condition in report.conditions
+        if condition.subject in ("", report.archive.policy, report.archive.repository)
+    )
 
 
 class DayState(StrEnum):

@@ -124,6 +124,26 @@ export function Time({ unixMs, withSeconds, withoutAge }) {
     withoutAge ? "" : html`<span class="ago"> (${formatAge(unixMs)})</span>`}</time>`;
 }
 
+/** A local time in a form that `--at` accepts in any zone, such as "2026-12-18 10:15:30+01:00". */
+export function TargetTime({ unixMs }) {
+  const time = new Date(unixMs);
+  const offsetMs = -60_000 * time.getTimezoneOffset();
+  const local = new Date(unixMs + offsetMs).toISOString().replace("T", " ").replace(/(\.000)?Z/, "");
+  const zone = `${offsetMs < 0 ? "-" : "+"}${new Date(Math.abs(offsetMs)).toISOString().slice(11, 16)}`;
+  return html`<time class="target" datetime=${time.toISOString()}>${local}${zone}</time>`;
+}
+
+/** Round a period inwards to whole seconds, so that both ends can be restored. A very short one stays exact. */
+export function roundInwards(startMs, endMs) {
+  const rounded = [1000 * Math.ceil(startMs / 1000), 1000 * Math.floor(endMs / 1000)];
+  return rounded[0] < rounded[1] ? rounded : [startMs, endMs];
+}
+
+export function RestorablePeriod({ endsMs }) {
+  const [startMs, endMs] = roundInwards(...endsMs);
+  return html`<${TargetTime} unixMs=${startMs} /> to <${TargetTime} unixMs=${endMs} />`;
+}
+
 // --- components
 
 const ICON_PATHS = {
@@ -154,9 +174,11 @@ export const Message = ({ text }) =>
 export const Details = ({ text }) =>
   text && html`<details class="more"><summary>Details</summary><p><${Message} text=${text} /></p></details>`;
 
-/** A sentence from the server: texts, and numbers that are points in time. */
-const Sentence = ({ parts }) => parts.map((part) =>
-  (typeof part === "number" ? html`<${Time} unixMs=${part} />` : html`<${Message} text=${part} />`));
+/** A sentence from the server: texts, numbers that are points in time, and pairs that are restorable periods. */
+const Sentence = ({ parts }) => parts.map((part) => {
+  if (Array.isArray(part)) return html`<${RestorablePeriod} endsMs=${part} />`;
+  return typeof part === "number" ? html`<${Time} unixMs=${part} />` : html`<${Message} text=${part} />`;
+});
 
 /** An outage is a condition, which the page shows above the headline. */
 const describeError = ({ status, message }) =>

@@ -1,24 +1,45 @@
 // The time line of continuous backup: the recovery window, its snapshots and gaps, and the number of changes.
 
 import { html, useState } from "./vendor/preact.js";
-import { Time, formatDayAndTime, formatDuration, formatNumber } from "./common.js";
+import {
+  RestorablePeriod, TableHead, TargetTime, Time, formatDayAndTime, formatDuration, formatNumber, roundInwards,
+} from "./common.js";
 
 const SCALES = ["Hour", "Day", "All"];
 const KEY_STEPS = { ArrowLeft: -1, ArrowRight: 1 };
 // An arrow key moves the cursor by this part of the line.
 const KEY_STEP_SHARE = 0.01;
 
-/** The time that can be restored, and is nearest to a time. Later changes may have the last time of a range, too. */
+/** The time that can be restored, and is nearest to a time. */
 function findRestorable(ranges, unixMs) {
-  const candidates = ranges.map(({ start_ms, end_ms }) => Math.max(start_ms, Math.min(unixMs, end_ms - 1)));
+  const candidates = ranges.map(({ start_ms, end_ms }) => Math.max(start_ms, Math.min(unixMs, end_ms)));
   return candidates.reduce((best, time) => (Math.abs(time - unixMs) < Math.abs(best - unixMs) ? time : best));
 }
 
+const WindowRow = ({ name, history, lag }) => html`<tr><th scope="row">${name}</th>
+  <td>${history.window.length === 0 ? "none" : history.window.map(({ start_ms, end_ms }) =>
+    html`<div><${RestorablePeriod} endsMs=${[start_ms, end_ms]} /></div>`)}</td>
+  <td class="number">${lag}</td></tr>`;
+
 export function ArchiveTimeline({ archive }) {
-  const { window: ranges, gaps, histograms } = archive;
+  // A restored cluster has no window of its own until its policy is resumed.
+  const drawn = [archive, ...archive.earlier].find((history) => history.window.length > 0);
+  return html`<section class="timeline" aria-label="Time line">
+    <h2>Continuous backup<small>policy ${archive.policy}${drawn && drawn !== archive && ", earlier history"}</small></h2>
+    ${drawn && html`<${WindowChart} history=${drawn} repository=${archive.repository} />`}
+    <table><${TableHead} names=${["Repository", "Recovery window", ">Lag"]} />
+      <tbody>${[archive, ...archive.copies].map((copy) => html`
+        <${WindowRow} name=${copy.repository} history=${copy} lag=${copy.archived ? formatDuration(copy.lag_ms) : "–"} />
+        ${copy.earlier.map((history) => html`<${WindowRow} history=${history} lag="–"
+          name=${`${copy.repository}, earlier history of cluster ${history.cluster_id.slice(0, 8)}`} />`)}`)}
+      </tbody></table>
+  </section>`;
+}
+
+function WindowChart({ history, repository }) {
+  const { window: ranges, gaps, histograms } = history;
   const [chosenScale, setChosenScale] = useState();
   const [cursorMs, setCursorMs] = useState();
-  if (!ranges.length) return null;
   const periods = [...ranges, ...gaps];
   const firstMs = Math.min(...periods.map((period) => period.start_ms));
   const endMs = Math.max(...periods.map((period) => period.end_ms));
@@ -39,8 +60,8 @@ export function ArchiveTimeline({ archive }) {
   const selectedCount = counts[Math.floor((selectedMs - start_ms) / step_ms)] ?? 0;
 
   function buildLink(unixMs) {
-    const target = unixMs >= ranges.at(-1).end_ms - 1 ? "end" : new Date(unixMs).toISOString();
-    return `#/data/${encodeURIComponent(`@at:${target}@${archive.repository}`)}`;
+    const target = unixMs >= endMs ? "end" : new Date(unixMs).toISOString();
+    return `#/data/${encodeURIComponent(`@at:${target}@${repository}`)}`;
   }
   function getPointerTime(event) {
     const box = event.currentTarget.getBoundingClientRect();
@@ -57,8 +78,7 @@ export function ArchiveTimeline({ archive }) {
     setCursorMs(Math.round(Math.min(Math.max(movedMs, startMs), endMs)));
   }
 
-  return html`<section class="timeline" aria-label="Time line">
-    <h2>Continuous backup<small>policy ${archive.policy}, lag ${formatDuration(archive.lag_ms)}</small></h2>
+  return html`
     <fieldset><legend class="visually-hidden">Period</legend>
       ${histograms.map((_, index) => html`<label><input type="radio" name="scale" checked=${index === scale}
         onChange=${() => { setChosenScale(index); setCursorMs(); }} /> ${SCALES[index]}</label>`)}</fieldset>
@@ -71,18 +91,16 @@ export function ArchiveTimeline({ archive }) {
         html`<span class="gap" style=${toStyle(gap.start_ms, gap.end_ms)} title=${`Gap: ${gap.reason}`}></span>`)}
       ${bars.map(({ count, fromMs }) => html`<span class="bar"
         style=${{ ...toStyle(fromMs, fromMs + step_ms), height: `${(75 * count) / highest}%` }}></span>`)}
-      ${archive.snapshots_ms.filter((unixMs) => unixMs >= startMs).map((unixMs) => html`<span class="snapshot"
+      ${history.snapshots_ms.filter((unixMs) => unixMs >= startMs).map((unixMs) => html`<span class="snapshot"
         style=${{ left: `${toPercent(unixMs)}%` }} title=${`Snapshot of ${formatDayAndTime(unixMs, true)}`}></span>`)}
       <span class="cursor" style=${{ left: `${toPercent(selectedMs)}%` }}></span>
     </a>
-    <p class="ends"><${Time} unixMs=${startMs} withSeconds withoutAge />
-      <${Time} unixMs=${endMs} withSeconds withoutAge /></p>
-    <p class="facts">A click opens the data of <b><${Time} unixMs=${selectedMs} withSeconds withoutAge /></b>.
+    <p class="ends">${roundInwards(startMs, endMs).map((unixMs) => html`<${TargetTime} unixMs=${unixMs} />`)}</p>
+    <p class="facts">A click opens the data of <b><${TargetTime} unixMs=${selectedMs} /></b>.
       ${" "}Changes in this interval of ${formatDuration(step_ms)}: ${formatNumber(selectedCount)}.</p>
     <ul class="legend" aria-label="Signs in the time line">
       ${Object.entries({ range: "can be restored", bar: "changes", snapshot: "snapshot", gap: "gap" }).map(
         ([name, text]) => html`<li><span class=${name}></span> ${text}</li>`)}</ul>
     ${gaps.filter(isVisible).map((gap) => html`<p class="facts">Gap from <${Time} unixMs=${gap.start_ms} withSeconds
-      withoutAge /> to <${Time} unixMs=${gap.end_ms} withSeconds withoutAge />: ${gap.reason}.</p>`)}
-  </section>`;
+      withoutAge /> to <${Time} unixMs=${gap.end_ms} withSeconds withoutAge />: ${gap.reason}.</p>`)}`;
 }

@@ -7,13 +7,17 @@ from types import SimpleNamespace
 from typing import Any
 from zoneinfo import ZoneInfo
 
+import pytest
+
 from quiesce.errors import InvalidRequest, QuiesceError, RepositoryStalled
-from quiesce.v1.health_pb2 import ArchivePeriod, ArchiveStatus, HealthReport
+from quiesce.records.changes import ChangePosition
+from quiesce.v1.health_pb2 import ArchivePeriod, ArchiveStatus, HealthCondition, HealthReport
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce.v1.policy_pb2 import Policy, PolicySpec
 from quiesce.v1.snapshot_pb2 import RepositoryStatus, SnapshotSummary
 from quiesce_core.snapshot.history import Lineage
 from quiesce_tools.web.backups import BackupReader
+from quiesce_tools.web.headlines import build_restore_headline
 
 OFFSITE = "s3://backups/shop?endpoint=https://other&profile=offsite"
 REPOSITORIES = [
@@ -86,11 +90,52 @@ async def test_no_command_is_offered_without_the_address() -> None:
     assert (overview["newest"], overview["restore_commands"]) == ("s5", {"s5": ""})
 
 
-async def test_end_of_the_archive_is_offered_unless_a_snapshot_is_newer() -> None:
-    snapshot, lineage = make_snapshot(5, "c"), Lineage("c", "shop")
-    for later_ms, is_offered in ((1, True), (-1, False)):
-        period = ArchivePeriod(start_ms=1, end_ms=snapshot.log_position.time_ms + later_ms)
-        archive = ArchiveStatus(repository="default", periods=[period])
-        overview = await read_overview(REPOSITORIES, {"default": [snapshot], "offsite": []}, lineage, archive)
-        assert ("--at end --cluster-id c" in overview["archive"]["restore_command"]) is is_offered
-        assert (period.end_ms in overview["answer"].parts) is is_offered
+def make_archive(index: int, repository: str = "default") -> ArchiveStatus:
+    """Return a window that ends at a log index. Its times end before all snapshots, as after a jump of the clocks."""
+    return ArchiveStatus(
+        policy="p",
+        repository=repository,
+        cluster_id="old",
+        snapshot_id="s5",
+        periods=[ArchivePeriod(start_ms=1, end_ms=2)],
+        restorable=ChangePosition(index).to_message(),
+    )
+
+
+@pytest.mark.parametrize(("index", "is_offered"), [(5, True), (4, False)])
+async def test_end_of_the_archive_is_offered_unless_a_snapshot_is_newer(index: int, is_offered: bool) -> None:
+    overview = await read_overview(REPOSITORIES[1:], {"default": [make_snapshot(5)]}, archive=make_archive(index))
+    assert ("--cluster-id old --at end" in overview["archive"]["restore_command"]) is is_offered
+    assert ((1, 2) in overview["answer"].parts) is is_offered
+
+
+async def test_restored_cluster_offers_the_end_of_the_earlier_archive() -> None:
+    archive = ArchiveStatus(repository="default", earlier=[make_archive(9, "")])
+    lineage = Lineage("old", "shop").derive_successor("new", 9)
+    overview = await read_overview(REPOSITORIES[1:], {"default": [make_snapshot(5)]}, lineage, archive)
+    assert overview["archive"]["restore_command"] == "quiesce restore s5 --at end --repository /backups --data restored"
+
+
+async def test_end_of_a_copy_is_offered_if_the_first_repository_hangs() -> None:
+    stalled, archive = RepositoryStatus(name="default", error_reason=RepositoryStalled.reason()), make_archive(9)
+    archive.copies.append(make_archive(8, "offsite"))
+    overview = await read_overview([stalled, REPOSITORIES[0]], {"offsite": [make_snapshot(5)]}, archive=archive)
+    assert f"--at end --repository {shlex.quote(OFFSITE)}" in overview["archive"]["restore_command"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "subject", "severity", "level"),
+    [
+        ("archive-diverged", "", "error", "warn"),
+        ("archive-behind", "p", "warning", "warn"),
+        ("archive-gap", "p", "error", "warn"),
+        ("archive-gap", "p", "warning", "good"),
+        ("check-failed", "default", "error", "warn"),
+        ("policy-paused", "p", "warning", "warn"),
+        ("policy-paused", "other", "warning", "good"),
+    ],
+)
+def test_answer_is_green_only_if_new_writes_are_restorable(kind: str, subject: str, severity: str, level: str) -> None:
+    condition = HealthCondition(kind=kind, subject=subject, severity=f"CONDITION_SEVERITY_{severity.upper()}")
+    report = HealthReport(archive=make_archive(9), conditions=[condition])
+    assert build_restore_headline([make_snapshot(5)], report=report).level == level
