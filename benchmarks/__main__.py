@@ -27,6 +27,7 @@ from benchmarks import (
     quiet_day,
     recovery,
     repositories,
+    repository_check,
     request_rates,
     scale,
     scattered_changes,
@@ -75,6 +76,7 @@ OTHERS: dict[str, Callable[[Path], None]] = {
     "recover": recovery.run_recoveries,
     "recover-ten-million": recovery.run_tenfold,
     "replay": recovery.run_replay,
+    "repository-check": repository_check.run,
     "repositories": repositories.run,
     "scale": scale.run,
 }
