@@ -33,6 +33,7 @@ from quiesce.text import clock_ms
 from quiesce.v1.peer_pb2 import RebuildProgress
 from quiesce.v1.record_pb2 import OpenViewRequest, ScanRequest
 from quiesce.v1.record_pb2_grpc import RecordsStub
+from quiesce_core.repository import storage
 from quiesce_core.server.certificates import issue_certificate
 from quiesce_core.server.daemon_certificate import CERTIFICATE, KEY
 from tests.authorities import change_authority_end
@@ -762,8 +763,45 @@ def overflow_change_log(site: Production) -> Case:
     until(lambda: len(site.read_status()["archive"]["window"]) > 1, 60, "a snapshot follows the gap", every_s=1)
     condition = yield
     assert "limit" in condition.detail
-    run_command(site, condition)
+    run_printed(site, condition.command, "--yes")
     yield
+    delete_policy(site)
+
+
+@provokes(ConditionKind.WINDOW_SHORT, _EXTRA_POLICY, runs_last=True)
+def delete_first_snapshot_of_window(site: Production) -> Case:
+    create_continuous_policy(site)
+    first_id = site.read_status()["archive"]["snapshot_id"]
+    site.run("policies", "run", _EXTRA_POLICY, "--wait")
+    until(lambda: site.read_status()["archive"]["snapshot_id"] != first_id, 30, "the window has a second snapshot")
+    site.run("snapshots", "delete", first_id, "--yes")
+    run_printed(site, (yield).command, "--yes")
+    yield
+    delete_policy(site)
+
+
+@provokes(ConditionKind.ARCHIVE_DIVERGED, runs_last=True)
+def set_back_all_disks(site: Production) -> Case:
+    create_continuous_policy(site)
+    nodes = list_daemons(site, "node")
+    # An earlier case may have replaced a node.
+    directories = [next(host.root.glob("node-4"), host.data) for host in site.hosts.values()]
+    for node in nodes:
+        node.stop()
+    copies = [shutil.copytree(data, site.operator / f"old-disk-{number}") for number, data in enumerate(directories)]
+    site.start(*nodes)
+    site.wait_for_coordinator()
+    site.run("databases", "create", "lost")
+    wait_for_site_archive(site)
+    for node in nodes:
+        node.stop()
+    for data, copy in zip(directories, copies, strict=True):
+        shutil.rmtree(data)
+        shutil.move(copy, data)
+    site.start(*nodes)
+    run_printed(site, (yield).command, "--yes")
+    yield
+    wait_for_site_archive(site)
     delete_policy(site)
 
 
@@ -886,6 +924,33 @@ def damage_base_of_delta(site: Production) -> Case:
         site.run(*shlex.split(condition.command)[1:], "--from", str(copy), QUIESCE_KEY_FILE=key_file)
         client.drop_database("deltas")
     site.run("backup")
+
+
+@provokes(ConditionKind.CHECK_FAILED, LOCAL)
+def make_folder_unreadable(site: Production) -> Case:
+    # Permissions would not stop root, but a link to itself does.
+    folder = get_local_repository(site) / storage.ARCHIVE_ENDS
+    folder.symlink_to(folder)
+    condition = yield
+    assert condition.detail
+    folder.unlink()
+
+
+@provokes(ConditionKind.OTHER_HISTORY, "default", runs_last=True)
+def back_up_trial_restore(site: Production) -> Case:
+    trial = Production(site.operator / "trial", site.s3, site.offsite_s3)
+    try:
+        trial.run("init", NAME, "--from-kit", str(site.kit), *trial.format_host_options(1))
+        trial.deploy(NAME)
+        trial.run("restore", site.back_up(), QUIESCE_KEY_FILE=str(site.kit))
+        trial.wait_for_coordinator()
+        trial.run("backup")
+        trial_id = trial.read_status()["cluster_id"]
+    finally:
+        trial.kill()
+    condition = yield
+    assert trial_id in condition.summary
+    run_printed(site, condition.command, "--yes")
 
 
 @provokes(ConditionKind.KIT_OUTDATED, "offsite")
