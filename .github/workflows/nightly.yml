@@ -26,6 +26,7 @@ jobs:
           - deaths
           - upgrade
           - simulate SEEDS=10000
+          - histories
           - nemesis MINUTES=30
           - interop LARGE=1
           - package
