@@ -268,6 +268,7 @@ def scrub_repository(
         turn_ms = zlib.crc32(name.encode()) * period_ms >> 32
         return (turn_ms - since_ms) % period_ms < until_ms - since_ms or name in known_damaged
 
+    repository.evict_manifests(is_due)
     objects = {name: entry for manifest in window.manifests for name, entry in list_snapshot_objects(manifest).items()}
     reads: dict[str, Callable[[], bytes]] = {
         name: partial(repository.get_verified, name, entry.digest, entry.size)

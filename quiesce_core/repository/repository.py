@@ -284,6 +284,11 @@ class Repository:
                         yield result
         _MANIFEST_CACHES[self.location, self.protection] = new_cache
 
+    def evict_manifests(self, is_selected: Callable[[str], bool]) -> None:
+        """Let the next listing read the manifests with these object names again. Bit rot changes no version."""
+        cache = _MANIFEST_CACHES.get(key := (self.location, self.protection), {})
+        _MANIFEST_CACHES[key] = {entry: manifest for entry, manifest in cache.items() if not is_selected(entry[0])}
+
     def _read_listed_manifest(self, cache: _ManifestCache, info: ObjectInfo) -> Manifest | DamagedObject | None:
         """Return the manifest in a listed object, the error if it is damaged, or None if there is no snapshot."""
         if (info.name, info.version) in cache:
