@@ -271,7 +271,8 @@ class RepositoryMonitor:
         self._missing[watch.location] = inventory.missing
         if continuous is not None:
             watch.timeline = window.timelines[timeline_id]
-            watch.promise = WindowPromise(since_ms, continuous.spec.continuous_ms, decisions.accepted_loss, earlier)
+            window_ms, has_begun = continuous.spec.continuous_ms, bool(archive and archive.progress)
+            watch.promise = WindowPromise(since_ms, window_ms, decisions.accepted_loss, earlier, has_begun)
             await self._store_window(watch)
         unusable_ids = {*window.damaged_ids, *window.damaged_manifests, *inventory.missing}
         for policy in own:

@@ -53,11 +53,13 @@ class WindowPromise(NamedTuple):
     accepted: WindowMark = WindowMark()
     # The windows of earlier timelines, which the status shows too.
     earlier: Sequence[ArchiveStatus] = ()
+    # False until the archiver has written a file. The archive may still end where continuous backup was turned off.
+    has_begun: bool = True
 
 
 def assess_window(previous: WindowState, timeline: Timeline, promise: WindowPromise) -> WindowState:
     """Return the state that follows `previous`."""
-    since_ms, window_ms, accepted, earlier = promise
+    since_ms, window_ms, accepted, earlier, has_begun = promise
     spans, promised = timeline.outline.spans, previous.promised_start if previous.since_ms == since_ms else None
     # The archive reaches a new snapshot some seconds later. Until then, the range before it counts.
     based = [part for part in timeline.ranges if part.span]
@@ -66,7 +68,7 @@ def assess_window(previous: WindowState, timeline: Timeline, promise: WindowProm
     if unbroken:
         start = WindowMark(unbroken[0].start.log_index, unbroken[0].start_ms)
         is_whole = promised is None or start.index <= max(promised.index, accepted.index)
-        if is_whole or timeline.measure_ms(unbroken) >= window_ms:
+        if has_begun and (is_whole or timeline.measure_ms(unbroken) >= window_ms):
             promised = start
         oldest_ms = max(spans[-1].until_ms - window_ms, accepted.time_ms)
         loss = max(

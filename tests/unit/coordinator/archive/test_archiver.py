@@ -266,6 +266,8 @@ async def test_trimmed_changes_give_a_gap_and_an_alarm(busy_cluster: FakeCluster
         assert assess_window(window, timeline, promise).gap is None
     whole = assess_window(window, timeline, WindowPromise(0, 2_000))
     assert assess_window(whole, timeline, WindowPromise(0, DAY_MS)).gap is None, "a longer window is young"
+    turned_on_again = assess_window(whole, timeline, WindowPromise(1, DAY_MS, has_begun=False))
+    assert turned_on_again.promised_start is None, "the time in which continuous backup was off is no loss"
 
 
 async def test_time_without_change_log_is_a_gap(busy_cluster: FakeCluster) -> None:
