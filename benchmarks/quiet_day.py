@@ -17,7 +17,7 @@ from quiesce.records import create
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.v1.change_pb2 import Change, LogEvent
 from quiesce_core.repository import Repository, open_repository, storage
-from quiesce_core.repository.archive import Archive, ArchiveEnd, list_archived_clusters
+from quiesce_core.repository.archive import Archive, ArchiveEnd, list_archived_timelines
 from quiesce_core.repository.archive_format import ChangeFile, ChangeFileHeader, Header
 from quiesce_core.repository.archive_history import StatementFilter, list_statements
 from quiesce_core.repository.archive_outline import summarize_full_groups
@@ -100,7 +100,7 @@ class _RewrittenArchive(Archive):
 def _split_archive(site: Site) -> Archive:
     """Write the archive again with one change in each file, and with the summaries that an archiver would write."""
     repository = open_repository(site.repository.replace(site.proxy.endpoint, f"http://{site.proxy.upstream}"))
-    [cluster_id] = list_archived_clusters(repository)
+    [cluster_id] = list_archived_timelines(repository)
     archive, rewritten = Archive(repository, cluster_id), _RewrittenArchive(repository, cluster_id)
     first, old_end = archive.read_file(0).header.span, archive.read_end()
     assert old_end is not None

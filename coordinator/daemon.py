@@ -45,11 +45,12 @@ from coordinator.repositories.known_repositories import KnownRepositories
 from coordinator.retention.pruner import Pruner
 from coordinator.schedule.scheduler import PolicyStore, Scheduler
 from coordinator.schedule.service import DRILLS_SERVICE, POLICIES_SERVICE, DrillsService, PoliciesService
-from coordinator.snapshots.change_copier import ChangeCopier, read_change_log_status
+from coordinator.snapshots.change_copier import ChangeCopier
 from coordinator.snapshots.copier import Copier
 from coordinator.snapshots.records import SNAPSHOT_RECORDS_SERVICE, SnapshotRecordsService
 from coordinator.snapshots.service import RETENTION_SERVICE, SNAPSHOTS_SERVICE, RetentionService, SnapshotsService
 from coordinator.snapshots.statements import StatementSearch
+from coordinator.state.change_log import fetch_change_log
 from coordinator.state.cluster_watch import watch_cluster_members
 from coordinator.state.leadership import Leadership, run_while_leading
 from coordinator.transfer.process import Spool
@@ -307,9 +308,9 @@ async def _serve_cluster(
         change_copier = ChangeCopier(
             known_repositories=known_repositories,
             policies=policies,
-            fetch_timeline_id=jobs.histories.fetch_timeline_id,
+            histories=jobs.histories,
             on_stored=checks.add_file,
-            read_change_log=lambda: read_change_log_status(client.admin),
+            read_change_log=lambda: fetch_change_log(client),
             clock=clock_ms,
             locate=locate_repository,
             throttle=copier.throttle,

@@ -77,7 +77,7 @@ def write_archive(
 
 
 def read_timeline(archive: Archive) -> Timeline:
-    return compute_window(archive.repository).get_timeline(archive.cluster_id)
+    return compute_window(archive.repository).get_timeline(archive.timeline_id)
 
 
 def publish_empty_snapshot(repository: Repository, cluster_id: str, index: int, **fields: Any) -> Manifest:

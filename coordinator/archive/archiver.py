@@ -27,13 +27,7 @@ import msgspec
 from coordinator.archive.model import ArchiveProgress, ArchiverReport, ArchiverTask
 from coordinator.state.change_log import fetch_log_end, has_diverged
 from quiesce.client import AsyncClient
-from quiesce.errors import (
-    ArchiveDiverged,
-    ArchiverFailed,
-    NoLeader,
-    QuiesceError,
-    RepositoryStalled,
-)
+from quiesce.errors import ArchiveDiverged, ArchiverFailed, NoLeader, QuiesceError, RepositoryStalled
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.text import clock_ms
 from quiesce.v1.change_pb2 import Change, ChangeLogStatus, WatchResponse
@@ -41,12 +35,7 @@ from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.paths import resolve_shared_repository, strip_profile
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive import Archive, ArchiveEnd
-from quiesce_core.repository.archive_format import (
-    FILE_BYTES,
-    IDLE_FILE_INTERVAL_S,
-    ChangeFileHeader,
-    get_group,
-)
+from quiesce_core.repository.archive_format import FILE_BYTES, IDLE_FILE_INTERVAL_S, ChangeFileHeader, get_group
 from quiesce_core.repository.archive_outline import summarize_full_groups
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 

@@ -17,12 +17,7 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
-from coordinator.archive.model import (
-    ArchiverReport,
-    ArchiverTask,
-    ArchiveState,
-    ArchiveStateStore,
-)
+from coordinator.archive.model import ArchiverReport, ArchiverTask, ArchiveState, ArchiveStateStore
 from coordinator.archive.repository_monitor import RepositoryMonitor
 from coordinator.backup.lineage import LineageChecker
 from coordinator.repositories.access import Repositories, RepositoryThreads

@@ -19,13 +19,7 @@ import msgspec
 
 from coordinator.recovery.model import RECOVERY_JOBS, RecoverySource, RecoveryTask, error_to_message
 from quiesce.client import AsyncClient
-from quiesce.errors import (
-    JobTakenOver,
-    QuiesceError,
-    RecoveryCancelled,
-    RecoveryTooLarge,
-    UnknownSnapshot,
-)
+from quiesce.errors import JobTakenOver, QuiesceError, RecoveryCancelled, RecoveryTooLarge, UnknownSnapshot
 from quiesce.limits import RECOVERY_MEMORY_BYTES
 from quiesce.records import RID
 from quiesce.records.changes import ChangePosition

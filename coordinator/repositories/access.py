@@ -34,7 +34,7 @@ from quiesce.v1.node_pb2 import RepositoryProtection
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, parse_repository_address, strip_profile
 from quiesce_core.repository import Repository, VerifyProgress, verify_snapshot
-from quiesce_core.repository.archive import list_archived_clusters
+from quiesce_core.repository.archive import list_archived_timelines
 from quiesce_core.repository.protection import (
     ANY_PROTECTION,
     Protection,
@@ -460,7 +460,7 @@ class Repositories:
 
     async def has_archive(self, location: str, cluster_id: str) -> bool:
         """Return whether a repository may have change files of a cluster."""
-        return cluster_id in await self._threads.run_with_repository(location, list_archived_clusters)
+        return cluster_id in await self._threads.run_with_repository(location, list_archived_timelines)
 
     async def resolve_target(self, location: str, target: RecoveryTarget, **options: Any) -> ResolvedTarget:
         """Return what a target means. `quiesce_core.repository.targets.resolve_target` has the options and errors."""

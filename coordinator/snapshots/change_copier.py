@@ -12,16 +12,15 @@ from dataclasses import dataclass, replace
 
 import structlog
 
+from coordinator.backup.lineage import LineageChecker
 from coordinator.repositories.access import RepositoryThreads, stop_on_exit
 from coordinator.repositories.known_repositories import KnownRepositories
 from coordinator.schedule.policies import BackupPolicy, RunKind
 from coordinator.schedule.scheduler import PolicyStore, run_periodically
 from coordinator.snapshots.copier import record_copy_failure
-from quiesce.client import AsyncAdmin
-from quiesce.errors import QuiesceError, UnknownPolicy
+from quiesce.errors import ArchiveDiverged, QuiesceError, UnknownPolicy
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.change_pb2 import ChangeLogStatus
-from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository
@@ -48,19 +47,13 @@ class _CopyProgress:
     task: asyncio.Task[None] | None = None
 
 
-async def read_change_log_status(nodes: AsyncAdmin) -> ChangeLogStatus:
-    """Return the change log of the node that has applied the most. Raises Unavailable if no node answers."""
-    statuses = [status for _, status in await nodes.statuses() if isinstance(status, NodeStatus)]
-    return max(statuses, key=lambda status: status.applied_index, default=NodeStatus()).change_log
-
-
 class ChangeCopier:
     """Copies change files to the repositories that have a snapshot of the policy. A failure counts as a failed copy.
 
     Args:
         known_repositories: what the cluster remembers about its repositories.
         policies: the policies of the cluster.
-        fetch_timeline_id: returns the present timeline of the cluster.
+        histories: knows the present timeline of the cluster.
         on_stored: gets the address of a repository, and the header of each file that was copied to it.
         read_change_log: returns the state of the cluster's change log.
         clock: returns Unix milliseconds.
@@ -73,7 +66,7 @@ class ChangeCopier:
         *,
         known_repositories: KnownRepositories,
         policies: PolicyStore,
-        fetch_timeline_id: Callable[[], Awaitable[str]],
+        histories: LineageChecker,
         on_stored: Callable[[str, ChangeFileHeader], None],
         read_change_log: Callable[[], Awaitable[ChangeLogStatus]],
         clock: Callable[[], int],
@@ -81,7 +74,7 @@ class ChangeCopier:
         throttle: Throttle,
     ) -> None:
         self._policies = policies
-        self._fetch_timeline_id = fetch_timeline_id
+        self._histories = histories
         self._on_stored = on_stored
         self._read_change_log = read_change_log
         self._clock = clock
@@ -96,7 +89,8 @@ class ChangeCopier:
     def reset_backoff(self) -> None:
         """Copy now, also after failures: their cause may be gone."""
         for progress in self._progress.values():
-            progress.due_ms = 0
+            # After a new history, the positions begin lower.
+            progress.due_ms, progress.position = 0, ChangePosition(0)
         self._wake_event.set()
 
     async def run(self, ready: asyncio.Event) -> None:
@@ -164,7 +158,7 @@ class ChangeCopier:
     async def _copy_files(self, policy: BackupPolicy, repository: str) -> ChangePosition | None:
         """Copy all missing files, and return the position that the target has reached."""
         source, target = self._locate(policy.spec.repository_names[0]), self._locate(repository)
-        timeline_id, loop = await self._fetch_timeline_id(), asyncio.get_running_loop()
+        timeline_id, loop = await self._histories.fetch_timeline_id(), asyncio.get_running_loop()
         original = await self._threads.run_with_repository(source, lambda opened: Archive(opened, timeline_id))
 
         def copy_new_files(opened: Repository) -> ChangePosition | None:
@@ -173,7 +167,12 @@ class ChangeCopier:
             return copy_archive(original, copy, check_stopped, self._throttle).position
 
         with stop_on_exit() as check_stopped:
-            return await self._threads.run_with_repository(target, copy_new_files, source=source)
+            try:
+                return await self._threads.run_with_repository(target, copy_new_files, source=source)
+            except ArchiveDiverged:
+                # The first repository was set back with the nodes, so only the copy has the lost writes.
+                await self._histories.record_divergence(timeline_id, target)
+                raise
 
 
 def _clear_failures(policy: BackupPolicy, repository: str) -> BackupPolicy:

@@ -36,7 +36,7 @@ from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, Statem
 from quiesce.v1.recovery_pb2 import RecoverRequest
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
-from quiesce_core.recovery.history import ObservedArchive, find_statement, read_history
+from quiesce_core.recovery.history import find_statement, read_history
 from quiesce_core.repository.archive import Archive
 from quiesce_core.repository.targets import resolve_target
 from quiesce_core.server.access import CALLER
@@ -169,7 +169,7 @@ class StatementSearch:
 
         try:
             return await self._threads.run_with_repository(
-                location, lambda repository: search(ObservedArchive(repository, timeline_id, check_deadline))
+                location, lambda repository: search(Archive(repository, timeline_id, on_read=check_deadline))
             )
         finally:
             is_abandoned.set()

@@ -16,7 +16,7 @@ from quiesce.errors import DamagedObject, NoLeader, QuiesceError, WrongCluster
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.v1.change_pb2 import ChangeLogStatus
 from quiesce_core.repository.archive import Archive, ArchiveEnd, select_changes
-from quiesce_core.repository.archive_format import ArchiveSpan, list_group_numbers
+from quiesce_core.repository.archive_format import ArchiveSpan
 from quiesce_core.repository.archive_outline import join_spans
 
 
@@ -84,7 +84,7 @@ def _hash_last_changes(
     A change has its time and the checksums of its record clusters, so an equal one vouches for those before it.
     """
     spans: list[ArchiveSpan] = []
-    for number in reversed(range(list_group_numbers(archive.read_first_group()).start, end.number + 1)):
+    for number in (number for number in archive.iter_numbers_backwards() if number <= end.number):
         try:
             file = archive.read_file(number)
         except DamagedObject:

@@ -148,7 +148,7 @@ def restore_node(
     # The history has only whole entries. Otherwise a snapshot with more commands of the last one would belong to it.
     last_index = position.log_index - (position.number != END_OF_ENTRY)
     timelines = compute_window(opened_repository).list_timelines(manifest.cluster_id)
-    end_index = max((timeline.end for timeline in timelines), default=position).log_index
+    end_index = timelines[0].end.log_index if timelines else 0
     lineage = Lineage.from_manifest(manifest).derive_successor(cluster_id, last_index, cluster_name, end_index)
     data = DataDirectory(data_directory)
     try:

@@ -29,8 +29,7 @@ from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, Record
 from quiesce.v1.recovery_pb2 import RecoverRequest
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce_core.recovery.fields import add_field_changes, compare_fields
-from quiesce_core.repository.archive import Archive, list_archived_clusters
-from quiesce_core.repository.archive_format import Header
+from quiesce_core.repository.archive import Archive, list_archived_timelines
 from quiesce_core.repository.archive_history import (
     ArchivedStatement,
     StatementFilter,
@@ -38,9 +37,7 @@ from quiesce_core.repository.archive_history import (
     list_statements,
     read_record_changes,
 )
-from quiesce_core.repository.archive_outline import (
-    ArchiveOutline,
-)
+from quiesce_core.repository.archive_outline import ArchiveOutline
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.targets import resolve_position
@@ -53,19 +50,6 @@ _NAMED_CLASSES, _NAMED_GAPS = 10, 10
 _MAX_BODY_BYTES = 8 << 10
 
 
-class ObservedArchive(Archive):
-    """An archive that calls `on_read` before it reads a file, in any thread. An error of it stops a search."""
-
-    def __init__(self, repository: Repository, cluster_id: str, on_read: Callable[[], None]) -> None:
-        super().__init__(repository, cluster_id)
-        self._on_read = on_read
-
-    def read_object(self, name: str, number: int, header_type: type[Header]) -> tuple[Header, bytes]:
-        """Report the read, and do it."""
-        self._on_read()
-        return super().read_object(name, number, header_type)
-
-
 def open_only_archive(repository: Repository, cluster: str) -> Archive:
     """Return the archive of a cluster, given by its name or id. Empty: of the only cluster that has one.
 
@@ -74,7 +58,9 @@ def open_only_archive(repository: Repository, cluster: str) -> Archive:
     """
     manifests = repository.list_snapshots(lambda _: None)
     selected_ids = {manifest.timeline_id for manifest in select_cluster_snapshots(manifests, cluster)} | {cluster}
-    ids = [cluster_id for cluster_id in list_archived_clusters(repository) if not cluster or cluster_id in selected_ids]
+    ids = [
+        cluster_id for cluster_id in list_archived_timelines(repository) if not cluster or cluster_id in selected_ids
+    ]
     if not ids:
         raise NoArchive(repository=repository.location)
     if cluster not in ids and len(ids) > 1:
@@ -84,8 +70,8 @@ def open_only_archive(repository: Repository, cluster: str) -> Archive:
 
 
 def _read_timeline(archive: Archive) -> Timeline:
-    """Return the timeline of an archive. It reads through that object, which may be an ObservedArchive."""
-    return replace(compute_window(archive.repository).get_timeline(archive.cluster_id), archive=archive)
+    """Return the timeline of an archive. It reads through that object, which may have `on_read`."""
+    return replace(compute_window(archive.repository).get_timeline(archive.timeline_id), archive=archive)
 
 
 def read_history(archive: Archive, request: GetHistoryRequest, search_s: float = math.inf) -> GetHistoryResponse:

@@ -23,7 +23,7 @@ from quiesce.sql.point_queries import build_visible_definition
 from quiesce.v1.change_pb2 import Change
 from quiesce.v1.recovery_pb2 import RECORD_ACTION_OMIT, RECORD_ACTION_WRITTEN_SINCE, RecoverRequest, RecoveryReport
 from quiesce_core.recovery.attempt import RecoveryAttempt
-from quiesce_core.recovery.history import ObservedArchive, read_version
+from quiesce_core.recovery.history import read_version
 from quiesce_core.recovery.part import PartRecovery
 from quiesce_core.recovery.planning import PlanNote, Stage
 from quiesce_core.recovery.selection import iterate_in_thread
@@ -31,6 +31,7 @@ from quiesce_core.recovery.tracing import RecordTrace, derive_undo_id, find_writ
 from quiesce_core.recovery.vertices import GraphSchema
 from quiesce_core.recovery.worksheet import Worksheet, batch_items, open_worksheet
 from quiesce_core.recovery.writer import LiveDatabase
+from quiesce_core.repository.archive import Archive
 from quiesce_core.repository.archive_history import read_record_changes, scan_changes
 from quiesce_core.repository.recovery_point import RecoveryPoint, SnapshotDatabase
 from quiesce_core.schema.database_schema import DatabaseSchema
@@ -81,8 +82,8 @@ class _StatementTracer:
         self._statement = request.undo.statement
         self._before = ChangePosition.from_message(self._statement.first).previous()
         self._last = ChangePosition.from_message(self._statement.last)
-        self._archive = ObservedArchive(
-            point.repository, point.snapshot.timeline_id, lambda: attempt.report_progress("read the archive")
+        self._archive = Archive(
+            point.repository, point.snapshot.timeline_id, on_read=lambda: attempt.report_progress("read the archive")
         )
 
     def _is_own(self, change: Change) -> bool:

@@ -4,7 +4,7 @@ Each file begins at the position at which the file before it ends, and has the d
 fence: only one writer can create the next number. Files are never changed or merged. See docs/formats/archive.md.
 
 archive_outline.py says what an archive covers, archive_history.py finds statements and records, and archive_upkeep.py
-checks, copies and prunes it.
+repairs, copies and prunes it.
 """
 
 from __future__ import annotations
@@ -72,25 +72,34 @@ class ArchiveEnd(msgspec.Struct, frozen=True):
         return cls(header.number, header.span.until, header.span.until_ms, header.written_ms, header.digest)
 
 
-def list_archived_clusters(repository: Repository) -> list[str]:
-    """Return the ids of the clusters that may have change files in a repository."""
+def list_archived_timelines(repository: Repository) -> list[str]:
+    """Return the ids of the timelines that may have change files in a repository."""
     folders = {name for top in (storage.CHANGES, storage.ARCHIVE_ENDS) for name in repository.objects.list_folders(top)}
     return sorted(filter(None, map(archive_format.parse_archive_folder, folders)))
 
 
 class Archive:
-    """The change files of one cluster in one repository. Several threads may use it at the same time.
+    """The change files of one timeline of a cluster in one repository. Several threads may use it at the same time.
 
     Every method may raise RepositoryUnusable, and those that write also RepositoryFull. A reader first pins the
     snapshot from which it starts, with `pin_while_reading`. Retention then keeps all later files. A long-lived object
-    remembers headers, and needs fewer requests. `clock` returns Unix milliseconds.
+    remembers headers, and needs fewer requests. `clock` returns Unix milliseconds. `on_read` is called before each
+    file is read, in any thread, and may raise an error to stop a search.
     """
 
-    def __init__(self, repository: Repository, cluster_id: str, clock: Callable[[], int] = clock_ms) -> None:
+    def __init__(
+        self,
+        repository: Repository,
+        timeline_id: str,
+        clock: Callable[[], int] = clock_ms,
+        *,
+        on_read: Callable[[], object] = lambda: None,
+    ) -> None:
         self.repository = repository
-        self.cluster_id = cluster_id
-        self.folder = archive_format.format_archive_folder(cluster_id)
+        self.timeline_id = timeline_id
+        self.folder = archive_format.format_archive_folder(timeline_id)
         self._clock = clock
+        self._on_read = on_read
         self._locked_number = -1
         self._end_marker = ""
         # A writer sets this if the clocks of the nodes are behind its own. Late changes look the same in a file.
@@ -172,7 +181,7 @@ class Archive:
     def _delete_summaries_from(self, number: int) -> None:
         """If the last files were lost, new files get their numbers. The old summaries would hide the gap."""
         for group in self.list_summarized_groups(archive_format.get_group(number)):
-            self.repository.objects.delete(archive_format.format_summary_name(self.cluster_id, group))
+            self.repository.objects.delete(archive_format.format_summary_name(self.timeline_id, group))
 
     def _write_file(
         self,
@@ -213,7 +222,7 @@ class Archive:
         header, data = archive_format.encode_object(
             ChangeFileHeader,
             *archive_format.separate_secrets(changes, messages),
-            cluster_id=self.cluster_id,
+            cluster_id=self.timeline_id,
             number=end.number + 1,
             previous=end.digest,
             span=span,
@@ -265,7 +274,7 @@ class Archive:
 
     def format_name(self, number: int) -> str:
         """Return the name of a change file."""
-        return archive_format.format_change_file_name(self.cluster_id, number)
+        return archive_format.format_change_file_name(self.timeline_id, number)
 
     def has_file(self, number: int) -> bool:
         """Return whether a change file exists, even if it is damaged."""
@@ -315,17 +324,24 @@ class Archive:
 
     def list_files(self, group: int) -> dict[int, int]:
         """Return the lengths in bytes of the files of a group, by ascending number."""
-        infos = self.repository.objects.list_objects(archive_format.format_group_name(self.cluster_id, group))
+        infos = self.repository.objects.list_objects(archive_format.format_group_name(self.timeline_id, group))
         parsed = ((archive_format.parse_change_file_name(info.name), info.size) for info in infos)
         return dict(sorted((name[1], size) for name, size in parsed if name is not None))
 
-    def _iter_numbers_backwards(self) -> Iterator[int]:
+    def list_range(self, numbers: range) -> Iterator[tuple[int, int]]:
+        """Yield the number and the length of each file in a range. A forged end may make the range huge."""
+        for group in self.list_groups(archive_format.get_group(numbers.start)):
+            if group <= archive_format.get_group(numbers.stop - 1):
+                yield from (entry for entry in self.list_files(group).items() if entry[0] in numbers)
+
+    def iter_numbers_backwards(self) -> Iterator[int]:
+        """Yield the numbers of the files that exist, the last one first."""
         for group in reversed(self.list_groups(self.read_first_group())):
             yield from reversed(self.list_files(group))
 
     def find_last_number(self) -> int | None:
         """Return the number of the last file, None if there is no file."""
-        return next(self._iter_numbers_backwards(), None)
+        return next(self.iter_numbers_backwards(), None)
 
     def read_end(self) -> ArchiveEnd | None:
         """Return the end of the archive, None if it never had files.
@@ -337,7 +353,7 @@ class Archive:
         """
         last_number, last_damage = 0, None
         recorded = self.read_recorded_end(self.read_first_group())
-        for number in self._iter_numbers_backwards():
+        for number in self.iter_numbers_backwards():
             if recorded and recorded.number >= number and not last_damage:
                 return recorded
             try:
@@ -359,6 +375,7 @@ class Archive:
 
     def read_object(self, name: str, number: int, header_type: type[Header]) -> tuple[Header, bytes]:
         """Return the header and all bytes of a change file or a summary. Raises DamagedObject, as `read_file` does."""
+        self._on_read()
         with self.report_damage(name):
             data = self._retry_after_rotation(lambda: self.repository.objects.get(name, archive_format.MAX_FILE_BYTES))
             return self._check_identity(archive_format.decode_object(header_type, data), number), data
@@ -387,7 +404,7 @@ class Archive:
         self.headers[name, size] = header
 
     def _check_identity(self, header: Header, number: int) -> Header:
-        if (header.cluster_id, header.number) != (self.cluster_id, number):
+        if (header.cluster_id, header.number) != (self.timeline_id, number):
             raise MalformedObject(f"it is number {header.number} of cluster {header.cluster_id}")
         return header
 
@@ -489,14 +506,15 @@ class Archive:
     def read_files(self, numbers: range) -> Generator[ChangeFile]:
         """Yield successive files, forwards or backwards. Raises DamagedObject, also if they do not form a chain."""
         neighbour: ChangeFileHeader | None = None
-        with closing(self.run_for_files(self._read_unpruned_file, numbers)) as files:
+        with closing(self.run_for_files(self.read_unpruned_file, numbers)) as files:
             for file in files:
                 if neighbour is not None:
                     self.check_chain(*sorted((neighbour, file.header), key=lambda header: header.number))
                 neighbour = file.header
                 yield file
 
-    def _read_unpruned_file(self, number: int) -> ChangeFile:
+    def read_unpruned_file(self, number: int) -> ChangeFile:
+        """Like `read_file`, but raise ChangesNotArchived if retention has deleted the file."""
         try:
             return self.read_file(number)
         except DamagedObject:

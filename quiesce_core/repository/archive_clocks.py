@@ -16,6 +16,7 @@ from quiesce_core.snapshot.manifest import Time
 Interval = tuple[int, int]
 # A longer time without a command may hide a jump: machines often start with a wrong clock.
 _MAX_TRUSTED_DOWNTIME_MS = 60_000
+_NEAR_MS = 3_600_000
 
 
 class ClockJump(msgspec.Struct, frozen=True):
@@ -55,13 +56,19 @@ def find_wrong_times(jumps: Sequence[ClockJump]) -> Iterator[tuple[Interval, boo
         if (jump := jumps[index]).step_ms > 0:
             yield (jump.before_ms, jump.after_ms), jump.is_certain
             continue
-        # The repeated times are ambiguous. Any jump forwards may be a part of the same fault.
+        # The repeated times are ambiguous, and so are those up to a jump forwards that may belong to the same fault.
         related = [
             other
-            for number, other in enumerate(jumps)
-            if number not in closed_indexes and (other.is_certain or 2 * other.step_ms >= -jump.step_ms)
+            for n, other in enumerate(jumps)
+            if n == index or (n not in closed_indexes and _may_reverse(other, jump))
         ]
         yield (min(jump.after_ms, related[0].before_ms), _find_latest_ms(related)), True
+
+
+def _may_reverse(jump: ClockJump, jump_back: ClockJump) -> bool:
+    """Return whether a jump may be the counterpart of a jump back. A small correction of drift has no distant one."""
+    is_near = -jump_back.step_ms > _MAX_TRUSTED_DOWNTIME_MS or abs(jump.after_ms - jump_back.before_ms) < _NEAR_MS
+    return is_near and jump.step_ms > 0 and (jump.is_measured or 2 * jump.step_ms >= -jump_back.step_ms)
 
 
 def _cancel_out(jumps: Sequence[ClockJump]) -> bool:

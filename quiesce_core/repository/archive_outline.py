@@ -45,6 +45,8 @@ class ArchiveOutline:
     # The files that the archive should have, and those of them that are missing or damaged.
     numbers: range
     lost_numbers: list[range] = field(default_factory=list)
+    # The files that name another file as the one before them.
+    unchained_numbers: list[int] = field(default_factory=list)
     spans: list[ArchiveSpan] = field(default_factory=list)
     # The number of changes in each Unix minute that has any.
     changes_by_minute: Counter[int] = field(default_factory=Counter)
@@ -69,6 +71,8 @@ class ArchiveOutline:
         else:
             numbers, spans, digest = range(header.number, header.number + 1), [_get_span(header)], header.digest
         if numbers.start != self.numbers.stop or (self.spans and header.previous != self.digest):
+            if numbers.start == self.numbers.stop and header.previous:
+                self.unchained_numbers.append(numbers.start)
             self.add_loss(numbers.start, spans[0].after, spans[0].after_ms)
         self.spans[-1:] = join_spans([*self.spans[-1:], *spans])
         self.changes_by_minute.update(header.changes_by_minute)
@@ -98,7 +102,9 @@ def _get_span(header: ChangeFileHeader) -> ArchiveSpan:
     return span
 
 
-def describe_archive(archive: Archive, damaged_names: Collection[str] | None = None) -> ArchiveOutline:
+def describe_archive(
+    archive: Archive, damaged_names: Collection[str] | None = None, *, trust_summaries: bool = True
+) -> ArchiveOutline:
     """Return the outline of an archive, from listings and headers. `damaged_names` default to the damage notes.
 
     It shows each file that is missing or has a wrong length. A changed byte may show only after a check has noted it.
@@ -106,7 +112,7 @@ def describe_archive(archive: Archive, damaged_names: Collection[str] | None = N
     if damaged_names is None:
         damaged_names = markers.read_damaged_objects(archive.repository.objects)
     files = filter(None, map(archive_format.parse_change_file_name, damaged_names))
-    damaged = {number for cluster_id, number in files if cluster_id == archive.cluster_id}
+    damaged = {number for cluster_id, number in files if cluster_id == archive.timeline_id}
     first_group = archive.read_first_group()
     # These come before the listings, so that files which are written meanwhile do not look lost.
     recorded_end, summaries = archive.read_recorded_end(first_group), read_summary_headers(archive, first_group)
@@ -117,7 +123,8 @@ def describe_archive(archive: Archive, damaged_names: Collection[str] | None = N
     for group, sizes in zip(groups, listings, strict=True):
         next_number, group_bytes = max(next_number, max(sizes, default=-1) + 1), sum(sizes.values())
         outline.listed_bytes += group_bytes
-        if group in summaries and summaries[group].group_bytes == group_bytes and damaged.isdisjoint(sizes):
+        is_summarized = trust_summaries and group in summaries and summaries[group].group_bytes == group_bytes
+        if is_summarized and damaged.isdisjoint(sizes):
             outline.add_header(summaries[group])
             continue
         # A listing may lack a file that was written during it, and yet have the next one.
@@ -131,7 +138,7 @@ def describe_archive(archive: Archive, damaged_names: Collection[str] | None = N
         # It is unknown where these files ended, so this gap has no length.
         outline.add_loss(next_number, ChangePosition(0), 0)
     was_pruned = outline.lost_numbers and archive.read_first_group() > first_group
-    return describe_archive(archive, damaged_names) if was_pruned else outline
+    return describe_archive(archive, damaged_names, trust_summaries=trust_summaries) if was_pruned else outline
 
 
 def join_spans(spans: Iterable[ArchiveSpan]) -> list[ArchiveSpan]:
@@ -171,7 +178,7 @@ def read_summary_headers(archive: Archive, first_group: int = 0) -> dict[int, Su
     groups = (group for group in sizes if group is not None and group >= first_group)
 
     def read_header(group: int) -> SummaryHeader | None:
-        name = archive_format.format_summary_name(archive.cluster_id, group)
+        name = archive_format.format_summary_name(archive.timeline_id, group)
         with contextlib.suppress(DamagedObject):
             return archive.read_header(name, group, SummaryHeader, sizes[group])
         return None
@@ -182,7 +189,7 @@ def read_summary_headers(archive: Archive, first_group: int = 0) -> dict[int, Su
 
 def read_summarized_files(archive: Archive, group: int) -> list[SummarizedFile] | None:
     """Return all files of a group from its summary. None: it is missing or damaged, or lacks the changes."""
-    name = archive_format.format_summary_name(archive.cluster_id, group)
+    name = archive_format.format_summary_name(archive.timeline_id, group)
     try:
         header, data = archive.read_object(name, group, SummaryHeader)
         with archive.report_damage(name):
@@ -203,7 +210,7 @@ def summarize_full_groups(archive: Archive) -> int:
         if group not in summarized:
             with contextlib.suppress(DamagedObject):
                 # Equal files give an equal summary, so it may replace a damaged one.
-                name = archive_format.format_summary_name(archive.cluster_id, group)
+                name = archive_format.format_summary_name(archive.timeline_id, group)
                 archive.repository.objects.replace(name, build_summary(archive, group))
                 count += 1
     return count
@@ -225,7 +232,7 @@ def build_summary(archive: Archive, group: int) -> bytes:
     return archive_format.encode_object(
         SummaryHeader,
         files,
-        cluster_id=archive.cluster_id,
+        cluster_id=archive.timeline_id,
         number=group,
         previous=headers[0].previous,
         last=headers[-1].digest,

@@ -1,28 +1,27 @@
-"""Checks, repairs, copies and prunes the archive of a cluster. Each step can be repeated after a crash."""
+"""Repairs, copies and prunes the archive of a cluster. Each step can be repeated after a crash."""
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator
-from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from quiesce.errors import DamagedObject, RepositoryUnusable
+from quiesce.errors import ArchiveDiverged, DamagedObject, RepositoryUnusable
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS, clock_ms
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import archive_format, markers, storage
-from quiesce_core.repository.archive import Archive, ArchiveEnd
-from quiesce_core.repository.archive_format import ChangeFile, ChangeFileHeader, SummaryHeader
+from quiesce_core.repository.archive import Archive, ArchiveEnd, list_archived_timelines
+from quiesce_core.repository.archive_format import ChangeFile
 from quiesce_core.repository.archive_outline import (
     build_summary,
     describe_archive,
-    read_file_headers,
     read_summary_headers,
     summarize_full_groups,
 )
 from quiesce_core.repository.removal import has_snapshot, list_active_pins
+from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.request_pool import run_ahead
 from quiesce_core.repository.window import RecoveryWindow, get_snapshot_position
 
@@ -30,100 +29,18 @@ from quiesce_core.repository.window import RecoveryWindow, get_snapshot_position
 ABANDONED_ARCHIVE_MS = 7 * DAY_MS
 
 
-@dataclass(slots=True)
-class ArchiveCheck:
-    """The files of an archive, and their damage. Of a row of missing files, only the first one is named."""
+def _read_intact_files(archive: Archive, numbers: range, throttle: Throttle | None) -> Iterator[ChangeFile]:
+    """Yield those of these files that exist and are undamaged, in order."""
 
-    files: int = 0
-    bytes_by_group: dict[int, int] = field(default_factory=dict)
-    # By the name of the object.
-    damages: dict[str, DamagedObject] = field(default_factory=dict)
+    def read_file(number: int) -> ChangeFile | None:
+        with contextlib.suppress(DamagedObject):
+            return archive.read_file(number)
+        return None
 
-
-def check_archive(archive: Archive, known_damaged: Collection[str]) -> ArchiveCheck:
-    """Check the header and the length of each file, and their chain. `known_damaged` objects are read completely."""
-    check, first_group = ArchiveCheck(), archive.read_first_group()
-    recorded_end = archive.read_recorded_end(first_group)
-    summarized = set(archive.list_summarized_groups(first_group))
-    groups = sorted(summarized.union(archive.list_groups(first_group)))
-    next_number, previous = archive_format.list_group_numbers(first_group).start, None
-
-    def report_missing(end: int) -> None:
-        if next_number < end:
-            name, others = archive.format_name(next_number), end - next_number - 1
-            detail = "it is missing" + (f", and so are the next {others:,} files" if others else "")
-            check.damages[name] = archive.repository.build_damage_error(name, detail)
-
-    for group in groups:
-        # A listing may lack a file that was written during it, and yet have the next one. The second listing has both.
-        last_number = max(archive.list_files(group), default=-1)
-        sizes = {number: size for number, size in archive.list_files(group).items() if number <= last_number}
-        check.files += len(sizes)
-        check.bytes_by_group[group] = sum(sizes.values())
-        for number, header in zip(sizes, read_file_headers(archive, sizes), strict=True):
-            report_missing(number)
-            name = archive.format_name(number)
-            try:
-                if isinstance(header, DamagedObject):
-                    raise header
-                # Without `previous`, the archiver has continued after a damaged file. That is a gap.
-                if previous is not None and previous.number == number - 1 and header.previous:
-                    archive.check_chain(previous, header)
-                if name in known_damaged:
-                    archive.read_file(number)
-            except DamagedObject as damage:
-                check.damages[name] = damage
-            next_number, previous = number + 1, header if isinstance(header, ChangeFileHeader) else None
-        if (name := archive_format.format_summary_name(archive.cluster_id, group)) in known_damaged:
-            check.damages.update(_verify_summary(archive, name, group))
-        if group in summarized and next_number < (end := archive_format.list_group_numbers(group).stop):
-            if len(archive.list_files(group)) == len(sizes):
-                report_missing(end)
-            next_number = end
-    report_missing(recorded_end.number + 1 if recorded_end else 0)
-    return check
-
-
-def verify_group(archive: Archive, group: int) -> dict[str, DamagedObject]:
-    """Read every byte of the files of a group and of its summary. Return the damage by the name of the object."""
-    damages = {
-        archive.format_name(number): file
-        for number, file in _read_files_or_damage(archive, archive.list_files(group))
-        if isinstance(file, DamagedObject)
-    }
-    return damages | _verify_summary(archive, archive_format.format_summary_name(archive.cluster_id, group), group)
-
-
-def _verify_summary(archive: Archive, name: str, group: int) -> dict[str, DamagedObject]:
-    try:
-        archive.repository.objects.get_size(name)
-        archive.read_object(name, group, SummaryHeader)
-    except FileNotFoundError:
-        pass  # it is not written yet, and nothing depends on it
-    except DamagedObject as damage:
-        return {name: damage}
-    return {}
-
-
-def drop_pruned_damage(archive: Archive, damages: dict[str, DamagedObject]) -> dict[str, DamagedObject]:
-    """Return the damage without the objects that retention has deleted during a check."""
-    first_group = archive.read_first_group()
-    return {name: damage for name, damage in damages.items() if _parse_group(name) >= first_group}
-
-
-def _parse_group(name: str) -> int:
-    file = archive_format.parse_change_file_name(name)
-    return archive_format.get_group(file[1]) if file else archive_format.parse_summary_group(name) or 0
-
-
-def _read_files_or_damage(archive: Archive, sizes: dict[int, int]) -> Iterator[tuple[int, ChangeFile | DamagedObject]]:
-    def read_file(number: int) -> tuple[int, ChangeFile | DamagedObject]:
-        try:
-            return number, archive.read_file(number)
-        except DamagedObject as damage:
-            return number, damage
-
-    return run_ahead(read_file, sizes.items(), archive.repository.location)
+    for file in filter(None, run_ahead(read_file, archive.list_range(numbers), archive.repository.location)):
+        if throttle is not None:
+            throttle.consume(len(file.data))
+        yield file
 
 
 def repair_archive(archive: Archive, source: Archive | None, damaged_names: Collection[str]) -> None:
@@ -132,7 +49,7 @@ def repair_archive(archive: Archive, source: Archive | None, damaged_names: Coll
         fill_holes(source, archive, describe_archive(archive, damaged_names).lost_numbers)
     for name in damaged_names:
         group = archive_format.parse_summary_group(name)
-        if group is not None and name == archive_format.format_summary_name(archive.cluster_id, group):
+        if group is not None and name == archive_format.format_summary_name(archive.timeline_id, group):
             with contextlib.suppress(DamagedObject):
                 archive.repository.objects.replace(name, build_summary(archive, group))
 
@@ -144,15 +61,9 @@ def fill_holes(source: Archive, target: Archive, holes: Iterable[range], throttl
         if any(_has_other_file(source, target, neighbour) for neighbour in (hole.start - 1, hole.stop)):
             continue
         target.prepare_keys()
-        for group in source.list_groups(archive_format.get_group(hole.start)):
-            if group > archive_format.get_group(hole[-1]):
-                break
-            sizes = {number: size for number, size in source.list_files(group).items() if number in hole}
-            for number, file in _read_files_or_damage(source, sizes):
-                if isinstance(file, ChangeFile):
-                    (throttle or Throttle(0)).consume(len(file.data))
-                    target.replace_file(file)
-                    names.append(target.format_name(number))
+        for file in _read_intact_files(source, hole, throttle):
+            target.replace_file(file)
+            names.append(target.format_name(file.header.number))
     if names:
         markers.update_damaged_objects(target.repository.objects, (), names, clock_ms())
         summarize_full_groups(target)
@@ -167,19 +78,20 @@ def _has_other_file(source: Archive, target: Archive, number: int) -> bool:
         return False
 
 
-def measure_archive(archive: Archive) -> tuple[int, int]:
+def measure_archives(repository: Repository) -> tuple[int, int]:
     """Return the number of change files, and their bytes. Only the groups without a summary are listed."""
-    groups = archive.list_groups()
-    summaries, files, stored_bytes = read_summary_headers(archive), 0, 0
-    for group in groups:
-        sizes = {} if group in summaries else archive.list_files(group)
-        files += archive_format.GROUP_FILES if group in summaries else len(sizes)
-        stored_bytes += summaries[group].group_bytes if group in summaries else sum(sizes.values())
+    files = stored_bytes = 0
+    for archive in (Archive(repository, timeline_id) for timeline_id in list_archived_timelines(repository)):
+        summaries = read_summary_headers(archive)
+        for group in archive.list_groups():
+            sizes = {} if group in summaries else archive.list_files(group)
+            files += archive_format.GROUP_FILES if group in summaries else len(sizes)
+            stored_bytes += summaries[group].group_bytes if group in summaries else sum(sizes.values())
     return files, stored_bytes
 
 
 class ArchiveCopy(NamedTuple):
-    """The number of copied files, and the position that the target has reached; None: it has no files."""
+    """The number of copied files, and the position that both archives have reached; None: the source is empty."""
 
     files: int
     position: ChangePosition | None
@@ -193,44 +105,40 @@ def copy_archive(
 ) -> ArchiveCopy:
     """Copy the files after the last one of the target, in order and under the same numbers.
 
-    After each file, `progress` gets the number of groups done, and their total.
+    After each file, `progress` gets the number of files done, and their total.
 
     Raises:
         DamagedObject: a file of the source is missing or damaged. The others are copied, so the target has a gap.
+        ArchiveDiverged: the two archives begin alike, and then differ. So the source was set back.
         RepositoryUnusable: the target has other change files of this cluster, or a repository cannot be used.
     """
     first_group, source_end, end = source.read_first_group(), source.read_end(), target.read_end()
+    if source_end is None:
+        return ArchiveCopy(0, None)
     if end is None:
         _begin_empty_archive(target, first_group)
+    else:
+        _check_same_chain(source, target, source_end, end)
     start = max(archive_format.list_group_numbers(first_group).start, end.number + 1 if end else 0)
-    groups, copied, damage = source.list_groups(archive_format.get_group(start)), 0, None
-    for file in _read_files_from(source, groups, start):
-        if isinstance(file, DamagedObject):
-            damage = damage or file
-            continue
-        if not copied:
-            _prepare_target(source, target, end, file.header)
-        if throttle is not None:
-            throttle.consume(len(file.data))
-        if not target.put_file(file):
-            # Another process copies, too. If its file differs, the next copy or check reports that.
-            target.lock_file(file.header.number)
-        end, copied = ArchiveEnd.from_header(file.header), copied + 1
-        progress(archive_format.get_group(end.number) - groups[0], groups[-1] - groups[0] + 1)
-    if source_end and source_end.digest and source_end.number > (end.number if end else -1):
-        # The copy must know that its last files are lost. Otherwise a restore from it would stop short in silence.
-        end = source_end
-        damage = damage or source.repository.build_damage_error(source.format_name(end.number), "it is missing")
-    if end and end.number >= start:
-        target.record_end(end)
-    if copied and end and archive_format.get_group(end.number) > archive_format.get_group(max(start - 1, 0)):
-        summarize_full_groups(target)
-    if damage is not None:
-        raise damage
-    # A source with fewer files and later changes has another chain. Otherwise each copy would succeed, and do nothing.
-    if end and source_end and source_end.number <= end.number and source_end.position > end.position:
-        raise _build_other_chain_error(source, target, source_end.number)
-    return ArchiveCopy(copied, end.position if end else None)
+    numbers, copied = range(start, source_end.number + 1), set[int]()
+    if numbers:
+        target.prepare_keys()
+        # An earlier copy may have died before it locked its last file.
+        if end is not None and target.has_file(end.number):
+            target.lock_file(end.number)
+        for file in _read_intact_files(source, numbers, throttle):
+            if not target.put_file(file):
+                # Another process copies, too. If its file differs, the next copy or check reports that.
+                target.lock_file(file.header.number)
+            copied.add(file.header.number)
+            progress(len(copied), len(numbers))
+        # Also if the last files are lost. Otherwise a restore from the copy would stop short in silence.
+        target.record_end(source_end)
+        if archive_format.get_group(source_end.number) > archive_format.get_group(max(start - 1, 0)):
+            summarize_full_groups(target)
+    for number in (number for number in numbers if number not in copied):
+        raise source.repository.build_damage_error(source.format_name(number), "it is missing, or cannot be read")
+    return ArchiveCopy(len(copied), source_end.position)
 
 
 def _begin_empty_archive(archive: Archive, first_group: int) -> None:
@@ -245,34 +153,17 @@ def _begin_empty_archive(archive: Archive, first_group: int) -> None:
         starts.remove(name)
 
 
-def _build_other_chain_error(source: Archive, target: Archive, number: int) -> RepositoryUnusable:
-    detail = f"its change file {number} is not that of {source.repository.location}. Copy to another repository"
-    return RepositoryUnusable(repository=target.repository.location, detail=detail)
-
-
-def _read_files_from(archive: Archive, groups: list[int], next_number: int) -> Iterator[ChangeFile | DamagedObject]:
-    """Yield all files from a number on, and the damage between them."""
-    for group in groups:
-        sizes = archive.list_files(group)
-        if sizes and next_number < (group_start := archive_format.list_group_numbers(group).start):
-            yield archive.repository.build_damage_error(archive.format_name(next_number), "it is missing")
-            next_number = group_start
-        # A listing may lack a file that was written during it, so each number is tried.
-        numbers = range(next_number, max(sizes, default=-1) + 1)
-        for number, file in _read_files_or_damage(archive, {number: sizes.get(number, 0) for number in numbers}):
-            next_number = number + 1
-            yield file
-
-
-def _prepare_target(source: Archive, target: Archive, end: ArchiveEnd | None, header: ChangeFileHeader) -> None:
-    """Check that the target can get the file with this header."""
-    target.prepare_keys()
-    if end is None:
-        return
-    if header.number == end.number + 1 and end.digest and header.previous not in ("", end.digest):
-        raise _build_other_chain_error(source, target, end.number)
-    # An earlier copy may have died before it locked its last file.
-    target.lock_file(end.number)
+def _check_same_chain(source: Archive, target: Archive, source_end: ArchiveEnd, target_end: ArchiveEnd) -> None:
+    """Check that one of two archives continues the other one. `copy_archive` has the errors."""
+    number, location = min(source_end.number, target_end.number), target.repository.location
+    # Retention may have deleted that number. But in one chain, fewer files cannot have later changes.
+    has_later_changes = source_end.number == number and source_end.position > target_end.position and target_end.digest
+    if _has_other_file(source, target, number) or has_later_changes:
+        first = archive_format.list_group_numbers(max(source.read_first_group(), target.read_first_group())).start
+        if first < number and not _has_other_file(source, target, first):
+            raise ArchiveDiverged(repository=location)
+        detail = f"its change file {number} is not that of {source.repository.location}. Copy to another repository"
+        raise RepositoryUnusable(repository=location, detail=detail)
 
 
 def find_first_needed_group(archive: Archive, position: ChangePosition) -> int:
@@ -311,7 +202,7 @@ def prune_archive(archive: Archive, first_group: int, now_ms: int) -> int:
     deleted = 0
     for group in groups:
         # A summary without its files would look like a loss.
-        objects.delete(archive_format.format_summary_name(archive.cluster_id, group))
+        objects.delete(archive_format.format_summary_name(archive.timeline_id, group))
         names = list(map(archive.format_name, archive.list_files(group)))
         deleted += len(names)
         names += (name for name, _ in archive.open_end_markers(group).list_names())
@@ -333,7 +224,7 @@ def _find_first_pinned_group(archive: Archive, now_ms: int, default: int) -> int
     for pin in list_active_pins(archive.repository, now_ms):
         if pin.value.until_ms is not None and has_snapshot(archive.repository, pin.subject):
             manifest = archive.repository.read_manifest(pin.subject)
-            if manifest.timeline_id == archive.cluster_id:
+            if manifest.timeline_id == archive.timeline_id:
                 positions.append(get_snapshot_position(manifest))
     return find_first_needed_group(archive, min(positions)) if positions else default
 

@@ -4,7 +4,7 @@ A check looks at every snapshot and every object that it needs, but reads only a
 last pack of the previous check, in the order of their digests. So twenty checks of 5 % read all data once.
 `verify_snapshot` reads one snapshot completely. A check records which objects are damaged or missing. The
 coordinator reports them, new snapshots do not use them, and the next check reads them again. Of each change file, a
-check reads the header. A group of change files takes its turn among the packs to be read completely.
+check reads the header. Change files take their turn among the packs to be read completely.
 
 The coordinator scrubs instead: the recovery window shows what is missing, and `scrub_repository` reads the bytes.
 
@@ -21,29 +21,41 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
+from typing import NamedTuple
 
 import msgspec
 
-from quiesce.errors import DamagedObject, ObjectArchived, RepositoryFull, RepositoryUnusable, UnknownSnapshot
+from quiesce.errors import (
+    ChangesNotArchived,
+    DamagedObject,
+    ObjectArchived,
+    RepositoryFull,
+    RepositoryUnusable,
+    UnknownSnapshot,
+)
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import archive_format, archive_upkeep, markers, storage
-from quiesce_core.repository.archive import Archive, list_archived_clusters
+from quiesce_core.repository.archive import Archive
+from quiesce_core.repository.archive_clocks import subtract_intervals
+from quiesce_core.repository.archive_format import SummaryHeader
+from quiesce_core.repository.archive_outline import describe_archive
 from quiesce_core.repository.copying import copy_snapshot
 from quiesce_core.repository.markers import MarkerStore
 from quiesce_core.repository.pack_rebuild import rebuild_packs
 from quiesce_core.repository.recovery_point import read_checked_table
-from quiesce_core.repository.repository import Repository, list_snapshot_objects
+from quiesce_core.repository.repository import Repository, list_snapshot_objects, list_snapshot_tables
+from quiesce_core.repository.request_pool import run_ahead
 from quiesce_core.repository.users import read_user_table
-from quiesce_core.repository.window import RecoveryWindow
+from quiesce_core.repository.window import RecoveryWindow, Timeline, compute_window
 from quiesce_core.snapshot.containers import MAX_PACK_BYTES, compute_digest
-from quiesce_core.snapshot.manifest import Manifest
 from quiesce_core.snapshot.pages import MAX_TABLE_BYTES
 
 _MIN_SCRUB_BYTES_PER_S = 4 << 20
 
 
 class CheckCursor(msgspec.Struct, frozen=True):
-    """How far a check has read: the digest of its last pack, or the name of a group. `at_ms`: Unix milliseconds."""
+    """How far a check has read: the name of its last object. `at_ms`: Unix milliseconds."""
 
     last: str
     at_ms: int
@@ -77,6 +89,47 @@ class CheckReport:
     change_bytes: int
 
 
+class _NeededObject(NamedTuple):
+    """An object that a restore may need. `read` reads and checks all its bytes, and raises DamagedObject."""
+
+    name: str
+    # For a change file, the average of its archive.
+    size: int
+    read: Callable[[], object]
+    # The timeline, if the object belongs to its archive.
+    archive: str = ""
+
+
+def _find_damage(read: Callable[[], object]) -> DamagedObject | None:
+    try:
+        read()
+    except DamagedObject as damage:
+        return damage
+    return None
+
+
+def _list_needed_objects(window: RecoveryWindow) -> Iterator[_NeededObject]:
+    """Yield the packs, tables and change files of a window."""
+    entries = {name: entry for manifest in window.manifests for name, entry in list_snapshot_objects(manifest).items()}
+    for name, entry in entries.items():
+        yield _NeededObject(name, entry.size, partial(window.repository.get_verified, name, entry.digest, entry.size))
+    for timeline in list(window.timelines.values()):
+        archive, outline = timeline.archive, timeline.outline
+        # A missing file needs no read and no note, but a damaged one must be read to withdraw its note.
+        lost = [(hole[0], hole[-1]) for hole in outline.lost_numbers]
+        runs = subtract_intervals((outline.numbers.start, outline.numbers.stop - 1), lost)
+        damaged = (number for hole in outline.lost_numbers for number, _ in archive.list_range(hole))
+        for number in chain(damaged, *(range(first, last + 1) for first, last in runs)):
+            size, read = outline.listed_bytes // len(outline.numbers) or 1, partial(_read_change_file, archive, number)
+            yield _NeededObject(archive.format_name(number), size, read, timeline.id)
+
+
+def _read_change_file(archive: Archive, number: int) -> None:
+    # Retention may just have deleted it.
+    with contextlib.suppress(ChangesNotArchived):
+        archive.read_unpruned_file(number)
+
+
 def check_repository(
     repository: Repository,
     read_fraction: float,
@@ -91,106 +144,76 @@ def check_repository(
         now_ms: Unix milliseconds.
         progress: gets the number of bytes that were read, and the number that will be read.
     """
-    damages: list[ObjectDamage] = []
     # Only these notes may be withdrawn. A later one may be about a snapshot that this check does not see.
     known_damaged = markers.read_damaged_objects(repository.objects)
-    needed_sizes: dict[str, int] = {}
-    needed_by: defaultdict[str, list[str]] = defaultdict(list)
-    manifests = repository.list_snapshots(lambda error: damages.append(ObjectDamage(error.fields["object"], error, [])))
+    window, errors = compute_window(repository), dict[str, DamagedObject]()
     # After the manifests. Otherwise the packs of a snapshot that is published meanwhile would seem to be missing.
-    stored_packs = repository.list_packs()
-    for manifest in manifests:
-        for summary in manifest.packs:
-            needed_sizes[summary.digest] = summary.size
-            needed_by[summary.digest].append(manifest.snapshot_id)
-        try:
-            read_checked_table(repository, manifest)
-        except DamagedObject as error:
-            damages.append(
-                ObjectDamage(storage.format_table_name(manifest.table.digest), error, [manifest.snapshot_id])
-            )
-    damages += _check_user_tables(repository, manifests)
-    for pack, size in needed_sizes.items():
-        if pack not in stored_packs or stored_packs[pack].size != size:
-            detail = f"it has {stored_packs[pack].size} bytes, not {size}" if pack in stored_packs else "it is missing"
-            name = storage.format_pack_name(pack)
-            damages.append(ObjectDamage(name, repository.build_damage_error(name, detail), needed_by[pack]))
-    damages += _check_key_slots(repository)
-    complete_sizes = {
-        pack: size for pack, size in needed_sizes.items() if pack in stored_packs and stored_packs[pack].size == size
+    pack_sizes = {info.name: info.size for info in repository.list_packs().values()}
+    needed_by: defaultdict[str, list[str]] = defaultdict(list)
+    for manifest in window.manifests:
+        for name in list_snapshot_objects(manifest):
+            needed_by[name].append(manifest.snapshot_id)
+        for name, read in zip(list_snapshot_tables(manifest), (read_checked_table, read_user_table), strict=False):
+            if damage := _find_damage(partial(read, repository, manifest)):
+                errors[name] = damage
+    errors |= _find_archived_packs(repository, needed_by)
+    damages = [damage for timeline in window.timelines.values() for damage in _check_archive(timeline)]
+    objects = {
+        entry.name: entry
+        for entry in _list_needed_objects(window)
+        if not (entry.name in errors or entry.name.startswith(storage.TABLES))
     }
-    for pack, archive_error in _find_archived_packs(repository, complete_sizes).items():
-        damages.append(ObjectDamage(storage.format_pack_name(pack), archive_error, needed_by[pack]))
-        del complete_sizes[pack]
-    archives = [Archive(repository, cluster_id) for cluster_id in list_archived_clusters(repository)]
-    archive_checks = {archive: archive_upkeep.check_archive(archive, known_damaged) for archive in archives}
-    groups = {
-        archive_format.format_group_name(archive.cluster_id, group): (archive, group)
-        for archive, check in archive_checks.items()
-        for group in check.bytes_by_group
+    suspect_names = known_damaged | {
+        name for name in needed_by.keys() & objects if pack_sizes.get(name) != objects[name].size
     }
-    group_sizes = {name: archive_checks[archive].bytes_by_group[group] for name, (archive, group) in groups.items()}
-
-    def read_pack_or_group(key: str) -> None:
-        if key in groups:
-            archive_checks[groups[key][0]].damages.update(archive_upkeep.verify_group(*groups[key]))
-            return
-        name = storage.format_pack_name(key)
-        try:
-            repository.get_verified(name, key, complete_sizes[key])
-        except DamagedObject as error:
-            damages.append(ObjectDamage(name, error, needed_by[key]))
-
-    recheck_packs = [pack for pack in complete_sizes if storage.format_pack_name(pack) in known_damaged]
-    read_bytes = _read_next_data(
-        repository, complete_sizes | group_sizes, recheck_packs, read_pack_or_group, read_fraction, now_ms, progress
-    )
-    for archive, check in archive_checks.items():
-        for name, damage in archive_upkeep.drop_pruned_damage(archive, check.damages).items():
-            damages.append(ObjectDamage(name, damage, [], archive.cluster_id))
+    cursors = MarkerStore(repository.objects, CheckCursor, storage.CHECKS)
+    due = _select_next_objects(objects, cursors, read_fraction)
+    selected = [*(objects[name] for name in sorted((suspect_names & objects.keys()) - due.keys())), *due.values()]
+    read_bytes, selected_bytes = 0, sum(entry.size for entry in selected)
+    results = run_ahead(_find_damage, ((entry.read, entry.size) for entry in selected), repository.location)
+    for count, (entry, damage) in enumerate(zip(selected, results, strict=True), 1):
+        if damage is not None and all(entry.name != known.name for known in damages):
+            damages.append(ObjectDamage(entry.name, damage, needed_by[entry.name], entry.archive))
+        progress(read_bytes := read_bytes + entry.size, selected_bytes)
+        if entry.name in due and (not entry.archive or (len(selected) - count) % archive_format.GROUP_FILES == 0):
+            _save_cursor(cursors, CheckCursor(entry.name, now_ms))
+    damages[:0] = (ObjectDamage(name, error, needed_by[name]) for name, error in errors.items())
     damaged_names = {
-        damage.name
-        for damage in damages
-        if damage.archive or (damage.snapshots and not isinstance(damage.error, ObjectArchived))
+        damage.name for damage in damages if damage.archive or not isinstance(damage.error, ObjectArchived)
     }
     with contextlib.suppress(RepositoryUnusable, RepositoryFull):
         markers.update_damaged_objects(repository.objects, damaged_names, known_damaged - damaged_names, now_ms)
+    damages[:0] = (ObjectDamage(error.fields["object"], error, []) for error in window.damaged_manifests.values())
     return CheckReport(
-        snapshots=len(manifests),
-        packs=len(stored_packs),
-        stored_bytes=sum(info.size for info in stored_packs.values()),
-        unused_bytes=sum(info.size for pack, info in stored_packs.items() if pack not in needed_sizes),
-        raw_bytes=sum(manifest.totals.bytes_raw for manifest in manifests),
+        snapshots=len(window.manifests),
+        packs=len(pack_sizes),
+        stored_bytes=sum(pack_sizes.values()),
+        unused_bytes=sum(size for name, size in pack_sizes.items() if name not in needed_by),
+        raw_bytes=sum(manifest.totals.bytes_raw for manifest in window.manifests),
         read_bytes=read_bytes,
-        damages=damages,
-        change_files=sum(check.files for check in archive_checks.values()),
-        change_bytes=sum(group_sizes.values()),
+        damages=damages + _check_key_slots(repository),
+        change_files=sum(bool(entry.archive) for entry in objects.values()),
+        change_bytes=sum(timeline.outline.listed_bytes for timeline in window.timelines.values()),
     )
 
 
-def _read_next_data(
-    repository: Repository,
-    sizes: dict[str, int],
-    recheck_keys: list[str],
-    read: Callable[[str], None],
-    read_fraction: float,
-    now_ms: int,
-    progress: Callable[[int, int], None],
-) -> int:
-    """Read `recheck_keys`, and the packs and groups in `sizes` whose turn it is. Return the number of bytes."""
-    cursors = MarkerStore(repository.objects, CheckCursor, storage.CHECKS)
-    selected_keys = _select_next_packs(sizes, cursors, read_fraction * sum(sizes.values()))
-    next_keys = dict.fromkeys(key for key in selected_keys if key not in recheck_keys)
-    read_bytes, selected_bytes = 0, sum(sizes[key] for key in (*recheck_keys, *next_keys))
-    for key in (*recheck_keys, *next_keys):
-        read(key)
-        read_bytes += sizes[key]
-        progress(read_bytes, selected_bytes)
-        # A copy that can only be read can be checked, too. Then each check begins at the same place.
-        with contextlib.suppress(RepositoryUnusable, RepositoryFull):
-            if key in next_keys:
-                _save_cursor(cursors, CheckCursor(key, now_ms))
-    return read_bytes
+def _check_archive(timeline: Timeline) -> Iterator[ObjectDamage]:
+    """Read the header of each change file, and the summaries. Of a row of missing files, name the first."""
+    archive = timeline.archive
+    timeline.outline = outline = describe_archive(archive, (), trust_summaries=False)
+    details = dict.fromkeys(outline.unchained_numbers, "it or the file before it was replaced")
+    for lost in outline.lost_numbers:
+        others = f", and so are the next {len(lost) - 1:,} files" if len(lost) > 1 else ""
+        details[lost.start] = f"it is missing{others}"
+        details |= {number: "its header or its length is wrong" for number, _ in archive.list_range(lost)}
+    for number, detail in sorted(details.items()):
+        name = archive.format_name(number)
+        yield ObjectDamage(name, archive.repository.build_damage_error(name, detail), [], timeline.id)
+    for group in archive.list_summarized_groups(archive_format.get_group(outline.numbers.start)):
+        name = archive_format.format_summary_name(timeline.id, group)
+        damage = _find_damage(partial(archive.read_object, name, group, SummaryHeader))
+        if damage is not None and group >= archive.read_first_group():
+            yield ObjectDamage(name, damage, [], timeline.id)
 
 
 def _check_key_slots(repository: Repository) -> list[ObjectDamage]:
@@ -205,52 +228,40 @@ def _check_key_slots(repository: Repository) -> list[ObjectDamage]:
     return damages
 
 
-def _check_user_tables(repository: Repository, manifests: list[Manifest]) -> Iterator[ObjectDamage]:
-    # Snapshots share a user table as long as no user changes.
-    needed_by: defaultdict[str, list[Manifest]] = defaultdict(list)
-    for manifest in manifests:
-        if manifest.user_table is not None:
-            needed_by[storage.format_user_table_name(manifest.user_table.digest)].append(manifest)
-    for name, snapshots in needed_by.items():
-        try:
-            read_user_table(repository, snapshots[0])
-        except DamagedObject as error:
-            yield ObjectDamage(name, error, [snapshot.snapshot_id for snapshot in snapshots])
-
-
-def _find_archived_packs(repository: Repository, packs: Iterable[str]) -> dict[str, ObjectArchived]:
+def _find_archived_packs(repository: Repository, names: Iterable[str]) -> dict[str, ObjectArchived]:
     """Return those of the packs that are archived and not thawed, each with its error."""
-    archived_names, errors = repository.objects.list_archived_objects(storage.PACKS), {}
-    for pack in packs:
-        if (name := storage.format_pack_name(pack)) in archived_names:
-            try:
-                repository.objects.get_range(name, 0, 1)
-            except ObjectArchived as error:
-                errors[pack] = error
-            except (DamagedObject, FileNotFoundError):
-                continue  # the other steps of a check find this
+    errors = {}
+    for name in sorted(repository.objects.list_archived_objects(storage.PACKS).intersection(names)):
+        try:
+            repository.objects.get_range(name, 0, 1)
+        except ObjectArchived as error:
+            errors[name] = error
+        except (DamagedObject, FileNotFoundError):
+            continue  # the other steps of a check find this
     return errors
 
 
-def _select_next_packs(pack_sizes: dict[str, int], cursors: MarkerStore[CheckCursor], min_bytes: float) -> list[str]:
-    """Return packs with at least `min_bytes` bytes, from the position of the latest check on."""
-    last_pack = max(
-        (marker.value for marker in cursors.read_all()), key=lambda cursor: cursor.at_ms, default=CheckCursor("", 0)
-    ).last
-    selected_packs: list[str] = []
-    for pack in sorted(pack_sizes, key=lambda pack: (pack <= last_pack, pack)):
+def _select_next_objects(
+    objects: dict[str, _NeededObject], cursors: MarkerStore[CheckCursor], fraction: float
+) -> dict[str, _NeededObject]:
+    """Return objects with at least a fraction of all bytes, from the position of the latest check on."""
+    _, last_name = max(((marker.value.at_ms, marker.value.last) for marker in cursors.read_all()), default=(0, ""))
+    selected, min_bytes = {}, fraction * sum(entry.size for entry in objects.values())
+    for name in sorted(objects, key=lambda name: (name <= last_name, name)):
         if min_bytes <= 0:
             break
-        selected_packs.append(pack)
-        min_bytes -= pack_sizes[pack]
-    return selected_packs
+        selected[name] = objects[name]
+        min_bytes -= objects[name].size
+    return selected
 
 
 def _save_cursor(cursors: MarkerStore[CheckCursor], cursor: CheckCursor) -> None:
-    old_names = cursors.list_names()
-    cursors.add("check", cursor)
-    for name, _ in old_names:
-        cursors.remove(name)
+    # A copy that can only be read can be checked, too. Then each check begins at the same place.
+    with contextlib.suppress(RepositoryUnusable, RepositoryFull):
+        old_names = cursors.list_names()
+        cursors.add("check", cursor)
+        for name, _ in old_names:
+            cursors.remove(name)
 
 
 def scrub_repository(
@@ -269,42 +280,23 @@ def scrub_repository(
         return (turn_ms - since_ms) % period_ms < until_ms - since_ms or name in known_damaged
 
     repository.evict_manifests(is_due)
-    objects = {name: entry for manifest in window.manifests for name, entry in list_snapshot_objects(manifest).items()}
-    reads: dict[str, Callable[[], bytes]] = {
-        name: partial(repository.get_verified, name, entry.digest, entry.size)
-        for name, entry in objects.items()
-        if is_due(name)
-    }
-    total_bytes = sum(entry.size for entry in objects.values())
-    for timeline in list(window.timelines.values()):
-        total_bytes += timeline.outline.listed_bytes
-        for number in timeline.outline.numbers:
-            if is_due(name := timeline.archive.format_name(number)):
-                reads[name] = partial(_read_file_if_present, timeline.archive, number)
+    due, total_bytes = list[_NeededObject](), 0
+    for entry in _list_needed_objects(window):
+        total_bytes += entry.size
+        if is_due(entry.name):
+            due.append(entry)
     # Twice the average rate lets a scrub catch up after a pause.
     throttle, damaged = Throttle(max(2_000 * total_bytes // period_ms, _MIN_SCRUB_BYTES_PER_S)), set[str]()
-    for done, (name, read) in enumerate(reads.items()):
-        progress(done, len(reads))
-        try:
-            throttle.consume(len(read()))
-        except ObjectArchived:
-            continue  # it is intact, but a restore must thaw it first
-        except DamagedObject:
-            damaged.add(name)
-    intact = known_damaged & (reads.keys() - damaged)
+    for done, entry in enumerate(due):
+        progress(done, len(due))
+        throttle.consume(entry.size)
+        # An archived object is intact, although a restore must thaw it first.
+        if (damage := _find_damage(entry.read)) and not isinstance(damage, ObjectArchived):
+            damaged.add(entry.name)
+    intact = known_damaged & ({entry.name for entry in due} - damaged)
     if has_changed := bool(intact or damaged - known_damaged):
         markers.update_damaged_objects(repository.objects, damaged, intact, until_ms)
     return has_changed
-
-
-def _read_file_if_present(archive: Archive, number: int) -> bytes:
-    try:
-        return archive.read_file(number).data
-    except DamagedObject:
-        # A missing file needs no note: retention has just deleted it, or the window shows its loss.
-        if archive.has_file(number):
-            raise
-        return b""
 
 
 @dataclass(frozen=True, slots=True)

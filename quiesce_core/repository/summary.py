@@ -16,8 +16,7 @@ from quiesce.errors import DamagedObject, RepositoryUnusable
 from quiesce.text import clock_ms
 from quiesce.v1 import node_pb2, snapshot_pb2
 from quiesce_core.repository import storage
-from quiesce_core.repository.archive import Archive, list_archived_clusters
-from quiesce_core.repository.archive_upkeep import measure_archive
+from quiesce_core.repository.archive_upkeep import measure_archives
 from quiesce_core.repository.protection import Protection
 from quiesce_core.repository.removal import read_pin_reasons
 from quiesce_core.repository.repository import Repository
@@ -211,19 +210,13 @@ class RepositoryStatistics:
     change_bytes: int
 
 
-def _measure_archives(repository: Repository) -> tuple[int, int]:
-    sizes = [measure_archive(Archive(repository, cluster_id)) for cluster_id in list_archived_clusters(repository)]
-    return sum(files for files, _ in sizes), sum(stored_bytes for _, stored_bytes in sizes)
-
-
 def measure_stored_bytes(repository: Repository) -> int:
     """Return `stored_bytes` of `read_statistics`. This lists objects, and reads only the headers of summaries."""
     other_objects = (
         info for prefix in (storage.TABLES, storage.SNAPSHOTS) for info in repository.objects.list_objects(prefix)
     )
     return (
-        sum(info.size for info in (*repository.list_packs().values(), *other_objects))
-        + _measure_archives(repository)[1]
+        sum(info.size for info in (*repository.list_packs().values(), *other_objects)) + measure_archives(repository)[1]
     )
 
 
@@ -255,7 +248,7 @@ def read_statistics(
         pack: compute_pack_size([stored for _, stored in pack_segments.values()])
         for pack, pack_segments in used_segments.items()
     }
-    change_files, change_bytes = _measure_archives(repository)
+    change_files, change_bytes = measure_archives(repository)
     return RepositoryStatistics(
         snapshots=len(manifests),
         objects=len(packs) + len(other_objects) + change_files,

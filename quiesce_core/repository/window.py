@@ -7,6 +7,7 @@ only if its disks were set back. All times are Unix milliseconds. See docs/forma
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from functools import cached_property
@@ -18,7 +19,7 @@ from quiesce.errors import DamagedObject
 from quiesce.records.changes import ChangePosition
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.repository import markers, storage
-from quiesce_core.repository.archive import Archive, list_archived_clusters
+from quiesce_core.repository.archive import Archive, list_archived_timelines
 from quiesce_core.repository.archive_clocks import find_wrong_times, merge_intervals, subtract_intervals
 from quiesce_core.repository.archive_format import ArchiveSpan, ChangeFileHeader
 from quiesce_core.repository.archive_outline import ArchiveOutline, describe_archive
@@ -81,7 +82,7 @@ class Timeline:
     @property
     def id(self) -> str:
         """The id of the timeline."""
-        return self.archive.cluster_id
+        return self.archive.timeline_id
 
     @cached_property
     def outline(self) -> ArchiveOutline:
@@ -223,15 +224,16 @@ class RecoveryWindow:
     def list_continued_ancestors(self, lineage: Lineage) -> Iterator[Timeline]:
         """Yield the ancestors that went on after a descendant began, as production does after a trial restore."""
         for number, ancestor in enumerate(lineage.ancestors, 1):
-            for timeline in self.list_timelines(ancestor.cluster_id):
-                if ancestor.end_index:
-                    has_continued = timeline.end.log_index > ancestor.end_index
-                else:
-                    # After a salvage, and for earlier versions, only the clocks can tell.
-                    later = self.list_timelines(*lineage.cluster_ids[:number])
-                    later_ms = [time_ms for descendant in later for time_ms in descendant.list_times_ms()]
-                    is_later = bool(later_ms) and max(timeline.list_times_ms(), default=0) > min(later_ms)
-                    has_continued = is_later and timeline.end.log_index > ancestor.index
+            timelines, later = (
+                self.list_timelines(ancestor.cluster_id),
+                self.list_timelines(*lineage.cluster_ids[:number]),
+            )
+            for timeline in timelines[:1]:
+                has_continued = 0 < ancestor.end_index < timeline.end.log_index
+                # Only the clocks can tell after a salvage, or if the ancestor has used its log indexes twice.
+                if timelines[1:] or (not ancestor.end_index and timeline.end.log_index > ancestor.index):
+                    began_ms = min((ms for other in later for ms in other.list_times_ms()), default=math.inf)
+                    has_continued |= max(timeline.list_times_ms(), default=0) > began_ms
                 if has_continued:
                     yield timeline
 
@@ -285,7 +287,7 @@ def compute_window(repository: Repository) -> RecoveryWindow:
     damaged_names = markers.read_damaged_objects(repository.objects)
     intact_ids = {manifest.snapshot_id for manifest in select_intact_snapshots(repository, manifests, damaged_names)}
     damaged_ids = {manifest.snapshot_id for manifest in manifests} - intact_ids
-    timeline_ids = sorted({*list_archived_clusters(repository), *(manifest.timeline_id for manifest in manifests)})
+    timeline_ids = sorted({*list_archived_timelines(repository), *(manifest.timeline_id for manifest in manifests)})
     timelines = {key: Timeline(Archive(repository, key), [], damaged_ids, damaged_names) for key in timeline_ids}
     for manifest in sorted(manifests, key=get_snapshot_position):
         if manifest.complete:

@@ -25,7 +25,7 @@ from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.policy_pb2 import PolicySpec, Schedule
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.repository import RecoveryPoint, Repository, open_repository
-from quiesce_core.repository.archive import Archive, list_archived_clusters
+from quiesce_core.repository.archive import Archive, list_archived_timelines
 from quiesce_core.repository.archive_upkeep import copy_archive
 from quiesce_core.repository.check import check_repository
 from quiesce_core.repository.copying import copy_snapshot
@@ -101,7 +101,7 @@ class RecoveryPointCheck:
         recorder, repository = self._world.recorder, open_repository(self._bucket.direct_address)
         deadline_s, archives = recorder.seconds() + _ARCHIVED_WITHIN_S, list[Archive]()
         while not recorder.violated.is_set():
-            archives = archives or [Archive(repository, name) for name in list_archived_clusters(repository)]
+            archives = archives or [Archive(repository, name) for name in list_archived_timelines(repository)]
             ranges = (await asyncio.to_thread(read_timeline, archives[0])).ranges if archives else []
             if any(part.span and part.end >= position for part in ranges):
                 return
@@ -147,7 +147,7 @@ class RecoveryPointCheck:
         source = open_repository(self._bucket.direct_address)
         for damage in check_repository(source, 1, clock_ms()).damages:
             self._world.recorder.violate(damage.error.message())
-        [cluster_id] = list_archived_clusters(source)
+        [cluster_id] = list_archived_timelines(source)
         copy = Archive(open_repository(self._directory / "copy", create=True), cluster_id)
         for manifest in source.list_snapshots():
             copy_snapshot(source, copy.repository, manifest, lambda _done, _total: None)

@@ -13,11 +13,13 @@ import click
 
 from quiesce.client import Snapshots
 from quiesce.errors import (
+    ArchiveDiverged,
     DamagedObject,
     ExitCode,
     FileUnusable,
     InvalidRequest,
     ObjectArchived,
+    QuiesceError,
     RepositoryFull,
     RepositoryUnusable,
     UnknownSnapshot,
@@ -28,7 +30,7 @@ from quiesce_core.base.durable_files import write_user_file
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import keys as repository_keys
 from quiesce_core.repository import open_repository
-from quiesce_core.repository.archive import Archive, list_archived_clusters
+from quiesce_core.repository.archive import Archive, list_archived_timelines
 from quiesce_core.repository.archive_outline import describe_archive
 from quiesce_core.repository.archive_upkeep import copy_archive, fill_holes
 from quiesce_core.repository.check import ObjectDamage, check_repository, repair_repository
@@ -362,7 +364,7 @@ def copy_repository_snapshots(
     source = open_repository(repository)
     lock_days = 0 if allow_unlocked else source.protection.lock_days
     destination = open_copy_target(target, lock_days, create=True, remedy="add --allow-unlocked")
-    damages: list[DamagedObject] = []
+    damages: list[QuiesceError] = []
     if snapshot_id:
         manifests = [find_snapshot(source, snapshot_id, cluster_id)]
     elif not (manifests := select_cluster_snapshots(source.list_snapshots(damages.append), cluster_id)) and not damages:
@@ -374,9 +376,9 @@ def copy_repository_snapshots(
         with output.show_progress(f"Copy {manifest.snapshot_id}", unit="objects") as bar, _collect_damage(damages):
             if copy_snapshot(source, destination, manifest, bar.update, throttle):
                 copied.append(manifest.snapshot_id)
-    for timeline_id in [] if snapshot_id else list_archived_clusters(source):
+    for timeline_id in [] if snapshot_id else list_archived_timelines(source):
         if not cluster_id or any(manifest.timeline_id == timeline_id for manifest in manifests):
-            with output.show_progress("Copy changes", unit="groups") as bar, _collect_damage(damages):
+            with output.show_progress("Copy changes", unit="files") as bar, _collect_damage(damages):
                 original, copy = Archive(source, timeline_id), Archive(destination, timeline_id)
                 change_files += fill_holes(original, copy, describe_archive(copy).lost_numbers, throttle)
                 change_files += copy_archive(original, copy, bar.update, throttle).files
@@ -398,11 +400,11 @@ def copy_repository_snapshots(
 
 
 @contextlib.contextmanager
-def _collect_damage(damages: list[DamagedObject]) -> Iterator[None]:
+def _collect_damage(damages: list[QuiesceError]) -> Iterator[None]:
     """Let a copy continue after damage, so that the damage costs only what depends on it."""
     try:
         yield
-    except DamagedObject as damage:
+    except (DamagedObject, ArchiveDiverged) as damage:
         damages.append(damage)
 
 

@@ -6,7 +6,6 @@ import asyncio
 import shutil
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import AsyncMock
 
 import pytest
 
@@ -21,7 +20,7 @@ from quiesce_core.repository.archive import Archive
 from quiesce_core.repository.archive_upkeep import ABANDONED_ARCHIVE_MS
 from quiesce_core.repository.removal import remove_snapshot
 from tests.archives import START_MS, make_change, publish_empty_snapshot, read_timeline, write_archive
-from tests.unit.coordinator.fakes import FakeCluster, new_repository
+from tests.unit.coordinator.fakes import FakeCluster, make_histories, new_repository
 from tests.unit.coordinator.retention.test_retention import HOUR, Coordinator
 from tests.unit.coordinator.snapshots.test_copier import CopierFixture
 
@@ -102,7 +101,7 @@ async def test_new_changes_are_copied_and_failures_are_recorded(tmp_path: Path) 
     copier = ChangeCopier(
         known_repositories=site.known,
         policies=site.policies,
-        fetch_timeline_id=AsyncMock(return_value="fake"),
+        histories=(histories := make_histories(FakeCluster())),
         on_stored=lambda *_: None,
         read_change_log=read_change_log,
         clock=lambda: site.time_ms,
@@ -128,6 +127,7 @@ async def test_new_changes_are_copied_and_failures_are_recorded(tmp_path: Path) 
     assert [await copy(), await copy()] == [1, 0]
     site.time_ms += IDLE_COPY_INTERVAL_MS
     assert [await copy(), await copy()] == [1, 0]
+    old_disk = shutil.copytree(site.here, tmp_path / "old-disk")
     archive_changes(11, 20)
     shutil.move(site.there, tmp_path / "away")
     assert [await copy(), await copy()] == [1, 0]
@@ -137,3 +137,10 @@ async def test_new_changes_are_copied_and_failures_are_recorded(tmp_path: Path) 
     assert await copy() == 1
     assert (await site.policy()).get_copy_state("offsite").failures == 0
     assert list(Archive(open_repository(str(site.there)), "fake").read_changes(ChangePosition(0))) == CHANGES[:20]
+    # The first repository is set back together with the nodes, so only the copy can show that.
+    shutil.rmtree(site.here)
+    shutil.move(old_disk, site.here)
+    archive_changes(15, 15)
+    copier.reset_backoff()
+    await copy()
+    assert await histories.load_diverged_location() == str(site.there)

@@ -13,7 +13,7 @@ from quiesce.limits import CHANGE_BYTES
 from quiesce.records.changes import ChangePosition, derive_statement_id, generate_statement_id
 from quiesce.v1.change_pb2 import Change
 from quiesce_core.repository import Repository, archive_format, archive_outline, open_repository
-from quiesce_core.repository.archive import Archive, list_archived_clusters
+from quiesce_core.repository.archive import Archive, list_archived_timelines
 from quiesce_core.repository.archive_history import (
     StatementFilter,
     find_unique_statement,
@@ -42,7 +42,7 @@ def test_changes_are_read_back_from_each_kind_of_storage(make_address: Callable[
     archive = write_archive(repository, "old name/1", changes)
     assert summarize_full_groups(archive) == 2
     assert list(archive.read_changes(ORIGIN)) == changes
-    assert list_archived_clusters(repository) == ["old name/1"]
+    assert list_archived_timelines(repository) == ["old name/1"]
     [span] = describe_archive(Archive(repository, "old name/1")).ranges
     assert (span.after, span.until) == (ORIGIN, ChangePosition(20))
 

@@ -116,7 +116,7 @@ def test_lost_last_groups_and_damaged_summaries_are_reported(tmp_path: Path) -> 
     for group in (2, 3):
         shutil.rmtree(tmp_path / archive_format.format_group_name(CLUSTER, group))
     assert [gap.gap for gap in describe_archive(archive).gaps] == ["change files 8 to 14 are missing or damaged"]
-    assert list_damaged(repository) == [archive.format_name(8), archive.format_name(12)]
+    assert list_damaged(repository) == [archive.format_name(8)]
 
 
 def test_the_window_begins_with_the_first_complete_snapshot_of_each_range(tmp_path: Path) -> None:
