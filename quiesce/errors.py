@@ -668,7 +668,7 @@ class ArchiveAdvanced(QuiesceError, status=Status.ABORTED):
 
 class ArchiveDiverged(QuiesceError, status=Status.FAILED_PRECONDITION):
     """The archive in repository {repository} has changes that the cluster lacks, because the cluster was set back to an
-    earlier state. Backups and archiving have stopped. To get those changes back, run `quiesce restore --at end`. To
+    earlier state. Backups have stopped. To get those changes back, restore from that repository with `--at end`. To
     continue with the present data, run `quiesce snapshots new-history`. Both histories stay restorable.
     """
 

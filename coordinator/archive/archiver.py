@@ -87,7 +87,7 @@ class Archiver:
         self._enabled_at = ChangePosition.from_message(self._change_log.enabled_at)
         self._batch = _Batch(self._enabled_at, 0)
         # The last file of this process, and the time up to which the archive is complete.
-        self._written: tuple[ChangePosition, int] | None = None
+        self._written: tuple[ArchiveEnd, int] | None = None
         self._is_writing = self._is_watch_over = False
         self._summary_error = ""
         self._unreported_files: list[ChangeFileHeader] = []
@@ -139,7 +139,7 @@ class Archiver:
 
     async def _resume(self, archive: Archive) -> tuple[ArchiveEnd, AsyncIterator[WatchResponse]]:
         """Return the end of the archive, and the changes after it. Begin the archive, or record a gap, if necessary."""
-        end = await self._call_repository(archive.read_end)
+        end = await self._call_repository(lambda: self._find_end(archive))
         complete_after = ChangePosition.from_message(self._change_log.complete_after)
         if end is not None and end.position >= complete_after:
             read = partial(self._call_repository, extra_s=_LONG_READ_S)
@@ -151,9 +151,6 @@ class Archiver:
         is_trimmed = complete_after > self._enabled_at
         start = await fetch_log_end(self._client, self._task.cluster_id) if is_trimmed else self._enabled_at
         start_ms = await self._fetch_time_after(start)
-        if end is None and is_trimmed and (since_ms := self._task.archived_since_ms):
-            # All files are lost. Without a gap, the window would shrink to nothing, and raise no alarm.
-            end = await self._call_repository(lambda: archive.start(self._enabled_at, since_ms))
         if end is None:
             end = await self._call_repository(lambda: archive.start(start, start_ms))
         else:
@@ -162,8 +159,14 @@ class Archiver:
             end = await self._call_repository(lambda: archive.append_gap(previous, start, start_ms, reason))
             hit_failpoint("archive.gap.after")
         self._batch = _Batch(start, start_ms)
-        self._written = start, self._batch.complete_ms
+        self._written = end, self._batch.complete_ms
         return end, self._watch_for_archive(archive, start)
+
+    def _find_end(self, archive: Archive) -> ArchiveEnd | None:
+        """Return where to continue, even if files are lost with their end marker. A copy may still have those files."""
+        last = self._task.last_end
+        reported = last if last and get_group(last.number) >= archive.read_first_group() else None
+        return max(filter(None, (reported, archive.read_end())), key=lambda end: end.number, default=None)
 
     def _explain_gap(self, end: ChangePosition) -> str:
         if end < self._enabled_at:
@@ -234,7 +237,7 @@ class Archiver:
         self._is_writing = False
         # The cluster may come back with another log, so it must not get a position from after its failure.
         if not self._is_watch_over:
-            self._written = new_end.position, batch.complete_ms
+            self._written = new_end, batch.complete_ms
         self._send_report()
         return new_end
 

@@ -9,7 +9,7 @@ import msgspec
 
 from coordinator.state.documents import DocumentStore, define_json_class
 from quiesce.client import AsyncClient
-from quiesce.records.changes import ChangePosition
+from quiesce_core.repository.archive import ArchiveEnd
 from quiesce_core.repository.archive_format import ChangeFileHeader
 from quiesce_core.repository.protection import Protection
 
@@ -24,7 +24,7 @@ class ArchiverTask(msgspec.Struct, frozen=True):
         protection: what the cluster remembers about the repository.
         change_log: an encoded `ChangeLogStatus`.
         stall_s: the maximum time for a small request to the repository.
-        archived_since_ms: since when this repository gets the changes. 0: no archiver has reported a file in it.
+        last_end: the last file that an archiver has reported in this repository.
         timeline_id: the archive to write.
         are_nodes_behind: the clocks of the nodes are behind that of this machine.
     """
@@ -35,7 +35,7 @@ class ArchiverTask(msgspec.Struct, frozen=True):
     protection: Protection
     change_log: bytes
     stall_s: float
-    archived_since_ms: int
+    last_end: ArchiveEnd | None
     timeline_id: str
     are_nodes_behind: bool = False
 
@@ -44,11 +44,11 @@ class ArchiveProgress(msgspec.Struct, frozen=True):
     """How far an archive is.
 
     Args:
-        position: the end of its last file.
+        end: its last file.
         complete_ms: it has all changes up to this time. This advances without a file while the cluster is idle.
     """
 
-    position: ChangePosition
+    end: ArchiveEnd
     complete_ms: int
 
 

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from coordinator.archive.model import ArchiveStateStore
 from coordinator.archive.window import WindowPromise, WindowState, assess_window, describe_timeline
-from coordinator.backup.lineage import LineageChecker
+from coordinator.backup.lineage import LineageChecker, WindowMark
 from coordinator.repositories.access import RepositoryThreads, resolve_repository, stop_on_exit
 from coordinator.repositories.known_repositories import KnownRepositories
 from coordinator.schedule.policies import BackupPolicy, find_continuous_policy
@@ -272,7 +272,8 @@ class RepositoryMonitor:
         if continuous is not None:
             watch.timeline = window.timelines[timeline_id]
             window_ms, has_begun = continuous.spec.continuous_ms, bool(archive and archive.progress)
-            watch.promise = WindowPromise(since_ms, window_ms, decisions.accepted_loss, earlier, has_begun)
+            accepted = decisions.accepted_losses.get(watch.location, WindowMark())
+            watch.promise = WindowPromise(since_ms, window_ms, accepted, earlier, has_begun)
             await self._store_window(watch)
         unusable_ids = {*window.damaged_ids, *window.damaged_manifests, *inventory.missing}
         for policy in own:

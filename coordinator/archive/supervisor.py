@@ -289,7 +289,7 @@ class _ArchiverRunner:
             protection=known_repositories.get_expected_protection(location),
             change_log=change_log.SerializeToString(),
             stall_s=self._settings.stall_s,
-            archived_since_ms=self.state.since_ms if self.state.progress else 0,
+            last_end=self.state.progress.end if self.state.progress else None,
             timeline_id=self.state.timeline_id,
             are_nodes_behind=self._are_nodes_behind,
         )
@@ -339,7 +339,7 @@ class _ArchiverRunner:
         if self._written is None:
             # The previous archiver may have ended because files were lost.
             self._monitor.wake()
-        self._written, self._pause_s = progress.position, FIRST_PAUSE_S
+        self._written, self._pause_s = progress.end.position, FIRST_PAUSE_S
         self._set_state(replace(self.state, progress=progress, error=report.error))
 
     def _set_state(self, state: ArchiveState) -> None:

@@ -60,7 +60,7 @@ class HistoryDecisions(msgspec.Struct, frozen=True):
         timeline: the timeline that began with the last confirmation after the cluster was set back.
         earlier_timelines: the timelines that it has left.
         diverged: by timeline, the repository whose archive has diverged. The evidence may be trimmed, so it is stored.
-        accepted_loss: up to here, the recovery window may be shorter than its policy says.
+        accepted_losses: by repository, up to where its recovery window may be shorter than its policy says.
     """
 
     unrelated_clusters: frozenset[str] = frozenset()
@@ -69,7 +69,7 @@ class HistoryDecisions(msgspec.Struct, frozen=True):
     timeline: str = ""
     earlier_timelines: frozenset[str] = frozenset()
     diverged: dict[str, str] = {}
-    accepted_loss: WindowMark = WindowMark()
+    accepted_losses: dict[str, WindowMark] = {}
 
     def get_timeline_id(self, cluster_id: str) -> str:
         """Return the present timeline of the cluster. A salvaged cluster has this document from its ancestor."""
@@ -256,11 +256,11 @@ class LineageChecker:
             await self._update_decisions(add_confirmation)
         return conflicts, left_id in known.diverged
 
-    async def accept_window_loss(self) -> None:
-        """Let the recovery window count as young again, so that the times which it has lost raise no alarm."""
+    async def accept_window_loss(self, location: str) -> None:
+        """Let a repository's window count as young again, so that the times which it has lost raise no alarm."""
         change_log = await fetch_change_log(self._client)
-        mark = WindowMark(change_log.last.index, change_log.time_ms)
-        await self._update_decisions(lambda decisions: replace(decisions, accepted_loss=mark))
+        accepted = {location: WindowMark(change_log.last.index, change_log.time_ms)}
+        await self._update_decisions(lambda old: replace(old, accepted_losses=old.accepted_losses | accepted))
 
     async def find_other_cluster_snapshots(
         self, location: str, threads: RepositoryThreads, selector: str

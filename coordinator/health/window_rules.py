@@ -31,9 +31,9 @@ def check_windows(state: HealthState) -> Iterator[Condition]:
     if location := state.diverged_archive:
         repository = next((name for name, entry in state.inventories.items() if entry.location == location), "")
         yield Condition(
-            Kind.ARCHIVE_DIVERGED, "", _ERROR, "The cluster was set back, so backups and archiving have stopped.",
-            "To get the lost writes back, restore with `--at end`: docs/guide/disaster.md. To continue with the "
-            "present data, confirm a new history. Both histories stay restorable.",
+            Kind.ARCHIVE_DIVERGED, "", _ERROR, "The cluster was set back, so its backups have stopped.",
+            f"To get the lost writes back, restore with `--at end --repository {repository}`: docs/guide/disaster.md. "
+            "To continue with the present data, confirm a new history. Both histories stay restorable.",
             _format_accept_command(repository),
             f"The archive in {location} has changes that the cluster lacks",
         )  # fmt: skip

@@ -225,11 +225,10 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         )
         response = _build_other_snapshots_message(manifests)
         response.archive_diverged = has_diverged
-        response.window_short = any(
-            window.gap or window.loss for window in (await self._monitor.load_windows()).values()
-        )
+        window = (await self._monitor.load_windows()).get(location)
+        response.window_short = bool(window and (window.gap or window.loss))
         if response.window_short and not request.dry_run:
-            await self._histories.accept_window_loss()
+            await self._histories.accept_window_loss(location)
         self._monitor.wake()
         return response
 

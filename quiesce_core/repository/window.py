@@ -11,6 +11,7 @@ import math
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import filterfalse
 from typing import NamedTuple
 
 import msgspec
@@ -228,7 +229,7 @@ class RecoveryWindow:
                 self.list_timelines(ancestor.cluster_id),
                 self.list_timelines(*lineage.cluster_ids[:number]),
             )
-            for timeline in timelines[:1]:
+            for timeline in filterfalse(self.is_left, timelines):
                 has_continued = 0 < ancestor.end_index < timeline.end.log_index
                 # Only the clocks can tell after a salvage, or if the ancestor has used its log indexes twice.
                 if timelines[1:] or (not ancestor.end_index and timeline.end.log_index > ancestor.index):

@@ -164,7 +164,7 @@ class _Checker:
                 left_at = {entry.cluster_id: entry.index for entry in cluster.lineage.ancestors}.get(
                     other.lineage.cluster_id, 0
                 )
-                is_left = other.timeline_id in cluster.earlier_timelines
+                is_left = any(other.timeline_id in later.earlier_timelines for later in self.world.clusters)
                 # Without any manifest, only the times of an archive can tell that it is newer.
                 is_unknown = not any(self.site.is_intact(snapshot.names[0]) for snapshot in other.snapshots)
                 is_left |= (

@@ -1150,7 +1150,7 @@ self._working.sessions._sessions = sessions._sessions
         breaks="P19: the second site gets no changes, and each copy succeeds",
         kill="pytest tests/unit/quiesce_core/repository/test_archive_upkeep.py -k has_more_files",
         where="quiesce_core.repository.archive_upkeep:copy_archive",
-        changes={"source_end.position > end.position": "False"},
+        changes={"_check_same_chain(source, target, source_end, end)": "pass"},
     ),
     Mutant(
         "window-ignores-clock-jumps",
@@ -1178,7 +1178,7 @@ self._working.sessions._sessions = sessions._sessions
         breaks="P17: `--at end` takes a trial cluster for production",
         kill="pytest tests/unit/test_histories.py",
         where="quiesce_core.repository.window:RecoveryWindow.list_continued_ancestors",
-        changes={"timeline.end.log_index > ancestor.end_index": "False"},
+        changes={"0 < ancestor.end_index < timeline.end.log_index": "False"},
     ),
     Mutant(
         "window-takes-any-base",

@@ -108,6 +108,9 @@ def test_repository_without_a_free_byte_is_pruned(cluster: Cluster) -> None:
         run(cluster, "policies", "run", CONTINUOUS_POLICY, "--wait")
         client.drop_database("bulk")
     run(cluster, "policies", "run", CONTINUOUS_POLICY, "--wait")
+    # The window counts back from the end of the archive, which must pass the snapshot by more than its one second.
+    snapshot_ms = wait_until_restorable(cluster).snapshots_ms[-1]
+    wait_for_report(cluster, lambda report: report.archive.periods[-1].end_ms > snapshot_ms + 1_000, "a later file")
     use_all_space(cluster.repository)
     write_vertex(cluster, "mine")
     wait_for_condition(cluster, "is full")

@@ -23,7 +23,7 @@ from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.text import DAY_MS
 from quiesce.v1.change_pb2 import Change, ChangeLogStatus, ClusterChange, WatchResponse
 from quiesce_core.repository import archive_format, open_repository
-from quiesce_core.repository.archive import Archive
+from quiesce_core.repository.archive import Archive, ArchiveEnd
 from quiesce_core.repository.archive_outline import describe_archive, summarize_full_groups
 from quiesce_core.repository.storage import DirectoryStore
 from quiesce_core.snapshot import ManifestPosition, build_snapshot_id, decode_manifest
@@ -46,7 +46,8 @@ class FakeCluster:
         self.enabled_at = self.complete_after = ChangePosition(self.index, 0)
         self.archived = ChangePosition(0, 0)
         self.window = WindowState("", 0)
-        self.archived_since_ms = self.sent_changes = 0
+        self.last_end: ArchiveEnd | None = None
+        self.sent_changes = 0
 
     @property
     def time_ms(self) -> int:
@@ -110,7 +111,7 @@ class RunningArchiver:
             repository.protection,
             change_log,
             60,
-            cluster.archived_since_ms,
+            cluster.last_end,
             CLUSTER_ID,
         )
         self.cluster = cluster
@@ -120,7 +121,7 @@ class RunningArchiver:
 
     @property
     def position(self) -> ChangePosition:
-        return progress.position if (progress := self.reports[-1].progress) else ChangePosition(0)
+        return progress.end.position if (progress := self.reports[-1].progress) else ChangePosition(0)
 
     async def wait_for(self, condition: Callable[[], object]) -> None:
         await until(lambda: self.task.done() or condition())
@@ -300,13 +301,14 @@ async def test_lost_last_groups_are_a_gap_although_their_summaries_remain(
     busy_cluster: FakeCluster, first_lost_group: int, has_end_markers: bool
 ) -> None:
     cluster = busy_cluster
-    cluster.archived_since_ms = cluster.time_ms
     await archive_all(cluster)
     cluster.back_up()
     while len(cluster.archive.list_groups()) < 3:
         cluster.write()
         await archive_all(cluster)
     summarize_full_groups(cluster.archive)
+    is_remembered = not (first_lost_group or has_end_markers)
+    cluster.last_end = cluster.archive.read_end() if is_remembered else None
     cluster.archived = ChangePosition(cluster.index)
     cluster.write()
     cluster.trim()
@@ -317,7 +319,7 @@ async def test_lost_last_groups_are_a_gap_although_their_summaries_remain(
     async with archiving(cluster) as running:
         await running.catch_up()
     gaps = describe_archive(cluster.archive).gaps
-    assert ("missing" if has_end_markers else "has lost") in gaps[0].gap
+    assert ("missing" if has_end_markers or is_remembered else "has lost") in gaps[0].gap
     window = await archive_all(cluster)
     assert (window.needs_snapshot, window.gap and window.gap.gap) == (True, gaps[-1].gap)
 
@@ -407,7 +409,7 @@ async def test_changes_wait_in_the_change_log_while_an_upload_hangs(
     assert sent_changes <= 22
     assert before is not None
     assert during is not None
-    assert (during.position, during.complete_ms) == (before.position, before.complete_ms)
+    assert (during.end, during.complete_ms) == (before.end, before.complete_ms)
     assert cluster.read_archived() == cluster.changes
 
 

@@ -22,6 +22,7 @@ from quiesce.text import DAY_MS
 from quiesce.v1.health_pb2 import ArchiveStatus, CoordinatorStatus
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED, SERVING_STATE_SERVING, Member, NodeStatus, ReplicaLease
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
+from quiesce_core.repository.archive import ArchiveEnd
 from quiesce_core.repository.window import Period
 from quiesce_core.server.expiry import CertificateExpiry
 
@@ -130,7 +131,9 @@ def test_new_backups_do_not_hide_a_copy_that_hangs(copied_hours_ago: int, is_beh
 def make_archive(delay_ms: int = 0, error: str = "", **window: Any) -> dict[str, Any]:
     """Return the facts of a policy with continuous backup."""
     state = WindowState("r", 1, ArchiveStatus(archived=ChangePosition(5).to_message()).SerializeToString(), **window)
-    archive = ArchiveState("c", "r", 1, ArchiveProgress(ChangePosition(5), NOW_MS - delay_ms), error)
+    archive = ArchiveState(
+        "c", "r", 1, ArchiveProgress(ArchiveEnd(1, ChangePosition(5), 0, 0, ""), NOW_MS - delay_ms), error
+    )
     return {"policies": [make_policy(continuous_ms=DAY_MS)], "archive": archive, "windows": {"default": state}}
 
 

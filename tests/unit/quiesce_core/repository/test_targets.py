@@ -23,6 +23,7 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.repository.archive import Archive
 from quiesce_core.repository.targets import resolve_target
 from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.manifest import Ancestor
 from quiesce_tools.cli.main import run
 from tests.unit.nodes.state.entries import alter, body, create, new_class, new_database, update, write
 from tests.unit.quiesce_core.repository.archived import START_MS, ArchivedReplica
@@ -211,3 +212,17 @@ def test_two_time_lines_need_a_choice(source: ArchivedReplica, name: str, end_s:
             resolve(source, target)
         assert resolve(source, target, cluster_id="c2").cluster_id == "c2"
         assert resolve(source, target, lineage=lineage).cluster_id == "c2"
+
+
+def test_trial_after_a_new_history_needs_a_choice(source: ArchivedReplica) -> None:
+    """The lost history has higher log indexes, so they cannot show that production has continued."""
+    first = source.repository.read_manifest("s1")
+    trial = {"cluster_id": "c2", "ancestors": [Ancestor("c1", 1, end_index=1_000)]}
+    production = {"timeline": "c1_2", "earlier_timelines": ["c1"]}
+    for snapshot_id, index, seconds, fields in (("t1", 10**9, 20, trial), ("u1", 5, 30, production)):
+        position = replace(first.log_position, index=index, time_ms=START_MS + seconds * 1000)
+        source.repository.publish_manifest(
+            replace(first, snapshot_id=snapshot_id, cluster_name="c1", log_position=position, **fields)
+        )
+    with pytest.raises(SeveralClusters, match="snapshot u1"):
+        resolve(source, END)
