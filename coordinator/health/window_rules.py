@@ -63,7 +63,7 @@ def _check_window(policy: BackupPolicy, repository: str, subject: str, state: He
         if window.gap:
             kind, summary = Kind.ARCHIVE_GAP, f"The archive of {place} has a gap {times}."
         severity, command = _WARNING, _format_accept_command(repository)
-        remedy = "Find the cause. Repair from a copy (see `quiesce repository repair --help`), or accept the loss."
+        remedy = "Correct the cause. For lost objects, see `quiesce repository repair --help`. Or accept the loss."
         if window.needs_snapshot:
             severity, command = _ERROR, format_run_command(policy)
             remedy = "Later changes cannot be restored without a new snapshot. Its backup starts by itself."

@@ -298,8 +298,10 @@ def _resolve_time(timeline: Timeline, time_ms: int) -> ResolvedTarget | None:
 
 def _find_position(archive: Archive, part: RecoveryRange, time_ms: int) -> ChangePosition:
     # If the cluster was idle, the archive may begin with a later time than its first snapshot.
-    if part.span is None or not part.span.after_ms <= time_ms < part.span.until_ms:
+    if part.span is None or time_ms < part.span.after_ms:
         return part.start
+    if time_ms >= part.span.until_ms:
+        return part.end
     with archive.explain_damage(part.snapshot):
         return min(max(archive.find_position(time_ms), part.start), part.end)
 

@@ -169,7 +169,11 @@ def test_jump_of_all_clocks_gives_no_wrong_state_and_deletes_nothing(
     assert shop.read_tags("--at", before, "--repository", shop.address) == "a"
     for wrong_time in (during, after):
         refused(answer := shop.restore("--at", wrong_time), errors.OutsideRecoveryWindow, "clocks", "Give a position")
-    assert shop.read_tags("--at", re.findall("`--at (.*?)`", answer.error)[0], "--repository", shop.address) == "a"
+    earlier, later = (
+        shop.read_tags("--at", position, "--repository", shop.address)
+        for position in re.findall("`--at (.*?)`", answer.error)
+    )
+    assert (earlier, later[:2]) == ("a", "ab")
     assert "4 records" in shop.restore("--at", "end").output
 
 
