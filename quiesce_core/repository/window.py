@@ -29,9 +29,6 @@ from quiesce_core.repository.repository import Repository
 from quiesce_core.snapshot.history import Lineage, is_timeline_of
 from quiesce_core.snapshot.manifest import Manifest
 
-# A manifest has the time just before its checkpoint was proposed.
-_MAX_PROPOSAL_MS = 500
-
 
 class Period(msgspec.Struct, frozen=True, order=True):
     """Times that can be restored, with both ends. Or times that cannot, if `gap` says why."""
@@ -123,8 +120,9 @@ class Timeline:
                 continue  # the proof may be in the gap before this span
             elif (checkpoint := span.find_checkpoint(snapshot)) is None:
                 return None
-            elif not 0 <= (archived_ms := max(checkpoint.time_ms, span.after_ms)) - time_ms <= _MAX_PROPOSAL_MS:
-                time_ms = archived_ms
+            else:
+                # Unlike the time in the manifest, this one is in order with the times of the changes.
+                time_ms = max(checkpoint.time_ms, span.after_ms)
             # More changes with the time `until_ms` may follow.
             return RecoveryRange(snapshot, time_ms, span.until, max(span.until_ms - 1, time_ms), span)
         return RecoveryRange(snapshot, time_ms, position, time_ms)
