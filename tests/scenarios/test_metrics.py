@@ -52,7 +52,7 @@ def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path
         known["quiesce_backup_client_p99_seconds"] = {"policy", "call", "when"}
         # These need continuous backup. test_archiver.py checks them.
         archive = ArchiveStatus(periods=[ArchivePeriod()])
-        known |= {metric.name: {"policy"} for metric in build_archive_metrics(archive)}
+        known |= {metric.name: {"policy", "repository"} for metric in build_archive_metrics(archive)}
         queries = dashboard_queries(project_root / "deploy" / "grafana" / "dashboard.json")
         used = [
             *queries,

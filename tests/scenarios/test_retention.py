@@ -116,6 +116,9 @@ def test_retention_applies_rules_and_respects_pins(cluster: Cluster, tmp_path: P
     command(cluster, "backup")
     until(lambda: quiesce("snapshots", "--coordinator", cluster.coordinator_address).code != 0, 30, "it is missed")
     assert f"{kept[2]}.manifest" in command(cluster, "snapshots", failure=DamagedObject).error
+    # It was the newest snapshot of its policy, so a backup replaces it.
+    with cluster.backups() as backups:
+        until(lambda: (job := backups.list()[0]).policy and job.ended_ms, 60, "the policy has a new snapshot")
     command(cluster, "snapshots", "delete", kept[2], "--force", "--yes")
     command(cluster, "snapshots")
     command(cluster, "policies", "delete", "nightly", "--yes")
