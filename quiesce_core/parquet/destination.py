@@ -131,9 +131,12 @@ class ExportDestination:
 
     def _write_markers(self, older_names: set[str]) -> None:
         """Write all markers. On a full disk, the older parts that a marker already guards make space for them."""
+        # These come first. The marker of a new dataset would take the last free block, and guard nothing to delete.
+        guarding = {self._name_marker(name.partition("/")[0]) for name in older_names}
         while True:
             try:
-                _run_parallel(lambda name: self._store.replace(name, _MARKER_TEXT), self._names)
+                for names in (guarding, self._names - guarding):
+                    _run_parallel(lambda name: self._store.replace(name, _MARKER_TEXT), names)
             except OSError as error:
                 is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
                 if not (is_full and (guarded_parts := self._list_guarded_parts() & older_names)):
