@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -109,8 +110,9 @@ def test_repository_without_a_free_byte_is_pruned(cluster: Cluster) -> None:
         client.drop_database("bulk")
     run(cluster, "policies", "run", CONTINUOUS_POLICY, "--wait")
     # The window counts back from the end of the archive, which must pass the snapshot by more than its one second.
-    snapshot_ms = wait_until_restorable(cluster).snapshots_ms[-1]
-    wait_for_report(cluster, lambda report: report.archive.periods[-1].end_ms > snapshot_ms + 1_000, "a later file")
+    time.sleep(1.5)
+    write_vertex(cluster, "mine")
+    wait_until_restorable(cluster)
     use_all_space(cluster.repository)
     write_vertex(cluster, "mine")
     wait_for_condition(cluster, "is full")
