@@ -133,3 +133,6 @@ def main() -> None:
 
 if __name__ == "__main__":
     main()
+    # A thread of rattler may still call into Python while the interpreter shuts down, which ends about one run in a
+    # hundred with SIGSEGV (PyO3/pyo3-async-runtimes#40). All work is done, and all output is flushed.
+    os._exit(0)
