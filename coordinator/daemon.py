@@ -164,7 +164,12 @@ def serve_recoveries(
         stall_s=config.timeouts.stall_ms / 1000,
     )
     jobs = RecoveryJobs(
-        client=client, processes=processes, leadership=leadership, clock_ms=clock_ms, new_id=generate_id
+        client=client,
+        processes=processes,
+        leadership=leadership,
+        admission=server.admission,
+        clock_ms=clock_ms,
+        new_id=generate_id,
     )
     if (authorizer := server.authorizer) is not None:
         jobs.on_ended = lambda recovery: authorizer.audit.add(build_audit_entry(recovery))

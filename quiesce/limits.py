@@ -69,7 +69,7 @@ DEFINITIONS_BYTES = 16 * MEBIBYTE
 FORMER_DATABASES = 100
 FORMER_DATABASES_BYTES = MEBIBYTE
 # Recoveries that run at the same time, and as many dry runs. The memory and the seconds for the process of each.
-RECOVERIES = 2
+RECOVERIES = 4
 RECOVERY_MEMORY_BYTES = 2_048 * MEBIBYTE
 RECOVERY_S = 24 * 3_600
 # Seconds for which a coordinator keeps an uploaded snapshot file that no job has taken.

@@ -55,6 +55,15 @@ from quiesce_core.recovery.hidden import (
     list_hidden_names,
     settle_attempts,
 )
+from quiesce_core.server.shares import (
+    OWN_WORK,
+    PRINCIPAL,
+    SOLE_USER,
+    AdmissionController,
+    Pool,
+    Slot,
+    interleave_by_owner,
+)
 from quiesce_core.snapshot.history import Lineage
 from quiesce_core.snapshot.manifest import LATEST
 
@@ -64,6 +73,7 @@ MAX_ENDED_RECOVERIES = 100
 # A job that ends each coordinator or cluster that runs it must not be repeated for ever.
 MAX_ATTEMPTS = 5
 _RETRY_PAUSE_S = 1.0
+_START_WAIT_S = 60.0
 # A fenced attempt may still create its hidden database. A restored cluster may have one from its snapshot.
 _SWEEP_INTERVAL_S = 30.0
 
@@ -75,6 +85,7 @@ class RecoveryJobs:
         client: the cluster.
         processes: runs the attempts.
         leadership: whether this coordinator runs the jobs.
+        admission: gets the pools of jobs and dry runs.
         clock_ms: returns Unix milliseconds.
         new_id: creates an id that sorts by time.
     """
@@ -85,6 +96,7 @@ class RecoveryJobs:
         client: AsyncClient,
         processes: RecoveryProcesses,
         leadership: Leadership,
+        admission: AdmissionController,
         clock_ms: Callable[[], int],
         new_id: Callable[[], str],
     ) -> None:
@@ -94,10 +106,10 @@ class RecoveryJobs:
         self._leadership = leadership
         self._clock_ms = clock_ms
         self._new_id = new_id
-        # Serialises the start of jobs and their takeover, so that no job gets two runners.
-        self._start_lock = asyncio.Lock()
+        self._starts = admission.create_pool("recovery_starts", 1)
+        self._job_slots = admission.create_pool("recoveries", RECOVERIES, _build_refusal)
+        self._dry_run_slots = admission.create_pool("dry_runs", RECOVERIES, _build_refusal)
         self._runners: dict[str, RecoveryRunner] = {}
-        self._dry_run_count = 0
         # Called with each job that this coordinator has ended.
         self.on_ended: Callable[[Recovery], None] = lambda _: None
 
@@ -108,7 +120,7 @@ class RecoveryJobs:
                 try:
                     # The databases come first: a job is recorded before its database is created.
                     hidden_names = await list_hidden_names(self._client)
-                    async with self._start_lock:
+                    with await self._lock_starts():
                         running = [job for job in await self._take_over_jobs() if job.running]
                     used_names = {format_hidden_name(job.id, job.message.attempts) for job in running}
                     await drop_hidden_databases(self._client, hidden_names - used_names)
@@ -127,6 +139,10 @@ class RecoveryJobs:
         if tasks:
             await asyncio.wait(tasks)
 
+    async def _lock_starts(self) -> Slot:
+        """Serialise the start of jobs and their takeover, so that no job gets two runners. Callers take turns."""
+        return await self._starts.wait_and_acquire(PRINCIPAL.get(), _START_WAIT_S)
+
     async def _take_over_jobs(self) -> list[RecoveryJob]:
         """Continue each running job that has no runner here. Return all jobs. The caller holds the lock."""
         # A job that ends during the read is no orphan.
@@ -139,8 +155,11 @@ class RecoveryJobs:
                 await self._history.compare_and_set(
                     entry, entry.value.with_fields(attempts=entry.value.message.attempts + 1)
                 )
-                self._start_runner(entry)
-        await self._history.prune(entries)
+                # The job was admitted before. Its user's roles are unknown here, so it leaves the reserve free.
+                slot = Slot(self._job_slots, SOLE_USER._replace(name=entry.value.message.user or SOLE_USER.name))
+                self._job_slots.set_amount(slot, 1)
+                self._start_runner(entry, slot)
+        await self._history.prune(interleave_by_owner(entries, lambda entry: entry.value.message.user))
         return [entry.value for entry in entries]
 
     async def start(self, request: RecoverRequest, user: str) -> str:
@@ -148,7 +167,7 @@ class RecoveryJobs:
 
         Raises:
             NotLeading: another coordinator runs the jobs.
-            RecoveryRefused: too many recoveries run, or one of them writes the same database.
+            RecoveryRefused: the caller has used up its share of the recoveries, or one writes the same database.
             RequestIdReused: a different request has the same id.
             QuiesceError: the errors of `RecoveryProcesses.choose_snapshot`.
         """
@@ -157,34 +176,31 @@ class RecoveryJobs:
         if (earlier := _find_by_request_id(await self.list(), request, user)) is not None:
             return earlier.id
         resolved = await self._resolve(request, user)
-        async with self._start_lock:
+        with await self._lock_starts():
             await self._history.ensure_class()
             jobs = await self._take_over_jobs()
             if (earlier := _find_by_request_id(jobs, request, user)) is not None:
                 return earlier.id
-            running = [job for job in jobs if job.running]
-            for job in running:
-                if get_target(job.message.request) == get_target(resolved):
+            for job in jobs:
+                if job.running and get_target(job.message.request) == get_target(resolved):
                     raise RecoveryRefused(detail=f"{job.id} writes database `{get_target(resolved)}`")
-            if len(running) >= RECOVERIES:
-                raise RecoveryRefused(detail=f"{len(running)} recoveries are running, which is the limit")
             recovery = self._build_recovery(resolved, user, id=RECOVERY_ID_PREFIX + self._new_id())
-            entry = await self._leadership.create_fenced_document(self._history, RecoveryJob(recovery))
+            slot = self._job_slots.acquire(PRINCIPAL.get())
+            try:
+                entry = await self._leadership.create_fenced_document(self._history, RecoveryJob(recovery))
+            except BaseException:
+                slot.release()
+                raise
             hit_failpoint("recovery.recorded")
-            self._start_runner(entry)
+            self._start_runner(entry, slot)
         return recovery.id
 
     @contextlib.asynccontextmanager
     async def admit_dry_run(self, request: RecoverRequest, user: str) -> AsyncIterator[Recovery]:
         """Provide the first state of a dry run, and count it while the block runs. Raises what `start` raises."""
         resolved = await self._resolve(request, user)
-        if self._dry_run_count >= RECOVERIES:
-            raise RecoveryRefused(detail=f"{self._dry_run_count} dry runs are running, which is the limit")
-        self._dry_run_count += 1
-        try:
+        with self._dry_run_slots.acquire(PRINCIPAL.get()):
             yield self._build_recovery(resolved, user)
-        finally:
-            self._dry_run_count -= 1
 
     def check_is_leader(self) -> None:
         """Raise NotLeading if another coordinator runs the jobs."""
@@ -206,12 +222,13 @@ class RecoveryJobs:
             state=RECOVERY_STATE_RUNNING, request=request, user=user, started_ms=self._clock_ms(), attempts=1, **fields
         )
 
-    def _start_runner(self, entry: StoredDocument[RecoveryJob]) -> None:
+    def _start_runner(self, entry: StoredDocument[RecoveryJob], slot: Slot) -> None:
         runner = RecoveryRunner(entry, self._history, self._client, self._processes, self._clock_ms)
         self._runners[runner.job.id] = runner
         release_upload = self._processes.uploads.take_for_job(runner.job.message.request.upload_id)
 
         def remove_runner(_task: object) -> None:
+            slot.release()
             release_upload()
             del self._runners[runner.job.id]
             if not runner.job.running:
@@ -227,7 +244,7 @@ class RecoveryJobs:
             NotLeading, JobTakenOver: another coordinator runs the job.
         """
         if job_id not in self._runners and (await self.find(job_id)).running:
-            async with self._start_lock:
+            with await self._lock_starts():
                 await self._take_over_jobs()
         if (runner := self._runners.get(job_id)) is not None:
             if cancel:
@@ -254,6 +271,10 @@ class RecoveryJobs:
         """Return the jobs, newest first. Only those that run here have their progress."""
         jobs = [entry.value for entry in await self._history.list_newest_first()]
         return [self._runners[job.id].job if job.running and job.id in self._runners else job for job in jobs]
+
+
+def _build_refusal(_pool: Pool, detail: str) -> RecoveryRefused:
+    return RecoveryRefused(detail=detail)
 
 
 def _find_by_request_id(jobs: list[RecoveryJob], request: RecoverRequest, user: str) -> RecoveryJob | None:
@@ -312,6 +333,8 @@ class RecoveryRunner:
         self.feed.publish(self.job)
 
     async def _run(self) -> None:
+        # Any caller may cause a takeover. The job must not fail because that caller has used up its threads.
+        PRINCIPAL.set(OWN_WORK)
         self._recorder.start()
         try:
             result = await self._run_attempts()

@@ -36,6 +36,7 @@ log = structlog.get_logger("recovery")
 
 # One for each job and each dry run, also if one caller has started them all.
 _MAX_DIRECTORIES = 2 * RECOVERIES + 2
+_MAX_UPLOADS = 6
 # A short `stall_timeout` is meant for repositories. On a busy machine, the start of Python may take longer.
 _MIN_START_TIMEOUT_S = 120.0
 
@@ -74,7 +75,7 @@ class RecoveryProcesses:
         self._locate = locate
         self._spool = Spool(directory / "processes", admission, "recovery", max_bytes=0, max_transfers=_MAX_DIRECTORIES)
         self.uploads = SnapshotUploads(
-            Spool(directory / "uploads", admission, "upload", max_bytes=max_bytes, max_transfers=_MAX_DIRECTORIES)
+            Spool(directory / "uploads", admission, "upload", max_bytes=max_bytes, max_transfers=_MAX_UPLOADS)
         )
         self.stall_s = stall_s
 

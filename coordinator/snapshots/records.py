@@ -55,7 +55,7 @@ from quiesce_core.repository.recovery_point import RecoveryPoint, SnapshotDataba
 from quiesce_core.server.access import CALLER, Caller, format_roles_with_right
 from quiesce_core.server.admission import get_max_response_bytes, paginate
 from quiesce_core.server.calls import Context
-from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool
+from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool, Principal, interleave_by_owner
 from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.history import Lineage
 from quiesce_core.snapshot.manifest import LATEST, encode_manifest, reduce_manifest
@@ -96,6 +96,7 @@ class _OpenDatabase:
     point: RecoveryPoint
     database: SnapshotDatabase
     idle_timer: asyncio.TimerHandle | None = None
+    last_reader: Principal | None = None
 
 
 class SnapshotRecordsService(SnapshotRecordsServicer):
@@ -312,8 +313,10 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         self._close_database(key)
         self._open_databases[key] = opened
         opened.idle_timer = asyncio.get_running_loop().call_later(_IDLE_S, self._close_database, key)
-        if len(self._open_databases) > OPEN_SNAPSHOT_DATABASES:
-            self._close_database(next(iter(self._open_databases)))
+        opened.last_reader = PRINCIPAL.get()
+        ranked = interleave_by_owner(reversed(self._open_databases.items()), lambda item: item[1].last_reader)
+        for surplus_key, _ in ranked[OPEN_SNAPSHOT_DATABASES:]:
+            self._close_database(surplus_key)
         return opened
 
     def _close_database(self, key: _DatabaseKey) -> None:

@@ -63,7 +63,7 @@ class RunHistory(DocumentStore[Value]):
         return ended[self._max_ended - 1].started_ms if len(ended) >= self._max_ended else 0
 
     async def prune(self, entries: Sequence[StoredDocument[Value]]) -> None:
-        """Remove the oldest ended runs beyond the number that is kept. `entries` must be sorted newest first."""
+        """Remove the ended runs beyond the number that is kept. Those at the start of `entries` stay."""
         for entry in [entry for entry in entries if not entry.value.running][self._max_ended :]:
             with contextlib.suppress(StaleVersion, UnknownRecord):
                 await self.remove(entry)

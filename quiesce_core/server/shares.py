@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import suppress
 from contextvars import ContextVar
 from enum import IntEnum
@@ -24,6 +24,7 @@ from typing import Any, NamedTuple, Self, TypeVar
 from quiesce.errors import QuiesceError, ServerOverloaded
 
 Result = TypeVar("Result")
+Item = TypeVar("Item")
 
 # Each of the two reserves is this part of a pool.
 _RESERVE_DIVISOR = 16
@@ -272,7 +273,7 @@ class Pool:
         return self._build_error(self, f"{usage}, {self._held.get(principal, 0)} of them by {principal}")
 
     def set_amount(self, slot: Slot, amount: int) -> None:
-        """Change the size of a slot, without a check. Only `Slot` and this class call it."""
+        """Change the size of a slot, without a check: for work that was admitted before."""
         change, principal = amount - slot.amount, slot.principal
         if not change:
             return
@@ -346,6 +347,20 @@ class Pool:
             if named >= _NAMED_REFUSALS:
                 principal = principal._replace(name=_OTHER_PRINCIPALS)
         self.refusals[principal] += 1
+
+
+def interleave_by_owner(items: Iterable[Item], get_owner: Callable[[Item], Hashable]) -> list[Item]:
+    """Return the first item of each owner, then the second of each, and so on.
+
+    This is rule 3 for caches and histories, which refuse nothing: the owner with the most loses the end of the list.
+    """
+    counts: Counter[Hashable] = Counter()
+
+    def count_item(item: Item) -> int:
+        counts[owner := get_owner(item)] += 1
+        return counts[owner]
+
+    return sorted(items, key=count_item)
 
 
 class AdmissionController:

@@ -10,22 +10,21 @@ from typing import Any
 
 import pytest
 
-from coordinator.recovery.jobs import MAX_ATTEMPTS, RecoveryJobs
+from coordinator.recovery.jobs import MAX_ATTEMPTS, MAX_ENDED_RECOVERIES, RecoveryJobs
 from coordinator.recovery.model import HIDDEN_TEXT, error_to_message
 from coordinator.recovery.service import RecoveriesService
 from coordinator.recovery.uploads import SnapshotUploads
 from coordinator.state.leadership import Leadership
 from coordinator.transfer.process import Spool
 from quiesce import errors
-from quiesce.limits import RECOVERIES
 from quiesce.v1 import recovery_pb2 as pb
-from quiesce.v1.access_pb2 import RIGHT_MONITOR, RIGHT_READ, RIGHT_RESTORE
+from quiesce.v1.access_pb2 import RIGHT_BACKUP, RIGHT_MONITOR, RIGHT_READ, RIGHT_RESTORE
 from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING, DATABASE_STATE_ONLINE, Database
 from quiesce.v1.node_pb2 import MemberList
 from quiesce.v1.recovery_pb2 import RecoverRequest, Recovery, RecoveryEvent
 from quiesce_core.recovery.hidden import format_hidden_name
 from quiesce_core.server.access import CALLER, Caller
-from quiesce_core.server.shares import AdmissionController
+from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, AdmissionController
 from tests.unit.coordinator.fakes import FakeDocuments
 from tests.virtual_time import in_virtual_time
 from tests.waiting import until
@@ -67,6 +66,7 @@ class World(FakeDocuments):
 
     async def run(self, recovery: Recovery, _: object, stop: asyncio.Event) -> AsyncGenerator[RecoveryEvent, None]:
         queue: asyncio.Queue[Recovery | RecoveryEvent | None] = asyncio.Queue()
+        assert not recovery.id or PRINCIPAL.get() == OWN_WORK
         self.attempts.append((recovery, queue))
         if recovery.id and not recovery.request.HasField("selection"):
             name = format_hidden_name(recovery.id, recovery.attempts)
@@ -105,6 +105,7 @@ class World(FakeDocuments):
             client=client,
             processes=client,
             leadership=leadership,
+            admission=AdmissionController(""),
             clock_ms=lambda: next(self._ids),
             new_id=lambda: str(next(self._ids)),
         )
@@ -248,7 +249,7 @@ async def test_hidden_databases_without_a_running_attempt_are_dropped() -> None:
 
 
 @in_virtual_time
-async def test_requests_are_repeatable_and_limited() -> None:
+async def test_requests_are_repeatable_and_exclude_each_other() -> None:
     world = World()
     service, _ = await world.start_coordinator()
     calls = [call_run(service, request_id="a"), call_run(service, request_id="a")]
@@ -257,15 +258,60 @@ async def test_requests_are_repeatable_and_limited() -> None:
         await call_run(service, request_id="a", replace=True)
     with pytest.raises(errors.RecoveryRefused, match="writes database `shop`"):
         await call_run(service, database="other", target="shop")
-    others = [call_run(service, target=f"t{number}") for number in range(RECOVERIES - 1)]
-    others += [call_run(service, dry_run=True) for _ in range(RECOVERIES)]
-    await world.direct(2 * RECOVERIES)
-    for dry_run in (False, True):
-        with pytest.raises(errors.RecoveryRefused, match="limit"):
-            await call_run(service, target="more", dry_run=dry_run)
     await world.direct(1, SUCCESS)
     assert (await calls[0])[-1] == (await calls[1])[-1]
-    assert len(await list_jobs(service)) == RECOVERIES
+    assert len(await list_jobs(service)) == 1
+
+
+def act_as(user: str) -> None:
+    """Make the next calls as an operator. Only `root` is not limited to databases."""
+    caller = Caller(user, frozenset({RIGHT_BACKUP}), frozenset(() if user == "root" else ("shop",)))
+    CALLER.set(caller)
+    PRINCIPAL.set(caller.principal)
+
+
+@pytest.mark.parametrize(("dry_run", "takeover"), [(True, False), (False, False), (False, True)])
+@in_virtual_time
+async def test_user_leaves_slots_for_another_user_and_an_administrator(dry_run: bool, takeover: bool) -> None:
+    world = World()
+    service, _ = await world.start_coordinator()
+
+    async def count_admitted(user: str) -> int:
+        act_as(user)
+        calls = [call_run(service, target=f"t{len(world.attempts)}x{number}", dry_run=dry_run) for number in range(5)]
+        refused, running = await asyncio.wait(calls, timeout=1)
+        assert all(isinstance(call.exception(), errors.RecoveryRefused) for call in refused)
+        return len(running)
+
+    assert await count_admitted("eve") == 2
+    if takeover:
+        service, _ = await world.start_coordinator()
+    assert [await count_admitted(user) for user in ("eve", "bob", "ada", "root")] == [0, 1, 0, 1]
+    await world.direct(len(world.attempts) - 1, SUCCESS)
+    assert await count_admitted("ada") == 1
+
+
+@in_virtual_time
+async def test_job_that_cannot_be_recorded_returns_its_slot() -> None:
+    world = World()
+    service, _ = await world.start_coordinator()
+    for _ in range(5):
+        world.fail["write"] = [errors.NoLeader()]
+        with pytest.raises(errors.NoLeader):
+            await call_run(service)
+
+
+@in_virtual_time
+async def test_many_jobs_of_one_user_leave_the_ended_jobs_of_others() -> None:
+    world = World()
+    service, _ = await world.start_coordinator()
+    for number, user in enumerate(["bob", *["eve"] * (MAX_ENDED_RECOVERIES + 3)], 1):
+        act_as(user)
+        call = call_run(service, selection=PART)
+        await world.direct(number, SUCCESS)
+        await call
+    users = [job.user for job in await list_jobs(service)]
+    assert users == [*["eve"] * MAX_ENDED_RECOVERIES, "bob"]
 
 
 @pytest.mark.parametrize("may_read", [False, True])

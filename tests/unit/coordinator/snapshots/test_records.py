@@ -30,7 +30,7 @@ from quiesce.errors import (
     TooManyChanges,
     UnknownRepository,
 )
-from quiesce.limits import SNAPSHOT_READS
+from quiesce.limits import OPEN_SNAPSHOT_DATABASES, SNAPSHOT_READS
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import snapshot_records_pb2 as messages
 from quiesce.v1.access_pb2 import ROLE_OPERATOR, ROLE_READER, User
@@ -42,7 +42,7 @@ from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.server.server import RpcServer
-from quiesce_core.server.shares import AdmissionController
+from quiesce_core.server.shares import PRINCIPAL, AdmissionController, CallerClass, Principal
 from quiesce_core.snapshot import compress, decode_manifest
 from tests.unit.coordinator.fakes import FakeDocuments, new_threads
 from tests.unit.coordinator.repositories.test_stalls import HangingMount
@@ -282,3 +282,13 @@ async def test_point_between_snapshots_is_served_within_its_history_and_limit(
     request.until.CopyFrom(second.to_message())
     with pytest.raises(NotAllowed):
         await site.service.Get(request, NO_CONTEXT)
+
+
+async def test_reader_of_many_snapshots_closes_only_its_own(site: Site) -> None:
+    await site.get("s1")
+    PRINCIPAL.set(Principal(CallerClass.USER, "eve"))
+    snapshot_ids = [f"t{number}" for number in range(OPEN_SNAPSHOT_DATABASES)]
+    for snapshot_id in snapshot_ids:
+        take_snapshot(site.store, site.repository, snapshot_id)
+        await site.get(snapshot_id)
+    assert [key.snapshot_id for key in site.service._open_databases] == ["s1", *snapshot_ids[1:]]
