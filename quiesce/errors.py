@@ -140,6 +140,10 @@ class QuiesceError(Exception):
         """Return the message with the fields filled in."""
         return _Message().vformat(self.template(), (), self.fields)
 
+    def describe_as_cause(self) -> str:
+        """Return the message for an operation whose earlier steps have changed something, and so must not deny it."""
+        return self.message().replace(" Nothing was changed.", "")
+
     def replace_in_fields(self, old: str, new: str) -> QuiesceError:
         """Return a copy with a text replaced, for example a temporary path that means nothing to the user."""
         return type(self)(**{name: text.replace(old, new) for name, text in self.fields.items()})
@@ -305,7 +309,7 @@ def wrap_errors_after_change(change: str, *, happened: bool = True) -> Iterator[
         yield
     except QuiesceError as error:
         if happened and denies_change(error):
-            raise FailedAfterChange(change=change, cause=error.message()) from error
+            raise FailedAfterChange(change=change, cause=error.describe_as_cause()) from error
         raise
 
 
@@ -442,15 +446,15 @@ class PartOfOtherDatabase(NotApplied, status=Status.FAILED_PRECONDITION):
 
 
 class RecordsConflict(NotApplied, status=Status.ABORTED):
-    """The live database differs from the snapshot in {records} of the selection, such as {rid}. Nothing was changed.
-    `--dry-run` shows the differences. Choose `--on-conflict overwrite` or `--on-conflict skip`.
+    """The recovery has conflicts in {records}, such as {rid}: {detail}. Nothing was changed. `--dry-run` lists them.
+    `--on-conflict skip` recovers the rest, and `--on-conflict overwrite` also replaces the records that differ.
     """
 
 
 class UndoConflict(RecordsConflict):
-    """Later writes conflict with the undo in {records}, such as {rid}: {detail}. Nothing was changed. `--dry-run` lists
-    them. Undo the later statements first, keep their writes with `--on-conflict skip`, or lose them with
-    `--on-conflict overwrite`.
+    """The undo has conflicts in {records}, such as {rid}: {detail}. Nothing was changed. `--dry-run` lists them. Undo
+    the later statements, too. Or `--on-conflict skip` reverts the rest, and `--on-conflict overwrite` also replaces
+    later values.
     """
 
 
@@ -472,14 +476,14 @@ class DatabaseReplacedSince(NotApplied, status=Status.FAILED_PRECONDITION):
     """
 
 
-class RecordsViolateSchema(NotApplied, status=Status.FAILED_PRECONDITION):
-    """Today's schema refuses {records} of the recovery, such as {rid}: {detail}. Nothing was changed. `--dry-run` lists
-    them. Change the schema or the newer records, or select other records.
-    """
-
-
 class RecoveryContended(NotApplied, status=Status.ABORTED):
-    """Other clients have changed the records during their recovery: {detail}. Run the recovery again."""
+    """Other clients keep changing the records: {detail}. Pause these clients, and run the command again."""
+
+
+class AtomicWriteContended(RecoveryContended):
+    """Other clients keep changing the records, so one atomic write cannot succeed: {detail}. Nothing was changed. Add
+    `--allow-steps`: each step keeps the edges with their ends, but clients see the states between the steps.
+    """
 
 
 class IndexNotInSnapshot(NotApplied, status=Status.FAILED_PRECONDITION):
@@ -1192,8 +1196,8 @@ class RecoveryInterrupted(QuiesceError, status=Status.ABORTED):
 
 
 class RecoveryUnfinished(QuiesceError, status=Status.ABORTED, exit_code=ExitCode.UNKNOWN_OUTCOME):
-    """Recovery {job_id} did not finish: {detail}. It may have written some or all of its records. The same command with
-    --dry-run shows what is left.
+    """Recovery {job_id} did not finish: {detail}. It may have written some or all of its records. To do the rest, run
+    it again with the same snapshot or statements, which `quiesce jobs show {job_id}` names.
     """
 
 

@@ -108,6 +108,8 @@ RECOVERY_STEP_RECORDS = 1_000
 RECOVERY_STEP_BYTES = 4 * MEBIBYTE
 # How often the recovery of a part tries one write, if other clients change its records.
 RECOVERY_WRITE_ATTEMPTS = 30
+# The result of a part lists so many skipped records. The cluster stores them with the job.
+RECOVERY_LISTED_SKIPS = 1_000
 # The unique keys that pass from one record to another in a part that needs several writes. Each takes about 700 bytes.
 RECOVERY_KEY_HANDOVERS = 200_000
 # The change log: its default size on a large disk, and its size after full disks have refused writes for 30 s.
@@ -121,6 +123,8 @@ CHANGE_KEYS_BYTES = 64 * MEBIBYTE
 CHANGE_LOG_KEPT_S = 3_600
 # The watches of clients at one node.
 WATCHES = 32
+# The statements of one undo.
+UNDO_STATEMENTS = 10_000
 # The dry run of an undo lists so many later written records that the statement has not touched.
 UNDO_OTHER_RECORDS = 10_000
 # The statements or versions in one answer of the history.

@@ -49,6 +49,7 @@ from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.snapshot.manifest import LATEST
 
 _PROGRESS_INTERVAL_S = 0.2
+_POLL_S = 0.05
 # The cluster may elect a new leader meanwhile. That must not end the attempt.
 _CALL_TIMEOUT_S = 30.0
 
@@ -70,7 +71,7 @@ class _SupervisedAttempt(RecoveryAttempt):
     """Reports to the coordinator, and asks the job's document whether it still is the current attempt."""
 
     def __init__(self, recovery: Recovery, task: RecoveryTask, client: AsyncClient, events: _EventWriter) -> None:
-        super().__init__(recovery.id, recovery.attempts)
+        super().__init__(recovery.id, recovery.attempts, recovery.version_floor)
         self._document = task.document
         self._client = client
         self._events = events
@@ -86,7 +87,18 @@ class _SupervisedAttempt(RecoveryAttempt):
     def report_changes(self, changes: PartChanges) -> None:
         self._events.write(RecoveryEvent(changes=changes))
 
+    async def save_version_floor(self, version_floor: int) -> None:
+        self._events.write(RecoveryEvent(recovery=Recovery(version_floor=version_floor)))
+        # Only the coordinator writes the document. Its stall timeout, or a takeover, ends this wait.
+        while (await self._read_own_job()).version_floor != version_floor:  # noqa: ASYNC110 — it asks the nodes
+            await asyncio.sleep(_POLL_S)
+        await super().save_version_floor(version_floor)
+
     async def check_ownership(self) -> None:
+        await self._read_own_job()
+        self._events.write(RecoveryEvent(recovery=Recovery(writing=True)))
+
+    async def _read_own_job(self) -> Recovery:
         if self._document is None:
             raise AssertionError("a dry run must change nothing")
         rid = RID(*self._document)
@@ -96,7 +108,7 @@ class _SupervisedAttempt(RecoveryAttempt):
             raise JobTakenOver(job_id=self.job_id)
         if job.message.cancelling:
             raise RecoveryCancelled(job_id=self.job_id)
-        self._events.write(RecoveryEvent(recovery=Recovery(writing=True)))
+        return job.message
 
 
 def _open_point(source: RecoverySource, request: RecoverRequest, attempt: RecoveryAttempt) -> RecoveryPoint:

@@ -22,6 +22,7 @@ from coordinator.state.runs import ProgressFeed, RunHistory, RunRecorder
 from quiesce.client import AsyncClient
 from quiesce.client.recoveries import RECOVERY_ID_PREFIX
 from quiesce.errors import (
+    FailedAfterChange,
     JobTakenOver,
     QuiesceError,
     RecoveryCancelled,
@@ -36,6 +37,8 @@ from quiesce.errors import (
 )
 from quiesce.limits import RECOVERIES
 from quiesce.v1.recovery_pb2 import (
+    ON_CONFLICT_FAIL,
+    ON_CONFLICT_UNSPECIFIED,
     RECOVERY_STATE_CANCELLED,
     RECOVERY_STATE_FAILED,
     RECOVERY_STATE_RUNNING,
@@ -184,7 +187,7 @@ class RecoveryJobs:
             for job in jobs:
                 if job.running and get_target(job.message.request) == get_target(resolved):
                     raise RecoveryRefused(detail=f"{job.id} writes database `{get_target(resolved)}`")
-            recovery = self._build_recovery(resolved, user, id=RECOVERY_ID_PREFIX + self._new_id())
+            recovery = self._build_recovery(resolved, user, jobs, id=RECOVERY_ID_PREFIX + self._new_id())
             slot = self._job_slots.acquire(PRINCIPAL.get())
             try:
                 entry = await self._leadership.create_fenced_document(self._history, RecoveryJob(recovery))
@@ -200,7 +203,7 @@ class RecoveryJobs:
         """Provide the first state of a dry run, and count it while the block runs. Raises what `start` raises."""
         resolved = await self._resolve(request, user)
         with self._dry_run_slots.acquire(PRINCIPAL.get()):
-            yield self._build_recovery(resolved, user)
+            yield self._build_recovery(resolved, user, await self.list())
 
     def check_is_leader(self) -> None:
         """Raise NotLeading if another coordinator runs the jobs."""
@@ -217,7 +220,8 @@ class RecoveryJobs:
         await self._processes.choose_snapshot(resolved, lineage, user)
         return resolved
 
-    def _build_recovery(self, request: RecoverRequest, user: str, **fields: Any) -> Recovery:
+    def _build_recovery(self, request: RecoverRequest, user: str, jobs: list[RecoveryJob], **fields: Any) -> Recovery:
+        fields["version_floor"] = _find_version_floor(jobs, request)
         return Recovery(
             state=RECOVERY_STATE_RUNNING, request=request, user=user, started_ms=self._clock_ms(), attempts=1, **fields
         )
@@ -288,11 +292,27 @@ def _find_by_request_id(jobs: list[RecoveryJob], request: RecoverRequest, user: 
         earlier.snapshot_id = request.snapshot_id if request.snapshot_id in ("", LATEST) else earlier.snapshot_id
         earlier.ClearField("point")
         if earlier.HasField("undo"):
-            earlier.undo.ClearField("statement")
+            earlier.undo.ClearField("resolved")
             earlier.database = request.database and earlier.database
         if (earlier, job.message.user) != (request, user):
             raise RequestIdReused(request_id=request.request_id, job_id=job.id)
     return job
+
+
+def _find_version_floor(jobs: list[RecoveryJob], request: RecoverRequest) -> int:
+    """Return the version floor of the unfinished job that a request continues, or 0. `jobs` begin with the newest."""
+
+    def identify_part(request: RecoverRequest) -> tuple[object, ...]:
+        return request.snapshot_id, request.point.position, get_target(request), request.selection
+
+    for job in (job.message for job in jobs if identify_part(job.message.request) == identify_part(request)):
+        if job.state == RECOVERY_STATE_SUCCEEDED:
+            break
+        if job.error.reason in (RecoveryUnfinished.reason(), FailedAfterChange.reason()):
+            # Another rule asks for another result, unless it answers a conflict that has stopped the job.
+            is_same_work = job.request.on_conflict in (request.on_conflict, ON_CONFLICT_UNSPECIFIED, ON_CONFLICT_FAIL)
+            return job.version_floor if is_same_work else 0
+    return 0
 
 
 class RecoveryRunner:
@@ -380,6 +400,9 @@ class RecoveryRunner:
                         result = event.recovery
                     elif event.recovery.writing:
                         self._update(writing=True)
+                    elif event.recovery.version_floor:
+                        self._update(version_floor=event.recovery.version_floor)
+                        self._recorder.record_state(self.job)
                     else:
                         self._update(progress=event.recovery.progress)
         except QuiesceError as error:
@@ -403,7 +426,9 @@ class RecoveryRunner:
     def _describe_failure(self, result: Recovery) -> Recovery:
         """Return the end of a job that has failed or is cancelled. Its error says whether anything was changed."""
         recovery, error = self.job.message, error_from_message(result.error)
-        detail = error.fields["detail"] if isinstance(error, RecoveryInterrupted) else error.message().rstrip(".")
+        detail = (
+            error.fields["detail"] if isinstance(error, RecoveryInterrupted) else error.describe_as_cause().rstrip(".")
+        )
         if recovery.writing and not self._is_whole:
             # Only an engine that ran from the start, and has ended by itself, knows what is written.
             is_killed = isinstance(error, RecoveryInterrupted | RecoveryTooLarge)

@@ -171,6 +171,9 @@ class RecoveryProcesses:
             yield self.uploads.find_source(request.upload_id, recovery.user)
             return
         location = self._locate(request.repository)
+        if request.HasField("undo") and recovery.attempts > 1:
+            # Only the archive tells the writes of the earlier attempts from conflicts.
+            await self._statements.wait_after_takeover(location)
         protection = Protection.from_message(await self._repositories.read_protection(location))
         reason = f"recovery {recovery.id} reads it" if recovery.id else "the dry run of a recovery reads it"
         async with self._repositories.pin_temporarily(location, request.snapshot_id, reason):

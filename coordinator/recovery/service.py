@@ -15,8 +15,8 @@ from coordinator.recovery.model import RecoveryJob, error_from_message, hide_rec
 from coordinator.recovery.process import RecoveryProcesses
 from coordinator.transfer.streams import FileCall
 from quiesce.errors import InvalidRequest, UnknownJob
-from quiesce.limits import REQUEST_ID_CHARACTERS, REQUEST_TEXT, UPLOAD_S
-from quiesce.records.changes import ChangePosition, format_statement_id
+from quiesce.limits import REQUEST_ID_CHARACTERS, REQUEST_TEXT, UNDO_STATEMENTS, UPLOAD_S
+from quiesce.records.changes import ChangePosition, format_statement_id, format_statement_ids
 from quiesce.text import clock_ms
 from quiesce.v1 import recovery_pb2, recovery_pb2_grpc
 from quiesce.v1.access_pb2 import RIGHT_READ, RIGHT_WRITE
@@ -142,7 +142,7 @@ def build_audit_entry(recovery: Recovery) -> AuditEntry:
         "job_id": recovery.id,
         "snapshot_id": request.snapshot_id,
         "position": str(ChangePosition.from_message(request.point.position)) if request.HasField("point") else "",
-        "undo": format_statement_id(request.undo.statement_id) if request.HasField("undo") else "",
+        "undo": format_statement_ids(request.undo.resolved.ids),
         "statement": format_statement_id(statement_id) if (statement_id := recovery.report.statement_id) else "",
         "database": request.database,
         "target": get_target(request),
@@ -188,9 +188,16 @@ def _validate_request(request: RecoverRequest) -> None:
 
 
 def _validate_undo(request: RecoverRequest) -> None:
-    if not request.undo.statement_id:
-        raise InvalidRequest(detail="the id of the statement is missing")
-    request.undo.ClearField("statement")
+    undo = request.undo
+    if bool(undo.statement_ids) == bool(undo.since_ms) or (undo.until_ms and not undo.since_ms):
+        raise InvalidRequest(detail="an undo needs either statement ids, or --since and perhaps --until")
+    if undo.since_ms and not (undo.user or request.database):
+        raise InvalidRequest(detail="--since needs --user, or --database to undo the statements of all users")
+    if 0 < undo.until_ms < undo.since_ms:
+        raise InvalidRequest(detail="--since is later than --until")
+    if (count := len(undo.statement_ids)) > UNDO_STATEMENTS:
+        raise InvalidRequest(detail=f"the undo has {count:,} statements, and the limit is {UNDO_STATEMENTS:,}")
+    undo.ClearField("resolved")
     for field, _ in request.ListFields():
         if field.name in ("snapshot_id", "target", "replace", "selection", "cluster_id", "upload_id", "at"):
             raise InvalidRequest(detail=f"an undo takes no `{field.name}`")

@@ -36,13 +36,15 @@ from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, Statem
 from quiesce.v1.recovery_pb2 import RecoverRequest
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
-from quiesce_core.recovery.history import find_statement, read_history
+from quiesce_core.recovery.history import read_history
+from quiesce_core.recovery.undo_selection import resolve_undo
 from quiesce_core.repository.archive import Archive
 from quiesce_core.repository.targets import resolve_target
 from quiesce_core.server.access import CALLER
 
 Result = TypeVar("Result")
 _POLL_S = 0.25
+_ARCHIVER_START_S = 105
 # Nothing marks the last write of a statement. One that has not written for this long counts as ended.
 _QUIET_S = 2.0
 # With the wait for the archive, this is below the time of a call. So the caller gets the error that helps.
@@ -98,41 +100,45 @@ class StatementSearch:
         return response
 
     async def resolve_undo(self, location: str, request: RecoverRequest) -> None:
-        """Put the statement, its database and the recovery point before it into a request.
+        """Put the statements, their database and the recovery point before them into a request.
 
         Raises:
-            ArchiveBehind: the archive may lack a part of the statement, or later writes.
-            StatementRunning: the statement still writes.
-            QuiesceError: the errors of `find_statement`. Statements in databases of other users are unknown.
+            ArchiveBehind: the archive may lack a part of a statement, or later writes.
+            StatementRunning: a statement still writes.
+            QuiesceError: the errors of `resolve_undo`. Statements in databases of other users are unknown.
         """
         timeline_id = await self._histories.check_archive(location, self._threads)
         now_ms = (await self._wait_for_archive(location, timeline_id)).time_ms
-        statement, point = await self._find_statement(location, timeline_id, request)
-        if now_ms - statement.last_ms < _QUIET_S * 1000:
+        total = await self._find_statements(location, timeline_id, request)
+        if now_ms - total.last_ms < _QUIET_S * 1000:
+            last = ChangePosition.from_message(total.last)
             await asyncio.sleep(_QUIET_S)
             await self._wait_for_archive(location, timeline_id)
-            if (await self._find_statement(location, timeline_id, request))[0].last != statement.last:
-                raise StatementRunning(statement=format_statement_id(statement.id))
-        request.undo.statement.CopyFrom(statement)
-        request.point.CopyFrom(point)
-        request.database, request.snapshot_id = statement.database, point.snapshot_id
+            if ChangePosition.from_message((await self._find_statements(location, timeline_id, request)).last) != last:
+                raise StatementRunning(statement=format_statement_id(request.undo.resolved.ids[-1]))
 
-    async def _find_statement(
-        self, location: str, timeline_id: str, request: RecoverRequest
-    ) -> tuple[StatementSummary, ResolvedTarget]:
+    async def wait_after_takeover(self, location: str) -> None:
+        """Wait until the archive has all writes so far, although its archiver starts again. Raises ArchiveBehind."""
+        await self._wait_for_archive(location, await self._histories.fetch_timeline_id(), extra_s=_ARCHIVER_START_S)
+
+    async def _find_statements(self, location: str, timeline_id: str, request: RecoverRequest) -> StatementSummary:
         caller = CALLER.get()
 
         def is_allowed(database: str) -> bool:
             return caller is None or caller.can_use_database(database)
 
         timeout = RecoveryTooLarge(limit=format_duration(RECOVERY_S))
-        return await self._search(
-            location, timeline_id, lambda archive: find_statement(archive, request, is_allowed), RECOVERY_S, timeout
+        await self._search(
+            location, timeline_id, lambda archive: resolve_undo(archive, request, is_allowed), RECOVERY_S, timeout
         )
+        return request.undo.resolved.total
 
-    async def _wait_for_archive(self, location: str, timeline_id: str, until_ms: int = 0) -> ChangeLogStatus:
+    async def _wait_for_archive(
+        self, location: str, timeline_id: str, until_ms: int = 0, *, extra_s: float = 0
+    ) -> ChangeLogStatus:
         """Wait until the archive has the cluster's last change, or is past `until_ms`. Return the change log."""
-        change_log, deadline_s = await self._fetch_change_log(), time.monotonic() + ARCHIVE_WAIT_S
+        wait_s = ARCHIVE_WAIT_S + extra_s
+        change_log, deadline_s = await self._fetch_change_log(), time.monotonic() + wait_s
         last = ChangePosition.from_message(change_log.last)
         while True:
             end = await self._threads.run_with_repository(
@@ -143,7 +149,7 @@ class StatementSearch:
             if end.position >= last or 0 < until_ms < end.time_ms:
                 return change_log
             if time.monotonic() > deadline_s:
-                raise ArchiveBehind(repository=location, time=format_time(end.time_ms), seconds=ARCHIVE_WAIT_S)
+                raise ArchiveBehind(repository=location, time=format_time(end.time_ms), seconds=wait_s)
             await asyncio.sleep(_POLL_S)
 
     async def _fetch_change_log(self) -> ChangeLogStatus:

@@ -230,7 +230,7 @@ class _WriteApplier:
         schema, write_set, cluster, position = self.schema, self.write_set, put.cluster, put.position
         if put.expected_version:
             update = Update(cluster=cluster, position=position, body=put.body, expected_version=put.expected_version)
-            self.update_record(update, stored_before=True)
+            self.update_record(update, stored_before=True, min_version=put.min_version)
             return
         _, plan = self._select_record_cluster(Create(cluster=cluster, kind=put.kind, body=put.body))
         rid = format_rid(cluster, position)
@@ -329,7 +329,7 @@ class _WriteApplier:
             existing_keys.add(key)
         return existing_keys
 
-    def update_record(self, update: Update, *, stored_before: bool = False) -> None:
+    def update_record(self, update: Update, *, stored_before: bool = False, min_version: int = 0) -> None:
         cluster, position = update.cluster, update.position
         expected_version = update.expected_version if update.HasField("expected_version") else None
         key, version, kind, old_body = self._read_existing_record(cluster, position, expected_version)
@@ -351,14 +351,14 @@ class _WriteApplier:
                     self._update_index_entries(
                         plan, cluster, position, old_values, values, location, stored_before=stored_before
                     )
-        if version >= keys.MAX_VERSION:
+        if (new_version := max(version + 1, min_version)) > keys.MAX_VERSION:
             raise InvalidRequest(
                 detail=f"record {format_rid(cluster, position)} has reached the highest version number"
             )
-        self.write_set.records[key] = RECORD_HEADER.pack(version + 1, kind) + body
+        self.write_set.records[key] = RECORD_HEADER.pack(new_version, kind) + body
         self._mark_page_changed(cluster, position)
-        self._note_version(cluster, version + 1)
-        self.response.written.add(cluster=cluster, position=position, version=version + 1, kind=kind)
+        self._note_version(cluster, new_version)
+        self.response.written.add(cluster=cluster, position=position, version=new_version, kind=kind)
 
     def delete_record(self, delete: Delete) -> None:
         cluster, position = delete.cluster, delete.position

@@ -56,6 +56,7 @@ class AsyncRecoveries(AsyncCoordinatorClient["recovery_pb2_grpc.RecoveriesAsyncS
         where: str | None = None,
         with_links: int = 0,
         on_conflict: OnConflict.ValueType = ON_CONFLICT_UNSPECIFIED,
+        allow_steps: bool = False,
         dry_run: bool = False,
         change_limit: int = 0,
     ) -> AsyncIterator[RecoveryEvent]:
@@ -78,13 +79,14 @@ class AsyncRecoveries(AsyncCoordinatorClient["recovery_pb2_grpc.RecoveriesAsyncS
             records: recover only these records.
             where: of `classes`, only the records that meet this SQL condition in the snapshot. It needs `read`.
             with_links: also recover missing records that the selected ones link to, up to this depth.
-            on_conflict: what to do with records of a part that exist and differ (default: fail).
+            on_conflict: what to do with records of a part that differ, or that today's schema refuses (default: fail).
+            allow_steps: write a part in steps if other clients keep changing the records of its atomic write.
             dry_run: change nothing. Callers with the right `read` get each change of a part as an event.
             change_limit: in a dry run, yield only about so many changes; 0: all.
 
         Raises:
             UnknownSnapshot, DatabaseNotInSnapshot, RecoveryTargetExists, RecoveryRefused, ...: it was refused.
-            PartOfOtherDatabase, NotInSnapshot, RecordsConflict, RecordsViolateSchema: a part was refused.
+            PartOfOtherDatabase, NotInSnapshot, RecordsConflict, AtomicWriteContended: a part was refused.
             DamagedObject, RecoveryCancelled, RecoveryInterrupted, ...: it has ended without a change.
             RecoveryUnfinished, FailedAfterChange: a part has ended early, and some of its records may be written.
         """
@@ -100,6 +102,7 @@ class AsyncRecoveries(AsyncCoordinatorClient["recovery_pb2_grpc.RecoveriesAsyncS
             target=target,
             replace=replace,
             on_conflict=on_conflict,
+            allow_steps=allow_steps,
             dry_run=dry_run,
             change_limit=change_limit,
         )
@@ -124,39 +127,47 @@ class AsyncRecoveries(AsyncCoordinatorClient["recovery_pb2_grpc.RecoveriesAsyncS
 
     def undo(
         self,
-        statement: int | str,
-        *,
+        *statements: int | str,
+        since_ms: int = 0,
+        until_ms: int = 0,
         database: str = "",
         user: str | None = None,
         repository: str = "",
         on_conflict: OnConflict.ValueType = ON_CONFLICT_UNSPECIFIED,
+        allow_steps: bool = False,
         dry_run: bool = False,
         change_limit: int = 0,
     ) -> AsyncIterator[RecoveryEvent]:
-        """Start the undo of a statement or a transaction, and yield its events as `run` does.
+        """Start the undo of statements or transactions of one database, and yield its events as `run` does.
 
         Args:
-            statement: its id from `SnapshotRecords.get_history`, as a number or as 16 hexadecimal digits.
+            statements: their ids from `SnapshotRecords.get_history`, as numbers or as 16 hexadecimal digits.
+            since_ms: without ids, undo all statements of `user` or `database` from this time on, in Unix milliseconds.
+            until_ms: the end of that time; 0: now.
             database: look only in this database.
             user: look only at the statements of this user.
             repository: the repository of the archive; empty: the coordinator's default.
-            on_conflict: what to do with later writes to the same fields, or to created records (default: fail).
+            on_conflict: what to do with later changes and deletions, taken keys and constraints (default: fail).
+            allow_steps: as in `run`.
             dry_run: as in `run`.
             change_limit: as in `run`.
 
         Raises:
             ChangeLogOff, NoArchive, ArchiveBehind, ArchiveGap: the archive lacks the statement or the later changes.
             UnknownStatement, AmbiguousStatement: no statement has the id, or several.
-            UndoConflict, SchemaChangeNotUndone, RecordsViolateSchema: it was refused.
-            RecoveryUnfinished, FailedAfterChange: it has ended early. Another undo of the statement does the rest.
+            UndoConflict, SchemaChangeNotUndone, AtomicWriteContended: it was refused.
+            RecoveryUnfinished, FailedAfterChange: it has ended early. The same undo, run again, does the rest.
         """
-        statement_id = parse_statement_id(statement) if isinstance(statement, str) else statement
+        ids = [parse_statement_id(statement) if isinstance(statement, str) else statement for statement in statements]
         request = arguments.build_message(
             RecoverRequest,
-            undo=arguments.build_message(UndoSelection, statement_id=statement_id, user=user),
+            undo=arguments.build_message(
+                UndoSelection, statement_ids=ids, user=user, since_ms=since_ms, until_ms=until_ms
+            ),
             database=database,
             repository=repository,
             on_conflict=on_conflict,
+            allow_steps=allow_steps,
             dry_run=dry_run,
             change_limit=change_limit,
         )

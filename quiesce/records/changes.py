@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import secrets
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from quiesce.errors import InvalidRequest
@@ -18,6 +19,7 @@ _ID_FACTOR, _ID_PRIME = 0x9E3779B97F4A7C15, (1 << 64) - 59
 # The low bits of a generated id count the hours since 1970.
 _ID_HOURS, _HOUR_MS = 1 << 20, 3_600_000
 _POSITION = re.compile(r"([0-9]{1,20})(?:\.([0-9]{1,10}))?")
+_LISTED_IDS = 5
 _STATEMENT_ID = re.compile(r"[0-9a-fA-F]{16}")
 
 
@@ -117,6 +119,13 @@ def derive_statement_id(log_index: int, number: int) -> int:
 def format_statement_id(statement_id: int) -> str:
     """Return a statement id as 16 hexadecimal digits."""
     return f"{statement_id:016x}"
+
+
+def format_statement_ids(ids: Sequence[int]) -> str:
+    """Return some statement ids for people. Of many, it names the first and the last."""
+    if len(ids) > _LISTED_IDS:
+        return f"{format_statement_id(ids[0])}, {len(ids) - 2:,} more, {format_statement_id(ids[-1])}"
+    return ", ".join(map(format_statement_id, ids))
 
 
 def parse_statement_id(text: str) -> int:

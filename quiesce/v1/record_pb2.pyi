@@ -654,8 +654,8 @@ class Put(_message.Message):
     expected_version: _builtins.int
     """0: the record must be absent. Otherwise the batch is refused with STALE_VERSION."""
     min_version: _builtins.int
-    """An absent record gets a version above all that the cluster has written in its record cluster, and at least this
-    one. The cluster does not know the versions from before level 3, or from before its restore.
+    """The record gets at least this version. An absent one also gets a version above all that the cluster has written in
+    its record cluster. The cluster does not know the versions from before level 3, or from before its restore.
     """
     def __init__(
         self,

@@ -28,7 +28,7 @@ from quiesce.v1 import record_pb2 as quiesce_dot_v1_dot_record__pb2
 from quiesce.v1 import recovery_target_pb2 as quiesce_dot_v1_dot_recovery__target__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19quiesce/v1/recovery.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x18quiesce/v1/history.proto\x1a\x17quiesce/v1/record.proto\x1a quiesce/v1/recovery_target.proto\"\xe6\x03\n\x0eRecoverRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x10\n\x08\x64\x61tabase\x18\x03 \x01(\t\x12\x0e\n\x06target\x18\x04 \x01(\t\x12\x0f\n\x07replace\x18\x05 \x01(\x08\x12\x30\n\tselection\x18\x06 \x01(\x0b\x32\x1d.quiesce.v1.RecoverySelection\x12(\n\x04undo\x18\xf5\x01 \x01(\x0b\x32\x19.quiesce.v1.UndoSelection\x12+\n\x0bon_conflict\x18\x07 \x01(\x0e\x32\x16.quiesce.v1.OnConflict\x12\x0f\n\x07\x64ry_run\x18\x08 \x01(\x08\x12\x1a\n\x12max_response_bytes\x18\t \x01(\r\x12\x12\n\ncluster_id\x18\n \x01(\t\x12\x12\n\nrequest_id\x18\x0b \x01(\t\x12\x11\n\tupload_id\x18\x0c \x01(\t\x12\x1b\n\x13\x65xpected_cluster_id\x18\r \x01(\t\x12\x15\n\x0c\x63hange_limit\x18\xb4\x01 \x01(\r\x12\'\n\x02\x61t\x18\xe6\x01 \x01(\x0b\x32\x1a.quiesce.v1.RecoveryTarget\x12*\n\x05point\x18\xe7\x01 \x01(\x0b\x32\x1a.quiesce.v1.ResolvedTarget\"\x8c\x01\n\rUploadRequest\x12\x32\n\x06header\x18\x01 \x01(\x0b\x32 .quiesce.v1.UploadRequest.HeaderH\x00\x12\x0e\n\x04\x64\x61ta\x18\x02 \x01(\x0cH\x00\x1a/\n\x06Header\x12\x11\n\tfile_name\x18\x01 \x01(\t\x12\x12\n\npassphrase\x18\x02 \x01(\tB\x06\n\x04part\"B\n\x0eUploadResponse\x12\x12\n\x08received\x18\x01 \x01(\x04H\x00\x12\x13\n\tupload_id\x18\x02 \x01(\tH\x00\x42\x07\n\x05\x65vent\"=\n\x0fRecoveryRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\"V\n\x15ListRecoveriesRequest\x12\r\n\x05limit\x18\x01 \x01(\r\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\"[\n\x16ListRecoveriesResponse\x12(\n\nrecoveries\x18\x01 \x03(\x0b\x32\x14.quiesce.v1.Recovery\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"n\n\x11RecoverySelection\x12\x0f\n\x07\x63lasses\x18\x01 \x03(\t\x12%\n\x07records\x18\x02 \x03(\x0b\x32\x14.quiesce.v1.RecordId\x12\r\n\x05where\x18\x03 \x01(\t\x12\x12\n\nwith_links\x18\x04 \x01(\r\"r\n\rUndoSelection\x12\x14\n\x0cstatement_id\x18\x01 \x01(\x06\x12\x11\n\x04user\x18\x02 \x01(\tH\x00\x88\x01\x01\x12/\n\tstatement\x18\x03 \x01(\x0b\x32\x1c.quiesce.v1.StatementSummaryB\x07\n\x05_user\"n\n\rRecoveryEvent\x12(\n\x08recovery\x18\x01 \x01(\x0b\x32\x14.quiesce.v1.RecoveryH\x00\x12*\n\x07\x63hanges\x18\x02 \x01(\x0b\x32\x17.quiesce.v1.PartChangesH\x00\x42\x07\n\x05\x65vent\"\xde\x02\n\x08Recovery\x12\n\n\x02id\x18\x01 \x01(\t\x12(\n\x05state\x18\x02 \x01(\x0e\x32\x19.quiesce.v1.RecoveryState\x12+\n\x07request\x18\x03 \x01(\x0b\x32\x1a.quiesce.v1.RecoverRequest\x12.\n\x08progress\x18\x04 \x01(\x0b\x32\x1c.quiesce.v1.RecoveryProgress\x12*\n\x06report\x18\x05 \x01(\x0b\x32\x1a.quiesce.v1.RecoveryReport\x12(\n\x05\x65rror\x18\x06 \x01(\x0b\x32\x19.quiesce.v1.RecoveryError\x12\x0c\n\x04user\x18\x07 \x01(\t\x12\x12\n\nstarted_ms\x18\x08 \x01(\x04\x12\x10\n\x08\x65nded_ms\x18\t \x01(\x04\x12\x10\n\x08\x61ttempts\x18\n \x01(\r\x12\x12\n\ncancelling\x18\x0b \x01(\x08\x12\x0f\n\x07writing\x18\x0c \x01(\x08\"\xad\x01\n\rRecoveryError\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\x35\n\x06\x66ields\x18\x02 \x03(\x0b\x32%.quiesce.v1.RecoveryError.FieldsEntry\x12\x0f\n\x07message\x18\x03 \x01(\t\x12\x15\n\rshows_records\x18\x04 \x01(\x08\x1a-\n\x0b\x46ieldsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"=\n\x10RecoveryProgress\x12\x0c\n\x04step\x18\x01 \x01(\t\x12\x0c\n\x04\x64one\x18\x02 \x01(\x04\x12\r\n\x05total\x18\x03 \x01(\x04\"\xad\x01\n\x0eRecoveryReport\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\x0f\n\x07records\x18\x02 \x01(\x04\x12\x30\n\x05whole\x18\x03 \x01(\x0b\x32\x1f.quiesce.v1.WholeDatabaseReportH\x00\x12&\n\x04part\x18\x04 \x01(\x0b\x32\x16.quiesce.v1.PartReportH\x00\x12\x15\n\x0cstatement_id\x18\xf5\x01 \x01(\x06\x42\x07\n\x05scope\"c\n\x13WholeDatabaseReport\x12\x19\n\x11replaced_database\x18\x01 \x01(\t\x12\x18\n\x10replaced_records\x18\x02 \x01(\x04\x12\x17\n\x0fmissing_indexes\x18\x03 \x03(\t\"\xb3\x02\n\nPartReport\x12\x10\n\x08selected\x18\x01 \x01(\x04\x12\x10\n\x08put_back\x18\x02 \x01(\x04\x12\x13\n\x0boverwritten\x18\x03 \x01(\x04\x12\x10\n\x08relinked\x18\x04 \x01(\x04\x12\x0f\n\x07skipped\x18\x05 \x01(\x04\x12\x0f\n\x07omitted\x18\x06 \x01(\x04\x12\x16\n\x0e\x64\x61ngling_links\x18\x07 \x01(\x04\x12\x17\n\x0f\x63reated_classes\x18\x08 \x03(\t\x12\x1b\n\x13\x63reated_class_count\x18\t \x01(\r\x12\x0e\n\x06\x61tomic\x18\n \x01(\x08\x12\x11\n\x08reverted\x18\xf6\x01 \x01(\x04\x12\x10\n\x07\x64\x65leted\x18\xf7\x01 \x01(\x04\x12\x16\n\rwritten_since\x18\xf8\x01 \x01(\x04\x12\x1d\n\x14others_written_since\x18\xf9\x01 \x01(\x04\"9\n\x0bPartChanges\x12*\n\x07records\x18\x01 \x03(\x0b\x32\x19.quiesce.v1.PlannedRecord\"\xbd\x01\n\rPlannedRecord\x12 \n\x02id\x18\x01 \x01(\x0b\x32\x14.quiesce.v1.RecordId\x12\x12\n\nclass_name\x18\x02 \x01(\t\x12(\n\x06\x61\x63tion\x18\x03 \x01(\x0e\x32\x18.quiesce.v1.RecordAction\x12\x0e\n\x06\x64\x65tail\x18\x04 \x01(\t\x12\'\n\x06\x66ields\x18\x05 \x03(\x0b\x32\x17.quiesce.v1.FieldChange\x12\x13\n\x0bmore_fields\x18\x06 \x01(\r*p\n\nOnConflict\x12\x1b\n\x17ON_CONFLICT_UNSPECIFIED\x10\x00\x12\x14\n\x10ON_CONFLICT_FAIL\x10\x01\x12\x14\n\x10ON_CONFLICT_SKIP\x10\x02\x12\x19\n\x15ON_CONFLICT_OVERWRITE\x10\x03*\xa2\x01\n\rRecoveryState\x12\x1e\n\x1aRECOVERY_STATE_UNSPECIFIED\x10\x00\x12\x1a\n\x16RECOVERY_STATE_RUNNING\x10\x01\x12\x1c\n\x18RECOVERY_STATE_SUCCEEDED\x10\x02\x12\x19\n\x15RECOVERY_STATE_FAILED\x10\x03\x12\x1c\n\x18RECOVERY_STATE_CANCELLED\x10\x04*\xbe\x02\n\x0cRecordAction\x12\x1d\n\x19RECORD_ACTION_UNSPECIFIED\x10\x00\x12\x1a\n\x16RECORD_ACTION_PUT_BACK\x10\x01\x12\x1b\n\x17RECORD_ACTION_OVERWRITE\x10\x02\x12\x18\n\x14RECORD_ACTION_RELINK\x10\x03\x12\x16\n\x12RECORD_ACTION_SKIP\x10\x04\x12\x16\n\x12RECORD_ACTION_OMIT\x10\x05\x12\x1a\n\x16RECORD_ACTION_CONFLICT\x10\x06\x12\x1b\n\x17RECORD_ACTION_VIOLATION\x10\x07\x12\x18\n\x14RECORD_ACTION_REVERT\x10\x08\x12\x18\n\x14RECORD_ACTION_DELETE\x10\t\x12\x1f\n\x1bRECORD_ACTION_WRITTEN_SINCE\x10\n2\xbe\x03\n\nRecoveries\x12\x44\n\x03Run\x12\x1a.quiesce.v1.RecoverRequest\x1a\x19.quiesce.v1.RecoveryEvent\"\x04\xc8\xa5\x19\x08\x30\x01\x12I\n\x06Upload\x12\x19.quiesce.v1.UploadRequest\x1a\x1a.quiesce.v1.UploadResponse\"\x04\xc8\xa5\x19\x08(\x01\x30\x01\x12G\n\x05Watch\x12\x1b.quiesce.v1.RecoveryRequest\x1a\x19.quiesce.v1.RecoveryEvent\"\x04\xc8\xa5\x19\x06\x30\x01\x12\x41\n\x06\x43\x61ncel\x12\x1b.quiesce.v1.RecoveryRequest\x1a\x14.quiesce.v1.Recovery\"\x04\xc8\xa5\x19\x08\x12>\n\x03Get\x12\x1b.quiesce.v1.RecoveryRequest\x1a\x14.quiesce.v1.Recovery\"\x04\xc8\xa5\x19\x06\x12S\n\x04List\x12!.quiesce.v1.ListRecoveriesRequest\x1a\".quiesce.v1.ListRecoveriesResponse\"\x04\xc8\xa5\x19\x06\x42\x33\n\nquiesce.v1B\rRecoveryProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19quiesce/v1/recovery.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x18quiesce/v1/history.proto\x1a\x17quiesce/v1/record.proto\x1a quiesce/v1/recovery_target.proto\"\xfb\x03\n\x0eRecoverRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x10\n\x08\x64\x61tabase\x18\x03 \x01(\t\x12\x0e\n\x06target\x18\x04 \x01(\t\x12\x0f\n\x07replace\x18\x05 \x01(\x08\x12\x30\n\tselection\x18\x06 \x01(\x0b\x32\x1d.quiesce.v1.RecoverySelection\x12(\n\x04undo\x18\xf5\x01 \x01(\x0b\x32\x19.quiesce.v1.UndoSelection\x12+\n\x0bon_conflict\x18\x07 \x01(\x0e\x32\x16.quiesce.v1.OnConflict\x12\x13\n\x0b\x61llow_steps\x18\x0e \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x08 \x01(\x08\x12\x1a\n\x12max_response_bytes\x18\t \x01(\r\x12\x12\n\ncluster_id\x18\n \x01(\t\x12\x12\n\nrequest_id\x18\x0b \x01(\t\x12\x11\n\tupload_id\x18\x0c \x01(\t\x12\x1b\n\x13\x65xpected_cluster_id\x18\r \x01(\t\x12\x15\n\x0c\x63hange_limit\x18\xb4\x01 \x01(\r\x12\'\n\x02\x61t\x18\xe6\x01 \x01(\x0b\x32\x1a.quiesce.v1.RecoveryTarget\x12*\n\x05point\x18\xe7\x01 \x01(\x0b\x32\x1a.quiesce.v1.ResolvedTarget\"\x8c\x01\n\rUploadRequest\x12\x32\n\x06header\x18\x01 \x01(\x0b\x32 .quiesce.v1.UploadRequest.HeaderH\x00\x12\x0e\n\x04\x64\x61ta\x18\x02 \x01(\x0cH\x00\x1a/\n\x06Header\x12\x11\n\tfile_name\x18\x01 \x01(\t\x12\x12\n\npassphrase\x18\x02 \x01(\tB\x06\n\x04part\"B\n\x0eUploadResponse\x12\x12\n\x08received\x18\x01 \x01(\x04H\x00\x12\x13\n\tupload_id\x18\x02 \x01(\tH\x00\x42\x07\n\x05\x65vent\"=\n\x0fRecoveryRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\"V\n\x15ListRecoveriesRequest\x12\r\n\x05limit\x18\x01 \x01(\r\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\"[\n\x16ListRecoveriesResponse\x12(\n\nrecoveries\x18\x01 \x03(\x0b\x32\x14.quiesce.v1.Recovery\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"n\n\x11RecoverySelection\x12\x0f\n\x07\x63lasses\x18\x01 \x03(\t\x12%\n\x07records\x18\x02 \x03(\x0b\x32\x14.quiesce.v1.RecordId\x12\r\n\x05where\x18\x03 \x01(\t\x12\x12\n\nwith_links\x18\x04 \x01(\r\"\x98\x01\n\rUndoSelection\x12\x15\n\rstatement_ids\x18\x01 \x03(\x06\x12\x11\n\x04user\x18\x02 \x01(\tH\x00\x88\x01\x01\x12\x10\n\x08since_ms\x18\x04 \x01(\x04\x12\x10\n\x08until_ms\x18\x05 \x01(\x04\x12*\n\x08resolved\x18\x06 \x01(\x0b\x32\x18.quiesce.v1.ResolvedUndoB\x07\n\x05_userJ\x04\x08\x03\x10\x04\"o\n\x0cResolvedUndo\x12+\n\x05total\x18\x01 \x01(\x0b\x32\x1c.quiesce.v1.StatementSummary\x12\x0b\n\x03ids\x18\x02 \x03(\x06\x12\x12\n\nschema_ids\x18\x03 \x03(\x06\x12\x11\n\thad_steps\x18\x04 \x01(\x08\"n\n\rRecoveryEvent\x12(\n\x08recovery\x18\x01 \x01(\x0b\x32\x14.quiesce.v1.RecoveryH\x00\x12*\n\x07\x63hanges\x18\x02 \x01(\x0b\x32\x17.quiesce.v1.PartChangesH\x00\x42\x07\n\x05\x65vent\"\xf5\x02\n\x08Recovery\x12\n\n\x02id\x18\x01 \x01(\t\x12(\n\x05state\x18\x02 \x01(\x0e\x32\x19.quiesce.v1.RecoveryState\x12+\n\x07request\x18\x03 \x01(\x0b\x32\x1a.quiesce.v1.RecoverRequest\x12.\n\x08progress\x18\x04 \x01(\x0b\x32\x1c.quiesce.v1.RecoveryProgress\x12*\n\x06report\x18\x05 \x01(\x0b\x32\x1a.quiesce.v1.RecoveryReport\x12(\n\x05\x65rror\x18\x06 \x01(\x0b\x32\x19.quiesce.v1.RecoveryError\x12\x0c\n\x04user\x18\x07 \x01(\t\x12\x12\n\nstarted_ms\x18\x08 \x01(\x04\x12\x10\n\x08\x65nded_ms\x18\t \x01(\x04\x12\x10\n\x08\x61ttempts\x18\n \x01(\r\x12\x12\n\ncancelling\x18\x0b \x01(\x08\x12\x0f\n\x07writing\x18\x0c \x01(\x08\x12\x15\n\rversion_floor\x18\r \x01(\r\"\xad\x01\n\rRecoveryError\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\x35\n\x06\x66ields\x18\x02 \x03(\x0b\x32%.quiesce.v1.RecoveryError.FieldsEntry\x12\x0f\n\x07message\x18\x03 \x01(\t\x12\x15\n\rshows_records\x18\x04 \x01(\x08\x1a-\n\x0b\x46ieldsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"=\n\x10RecoveryProgress\x12\x0c\n\x04step\x18\x01 \x01(\t\x12\x0c\n\x04\x64one\x18\x02 \x01(\x04\x12\r\n\x05total\x18\x03 \x01(\x04\"\xad\x01\n\x0eRecoveryReport\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\x0f\n\x07records\x18\x02 \x01(\x04\x12\x30\n\x05whole\x18\x03 \x01(\x0b\x32\x1f.quiesce.v1.WholeDatabaseReportH\x00\x12&\n\x04part\x18\x04 \x01(\x0b\x32\x16.quiesce.v1.PartReportH\x00\x12\x15\n\x0cstatement_id\x18\xf5\x01 \x01(\x06\x42\x07\n\x05scope\"c\n\x13WholeDatabaseReport\x12\x19\n\x11replaced_database\x18\x01 \x01(\t\x12\x18\n\x10replaced_records\x18\x02 \x01(\x04\x12\x17\n\x0fmissing_indexes\x18\x03 \x03(\t\"\xe7\x02\n\nPartReport\x12\x10\n\x08selected\x18\x01 \x01(\x04\x12\x10\n\x08put_back\x18\x02 \x01(\x04\x12\x13\n\x0boverwritten\x18\x03 \x01(\x04\x12\x10\n\x08relinked\x18\x04 \x01(\x04\x12\x0f\n\x07skipped\x18\x05 \x01(\x04\x12\x0f\n\x07omitted\x18\x06 \x01(\x04\x12\x16\n\x0e\x64\x61ngling_links\x18\x07 \x01(\x04\x12\x17\n\x0f\x63reated_classes\x18\x08 \x03(\t\x12\x1b\n\x13\x63reated_class_count\x18\t \x01(\r\x12\x0e\n\x06\x61tomic\x18\n \x01(\x08\x12\x11\n\x08reverted\x18\xf6\x01 \x01(\x04\x12\x10\n\x07\x64\x65leted\x18\xf7\x01 \x01(\x04\x12\x16\n\rwritten_since\x18\xf8\x01 \x01(\x04\x12\x1d\n\x14others_written_since\x18\xf9\x01 \x01(\x04\x12\x32\n\x0fskipped_records\x18\x0b \x03(\x0b\x32\x19.quiesce.v1.PlannedRecord\"9\n\x0bPartChanges\x12*\n\x07records\x18\x01 \x03(\x0b\x32\x19.quiesce.v1.PlannedRecord\"\xbd\x01\n\rPlannedRecord\x12 \n\x02id\x18\x01 \x01(\x0b\x32\x14.quiesce.v1.RecordId\x12\x12\n\nclass_name\x18\x02 \x01(\t\x12(\n\x06\x61\x63tion\x18\x03 \x01(\x0e\x32\x18.quiesce.v1.RecordAction\x12\x0e\n\x06\x64\x65tail\x18\x04 \x01(\t\x12\'\n\x06\x66ields\x18\x05 \x03(\x0b\x32\x17.quiesce.v1.FieldChange\x12\x13\n\x0bmore_fields\x18\x06 \x01(\r*p\n\nOnConflict\x12\x1b\n\x17ON_CONFLICT_UNSPECIFIED\x10\x00\x12\x14\n\x10ON_CONFLICT_FAIL\x10\x01\x12\x14\n\x10ON_CONFLICT_SKIP\x10\x02\x12\x19\n\x15ON_CONFLICT_OVERWRITE\x10\x03*\xa2\x01\n\rRecoveryState\x12\x1e\n\x1aRECOVERY_STATE_UNSPECIFIED\x10\x00\x12\x1a\n\x16RECOVERY_STATE_RUNNING\x10\x01\x12\x1c\n\x18RECOVERY_STATE_SUCCEEDED\x10\x02\x12\x19\n\x15RECOVERY_STATE_FAILED\x10\x03\x12\x1c\n\x18RECOVERY_STATE_CANCELLED\x10\x04*\xa7\x02\n\x0cRecordAction\x12\x1d\n\x19RECORD_ACTION_UNSPECIFIED\x10\x00\x12\x1a\n\x16RECORD_ACTION_PUT_BACK\x10\x01\x12\x1b\n\x17RECORD_ACTION_OVERWRITE\x10\x02\x12\x18\n\x14RECORD_ACTION_RELINK\x10\x03\x12\x16\n\x12RECORD_ACTION_SKIP\x10\x04\x12\x16\n\x12RECORD_ACTION_OMIT\x10\x05\x12\x1a\n\x16RECORD_ACTION_CONFLICT\x10\x06\x12\x18\n\x14RECORD_ACTION_REVERT\x10\x08\x12\x18\n\x14RECORD_ACTION_DELETE\x10\t\x12\x1f\n\x1bRECORD_ACTION_WRITTEN_SINCE\x10\n\"\x04\x08\x07\x10\x07\x32\xbe\x03\n\nRecoveries\x12\x44\n\x03Run\x12\x1a.quiesce.v1.RecoverRequest\x1a\x19.quiesce.v1.RecoveryEvent\"\x04\xc8\xa5\x19\x08\x30\x01\x12I\n\x06Upload\x12\x19.quiesce.v1.UploadRequest\x1a\x1a.quiesce.v1.UploadResponse\"\x04\xc8\xa5\x19\x08(\x01\x30\x01\x12G\n\x05Watch\x12\x1b.quiesce.v1.RecoveryRequest\x1a\x19.quiesce.v1.RecoveryEvent\"\x04\xc8\xa5\x19\x06\x30\x01\x12\x41\n\x06\x43\x61ncel\x12\x1b.quiesce.v1.RecoveryRequest\x1a\x14.quiesce.v1.Recovery\"\x04\xc8\xa5\x19\x08\x12>\n\x03Get\x12\x1b.quiesce.v1.RecoveryRequest\x1a\x14.quiesce.v1.Recovery\"\x04\xc8\xa5\x19\x06\x12S\n\x04List\x12!.quiesce.v1.ListRecoveriesRequest\x1a\".quiesce.v1.ListRecoveriesResponse\"\x04\xc8\xa5\x19\x06\x42\x33\n\nquiesce.v1B\rRecoveryProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -50,50 +50,52 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RECOVERIES'].methods_by_name['Get']._serialized_options = b'\310\245\031\006'
   _globals['_RECOVERIES'].methods_by_name['List']._loaded_options = None
   _globals['_RECOVERIES'].methods_by_name['List']._serialized_options = b'\310\245\031\006'
-  _globals['_ONCONFLICT']._serialized_start=2865
-  _globals['_ONCONFLICT']._serialized_end=2977
-  _globals['_RECOVERYSTATE']._serialized_start=2980
-  _globals['_RECOVERYSTATE']._serialized_end=3142
-  _globals['_RECORDACTION']._serialized_start=3145
-  _globals['_RECORDACTION']._serialized_end=3463
+  _globals['_ONCONFLICT']._serialized_start=3113
+  _globals['_ONCONFLICT']._serialized_end=3225
+  _globals['_RECOVERYSTATE']._serialized_start=3228
+  _globals['_RECOVERYSTATE']._serialized_end=3390
+  _globals['_RECORDACTION']._serialized_start=3393
+  _globals['_RECORDACTION']._serialized_end=3688
   _globals['_RECOVERREQUEST']._serialized_start=152
-  _globals['_RECOVERREQUEST']._serialized_end=638
-  _globals['_UPLOADREQUEST']._serialized_start=641
-  _globals['_UPLOADREQUEST']._serialized_end=781
-  _globals['_UPLOADREQUEST_HEADER']._serialized_start=726
-  _globals['_UPLOADREQUEST_HEADER']._serialized_end=773
-  _globals['_UPLOADRESPONSE']._serialized_start=783
-  _globals['_UPLOADRESPONSE']._serialized_end=849
-  _globals['_RECOVERYREQUEST']._serialized_start=851
-  _globals['_RECOVERYREQUEST']._serialized_end=912
-  _globals['_LISTRECOVERIESREQUEST']._serialized_start=914
-  _globals['_LISTRECOVERIESREQUEST']._serialized_end=1000
-  _globals['_LISTRECOVERIESRESPONSE']._serialized_start=1002
-  _globals['_LISTRECOVERIESRESPONSE']._serialized_end=1093
-  _globals['_RECOVERYSELECTION']._serialized_start=1095
-  _globals['_RECOVERYSELECTION']._serialized_end=1205
-  _globals['_UNDOSELECTION']._serialized_start=1207
-  _globals['_UNDOSELECTION']._serialized_end=1321
-  _globals['_RECOVERYEVENT']._serialized_start=1323
-  _globals['_RECOVERYEVENT']._serialized_end=1433
-  _globals['_RECOVERY']._serialized_start=1436
-  _globals['_RECOVERY']._serialized_end=1786
-  _globals['_RECOVERYERROR']._serialized_start=1789
-  _globals['_RECOVERYERROR']._serialized_end=1962
-  _globals['_RECOVERYERROR_FIELDSENTRY']._serialized_start=1917
-  _globals['_RECOVERYERROR_FIELDSENTRY']._serialized_end=1962
-  _globals['_RECOVERYPROGRESS']._serialized_start=1964
-  _globals['_RECOVERYPROGRESS']._serialized_end=2025
-  _globals['_RECOVERYREPORT']._serialized_start=2028
-  _globals['_RECOVERYREPORT']._serialized_end=2201
-  _globals['_WHOLEDATABASEREPORT']._serialized_start=2203
-  _globals['_WHOLEDATABASEREPORT']._serialized_end=2302
-  _globals['_PARTREPORT']._serialized_start=2305
-  _globals['_PARTREPORT']._serialized_end=2612
-  _globals['_PARTCHANGES']._serialized_start=2614
-  _globals['_PARTCHANGES']._serialized_end=2671
-  _globals['_PLANNEDRECORD']._serialized_start=2674
-  _globals['_PLANNEDRECORD']._serialized_end=2863
-  _globals['_RECOVERIES']._serialized_start=3466
-  _globals['_RECOVERIES']._serialized_end=3912
+  _globals['_RECOVERREQUEST']._serialized_end=659
+  _globals['_UPLOADREQUEST']._serialized_start=662
+  _globals['_UPLOADREQUEST']._serialized_end=802
+  _globals['_UPLOADREQUEST_HEADER']._serialized_start=747
+  _globals['_UPLOADREQUEST_HEADER']._serialized_end=794
+  _globals['_UPLOADRESPONSE']._serialized_start=804
+  _globals['_UPLOADRESPONSE']._serialized_end=870
+  _globals['_RECOVERYREQUEST']._serialized_start=872
+  _globals['_RECOVERYREQUEST']._serialized_end=933
+  _globals['_LISTRECOVERIESREQUEST']._serialized_start=935
+  _globals['_LISTRECOVERIESREQUEST']._serialized_end=1021
+  _globals['_LISTRECOVERIESRESPONSE']._serialized_start=1023
+  _globals['_LISTRECOVERIESRESPONSE']._serialized_end=1114
+  _globals['_RECOVERYSELECTION']._serialized_start=1116
+  _globals['_RECOVERYSELECTION']._serialized_end=1226
+  _globals['_UNDOSELECTION']._serialized_start=1229
+  _globals['_UNDOSELECTION']._serialized_end=1381
+  _globals['_RESOLVEDUNDO']._serialized_start=1383
+  _globals['_RESOLVEDUNDO']._serialized_end=1494
+  _globals['_RECOVERYEVENT']._serialized_start=1496
+  _globals['_RECOVERYEVENT']._serialized_end=1606
+  _globals['_RECOVERY']._serialized_start=1609
+  _globals['_RECOVERY']._serialized_end=1982
+  _globals['_RECOVERYERROR']._serialized_start=1985
+  _globals['_RECOVERYERROR']._serialized_end=2158
+  _globals['_RECOVERYERROR_FIELDSENTRY']._serialized_start=2113
+  _globals['_RECOVERYERROR_FIELDSENTRY']._serialized_end=2158
+  _globals['_RECOVERYPROGRESS']._serialized_start=2160
+  _globals['_RECOVERYPROGRESS']._serialized_end=2221
+  _globals['_RECOVERYREPORT']._serialized_start=2224
+  _globals['_RECOVERYREPORT']._serialized_end=2397
+  _globals['_WHOLEDATABASEREPORT']._serialized_start=2399
+  _globals['_WHOLEDATABASEREPORT']._serialized_end=2498
+  _globals['_PARTREPORT']._serialized_start=2501
+  _globals['_PARTREPORT']._serialized_end=2860
+  _globals['_PARTCHANGES']._serialized_start=2862
+  _globals['_PARTCHANGES']._serialized_end=2919
+  _globals['_PLANNEDRECORD']._serialized_start=2922
+  _globals['_PLANNEDRECORD']._serialized_end=3111
+  _globals['_RECOVERIES']._serialized_start=3691
+  _globals['_RECOVERIES']._serialized_end=4137
 # @@protoc_insertion_point(module_scope)

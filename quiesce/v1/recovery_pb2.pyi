@@ -30,15 +30,25 @@ class _OnConflictEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_OnConflict
     DESCRIPTOR: _descriptor.EnumDescriptor
     ON_CONFLICT_UNSPECIFIED: _OnConflict.ValueType  # 0
     ON_CONFLICT_FAIL: _OnConflict.ValueType  # 1
+    """Change nothing if the plan has a conflict. Stop if one arises between steps."""
     ON_CONFLICT_SKIP: _OnConflict.ValueType  # 2
+    """Do the rest, and list what was left."""
     ON_CONFLICT_OVERWRITE: _OnConflict.ValueType  # 3
+    """Replace later values, and skip the other conflicts. No record is deleted to free a key, and an undo revives no
+    record that was deleted later.
+    """
 
 class OnConflict(_OnConflict, metaclass=_OnConflictEnumTypeWrapper): ...
 
 ON_CONFLICT_UNSPECIFIED: OnConflict.ValueType  # 0
 ON_CONFLICT_FAIL: OnConflict.ValueType  # 1
+"""Change nothing if the plan has a conflict. Stop if one arises between steps."""
 ON_CONFLICT_SKIP: OnConflict.ValueType  # 2
+"""Do the rest, and list what was left."""
 ON_CONFLICT_OVERWRITE: OnConflict.ValueType  # 3
+"""Replace later values, and skip the other conflicts. No record is deleted to free a key, and an undo revives no
+record that was deleted later.
+"""
 Global___OnConflict: _TypeAlias = OnConflict  # noqa: Y015
 
 class _RecoveryState:
@@ -76,13 +86,11 @@ class _RecordActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RecordAc
     RECORD_ACTION_RELINK: _RecordAction.ValueType  # 3
     """Only the edges of this vertex change."""
     RECORD_ACTION_SKIP: _RecordAction.ValueType  # 4
-    """It differs, and keeps its fields."""
+    """It has a conflict, and so some or all of its fields stay as they are."""
     RECORD_ACTION_OMIT: _RecordAction.ValueType  # 5
     """This edge, or the lightweight edges to this vertex, would be broken. So they do not come back."""
     RECORD_ACTION_CONFLICT: _RecordAction.ValueType  # 6
-    """It differs, and so the recovery fails."""
-    RECORD_ACTION_VIOLATION: _RecordAction.ValueType  # 7
-    """It violates a constraint or a unique index, and so the recovery fails."""
+    """It has a conflict, and so the recovery fails."""
     RECORD_ACTION_REVERT: _RecordAction.ValueType  # 8
     """An undo gives their old values to the fields that the statement has changed."""
     RECORD_ACTION_DELETE: _RecordAction.ValueType  # 9
@@ -101,13 +109,11 @@ RECORD_ACTION_OVERWRITE: RecordAction.ValueType  # 2
 RECORD_ACTION_RELINK: RecordAction.ValueType  # 3
 """Only the edges of this vertex change."""
 RECORD_ACTION_SKIP: RecordAction.ValueType  # 4
-"""It differs, and keeps its fields."""
+"""It has a conflict, and so some or all of its fields stay as they are."""
 RECORD_ACTION_OMIT: RecordAction.ValueType  # 5
 """This edge, or the lightweight edges to this vertex, would be broken. So they do not come back."""
 RECORD_ACTION_CONFLICT: RecordAction.ValueType  # 6
-"""It differs, and so the recovery fails."""
-RECORD_ACTION_VIOLATION: RecordAction.ValueType  # 7
-"""It violates a constraint or a unique index, and so the recovery fails."""
+"""It has a conflict, and so the recovery fails."""
 RECORD_ACTION_REVERT: RecordAction.ValueType  # 8
 """An undo gives their old values to the fields that the statement has changed."""
 RECORD_ACTION_DELETE: RecordAction.ValueType  # 9
@@ -128,6 +134,7 @@ class RecoverRequest(_message.Message):
     SELECTION_FIELD_NUMBER: _builtins.int
     UNDO_FIELD_NUMBER: _builtins.int
     ON_CONFLICT_FIELD_NUMBER: _builtins.int
+    ALLOW_STEPS_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
@@ -148,7 +155,9 @@ class RecoverRequest(_message.Message):
     replace: _builtins.bool
     """Only for a whole database: if the name is taken, the database that has it gets another name."""
     on_conflict: Global___OnConflict.ValueType
-    """Only for a part: what to do with records that exist and differ. Not set: fail."""
+    """Only for a part: what to do with later changes, taken keys and violated constraints. Not set: fail."""
+    allow_steps: _builtins.bool
+    """Only for a part: write in steps if other clients keep changing the records of its atomic write."""
     dry_run: _builtins.bool
     """Check everything and report each change, but change nothing."""
     max_response_bytes: _builtins.int
@@ -169,7 +178,7 @@ class RecoverRequest(_message.Message):
 
     @_builtins.property
     def undo(self) -> Global___UndoSelection:
-        """Undo a statement. That is a part, too. The coordinator chooses the snapshot, and `database` may be empty."""
+        """Undo statements. That is a part, too. The coordinator chooses the snapshot, and `database` may be empty."""
 
     @_builtins.property
     def at(self) -> _recovery_target_pb2.RecoveryTarget:
@@ -190,6 +199,7 @@ class RecoverRequest(_message.Message):
         selection: Global___RecoverySelection | None = ...,
         undo: Global___UndoSelection | None = ...,
         on_conflict: Global___OnConflict.ValueType = ...,
+        allow_steps: _builtins.bool = ...,
         dry_run: _builtins.bool = ...,
         max_response_bytes: _builtins.int = ...,
         cluster_id: _builtins.str = ...,
@@ -202,7 +212,7 @@ class RecoverRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "point", b"point", "selection", b"selection", "undo", b"undo"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "change_limit", b"change_limit", "cluster_id", b"cluster_id", "database", b"database", "dry_run", b"dry_run", "expected_cluster_id", b"expected_cluster_id", "max_response_bytes", b"max_response_bytes", "on_conflict", b"on_conflict", "point", b"point", "replace", b"replace", "repository", b"repository", "request_id", b"request_id", "selection", b"selection", "snapshot_id", b"snapshot_id", "target", b"target", "undo", b"undo", "upload_id", b"upload_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_steps", b"allow_steps", "at", b"at", "change_limit", b"change_limit", "cluster_id", b"cluster_id", "database", b"database", "dry_run", b"dry_run", "expected_cluster_id", b"expected_cluster_id", "max_response_bytes", b"max_response_bytes", "on_conflict", b"on_conflict", "point", b"point", "replace", b"replace", "repository", b"repository", "request_id", b"request_id", "selection", b"selection", "snapshot_id", b"snapshot_id", "target", b"target", "undo", b"undo", "upload_id", b"upload_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -392,36 +402,88 @@ Global___RecoverySelection: _TypeAlias = RecoverySelection  # noqa: Y015
 
 @_typing.final
 class UndoSelection(_message.Message):
-    """A statement or a transaction in the archive of this cluster."""
+    """Statements or transactions of one database in the archive of this cluster: by their ids, or by time."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    STATEMENT_ID_FIELD_NUMBER: _builtins.int
+    STATEMENT_IDS_FIELD_NUMBER: _builtins.int
     USER_FIELD_NUMBER: _builtins.int
-    STATEMENT_FIELD_NUMBER: _builtins.int
-    statement_id: _builtins.int
+    SINCE_MS_FIELD_NUMBER: _builtins.int
+    UNTIL_MS_FIELD_NUMBER: _builtins.int
+    RESOLVED_FIELD_NUMBER: _builtins.int
     user: _builtins.str
-    """Only needed if several users have given this id to their statements."""
+    """Only the statements of this user."""
+    since_ms: _builtins.int
+    """Without ids: each statement that wrote between these Unix milliseconds, as a whole. `until_ms` 0: until now. This
+    needs `user` or a database.
+    """
+    until_ms: _builtins.int
     @_builtins.property
-    def statement(self) -> _history_pb2.StatementSummary:
+    def statement_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """At most 10,000, in any order."""
+
+    @_builtins.property
+    def resolved(self) -> Global___ResolvedUndo:
         """The coordinator sets it once for each job, and ignores it in a request."""
 
     def __init__(
         self,
         *,
-        statement_id: _builtins.int = ...,
+        statement_ids: _abc.Iterable[_builtins.int] | None = ...,
         user: _builtins.str | None = ...,
-        statement: _history_pb2.StatementSummary | None = ...,
+        since_ms: _builtins.int = ...,
+        until_ms: _builtins.int = ...,
+        resolved: Global___ResolvedUndo | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_user", b"_user", "statement", b"statement", "user", b"user"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_user", b"_user", "resolved", b"resolved", "user", b"user"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_user", b"_user", "statement", b"statement", "statement_id", b"statement_id", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_user", b"_user", "resolved", b"resolved", "since_ms", b"since_ms", "statement_ids", b"statement_ids", "until_ms", b"until_ms", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__user: _TypeAlias = _typing.Literal["user"]  # noqa: Y015
     _WhichOneofArgType__user: _TypeAlias = _typing.Literal["_user", b"_user"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__user) -> _WhichOneofReturnType__user | None: ...
 
 Global___UndoSelection: _TypeAlias = UndoSelection  # noqa: Y015
+
+@_typing.final
+class ResolvedUndo(_message.Message):
+    """The statements that an UndoSelection means."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOTAL_FIELD_NUMBER: _builtins.int
+    IDS_FIELD_NUMBER: _builtins.int
+    SCHEMA_IDS_FIELD_NUMBER: _builtins.int
+    HAD_STEPS_FIELD_NUMBER: _builtins.int
+    had_steps: _builtins.bool
+    """One of the statements took several writes."""
+    @_builtins.property
+    def total(self) -> _history_pb2.StatementSummary:
+        """The sum of the statements, with the id of the oldest."""
+
+    @_builtins.property
+    def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The statements to undo, in the order of their last writes."""
+
+    @_builtins.property
+    def schema_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The selected changes of the schema. They cannot be undone, so the undo fails or skips them."""
+
+    def __init__(
+        self,
+        *,
+        total: _history_pb2.StatementSummary | None = ...,
+        ids: _abc.Iterable[_builtins.int] | None = ...,
+        schema_ids: _abc.Iterable[_builtins.int] | None = ...,
+        had_steps: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["total", b"total"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["had_steps", b"had_steps", "ids", b"ids", "schema_ids", b"schema_ids", "total", b"total"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResolvedUndo: _TypeAlias = ResolvedUndo  # noqa: Y015
 
 @_typing.final
 class RecoveryEvent(_message.Message):
@@ -469,6 +531,7 @@ class Recovery(_message.Message):
     ATTEMPTS_FIELD_NUMBER: _builtins.int
     CANCELLING_FIELD_NUMBER: _builtins.int
     WRITING_FIELD_NUMBER: _builtins.int
+    VERSION_FLOOR_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Empty in a dry run."""
     state: Global___RecoveryState.ValueType
@@ -483,6 +546,10 @@ class Recovery(_message.Message):
     """A caller has asked to cancel the job."""
     writing: _builtins.bool
     """The job may have begun to write."""
+    version_floor: _builtins.int
+    """The records of a part that is recovered in steps get at least this version. A job with the same request as an
+    unfinished one inherits it, and so recognises them. 0: nothing is written yet.
+    """
     @_builtins.property
     def request(self) -> Global___RecoverRequest:
         """The request, with the id of the snapshot that was chosen."""
@@ -512,10 +579,11 @@ class Recovery(_message.Message):
         attempts: _builtins.int = ...,
         cancelling: _builtins.bool = ...,
         writing: _builtins.bool = ...,
+        version_floor: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "progress", b"progress", "report", b"report", "request", b"request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "cancelling", b"cancelling", "ended_ms", b"ended_ms", "error", b"error", "id", b"id", "progress", b"progress", "report", b"report", "request", b"request", "started_ms", b"started_ms", "state", b"state", "user", b"user", "writing", b"writing"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "cancelling", b"cancelling", "ended_ms", b"ended_ms", "error", b"error", "id", b"id", "progress", b"progress", "report", b"report", "request", b"request", "started_ms", b"started_ms", "state", b"state", "user", b"user", "version_floor", b"version_floor", "writing", b"writing"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -689,6 +757,7 @@ class PartReport(_message.Message):
     DELETED_FIELD_NUMBER: _builtins.int
     WRITTEN_SINCE_FIELD_NUMBER: _builtins.int
     OTHERS_WRITTEN_SINCE_FIELD_NUMBER: _builtins.int
+    SKIPPED_RECORDS_FIELD_NUMBER: _builtins.int
     selected: _builtins.int
     """Those of the selection in the snapshot, without the records that edges and links bring."""
     put_back: _builtins.int
@@ -706,13 +775,17 @@ class PartReport(_message.Message):
     """Only in an undo, as in RecordAction. `overwritten` and `skipped` then count the records with conflicts."""
     deleted: _builtins.int
     written_since: _builtins.int
-    """Only in an undo: the records of the statement that were written since. Only in its dry run: the other records of the
-    database that were, up to 10,000.
+    """The records that were written after the undone statements, or after an unfinished recovery. Only in the dry run of
+    an undo: the other records of the database that were, up to 10,000.
     """
     others_written_since: _builtins.int
     @_builtins.property
     def created_classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The first 20 of the dropped classes that come back, and the number of all. They are created before the first write."""
+
+    @_builtins.property
+    def skipped_records(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlannedRecord]:
+        """The first 1,000 of the skipped and omitted records, with the reasons, without fields. A dry run streams all."""
 
     def __init__(
         self,
@@ -731,10 +804,11 @@ class PartReport(_message.Message):
         deleted: _builtins.int = ...,
         written_since: _builtins.int = ...,
         others_written_since: _builtins.int = ...,
+        skipped_records: _abc.Iterable[Global___PlannedRecord] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "created_class_count", b"created_class_count", "created_classes", b"created_classes", "dangling_links", b"dangling_links", "deleted", b"deleted", "omitted", b"omitted", "others_written_since", b"others_written_since", "overwritten", b"overwritten", "put_back", b"put_back", "relinked", b"relinked", "reverted", b"reverted", "selected", b"selected", "skipped", b"skipped", "written_since", b"written_since"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "created_class_count", b"created_class_count", "created_classes", b"created_classes", "dangling_links", b"dangling_links", "deleted", b"deleted", "omitted", b"omitted", "others_written_since", b"others_written_since", "overwritten", b"overwritten", "put_back", b"put_back", "relinked", b"relinked", "reverted", b"reverted", "selected", b"selected", "skipped", b"skipped", "skipped_records", b"skipped_records", "written_since", b"written_since"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -742,7 +816,7 @@ Global___PartReport: _TypeAlias = PartReport  # noqa: Y015
 
 @_typing.final
 class PartChanges(_message.Message):
-    """Some changes of the recovery of a part. Violations and conflicts come first. A record can have several actions."""
+    """Some changes of the recovery of a part. Conflicts come first. A record can have several actions."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -775,7 +849,7 @@ class PlannedRecord(_message.Message):
     class_name: _builtins.str
     action: Global___RecordAction.ValueType
     detail: _builtins.str
-    """For people: the reason of OMIT and VIOLATION. In an undo, also who has written the record since."""
+    """For people: the reason of CONFLICT, SKIP and OMIT, or who has written the record since."""
     more_fields: _builtins.int
     @_builtins.property
     def id(self) -> _record_pb2.RecordId: ...

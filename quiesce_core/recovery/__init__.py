@@ -1,7 +1,7 @@
 """Recoveries: a database of a snapshot, or a part of one, is written into the running cluster.
 
 There are three engines with the same signature: `database.py` for a whole database, `part.py` for classes and
-records, and `undo.py` for one statement.
+records, and `undo.py` for statements.
 
     async def recover_…(client: AsyncClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt)
         -> RecoveryReport

@@ -15,10 +15,17 @@ class RecoveryAttempt(ABC):
     Attributes:
         job_id: the same in all attempts of a job. Empty in a dry run.
         number: 1, and one more after each takeover.
+        version_floor: the recovery of a part gives at least this version to the records that it writes in steps. So a
+            run that continues it can tell them from conflicts. 0: no unfinished run has begun to write.
     """
 
     job_id: str = ""
     number: int = 1
+    version_floor: int = 0
+
+    async def save_version_floor(self, version_floor: int) -> None:
+        """Set `version_floor`, also for later runs. Raises what `check_ownership` raises."""
+        self.version_floor = version_floor
 
     @abstractmethod
     def report_progress(self, step: str, done: int = 0, total: int = 0) -> None:

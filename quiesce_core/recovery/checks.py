@@ -1,41 +1,49 @@
 """Checks the draft of a recovery against today's constraints and unique keys, before the first write.
 
-A change that the nodes would refuse gets a note in the worksheet. The notes name records, properties and indexes, but
-no values: the user may not be allowed to read them.
+A change that the nodes would refuse is an obstacle, and the next draft leaves it out. Obstacles name records,
+properties and indexes, but no values: the user may not be allowed to read them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 
-from quiesce.errors import ConstraintViolated, InvalidDocument
+from quiesce.errors import ConstraintViolated, InvalidDocument, RecoveryTooLarge
 from quiesce.indexing import build_index_entries, decode_key, plan_index
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, RECORD_BYTES, RECOVERY_KEY_HANDOVERS
 from quiesce.records import RID, RecordKind
 from quiesce.unicode import to_lower_case
-from quiesce.v1.recovery_pb2 import RECORD_ACTION_RELINK, RECORD_ACTION_VIOLATION
+from quiesce.v1.recovery_pb2 import RECORD_ACTION_RELINK, RECORD_ACTION_REVERT
 from quiesce_core.recovery.attempt import RecoveryAttempt
-from quiesce_core.recovery.planning import PlannedChange, PlanNote
-from quiesce_core.recovery.vertices import GraphSchema, MutableVertex
+from quiesce_core.recovery.planning import Obstacles, PlannedChange, PlanRules
+from quiesce_core.recovery.vertices import MutableVertex
 from quiesce_core.recovery.worksheet import Worksheet
 from quiesce_core.recovery.writer import LiveDatabase
 from quiesce_core.schema.bodies import validate_and_read_class, validate_strictly_and_read_class
 from quiesce_core.schema.constraints import check_constraints, check_read_only_unchanged
-from quiesce_core.schema.database_schema import ClassPlan, DatabaseSchema
+from quiesce_core.schema.database_schema import DatabaseSchema
 
 # Stands for the record id at the end of a key in an index that is not unique. Only its length matters here.
 _RID_BYTES = bytes(10)
 
 
 class DraftChecker:
-    """Checks the changes in a worksheet. `schema` is the live one, with the classes that the recovery creates."""
+    """Finds the `obstacles` of one draft, which was made with `rules`.
 
-    def __init__(self, live: LiveDatabase, sheet: Worksheet, schema: DatabaseSchema, attempt: RecoveryAttempt) -> None:
+    `schema` is the live one, with the classes that the recovery creates.
+    """
+
+    def __init__(
+        self, live: LiveDatabase, sheet: Worksheet, rules: PlanRules, schema: DatabaseSchema, attempt: RecoveryAttempt
+    ) -> None:
+        self.obstacles: Obstacles = {}
+        self._rules = rules
         self._live = live
         self._sheet = sheet
         self._schema = schema
         self._attempt = attempt
+        self._refused_claims: set[tuple[RID, str]] = set()
 
     async def check_changes(self) -> None:
         """Check all changes.
@@ -47,16 +55,22 @@ class DraftChecker:
             self._attempt.report_progress("check")
             for change in changes:
                 if problem := self._find_problem(change):
-                    self._add_violation(change.rid, problem)
-        for index_name, rid, rival in self._sheet.read_key_rivals():
-            self._add_violation(rid, f"{rival} would have the same key in the unique index `{index_name}`")
+                    self._add_obstacle(change.rid, problem)
+                else:
+                    self._check_class_rules(change)
+        if self.obstacles:
+            # The keys of these records are known only in the next draft.
+            return
         for index_name, claims in self._sheet.read_new_keys():
             self._attempt.report_progress("check")
             if index_name in self._live.schema.indexes:
                 await self._check_keys_are_free(index_name, claims)
+        for index_name, rid, rival in () if self.obstacles else self._sheet.read_key_rivals():
+            self._refuse_claim(rid, index_name, rival)
 
-    def check_vertices_without_edges(self, graph: GraphSchema) -> None:
+    def check_vertices_without_edges(self) -> None:
         """Check the first state of each vertex in a recovery with several writes. Its old edges come later."""
+        graph = self._rules.graph
         for changes in self._sheet.read_changes():
             self._attempt.report_progress("check")
             for rid, action, before, after in changes:
@@ -72,42 +86,66 @@ class DraftChecker:
                         )
                     except ConstraintViolated as error:
                         detail = "property `{property}` needs its edges in the same write, and the part needs several"
-                        self._add_violation(after.rid, detail.format_map(error.fields))
+                        self._add_obstacle(after.rid, detail.format_map(error.fields))
 
     def order_key_handovers(self) -> None:
         """Order several writes so that a unique key is free when a record gets it.
 
         Records that exchange keys in a circle must share a write.
+
+        Raises:
+            RecoveryTooLarge: too many keys pass to other records.
         """
         for taker, giver in self._sheet.read_late_handovers():
-            self._add_violation(
+            self._add_obstacle(
                 taker, f"{giver} has its unique key until its edges are gone, which needs several writes"
             )
         givers: dict[RID, list[RID]] = {}
         handovers = self._sheet.read_key_handovers()
         for taker, giver in islice(handovers, RECOVERY_KEY_HANDOVERS):
             givers.setdefault(taker, []).append(giver)
-        if (excess := next(handovers, None)) is not None:
-            self._add_violation(excess[0], f"more than {RECOVERY_KEY_HANDOVERS:,} unique keys pass to other records")
-            return
+        if next(handovers, None) is not None:
+            raise RecoveryTooLarge(limit=f"{RECOVERY_KEY_HANDOVERS:,} unique keys that pass to other records")
         groups = list(find_strong_components(givers))
         for group in groups:
             records = filter(None, map(self._sheet.find_old_record, group))
             if len(group) > BATCH_OPERATIONS or sum(len(record.body) for record in records) > BATCH_BYTES:
                 detail = f"it is one of {len(group):,} records that exchange unique keys, and do not fit into one write"
-                self._add_violation(min(group), detail)
+                for rid in group:
+                    self._add_obstacle(rid, detail)
         self._sheet.set_write_order(groups)
 
-    def _add_violation(self, rid: RID, detail: str) -> None:
-        self._sheet.add_notes([PlanNote(rid, RECORD_ACTION_VIOLATION, detail)])
+    def _add_obstacle(self, rid: RID, detail: str, field_names: Iterable[str] = ()) -> None:
+        """Refuse a change. An undo first leaves out only the fields that cause it, and reverts the others."""
+        action = self._sheet.get_action(rid)
+        untried_names = [name for name in field_names if (rid, name) not in self._rules.obstacles]
+        if action == RECORD_ACTION_REVERT and untried_names:
+            self.obstacles.update({(rid, name): detail for name in untried_names})
+        else:
+            self.obstacles[rid, action] = detail
+
+    def _refuse_claim(self, claimant: RID, index_name: str, holder: RID) -> None:
+        """Refuse a record its key. It keeps its present key then, so the next record in a chain is refused, too."""
+        claims = [(claimant, holder)]
+        while claims:
+            claimant, holder = claims.pop()
+            if (claimant, index_name) not in self._refused_claims:
+                self._refused_claims.add((claimant, index_name))
+                detail = f"{holder} has its key in the unique index `{index_name}`"
+                self._add_obstacle(claimant, detail, self._list_index_fields(index_name))
+                claims += ((taker, claimant) for taker in self._sheet.list_key_takers(claimant, index_name))
+
+    def _list_index_fields(self, index_name: str) -> list[str]:
+        return [field.name for field in self._schema.indexes[index_name].fields]
 
     def _find_problem(self, change: PlannedChange) -> str:
-        """Return why the nodes would refuse a change, or an empty string. Note its unique keys."""
+        """Return why a record does not fit its record cluster, or an empty string."""
         rid, _, before, after = change
-        plan = self._schema.get_cluster_plan(rid.cluster)
+        if rid.cluster not in self._schema.clusters:
+            return "its class was dropped since"
         if after is None:
-            is_indexed = before is not None and before.kind is RecordKind.DOCUMENT
-            return self._find_class_problem(plan, change) if plan is not None and is_indexed else ""
+            return ""
+        plan = self._schema.get_cluster_plan(rid.cluster)
         if len(after.body) > RECORD_BYTES:
             return f"it would have {len(after.body):,} bytes, and the limit is {RECORD_BYTES:,}"
         if after.kind is RecordKind.BLOB:
@@ -121,12 +159,14 @@ class DraftChecker:
         keeps_class = before is not None and class_name == validate_and_read_class(before.body, "")
         if not keeps_class and to_lower_case(class_name or "") != to_lower_case("" if plan is None else plan.name):
             return "its @class is not the class of its record cluster, which only an import accepts"
-        return "" if plan is None else self._find_class_problem(plan, change)
+        return ""
 
-    def _find_class_problem(self, plan: ClassPlan, change: PlannedChange) -> str:
-        if plan.read_fields is None:
-            return ""
+    def _check_class_rules(self, change: PlannedChange) -> None:
+        """Check the constraints of a change, and note its unique keys."""
         rid, _, before, after = change
+        plan = self._schema.get_cluster_plan(rid.cluster)
+        if plan is None or plan.read_fields is None or (before is not None and before.kind is RecordKind.BLOB):
+            return
         positions = plan.field_positions
         old_values, values = (None if state is None else plan.read_fields(state.body)[1] for state in (before, after))
         try:
@@ -135,7 +175,9 @@ class DraftChecker:
             if values is not None and old_values is not None:
                 check_read_only_unchanged(plan.constraints, old_values, values, positions)
         except ConstraintViolated as error:
-            return "it violates a constraint of property `{property}` of class `{class_name}`".format_map(error.fields)
+            detail = "it violates a constraint of property `{property}` of class `{class_name}`"
+            self._add_obstacle(rid, detail.format_map(error.fields), [error.fields["property"]])
+            return
         for index in plan.indexes:
             try:
                 old_keys, new_keys = (
@@ -143,11 +185,12 @@ class DraftChecker:
                     for state in (old_values, values)
                 )
             except InvalidDocument:
-                return f"it does not fit the keys of index `{index.name}`"
+                detail = f"it does not fit the keys of index `{index.name}`"
+                self._add_obstacle(rid, detail, self._list_index_fields(index.name))
+                return
             if index.unique and not index.replaces_duplicates and old_keys != new_keys:
                 self._sheet.add_unique_keys(rid, index.name, new_keys - old_keys, claimed=True)
                 self._sheet.add_unique_keys(rid, index.name, old_keys - new_keys, claimed=False)
-        return ""
 
     async def _check_keys_are_free(self, index_name: str, claims: list[tuple[bytes, RID]]) -> None:
         live = self._live.schema
@@ -157,7 +200,7 @@ class DraftChecker:
             answers = list(zip(claims, await self._live.client.lookup(live.name, index_name, keys), strict=True))
             for (_, rid), holders in answers:
                 if holders:
-                    self._add_violation(rid, f"{holders[0].rid} has its key in the unique index `{index_name}` now")
+                    self._refuse_claim(rid, index_name, holders[0].rid)
             # A large answer lacks some records, but never all.
             claims = [claim for claim, holders in answers if holders.truncated and not holders]
 

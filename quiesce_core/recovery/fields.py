@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
+from os.path import commonprefix
 from typing import NamedTuple
 
 import msgspec
@@ -28,6 +29,9 @@ _IGNORED_KEYS = ("@type", "@version", "@rid")
 _BLOB_FIELD = "value"
 # A message shows so many fields of a record, and so many bytes of a name or a value.
 _SHOWN_FIELDS, _SHOWN_BYTES = 20, 120
+# So much of what two values have in common is shown on each side of their difference.
+_CONTEXT_BYTES = 16
+_ELLIPSIS = "…".encode()
 _decode_raw_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
@@ -39,7 +43,7 @@ class StoredField(NamedTuple):
 
 
 class FieldDifference(NamedTuple):
-    """A field with two values, as JSON. Empty: the field is missing."""
+    """A field with two values, as JSON for people. Empty: the field is missing."""
 
     name: str
     before: bytes
@@ -82,16 +86,17 @@ def join_fields(fields: Mapping[str, StoredField]) -> bytes:
 
 def copy_fields(record: Record, source: Record, names: Collection[str]) -> Record:
     """Return a record with some fields as in another state of it. Those that `source` lacks are removed."""
-    if not names:
+    source_fields = read_fields(source) if names else {}
+    return replace_fields(record, {name: source_fields.get(name) for name in names})
+
+
+def replace_fields(record: Record, values: Mapping[str, StoredField | None]) -> Record:
+    """Return a record with other values of some fields. None removes a field."""
+    if not values:
         return record
+    fields = {name: field for name, field in {**read_fields(record), **values}.items() if field is not None}
     if record.kind is RecordKind.BLOB:
-        return replace(record, body=source.body)
-    fields, source_fields = split_body(record.body), split_body(source.body)
-    for name in names:
-        if name in source_fields:
-            fields[name] = source_fields[name]
-        else:
-            fields.pop(name, None)
+        return replace(record, body=msgspec.json.decode(fields[_BLOB_FIELD].value, type=bytes))
     return replace(record, body=join_fields(fields))
 
 
@@ -105,7 +110,15 @@ def compare_fields(
     for name in {**new_fields, **old_fields} if names is None else names:
         old, new = old_fields.get(name), new_fields.get(name)
         if old != new and (old is None or new is None or _has_other_value(old, new)):
-            yield FieldDifference(name, old.value if old else b"", new.value if new else b"")
+            yield FieldDifference(name, _format_value(old, new), _format_value(new, old))
+
+
+def _format_value(field: StoredField | None, other: StoredField | None) -> bytes:
+    """Return a value as JSON. It is followed by its type if only that tells it from the other value."""
+    if field is None:
+        return b""
+    shows_type = field.types and other is not None and field.value == other.value
+    return field.value + (f" (type {','.join(field.types).lstrip('=')})".encode() if shows_type else b"")
 
 
 def add_field_changes(message: PlannedRecord | RecordVersion, differences: Iterable[FieldDifference]) -> None:
@@ -113,12 +126,21 @@ def add_field_changes(message: PlannedRecord | RecordVersion, differences: Itera
     # The caller knows the class of a new or a deleted record.
     fields = [field for field in differences if field.name != "@class" or (field.before and field.after)]
     for name, before, after in fields[:_SHOWN_FIELDS]:
-        message.fields.add(name=_shorten(name.encode()), before=_shorten(before), after=_shorten(after))
+        before_text, after_text = map(_shorten, _cut_common_ends(before, after))
+        message.fields.add(name=_shorten(name.encode()), before=before_text, after=after_text)
     message.more_fields = len(fields[_SHOWN_FIELDS:])
 
 
+def _cut_common_ends(*values: bytes) -> list[bytes]:
+    """Replace a long common beginning and end of some values by `…`, so that their difference is visible."""
+    prefix_bytes = len(commonprefix(values))  # noqa: RUF071 — no paths
+    suffix_bytes = len(commonprefix([value[prefix_bytes:][::-1] for value in values]))  # noqa: RUF071 — no paths
+    head, tail = (size - _CONTEXT_BYTES if size > 2 * _CONTEXT_BYTES else 0 for size in (prefix_bytes, suffix_bytes))
+    return [_ELLIPSIS * bool(head) + value[head : len(value) - tail] + _ELLIPSIS * bool(tail) for value in values]
+
+
 def _shorten(text: bytes) -> str:
-    return text.decode() if len(text) <= _SHOWN_BYTES else text[:_SHOWN_BYTES].decode(errors="ignore") + "…"
+    return (text if len(text) <= _SHOWN_BYTES else text[:_SHOWN_BYTES] + _ELLIPSIS).decode(errors="ignore")
 
 
 def diff_bodies(before: ExportedRecord, after: ExportedRecord) -> Iterator[Difference]:

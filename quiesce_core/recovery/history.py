@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 from itertools import islice
 
@@ -16,31 +16,24 @@ from quiesce.errors import (
     DatabaseNotInHistory,
     InvalidRequest,
     NoArchive,
-    OutsideRecoveryWindow,
     SeveralClusters,
-    UnknownStatement,
 )
 from quiesce.limits import HISTORY_ENTRIES
 from quiesce.records import RID, Record, RecordKind
-from quiesce.records.changes import format_statement_id
 from quiesce.text import format_time
 from quiesce.v1.change_pb2 import Change, ClusterChange
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, RecordVersion, StatementSummary
-from quiesce.v1.recovery_pb2 import RecoverRequest
-from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce_core.recovery.fields import add_field_changes, compare_fields
 from quiesce_core.repository.archive import Archive, list_archived_timelines
 from quiesce_core.repository.archive_history import (
     ArchivedStatement,
     StatementFilter,
-    find_unique_statement,
     list_statements,
     read_record_changes,
 )
 from quiesce_core.repository.archive_outline import ArchiveOutline
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.repository.repository import Repository
-from quiesce_core.repository.targets import resolve_position
 from quiesce_core.repository.window import Timeline, compute_window
 from quiesce_core.snapshot.history import select_cluster_snapshots
 from quiesce_core.snapshot.manifest import Manifest
@@ -69,7 +62,7 @@ def open_only_archive(repository: Repository, cluster: str) -> Archive:
     return Archive(repository, cluster if cluster in ids else ids[0])
 
 
-def _read_timeline(archive: Archive) -> Timeline:
+def read_timeline(archive: Archive) -> Timeline:
     """Return the timeline of an archive. It reads through that object, which may have `on_read`."""
     return replace(compute_window(archive.repository).get_timeline(archive.timeline_id), archive=archive)
 
@@ -95,12 +88,12 @@ def read_history(archive: Archive, request: GetHistoryRequest, search_s: float =
 
     _check_request(request)
     deadline_s = time.monotonic() + search_s
-    timeline = _read_timeline(archive)
+    timeline = read_timeline(archive)
     if not timeline.outline.ranges:
         raise NoArchive(repository=archive.repository.location)
     limit, response = (
         request.limit or _DEFAULT_LIMIT,
-        GetHistoryResponse(warnings=_describe_gaps(timeline.outline, request)),
+        GetHistoryResponse(warnings=describe_gaps(timeline.outline, request)),
     )
     selection = StatementFilter(
         request.database,
@@ -137,7 +130,8 @@ def _check_request(request: GetHistoryRequest) -> None:
         raise InvalidRequest(detail="--class and --min-records select statements, so they do not apply to --record")
 
 
-def _describe_gaps(outline: ArchiveOutline, request: GetHistoryRequest) -> list[str]:
+def describe_gaps(outline: ArchiveOutline, request: GetHistoryRequest) -> list[str]:
+    """Return a sentence for each time of a request whose changes the archive lacks."""
     warnings = [
         f"The changes from {format_time(gap.after_ms)} to {format_time(gap.until_ms)} are missing: {gap.gap}."
         for gap in outline.gaps
@@ -167,31 +161,6 @@ def summarize_statement(statement: ArchivedStatement) -> StatementSummary:
         changes_schema=statement.changes_schema,
         drops_records=statement.drops_records,
     )
-
-
-def find_statement(
-    archive: Archive, request: RecoverRequest, is_allowed: Callable[[str], bool]
-) -> tuple[StatementSummary, ResolvedTarget]:
-    """Return the statement of an undo, and the recovery point before it. `is_allowed` tests the name of its database.
-
-    Raises:
-        UnknownStatement, AmbiguousStatement: there is none, or there are several.
-        OutsideRecoveryWindow: no snapshot is before it, or a gap is in between.
-    """
-    undo, location = request.undo, archive.repository.location
-    statement_id = format_statement_id(undo.statement_id)
-
-    def is_selected(change: Change) -> bool:
-        return is_allowed(change.database) and (not undo.HasField("user") or change.user == undo.user)
-
-    timeline = _read_timeline(archive)
-    statement = find_unique_statement(timeline, undo.statement_id, request.database, is_selected)
-    if statement is None:
-        raise UnknownStatement(statement=statement_id, repository=location)
-    if (point := resolve_position(timeline, statement.first.previous(), statement.first_ms)) is not None:
-        return summarize_statement(statement), point
-    detail = "no snapshot is before it without a gap in between. `quiesce status` shows the recovery window"
-    raise OutsideRecoveryWindow(repository=location, target=f"the state before statement {statement_id}", detail=detail)
 
 
 def _find_database_id(timeline: Timeline, request: GetHistoryRequest) -> int:

@@ -2,10 +2,12 @@
 
 1. `part_schema.py` proves that the snapshot is an earlier state of the live database.
 2. `selection.py` reads the old records into a worksheet.
-3. `writer.py` drafts the changes with the rules of `planning.py`, and `checks.py` checks them. A dry run ends here.
-4. Dropped classes are created. Then `writer.py` writes the changes, in one write if they fit.
+3. `writer.py` drafts the changes with the rules of `planning.py`, and `checks.py` checks them. The draft is repeated
+   without what the nodes would refuse, until it passes. A dry run ends here.
+4. Dropped classes are created. Then `writer.py` writes the changes, in one write if they fit. If a conflict arises
+   meanwhile, the rest begins again at 3.
 
-A repeated run finds the records of an earlier one unchanged, and does the rest. See docs/decisions/0117.
+A repeated run recognises the records of an unfinished one, and does the rest. See docs/decisions/0117.
 """
 
 from __future__ import annotations
@@ -13,20 +15,23 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Iterator, Sequence
-from itertools import chain
+from itertools import chain, islice
 
 from quiesce.client import AsyncClient
 from quiesce.errors import (
+    AtomicWriteContended,
     LevelTooLow,
     PartOfOtherDatabase,
+    QuiesceError,
     RecordsConflict,
-    RecordsViolateSchema,
+    RecoveryContended,
     UndoConflict,
     UnknownDatabase,
     wrap_errors_after_change,
 )
+from quiesce.limits import RECOVERY_LISTED_SKIPS, RECOVERY_WRITE_ATTEMPTS
 from quiesce.records import RID, Record
-from quiesce.records.changes import generate_statement_id
+from quiesce.records.changes import format_statement_id, generate_statement_id
 from quiesce.records.point_database import PointDatabase
 from quiesce.sql.point_queries import build_visible_definition
 from quiesce.text import format_amount
@@ -40,7 +45,6 @@ from quiesce.v1.recovery_pb2 import (
     RECORD_ACTION_RELINK,
     RECORD_ACTION_REVERT,
     RECORD_ACTION_SKIP,
-    RECORD_ACTION_VIOLATION,
     RECORD_ACTION_WRITTEN_SINCE,
     PartChanges,
     PartReport,
@@ -59,7 +63,7 @@ from quiesce_core.recovery.planning import PlannedChange, PlanRules, RecordTask
 from quiesce_core.recovery.selection import PartSelector, check_selection
 from quiesce_core.recovery.vertices import GraphSchema, list_link_targets
 from quiesce_core.recovery.worksheet import Worksheet, batch_items, open_worksheet
-from quiesce_core.recovery.writer import LiveDatabase, PartWriter
+from quiesce_core.recovery.writer import DraftOutdatedError, LiveDatabase, PartWriter
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.snapshot.history import Lineage
@@ -67,16 +71,14 @@ from quiesce_core.snapshot.pages import FULL_STATE_LEVEL
 
 # If the cluster may not know all versions that a record has had, its version rises by this much.
 _UNKNOWN_VERSIONS_JUMP = 1_000_000
+# The version floor is so far above the live versions. Clients must not reach it before an unfinished run continues.
+_VERSION_FLOOR_MARGIN = 100_000
+# If steps are allowed, they begin after so many attempts of the atomic write.
+_ATTEMPTS_BEFORE_STEPS = 5
 # A message of a dry run then has below 1 MiB.
 _CHANGES_PER_MESSAGE = 100
 # What prevents a recovery, and what it leaves out or overwrites. A dry run shows these notes before the changes.
-_LEADING_NOTES = (
-    RECORD_ACTION_VIOLATION,
-    RECORD_ACTION_CONFLICT,
-    RECORD_ACTION_OMIT,
-    RECORD_ACTION_SKIP,
-    RECORD_ACTION_OVERWRITE,
-)
+_LEADING_NOTES = (RECORD_ACTION_CONFLICT, RECORD_ACTION_OMIT, RECORD_ACTION_SKIP, RECORD_ACTION_OVERWRITE)
 # A report names so many classes, because the cluster stores it.
 _NAMED_CLASSES = 20
 
@@ -90,8 +92,8 @@ async def recover_part(
         LevelTooLow: the cluster cannot put records back yet.
         PartOfOtherDatabase: the old record ids could name other records in the live database.
         NotInSnapshot: the snapshot lacks a selected class or record.
-        RecordsConflict, RecordsViolateSchema, InvalidSchemaChange: the checks before the first change have failed.
-        RecoveryContended: other clients have changed the records meanwhile.
+        RecordsConflict, InvalidSchemaChange: the checks before the first change have failed.
+        RecoveryContended: other clients keep changing the records.
         FailedAfterChange: some changes are written, and the graph is consistent. Another run does the rest.
     """
     check_selection(request.selection)
@@ -137,16 +139,23 @@ class PartRecovery:
         self._old = old
         self._live = live
         self._sheet = sheet
-        self.graph = GraphSchema(old, live.schema)
-        self._rules = PlanRules(self.graph, request.on_conflict, sheet.find_old_record)
-        self._writer = PartWriter(live, sheet, self._rules, attempt, version_jump=version_jump)
+        self.rules = PlanRules(
+            GraphSchema(old, live.schema),
+            request.on_conflict,
+            sheet.find_old_record,
+            is_undo=request.HasField("undo"),
+            version_floor=attempt.version_floor,
+        )
+        self._writer = PartWriter(live, sheet, self.rules, attempt, version_jump=version_jump)
         self._schema_changes: list[SchemaChange] = []
-        self._is_atomic = True
+        self._has_changed_schema = False
+        # An undo is as atomic as its statements, because a large write delays all clients, and rarely wins.
+        self._is_atomic = not request.undo.resolved.had_steps
         self._dangling_links = 0
 
     async def select_records(self, source: PointDatabase) -> None:
         """Fill the worksheet with the selection of the request."""
-        selector = PartSelector(source, self._live, self._sheet, self._rules, self._attempt)
+        selector = PartSelector(source, self._live, self._sheet, self.rules, self._attempt)
         await selector.select_records(self._request.selection)
         await selector.add_related_records(self._request.selection.with_links)
         problem = part_schema.find_owner_problem(self._old, self._live.schema, self._sheet.list_task_clusters())
@@ -155,39 +164,48 @@ class PartRecovery:
     async def apply_tasks(self) -> RecoveryReport:
         """Draft and check the tasks of the worksheet. Then write the changes, or report them in a dry run."""
         await self._plan_changes()
+        for changes in self._sheet.read_changes():
+            self._attempt.report_progress("check")
+            self._dangling_links += await self._count_dangling_links(changes)
         if self._request.dry_run:
             await self._report_changes()
-        self._check_plan()
+        self._refuse_conflicts()
         if not self._request.dry_run:
-            await self._write_changes()
-        return RecoveryReport(
-            database=self._live.schema.name,
-            records=self._sheet.count_changes(),
-            part=self._build_report(),
-            statement_id=self._live.statement_id if self._writer.write_count else 0,
-        )
+            try:
+                await self._create_missing_schema()
+                await self._write_changes()
+            except QuiesceError:
+                with wrap_errors_after_change(change := self._describe_written(), happened=bool(change)):
+                    raise
+        return self._build_report()
 
     async def _plan_changes(self) -> None:
-        selection, old, sheet = self._request.selection, self._old, self._sheet
-        await self._writer.draft_changes()
+        """Make a draft that the nodes accept. This ends, because each round refuses something for good."""
+        while True:
+            await self._writer.draft_changes()
+            schema = self._live.schema
+            # For an undo, the drop of a class is later work. So is a drop while a recovery writes.
+            if not (self.rules.is_undo or self._writer.has_begun):
+                self._schema_changes = self._plan_missing_schema()
+                schema = part_schema.preview_schema(schema, self._schema_changes)
+            checker = DraftChecker(self._live, self._sheet, self.rules, schema, self._attempt)
+            await checker.check_changes()
+            # A later draft must not give up the atomicity that the user was promised.
+            if self._is_atomic and not (checker.obstacles or self._writer.has_begun):
+                self._is_atomic = await self._writer.fits_one_write(schema)
+            if not (self._is_atomic or checker.obstacles):
+                checker.check_vertices_without_edges()
+                checker.order_key_handovers()
+            if not checker.obstacles:
+                return
+            self.rules.obstacles.update(checker.obstacles)
+
+    def _plan_missing_schema(self) -> list[SchemaChange]:
+        selection, old = self._request.selection, self._old
         # A whole class comes back even if it had no records.
         whole_classes = () if selection.where else selection.classes
         class_names = chain.from_iterable(map(old.collect_class_with_descendants, whole_classes))
-        self._schema_changes = part_schema.plan_missing_schema(
-            old, self._live.schema, class_names, sheet.list_changed_clusters()
-        )
-        schema = part_schema.preview_schema(self._live.schema, self._schema_changes)
-        checker = DraftChecker(self._live, sheet, schema, self._attempt)
-        await checker.check_changes()
-        # One large write never succeeds while clients change its records. So an undo is as atomic as its statement.
-        statement = self._request.undo.statement
-        self._is_atomic = statement.first == statement.last and await self._writer.fits_one_write(schema)
-        if not self._is_atomic:
-            checker.check_vertices_without_edges(self.graph)
-            checker.order_key_handovers()
-        for changes in sheet.read_changes():
-            self._attempt.report_progress("check")
-            self._dangling_links += await self._count_dangling_links(changes)
+        return part_schema.plan_missing_schema(old, self._live.schema, class_names, self._sheet.list_changed_clusters())
 
     async def _count_dangling_links(self, changes: Sequence[PlannedChange]) -> int:
         """Return how many links of recovered records will lead to missing records."""
@@ -211,7 +229,7 @@ class PartRecovery:
         """Yield the notes that matter most, then what the recovery writes, then what was written since."""
         for action in _LEADING_NOTES:
             for messages in self._describe_notes(action):
-                if action not in (RECORD_ACTION_VIOLATION, RECORD_ACTION_OMIT):
+                if action != RECORD_ACTION_OMIT:
                     await self._describe_conflicts(messages)
                 yield list(messages.values())
         for changes in self._sheet.read_changes():
@@ -235,7 +253,7 @@ class PartRecovery:
 
     def _list_differences(self, current: Record, task: RecordTask) -> list[FieldDifference]:
         if task.reversal is None:
-            return self.graph.list_differences(current, task.record)
+            return self.rules.graph.list_differences(current, task.record)
         return list(compare_fields(current, task.record, task.reversal.field_writers))
 
     def _describe_record(self, rid: RID, action: RecordAction.ValueType, detail: str = "") -> PlannedRecord:
@@ -243,41 +261,72 @@ class PartRecovery:
         class_name = "" if owner is None else owner.name
         return PlannedRecord(id=rid.to_proto(), class_name=class_name, action=action, detail=detail)
 
-    def _check_plan(self) -> None:
-        for action, error_class in (
-            (RECORD_ACTION_CONFLICT, UndoConflict if self._request.HasField("undo") else RecordsConflict),
-            (RECORD_ACTION_VIOLATION, RecordsViolateSchema),
-        ):
-            if (note := next(self._sheet.read_notes(action), None)) is not None:
-                records = format_amount(self._sheet.count_action(action), "records")
-                raise error_class(records=records, rid=note.rid, detail=note.detail)
+    def _refuse_conflicts(self) -> None:
+        if (note := next(self._sheet.read_notes(RECORD_ACTION_CONFLICT), None)) is not None:
+            records = format_amount(self._sheet.count_notes()[RECORD_ACTION_CONFLICT], "records")
+            error_class = UndoConflict if self.rules.is_undo else RecordsConflict
+            raise error_class(records=records, rid=note.rid, detail=note.detail)
 
-    async def _write_changes(self) -> None:
+    async def _create_missing_schema(self) -> None:
         if self._schema_changes:
             await self._attempt.check_ownership()
             await self._live.client.alter_schema(self._live.schema.name, self._schema_changes)
+            self._has_changed_schema = True
             hit_failpoint("recovery.part.schema.after")
-        try:
-            await self._writer.write_changes(atomic=self._is_atomic)
-        except Exception:
-            change = "Some records are recovered" if self._writer.write_count else "The dropped classes exist again"
-            with wrap_errors_after_change(change, happened=bool(self._writer.write_count or self._schema_changes)):
-                raise
 
-    def _build_report(self) -> PartReport:
-        count = self._sheet.count_action
+    async def _write_changes(self) -> None:
+        live, attempt, failed_drafts = self._live, self._attempt, 0
+        # An undo finds its earlier writes in the archive.
+        if not (self.rules.is_undo or attempt.version_floor):
+            await attempt.save_version_floor(live.highest_read_version + _VERSION_FLOOR_MARGIN)
+        while failed_drafts < RECOVERY_WRITE_ATTEMPTS:
+            needed_count, may_fall_back = self._sheet.count_needed(), self._is_atomic and self._request.allow_steps
+            max_attempts = _ATTEMPTS_BEFORE_STEPS if may_fall_back else RECOVERY_WRITE_ATTEMPTS
+            try:
+                return await self._writer.write_changes(atomic=self._is_atomic, max_attempts=max_attempts)
+            except AtomicWriteContended:
+                if not may_fall_back:
+                    raise
+                self._is_atomic = False
+            except DraftOutdatedError:
+                failed_drafts = failed_drafts + 1 if self._sheet.count_needed() == needed_count else 0
+                if may_fall_back and failed_drafts == max_attempts:
+                    self._is_atomic = False
+            await live.refresh_schema()
+            await self._plan_changes()
+            self._refuse_conflicts()
+        error_class = AtomicWriteContended if self._is_atomic else RecoveryContended
+        raise error_class(detail=f"a new conflict arose after each of {failed_drafts} plans")
+
+    def _describe_written(self) -> str:
+        """Return a sentence that says what this run has changed, or an empty string."""
+        if count := self._sheet.count_changes(written=True).total():
+            kind, statement = "undo" if self.rules.is_undo else "recovery", format_statement_id(self._live.statement_id)
+            return f"The {kind} has changed {format_amount(count, 'records')}, as statement {statement}"
+        return "The dropped classes exist again" if self._has_changed_schema else ""
+
+    def _build_report(self) -> RecoveryReport:
+        sheet, is_written = self._sheet, not self._request.dry_run
+        changes = sheet.count_changes(written=is_written)
+        counts = changes + sheet.count_notes()
+        skipped_notes = chain(sheet.read_notes(RECORD_ACTION_SKIP), sheet.read_notes(RECORD_ACTION_OMIT))
         class_names = [change.create_class.name for change in self._schema_changes if change.HasField("create_class")]
-        return PartReport(
-            selected=self._sheet.count_record_tasks(only_selected=True),
-            put_back=count(RECORD_ACTION_PUT_BACK),
-            overwritten=count(RECORD_ACTION_OVERWRITE),
-            relinked=count(RECORD_ACTION_RELINK),
-            reverted=count(RECORD_ACTION_REVERT),
-            deleted=count(RECORD_ACTION_DELETE),
-            skipped=count(RECORD_ACTION_SKIP),
-            omitted=count(RECORD_ACTION_OMIT),
+        part = PartReport(
+            selected=sheet.count_record_tasks(only_selected=True),
+            put_back=counts[RECORD_ACTION_PUT_BACK],
+            overwritten=counts[RECORD_ACTION_OVERWRITE],
+            relinked=counts[RECORD_ACTION_RELINK],
+            reverted=counts[RECORD_ACTION_REVERT],
+            deleted=counts[RECORD_ACTION_DELETE],
+            skipped=counts[RECORD_ACTION_SKIP],
+            omitted=counts[RECORD_ACTION_OMIT],
+            written_since=counts[RECORD_ACTION_WRITTEN_SINCE],
+            skipped_records=[self._describe_record(*note) for note in islice(skipped_notes, RECOVERY_LISTED_SKIPS)],
             dangling_links=self._dangling_links,
             created_classes=class_names[:_NAMED_CLASSES],
             created_class_count=len(class_names),
             atomic=self._is_atomic,
         )
+        statement_id = self._live.statement_id if changes and is_written else 0
+        name = self._live.schema.name
+        return RecoveryReport(database=name, records=changes.total(), part=part, statement_id=statement_id)

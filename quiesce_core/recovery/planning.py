@@ -5,13 +5,17 @@ The rules:
 * A missing record is put back. A selected record that exists and differs is a conflict. Only an undo deletes.
 * A vertex that is put back or overwritten keeps its live bags. Then its old edges are added one by one.
 * An edge is added to the bags of both of its ends in the same write. So every write leaves a consistent graph.
-* An edge with a missing end is omitted.
+* An edge with a missing end is omitted. For an undo, it is a conflict.
+* A change that the nodes would refuse is a conflict: see `Obstacles`.
 
 An undo has further tasks, which `tracing.py` makes:
 
 * Fields get their old values one by one. A field that was changed after the statement is a conflict.
-* A record that the statement has created is deleted. It is a conflict if it was written since. An edge leaves the bags
+* A record that the statement has created is deleted. It is a conflict if it was changed since. An edge leaves the bags
   of its ends in the same write, and a vertex is deleted only without edges or together with them.
+* A record that was deleted since is a conflict, and stays deleted.
+
+`overwrite` wins only over later values and later edges. It skips all other conflicts.
 
 The result does not depend on how the tasks are divided into writes, if their order stays: see `Stage`.
 """
@@ -36,6 +40,7 @@ from quiesce.v1.recovery_pb2 import (
     RECORD_ACTION_RELINK,
     RECORD_ACTION_REVERT,
     RECORD_ACTION_SKIP,
+    RECORD_ACTION_WRITTEN_SINCE,
     OnConflict,
     RecordAction,
 )
@@ -46,27 +51,34 @@ from quiesce_core.recovery.vertices import OPPOSITE_DIRECTIONS, GraphSchema, Mut
 class Stage(IntEnum):
     """The order of the tasks."""
 
-    RECORDS = 0
-    EDGES = 1
-    LINKS = 2
-    VERTEX_DELETIONS = 3
+    EDGE_DELETIONS = 0
+    RECORDS = 1
+    EDGES = 2
+    LINKS = 3
+    VERTEX_DELETIONS = 4
 
 
 class Reversal(NamedTuple):
-    """What a statement has done to a record that it has not deleted. A writer is a later statement, or 0 for none."""
+    """What is left to undo in a record. A writer is a later statement, or 0 for none."""
 
-    # A body with the values that the statement has given to the fields. None: the statement has created the record.
-    after: bytes | None
-    # The fields that the statement has changed, without bags.
+    # The last version in the archive, even if the record was deleted then.
+    latest: Record
+    # The fields to revert, without bags.
     field_writers: dict[str, int]
-    # For a created record: who has written it since.
-    record_writer: int = 0
+    # The old record, with the values that these writers have given to the fields. None: there is no writer.
+    with_later_values: Record | None
+    # Whether the record existed before the statements. None: they have not changed that.
+    existed: bool | None
+    # The record is missing because of the statements.
+    puts_back: bool
+    # Who has deleted or recovered the record since.
+    record_writer: int
 
 
 class RecordTask(NamedTuple):
     """A record as it was. If it is not `selected`, an edge or a link brings it, and only if it is missing.
 
-    With a `reversal`, only some of its fields come back. Or it is deleted, and `record` is as the statement left it.
+    With a `reversal`, only some of its fields come back. Or it is deleted, and `record` is its first version.
     """
 
     record: Record
@@ -76,7 +88,7 @@ class RecordTask(NamedTuple):
     @property
     def deletes(self) -> bool:
         """Whether the record must go."""
-        return self.reversal is not None and self.reversal.after is None
+        return self.reversal is not None and self.reversal.existed is False
 
 
 class LinkTask(NamedTuple):
@@ -132,6 +144,10 @@ class WritePlan:
     effective_tasks: list[PartTask] = field(default_factory=list)
 
 
+# Why the nodes would refuse an action on a record, or the old value of a field of this name. `checks.py` finds them.
+Obstacles = dict[tuple[RID, RecordAction.ValueType | str], str]
+
+
 @dataclass(frozen=True, slots=True)
 class PlanRules:
     """What all writes of a recovery have in common. `find_old_record` returns the record of a task, or None."""
@@ -139,6 +155,22 @@ class PlanRules:
     graph: GraphSchema
     on_conflict: OnConflict.ValueType
     find_old_record: Callable[[RID], Record | None]
+    is_undo: bool
+    # That of an unfinished run, which this one continues: see `RecoveryAttempt`.
+    version_floor: int
+    obstacles: Obstacles = field(default_factory=dict)
+
+    @property
+    def conflict_action(self) -> RecordAction.ValueType:
+        """The note for a conflict that is not overwritten."""
+        is_skipped = self.on_conflict in (ON_CONFLICT_SKIP, ON_CONFLICT_OVERWRITE)
+        return RECORD_ACTION_SKIP if is_skipped else RECORD_ACTION_CONFLICT
+
+    def is_recovered(self, task: RecordTask, current: Record) -> bool:
+        """Return whether an unfinished run has dealt with a record. Then its differences are later work."""
+        # With `fail`, that run has begun to write only because no selected record differed.
+        was_checked = task.selected and self.conflict_action == RECORD_ACTION_CONFLICT
+        return self.version_floor > 0 and (was_checked or current.version >= self.version_floor)
 
 
 def list_ids_to_read(tasks: Iterable[PartTask], live: Mapping[RID, Record], rules: PlanRules) -> set[RID]:
@@ -151,7 +183,9 @@ def list_ids_to_read(tasks: Iterable[PartTask], live: Mapping[RID, Record], rule
             yield task.vertex
         else:
             rid = task.record.rid
-            yield from graph.find_ends(task.record).values()
+            later_states = (task.reversal.latest, task.reversal.with_later_values) if task.reversal else ()
+            for state in (task.record, *later_states):
+                yield from () if state is None else graph.find_ends(state).values()
         yield rid
         # A task attaches an edge to both ends, so its effect must not depend on what other tasks read.
         if (current := live.get(rid)) is not None:
@@ -166,11 +200,18 @@ def list_ids_to_read(tasks: Iterable[PartTask], live: Mapping[RID, Record], rule
 
 def plan_write(tasks: Sequence[PartTask], live: Mapping[RID, Record], rules: PlanRules) -> WritePlan:
     """Return the write that does some tasks. `live` has the records of `list_ids_to_read` that exist."""
-    planner = _WritePlanner(live, rules)
-    for task in tasks:
-        if planner.run_task(task):
-            planner.plan.effective_tasks.append(task)
-    return planner.finish()
+    notes: list[PlanNote] = []
+    while True:
+        planner, allowed_tasks = _WritePlanner(live, rules), []
+        for task in tasks:
+            if refusal := planner.run_task(task):
+                notes.append(refusal)
+            else:
+                allowed_tasks.append(task)
+        if len(allowed_tasks) == len(tasks):
+            return planner.finish(notes)
+        # A task is done in all of its records or in none, so that no edge gets only one end.
+        tasks = allowed_tasks
 
 
 def _list_sides(link: LinkTask) -> list[tuple[RID, str, RID]]:
@@ -183,11 +224,15 @@ def _name_writer(statement_id: int) -> str:
     return f"statement {format_statement_id(statement_id)}" if statement_id else "a later write"
 
 
+def _list_names(names: Iterable[str]) -> str:
+    return ", ".join(f"`{name}`" for name in names)
+
+
 class _WritePlanner:
-    """Applies tasks to a copy of the live records. The methods for tasks return whether they changed anything."""
+    """Applies tasks to a copy of the live records."""
 
     def __init__(self, live: Mapping[RID, Record], rules: PlanRules) -> None:
-        self.plan = WritePlan()
+        self._plan = WritePlan()
         self._live = live
         self._rules = rules
         self._graph = rules.graph
@@ -197,78 +242,117 @@ class _WritePlanner:
         self._old_vertices: dict[RID, MutableVertex | None] = {}
         self._actions: dict[RID, RecordAction.ValueType] = {}
         self._expected: set[RID] = set()
+        # What the current task has done.
+        self._task_actions: list[tuple[RID, RecordAction.ValueType]] = []
 
-    def run_task(self, task: PartTask) -> bool:
+    def run_task(self, task: PartTask) -> PlanNote | None:
+        """Apply a task. Return a note if it meets an obstacle: then the plan must be made again, without it."""
+        self._task_actions.clear()
         if isinstance(task, LinkTask):
-            return self._remove_link(task) if task.at_most else self._recover_link(task)
-        if task.reversal is None:
-            return self._recover_record(task)
-        # A later deletion stays.
-        if (current := self._records.get(task.record.rid)) is None:
-            return False
-        if task.reversal.after is None:
-            return self._delete_created_record(current, task.record, task.reversal.record_writer)
-        after, writers = replace(task.record, body=task.reversal.after), task.reversal.field_writers
-        return bool(writers) and self._revert_fields(current, task.record, after, writers)
-
-    def _recover_record(self, task: RecordTask) -> bool:
-        old, graph = task.record, self._graph
-        current = self._records.get(old.rid)
-        if current is not None and not (task.selected and graph.list_differences(current, old)):
-            return self._attach_edge(current)
-        if current is not None and self._rules.on_conflict != ON_CONFLICT_OVERWRITE:
-            is_skipped = self._rules.on_conflict == ON_CONFLICT_SKIP
-            return self._add_note(old.rid, RECORD_ACTION_SKIP if is_skipped else RECORD_ACTION_CONFLICT)
-        return self._store_record(current, old, RECORD_ACTION_PUT_BACK if current is None else RECORD_ACTION_OVERWRITE)
-
-    def _revert_fields(self, current: Record, before: Record, after: Record, writers: Mapping[str, int]) -> bool:
-        # A field that holds edges now is never replaced. A field that has its old value needs nothing.
-        vertex = self._get_vertex(current.rid) if any(name.startswith(("out_", "in_")) for name in writers) else None
-        plain_names = [name for name in writers if vertex is None or name not in vertex.bags]
-        names = [difference.name for difference in compare_fields(current, before, plain_names)]
-        # The archive may lack the latest writes, so the live values count, too.
-        changed_names = {difference.name for difference in compare_fields(current, after, names)}
-        if conflicts := [name for name in names if writers[name] or name in changed_names]:
-            detail = f"{_name_writer(writers[conflicts[0]])} has changed `{conflicts[0]}`"
-            if not self._resolve_conflict(current.rid, detail):
-                names = [name for name in names if name not in conflicts]
-        return bool(names) and self._store_record(current, copy_fields(current, before, names), RECORD_ACTION_REVERT)
-
-    def _delete_created_record(self, current: Record, created: Record, writer: int) -> bool:
-        # Earlier tasks have removed the edges that the statement has created.
-        vertex = self._get_vertex(current.rid)
-        links = [] if vertex is None else [(name, target) for name, bag in vertex.bags.items() for target in bag]
-        if writer or self._graph.list_differences(current, created):
-            detail = f"{_name_writer(writer)} has written it"
+            (self._remove_link if task.at_most else self._recover_link)(task)
+        elif task.reversal is None:
+            self._recover_record(task)
         else:
-            detail = f"its edge {links[0][1]} stays" if links else ""
-        if detail and not self._resolve_conflict(current.rid, detail):
-            return False
-        for bag, target in links:
-            edge = self._records.get(target)
-            if edge is not None and current.rid in self._graph.find_ends(edge).values():
-                self._delete_record(edge)
+            self._undo_record(task, task.reversal)
+        if self._task_actions:
+            self._plan.effective_tasks.append(task)
+        subject = task.target if isinstance(task, LinkTask) else task.record.rid
+        for rid, action in self._task_actions:
+            if detail := self._rules.obstacles.get((rid, action)):
+                cause = "" if rid == subject else f"{rid} cannot be changed: "
+                return PlanNote(subject, self._rules.conflict_action, cause + detail)
+        return None
+
+    def _recover_record(self, task: RecordTask) -> None:
+        old, current = task.record, self._records.get(task.record.rid)
+        if current is None:
+            self._store_record(None, old, RECORD_ACTION_PUT_BACK)
+        elif not (task.selected and (differences := self._graph.list_differences(current, old))):
+            self._attach_edge(current)
+        elif self._rules.is_recovered(task, current):
+            self._add_note(old.rid, RECORD_ACTION_WRITTEN_SINCE, "after the unfinished recovery")
+            self._attach_edge(current)
+        elif self._rules.on_conflict == ON_CONFLICT_OVERWRITE:
+            self._store_record(current, old, RECORD_ACTION_OVERWRITE)
+        else:
+            self._add_conflict(old.rid, f"it differs in {_list_names(field.name for field in differences)}")
+
+    def _undo_record(self, task: RecordTask, reversal: Reversal) -> None:
+        old, current = task.record, self._records.get(task.record.rid)
+        if current is None and not reversal.puts_back:
+            if reversal.existed is not None or any(compare_fields(reversal.latest, old, reversal.field_writers)):
+                dropped_class = self._rules.obstacles.get((old.rid, RECORD_ACTION_PUT_BACK))
+                self._add_conflict(old.rid, dropped_class or f"{_name_writer(reversal.record_writer)} has deleted it")
+        elif task.deletes and self._may_delete(current, reversal):
+            if current is not None:
+                self._delete_with_edges(current)
+        elif current is None or reversal.puts_back:
+            self._recover_record(RecordTask(self._revert_fields(reversal.latest, old, reversal), selected=True))
+        elif reversal.field_writers and (reverted := self._revert_fields(current, old, reversal)) is not current:
+            self._store_record(current, reverted, RECORD_ACTION_REVERT)
+
+    def _revert_fields(self, current: Record, old: Record, reversal: Reversal) -> Record:
+        """Return a record with its old values, as far as conflicts allow. Return `current` if nothing changes."""
+
+        def list_different(left: Record, right: Record) -> list[str]:
+            return [difference.name for difference in compare_fields(left, right, names)]
+
+        # A field that holds edges now is never replaced.
+        writers = reversal.field_writers
+        vertex = self._get_vertex(current.rid) if any(name.startswith(("out_", "in_")) for name in writers) else None
+        names = [name for name in writers if vertex is None or name not in vertex.bags]
+        target = old if reversal.with_later_values is None else reversal.with_later_values
+        # The archive may lack the latest writes, so the live values count, too.
+        target = copy_fields(target, current, list_different(current, reversal.latest))
+        if conflicts := list_different(target, old):
+            detail = f"{_name_writer(writers[conflicts[0]])} has changed {_list_names(conflicts)}"
+            target = old if self._resolve_conflict(current.rid, detail) else target
+        reverted_names = []
+        for name in list_different(current, target):
+            if obstacle := self._rules.obstacles.get((current.rid, name)):
+                self._add_conflict(current.rid, obstacle)
             else:
-                self._remove_link(LinkTask(current.rid, bag, target, 0))
-        self._delete_record(current)
-        return True
+                reverted_names.append(name)
+        return copy_fields(current, target, reverted_names)
+
+    def _may_delete(self, current: Record | None, reversal: Reversal) -> bool:
+        """Return whether a created record can go. Earlier tasks have removed the edges that the statements created."""
+        rid, writer = reversal.latest.rid, next(filter(None, reversal.field_writers.values()), reversal.record_writer)
+        if writer or (current is not None and self._graph.list_differences(current, reversal.latest)):
+            return self._resolve_conflict(rid, f"{_name_writer(writer)} has changed it")
+        links = self._list_bag_links(rid)
+        return not links or self._resolve_conflict(rid, f"it still has the edge {links[0][1]}")
+
+    def _list_bag_links(self, rid: RID) -> list[tuple[str, RID]]:
+        vertex = self._get_vertex(rid)
+        return [] if vertex is None else [(name, target) for name, bag in vertex.bags.items() for target in bag]
 
     def _resolve_conflict(self, rid: RID, detail: str) -> bool:
-        """Note a conflict of an undo. Return whether the later write is overwritten."""
-        actions = {ON_CONFLICT_OVERWRITE: RECORD_ACTION_OVERWRITE, ON_CONFLICT_SKIP: RECORD_ACTION_SKIP}
-        self._add_note(rid, actions.get(self._rules.on_conflict, RECORD_ACTION_CONFLICT), detail)
-        return self._rules.on_conflict == ON_CONFLICT_OVERWRITE
+        """Note a conflict of an undo with a later write. Return whether that write is overwritten."""
+        overwrites = self._rules.on_conflict == ON_CONFLICT_OVERWRITE
+        self._add_note(rid, RECORD_ACTION_OVERWRITE if overwrites else self._rules.conflict_action, detail)
+        return overwrites
+
+    def _delete_with_edges(self, record: Record) -> None:
+        for bag, target in self._list_bag_links(record.rid):
+            edge = self._records.get(target)
+            if edge is not None and record.rid in self._graph.find_ends(edge).values():
+                self._delete_record(edge)
+            else:
+                self._remove_link(LinkTask(record.rid, bag, target, 0))
+        self._delete_record(record)
 
     def _delete_record(self, record: Record) -> None:
         self._detach_edge(record, {})
         del self._records[record.rid]
         self._vertices.pop(record.rid, None)
-        self._actions[record.rid] = RECORD_ACTION_DELETE
+        self._add_action(record.rid, RECORD_ACTION_DELETE)
 
-    def _store_record(self, current: Record | None, old: Record, action: RecordAction.ValueType) -> bool:
+    def _store_record(self, current: Record | None, old: Record, action: RecordAction.ValueType) -> None:
         graph = self._graph
-        if obstacle := self._find_obstacle(old):
-            return self._add_note(old.rid, RECORD_ACTION_OMIT, obstacle)
+        if problem := self._find_end_problem(old):
+            self._omit_edge(old.rid, problem)
+            return
         if current is not None:
             self._detach_edge(current, graph.find_ends(old))
         if graph.is_vertex(old):
@@ -276,62 +360,74 @@ class _WritePlanner:
             vertex.replace_bags(self._get_vertex(old.rid))
             self._vertices[old.rid] = vertex
         self._records[old.rid] = old
-        self._actions[old.rid] = action
+        self._add_action(old.rid, action)
         self._attach_edge(old)
-        self._expected.update(graph.find_ends(old).values())
-        return True
+        # An edge that keeps its ends must not fail because clients write to them.
+        if current is None or graph.find_ends(current) != graph.find_ends(old):
+            self._expected.update(graph.find_ends(old).values())
 
-    def _recover_link(self, link: LinkTask) -> bool:
+    def _recover_link(self, link: LinkTask) -> None:
+        target, is_edge = self._records.get(link.target), self._graph.is_edge(link.target)
         if link.vertex not in self._records:
-            return False
-        target = self._records.get(link.target)
-        if target is None:
-            return self._add_note(
-                link.target, RECORD_ACTION_OMIT, f"it is missing, and {link.vertex} had an edge to it"
-            )
-        direction = link.bag.partition("_")[0]
-        if self._graph.is_edge(link.target):
-            if self._graph.find_ends(target).get(direction) != link.vertex:
-                return self._add_note(link.target, RECORD_ACTION_OMIT, f"the edge no longer joins {link.vertex}")
-            return self._attach_edge(target)
-        sides = _list_sides(link)
-        for rid, bag, _ in sides:
-            if (vertex := self._get_vertex(rid)) is not None and not vertex.accepts_links(bag):
-                return self._add_note(link.target, RECORD_ACTION_OMIT, f"field `{bag}` of {rid} holds another value")
-        changes = [self._add_links(*side, link.times) for side in sides]
-        if any(changes):
-            self._expected.update((link.vertex, link.target))
-        return any(changes)
+            # Only a lightweight edge has no task of its own that reports the missing end.
+            if not is_edge:
+                self._omit_edge(link.vertex, f"it is missing, and had an edge to {link.target}")
+        elif target is None:
+            self._omit_edge(link.target, f"it is missing, and {link.vertex} had an edge to it")
+        elif not is_edge:
+            self._recover_lightweight_edge(link)
+        elif self._graph.find_ends(target).get(link.bag.partition("_")[0]) == link.vertex:
+            self._attach_edge(target)
+        else:
+            self._omit_edge(link.target, f"the edge no longer joins {link.vertex}")
 
-    def _remove_link(self, link: LinkTask) -> bool:
+    def _recover_lightweight_edge(self, link: LinkTask) -> None:
+        for rid, bag, _ in _list_sides(link):
+            if (vertex := self._get_vertex(rid)) is not None and not vertex.accepts_links(bag):
+                self._omit_edge(link.target, f"field `{bag}` of {rid} holds another value")
+                return
+        for side in _list_sides(link):
+            self._add_links(*side, link.times)
+
+    def _remove_link(self, link: LinkTask) -> None:
         target = self._records.get(link.target)
         # The end of an edge must list it.
         is_end = target is not None and self._graph.find_ends(target).get(link.bag.partition("_")[0]) == link.vertex
-        times, changed = max(link.times, int(is_end)), False
+        times = max(link.times, int(is_end))
         for rid, bag, listed in _list_sides(link):
             if (vertex := self._get_vertex(rid)) is not None and vertex.count_links(bag, listed) > times:
                 vertex.set_link_count(bag, listed, times)
-                self._actions.setdefault(rid, RECORD_ACTION_RELINK)
-                changed = True
-        if changed and target is not None:
-            self._expected.add(link.target)
-        return changed
+                self._add_action(rid, RECORD_ACTION_RELINK)
+                self._expected.update([] if target is None else [link.target])
 
-    def finish(self) -> WritePlan:
+    def finish(self, refusals: list[PlanNote]) -> WritePlan:
+        # A record keeps its first note, and the others may only be consequences of a refusal.
+        self._plan.notes[:0] = refusals
         for rid, action in self._actions.items():
             before, after = self._live.get(rid), self._records.get(rid)
             if after is not None and (vertex := self._vertices.get(rid)) is not None:
                 after = replace(after, body=vertex.encode(self._get_old_vertex(rid)))
             if before is not None or after is not None:
-                self.plan.changes.append(PlannedChange(rid, action, before, after))
-        self.plan.expected = [self._live[rid] for rid in sorted(self._expected - self._actions.keys())]
-        return self.plan
+                self._plan.changes.append(PlannedChange(rid, action, before, after))
+        self._plan.expected = [self._live[rid] for rid in sorted(self._expected - self._actions.keys())]
+        return self._plan
 
-    def _add_note(self, rid: RID, action: RecordAction.ValueType, detail: str = "") -> bool:
-        self.plan.notes.append(PlanNote(rid, action, detail))
-        return False
+    def _add_action(self, rid: RID, action: RecordAction.ValueType) -> None:
+        self._task_actions.append((rid, action))
+        if action != RECORD_ACTION_RELINK or rid not in self._actions:
+            self._actions[rid] = action
 
-    def _find_obstacle(self, edge: Record) -> str:
+    def _add_note(self, rid: RID, action: RecordAction.ValueType, detail: str) -> None:
+        self._plan.notes.append(PlanNote(rid, action, detail))
+
+    def _add_conflict(self, rid: RID, detail: str) -> None:
+        self._add_note(rid, self._rules.conflict_action, detail)
+
+    def _omit_edge(self, rid: RID, detail: str) -> None:
+        # The user of a recovery has not selected the other end. But an undo must revert all of its statements.
+        self._add_note(rid, self._rules.conflict_action if self._rules.is_undo else RECORD_ACTION_OMIT, detail)
+
+    def _find_end_problem(self, edge: Record) -> str:
         """Return why an edge would be broken, or an empty string."""
         for direction, end in self._graph.find_ends(edge).items():
             if end not in self._records:
@@ -341,23 +437,19 @@ class _WritePlanner:
                 return f"field `{bag}` of its end {end} holds another value"
         return ""
 
-    def _attach_edge(self, edge: Record) -> bool:
+    def _attach_edge(self, edge: Record) -> None:
         """Let the ends of an edge name it. Other records have no ends."""
-        changed = False
         for direction, end in self._graph.find_ends(edge).items():
             vertex = self._get_vertex(end)
             if vertex is not None and vertex.find_bag(direction, edge.rid) is None:
-                changed |= self._add_links(end, self._choose_bag(edge.rid, direction, end), edge.rid, 1)
-        if changed:
-            self._expected.add(edge.rid)
-        return changed
+                self._add_links(end, self._choose_bag(edge.rid, direction, end), edge.rid, 1)
 
     def _detach_edge(self, current: Record, remaining_ends: Mapping[str, RID]) -> None:
         for direction, end in self._graph.find_ends(current).items():
             vertex = None if end == remaining_ends.get(direction) else self._get_vertex(end)
             while vertex is not None and (bag := vertex.find_bag(direction, current.rid)) is not None:
                 vertex.set_link_count(bag, current.rid, 0)
-                self._actions.setdefault(end, RECORD_ACTION_RELINK)
+                self._add_action(end, RECORD_ACTION_RELINK)
 
     def _choose_bag(self, edge: RID, direction: str, end: RID) -> str:
         """Return the bag that named an edge, if that is known. Otherwise return the one that CREATE EDGE uses."""
@@ -365,14 +457,13 @@ class _WritePlanner:
         bag = None if old_end is None else old_end.find_bag(direction, edge)
         return bag or f"{direction}_{self._graph.edge_labels[edge.cluster]}"
 
-    def _add_links(self, rid: RID, bag: str, target: RID, times: int) -> bool:
+    def _add_links(self, rid: RID, bag: str, target: RID, times: int) -> None:
         """Let a bag name a record at least so many times."""
         vertex = self._get_vertex(rid)
-        if vertex is None or not vertex.accepts_links(bag) or vertex.count_links(bag, target) >= times:
-            return False
-        vertex.set_link_count(bag, target, times)
-        self._actions.setdefault(rid, RECORD_ACTION_RELINK)
-        return True
+        if vertex is not None and vertex.accepts_links(bag) and vertex.count_links(bag, target) < times:
+            vertex.set_link_count(bag, target, times)
+            self._add_action(rid, RECORD_ACTION_RELINK)
+            self._expected.add(target)
 
     def _get_vertex(self, rid: RID) -> MutableVertex | None:
         if self._vertices.get(rid) is None:

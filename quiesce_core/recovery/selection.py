@@ -85,8 +85,6 @@ class PartSelector:
         self._rules = rules
         self._graph = rules.graph
         self._attempt = attempt
-        # The record clusters whose recovered vertices may have lost the links to their newer edges.
-        self._unlinked_clusters: set[int] = set()
 
     async def select_records(self, selection: RecoverySelection) -> None:
         """Add the records that the user has selected.
@@ -109,8 +107,6 @@ class PartSelector:
                 raise NotInSnapshot(database=self._schema.name, item=f"record {rid}")
         if not selection.where:
             clusters = {cluster for name in selection.classes for cluster in self._schema.list_class_clusters(name)}
-            # An interrupted recovery may have put back the vertices of a class, but not yet their links.
-            self._unlinked_clusters |= clusters & self._graph.vertex_clusters
             async for records in self._read_pages(lambda page: page.cluster in clusters):
                 self._sheet.add_record_tasks(
                     (RecordTask(record, selected=True), 0, self._choose_stage(record)) for record in records
@@ -165,28 +161,24 @@ class PartSelector:
             yield list(map(Record.from_proto, records))
 
     async def _request_related_records(self, batch: list[RecordTask], depth: int, *, follow_links: bool) -> None:
+        tasks = {task.record.rid: task for task in batch}
         records = {record.rid: record for record, _, _ in batch if follow_links or self._graph.is_vertex(record)}
         bags = {
             rid: MutableVertex(record, self._graph).bags
             for rid, record in records.items()
             if self._graph.is_vertex(record)
         }
-        overwrites = self._rules.on_conflict == ON_CONFLICT_OVERWRITE
         # The links that a live bag has already.
         present_links: set[tuple[RID, str, RID]] = set()
-        missing_vertices = set(bags)
         async for current_records in self._live.read_records(records):
-            missing_vertices.difference_update(current_records)
             for rid, current in current_records.items():
-                if not overwrites and self._graph.list_differences(current, records[rid]):
-                    # This record will not be written, so it brings nothing.
+                if not self._brings_related_records(tasks[rid], current):
                     del records[rid]
                 elif rid in bags:
                     vertex = MutableVertex(current, self._graph)
                     present_links.update(
                         link[:3] for link in _list_links(rid, bags[rid]) if vertex.count_links(*link[1:3]) >= link.times
                     )
-        self._unlinked_clusters.update(rid.cluster for rid in missing_vertices)
         links = [link for rid in records if rid in bags for link in _list_links(rid, bags[rid])]
         missing_edges = await self._live.find_missing(link.target for link in links if self._graph.is_edge(link.target))
         self._sheet.request_records(missing_edges, depth)
@@ -196,12 +188,25 @@ class PartSelector:
         )
         if follow_links:
             targets = {target for record in records.values() for target in list_link_targets(record)}
-            self._sheet.request_records(await self._live.find_missing(targets), depth + 1)
+            if self._rules.version_floor:
+                # The way to the missing records may lead through those that the unfinished run has put back.
+                self._sheet.request_records((link.target for link in links if self._graph.is_edge(link.target)), depth)
+            else:
+                targets = await self._live.find_missing(targets)
+            self._sheet.request_records(targets, depth + 1)
+
+    def _brings_related_records(self, task: RecordTask, current: Record) -> bool:
+        """Return whether a record that exists gets its old edges and links. One that is skipped does not."""
+        if self._rules.is_recovered(task, current):
+            return True
+        overwrites = self._rules.on_conflict == ON_CONFLICT_OVERWRITE
+        return task.selected and (overwrites or not self._graph.list_differences(current, task.record))
 
     async def _add_newer_edges(self) -> None:
         """Let recovered vertices name the edges that they got after the snapshot. DROP and TRUNCATE leave those."""
         live = self._live.schema
-        clusters = self._unlinked_clusters
+        # Also the vertices that exist, because an interrupted recovery may have put them back without their links.
+        clusters = self._sheet.list_task_clusters() & self._graph.vertex_clusters
         for cluster in sorted(self._graph.edge_labels.keys() & live.clusters.keys()) if clusters else ():
             old_end = self._schema.clusters[cluster].next_position if cluster in self._schema.clusters else 0
             after = RID(cluster, old_end - 1) if old_end else None

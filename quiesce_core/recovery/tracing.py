@@ -1,147 +1,194 @@
-"""Follows one record from just before a statement to the end of the archive, and says how to undo the statement. Pure.
+"""Follows one record from just before the selected statements to the end of the archive, and says how to undo them.
 
-The archive has no old values. They come from the version before each write of the statement. Later versions show who
-has changed the same fields since. A later statement that was itself undone does not count. See docs/decisions/0126.
+The archive has no old values. They come from the version before each selected write. Later versions show who has
+changed the same fields since. A write that was undone does not count, whether it is selected or not: so an interrupted
+undo can run again. Nothing here does any I/O. See docs/decisions/0126.
 """
 
 from __future__ import annotations
 
-import hashlib
 from collections import Counter
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from quiesce.records import RID, Record
-from quiesce_core.recovery.fields import compare_fields, copy_fields
+from quiesce_core.recovery.fields import StoredField, compare_fields, read_fields, replace_fields
 from quiesce_core.recovery.planning import LinkTask, RecordTask, Reversal
+from quiesce_core.recovery.undo_ids import is_undo, may_undo, undoes_several
 from quiesce_core.recovery.vertices import GraphSchema, MutableVertex
 
-# The id of an undo ends with so many bits that depend on the undone statement. The others depend on the job.
-_UNDONE_BITS = 40
-# A field with so many later writers is a conflict, even if they are undone.
-_MAX_WRITERS = 20
+# A trace keeps the first and the last changes of a field. The undo of a forgotten change counts as a later write.
+_MAX_CHANGES = 64
+# The existence of a record is traced like a field that has this value, or is missing.
+_EXISTS = StoredField(b"true")
 
 # The name of a bag, and a record that it lists.
 BagLink = tuple[str, RID]
 
 
-def derive_undo_id(statement_id: int, job_id: str) -> int:
-    """Return the statement id for the writes of a job that undoes a statement. It is never 0."""
-    return (_hash(job_id.encode(), 64 - _UNDONE_BITS) or 1) << _UNDONE_BITS | _mark_undone(statement_id)
+class VersionAuthor(NamedTuple):
+    """The statement that has written a version."""
+
+    statement_id: int
+    is_selected: bool
+    # It is in the `UndoChain` of the selected statements.
+    is_earlier_undo: bool
 
 
-def is_undo_of(candidate_id: int, statement_id: int) -> bool:
-    """Return whether a statement is an undo of another one."""
-    return candidate_id % (1 << _UNDONE_BITS) == _mark_undone(statement_id)
+class _PendingRevert(NamedTuple):
+    """What is left to undo in one field. A value is None if the field is missing."""
+
+    # The value before the first selected write.
+    original: StoredField | None
+    # The last other statement that has changed the field since, or 0. Its value is kept unless the undo overwrites.
+    writer: int = 0
+    writer_value: StoredField | None = None
 
 
-def _mark_undone(statement_id: int) -> int:
-    return _hash(statement_id.to_bytes(8), _UNDONE_BITS)
+class _TracedChange(NamedTuple):
+    author: VersionAuthor
+    old_value_hash: int
+    old_pending: _PendingRevert | None
 
 
-def _hash(data: bytes, bits: int) -> int:
-    return int.from_bytes(hashlib.blake2b(data, digest_size=bits // 8).digest())
+@dataclass(slots=True)
+class _FieldTrace:
+    pending: _PendingRevert | None = None
+    changes: list[_TracedChange] = field(default_factory=list)
+
+    def add_change(
+        self, old: StoredField | None, new: StoredField | None, author: VersionAuthor, *, is_covered: bool = False
+    ) -> None:
+        """Add a change. `is_covered`: a selected statement has created or deleted the record, and so each field."""
+        change, pending = _TracedChange(author, hash(old), self.pending), self.pending or _PendingRevert(old)
+        if (undone := self._find_undone_change(new, author)) is not None:
+            self.pending = undone.old_pending
+        elif author.is_selected:
+            self.pending = pending if pending.writer or new != pending.original else None
+        elif self.pending or is_covered:
+            self.pending = _PendingRevert(pending.original, author.statement_id, new)
+        self.changes.append(change)
+        if len(self.changes) > _MAX_CHANGES:
+            del self.changes[_MAX_CHANGES // 2]
+
+    def _find_undone_change(self, new: StoredField | None, author: VersionAuthor) -> _TracedChange | None:
+        for change in reversed(self.changes) if is_undo(author.statement_id) else ():
+            if change.old_value_hash == hash(new) and may_undo(author.statement_id, change.author.statement_id):
+                # A selected undo of other work must be undone itself.
+                return change if change.author.is_selected or not author.is_selected else None
+        return None
+
+
+@dataclass(slots=True)
+class _LinkTrace:
+    """How often a bag had a link, and how many the selected and the other statements have added (or removed) since."""
+
+    original: int
+    by_selected: int = 0
+    by_others: int = 0
+
+    def add_change(self, added: int, author: VersionAuthor) -> None:
+        # Parallel lightweight edges look the same. In doubt, an undo of unknown statements has reverted the others.
+        reverts_selected = added * self.by_selected < 0 <= added * self.by_others
+        if author.is_selected or author.is_earlier_undo or (undoes_several(author.statement_id) and reverts_selected):
+            self.by_selected += added
+        elif added > 0 and not is_undo(author.statement_id):
+            # A new link stays, even if others have removed the link of a selected statement before.
+            self.by_others = max(self.by_others, -self.original) + added
+        else:
+            self.by_others += added
 
 
 @dataclass(slots=True)
 class RecordTrace:
-    """What a statement has done to a record, and what has happened to it since. Add all versions in their order."""
+    """What the selected statements have done to a record, and what has happened since. Add all versions in order."""
 
     # The newest version so far. None: the record does not exist.
     current: Record | None
-    # The statement, its undos, the undos of these, and so on. Empty: the statement has not written the record yet.
-    family: list[int] = field(default_factory=list)
-    # These have the values of the changed fields before the statement and after it. None: the record was missing.
-    before: Record | None = None
-    after: Record | None = None
-    # The fields that the statement has changed, without bags. Each has the statements that have changed it since.
-    field_writers: dict[str, list[int]] = field(default_factory=dict)
-    # The statements that have written the record since, in any field.
-    record_writers: list[int] = field(default_factory=list)
-    # One of these has deleted the record, and the record is still missing.
-    is_deleted_since: bool = False
-    # The links that the statement has added to bags (above 0) or removed, and how often each would be there without it.
-    link_changes: dict[BagLink, int] = field(default_factory=dict)
-    link_counts: dict[BagLink, int] = field(default_factory=dict)
+    # The first and the last version that has existed, from just before the first selected write on.
+    first: Record | None = None
+    latest: Record | None = None
+    # The first selected write has created the record.
+    is_created: bool = False
+    # The last other statement that has written the record since, or 0.
+    last_writer: int = 0
+    existence: _FieldTrace = field(default_factory=_FieldTrace)
+    # Without bags. A deleted record keeps the values of its fields here, because it may come back.
+    fields: dict[str, _FieldTrace] = field(default_factory=dict)
+    links: dict[BagLink, _LinkTrace] = field(default_factory=dict)
 
-    def add_own_version(self, version: Record | None, statement_id: int, graph: GraphSchema) -> None:
-        """Add a version that the statement has written. None: it has deleted the record."""
-        previous, self.current, self.is_deleted_since = self.current, version, False
-        if is_first := not self.family:
-            self.family, self.before, self.after = [statement_id], previous, version
-        old_links, new_links = _count_links(previous, graph), _count_links(version, graph)
-        for link in (old_links - new_links) + (new_links - old_links):
-            self.link_counts.setdefault(link, old_links[link])
-            self.link_changes[link] = self.link_changes.get(link, 0) + new_links[link] - old_links[link]
-        if self.before is None or previous is None:
-            self.after = version
-        elif version is None:
-            # The record comes back with all that other statements have written until now.
-            own_names = {name for name, writers in self.field_writers.items() if not find_writer(writers)}
-            names = [difference.name for difference in graph.list_differences(self.before, previous)]
-            self.before = copy_fields(self.before, previous, [name for name in names if name not in own_names])
-            self.after = None
-        else:
-            names = [difference.name for difference in graph.list_differences(previous, version)]
-            new_names = [name for name in names if name not in self.field_writers]
-            if not is_first:
-                self.before = copy_fields(self.before, previous, new_names)
-                self.after = copy_fields(self.after or version, version, names)
-            self.field_writers.update({name: [] for name in new_names})
-
-    def add_other_version(self, version: Record | None, statement_id: int, graph: GraphSchema) -> None:
-        """Add a version that another statement has written. None: it has deleted the record."""
-        previous, self.current, self.is_deleted_since = self.current, version, False
-        if not self.family or statement_id in self.family[1:]:
-            return
-        if any(is_undo_of(statement_id, member) for member in self.family):
-            self.family.append(statement_id)
-            return
-        _note_writer(self.record_writers, statement_id)
-        self.is_deleted_since = version is None
-        if self.field_writers:
-            for difference in compare_fields(previous, version, self.field_writers):
-                _note_writer(self.field_writers[difference.name], statement_id)
-        if self.link_counts:
+    def add_version(self, version: Record | None, author: VersionAuthor, graph: GraphSchema) -> None:
+        """Add a version. None: the record was deleted."""
+        previous, self.current = self.current, version
+        if self.first is None:
+            if not author.is_selected:
+                return
+            self.first = self.latest = version if previous is None else previous
+            self.is_created = previous is None
+        if not (author.is_selected or author.is_earlier_undo):
+            self.last_writer = author.statement_id
+        if previous is None or version is None:
+            self._trace_existence(previous, version, author)
+        if version is not None and self.latest is not None:
+            self._trace_fields(self.latest, version, author, graph)
+            self.latest = version
+        if author.is_selected or self.links:
             old_links, new_links = _count_links(previous, graph), _count_links(version, graph)
-            for link, count in self.link_counts.items():
-                self.link_counts[link] = max(0, count + new_links[link] - old_links[link])
+            for link in {link for link, _ in old_links.items() ^ new_links.items()}:
+                if author.is_selected or link in self.links:
+                    trace = self.links.setdefault(link, _LinkTrace(old_links[link]))
+                    trace.add_change(new_links[link] - old_links[link], author)
+
+    def _trace_existence(self, previous: Record | None, version: Record | None, author: VersionAuthor) -> None:
+        writer = next((revert.writer for revert in self._collect_reverts().values() if revert.writer), 0)
+        if author.is_selected and version is None and self.existence.pending and writer:
+            # A creation and a deletion do not cancel each other if that loses a write of others between them.
+            self.existence.pending = _PendingRevert(self.existence.pending.original, writer, _EXISTS)
+        self.existence.add_change(None if previous is None else _EXISTS, None if version is None else _EXISTS, author)
+
+    def _trace_fields(self, old: Record, new: Record, author: VersionAuthor, graph: GraphSchema) -> None:
+        is_covered = self.existence.pending is not None
+        if author.is_selected or is_covered:
+            differences = graph.list_differences(old, new)
+        else:
+            differences = list(compare_fields(old, new, self.fields)) if self.fields else []
+        if differences:
+            old_fields, new_fields = read_fields(old), read_fields(new)
+            for name, _, _ in differences:
+                trace = self.fields.setdefault(name, _FieldTrace())
+                trace.add_change(old_fields.get(name), new_fields.get(name), author, is_covered=is_covered)
+
+    def _collect_reverts(self) -> dict[str, _PendingRevert]:
+        return {name: trace.pending for name, trace in self.fields.items() if trace.pending}
 
     def build_record_task(self) -> RecordTask | None:
-        """Return the task that undoes the statement in this record, apart from its bags. None: there is none."""
-        if self.after is None:
-            # The record has come back before, and was deleted again on purpose. That is later work.
-            stays_deleted = self.is_deleted_since and find_writer(self.record_writers)
-            return None if self.before is None or stays_deleted else RecordTask(self.before, selected=True)
-        if self.before is None:
-            return RecordTask(self.after, True, Reversal(None, {}, find_writer(self.record_writers)))
-        # Also without fields: the old bags of a vertex tell the names and the order for its edges.
-        writers = {name: find_writer(writers) for name, writers in self.field_writers.items()}
-        return RecordTask(self.before, True, Reversal(self.after.body if writers else b"", writers))
+        """Return the task that undoes the selected statements in this record, apart from its bags. None: it is gone.
+
+        A task may have nothing to revert. The old bags of a vertex still tell the names and the order for its edges.
+        """
+        existence, reverts, is_missing = self.existence.pending, self._collect_reverts(), self.current is None
+        if self.first is None or self.latest is None or (self.is_created and is_missing and existence is None):
+            return None
+        record = replace_fields(self.first, {name: revert.original for name, revert in reverts.items()})
+        later_values = {name: revert.writer_value for name, revert in reverts.items() if revert.writer}
+        is_deleted_since = is_missing and (existence is None or bool(existence.writer and not existence.writer_value))
+        reversal = Reversal(
+            latest=self.latest,
+            field_writers={name: revert.writer for name, revert in reverts.items()},
+            with_later_values=replace_fields(record, later_values) if later_values else None,
+            existed=None if existence is None else existence.original is not None,
+            puts_back=is_missing and not is_deleted_since,
+            record_writer=self.last_writer if is_deleted_since else existence.writer if existence else 0,
+        )
+        return RecordTask(record, True, reversal)
 
     def build_link_tasks(self, rid: RID) -> list[LinkTask]:
-        """Return the tasks that undo the statement in the bags of this record."""
+        """Return the tasks that undo the selected statements in the bags of this record."""
         return [
-            LinkTask(rid, *link, self.link_counts[link], at_most=change > 0)
-            for link, change in self.link_changes.items()
-            if change > 0 or (change < 0 and self.link_counts[link])
+            LinkTask(rid, *link, max(trace.original + trace.by_others, 0), at_most=trace.by_selected > 0)
+            for link, trace in self.links.items()
+            if trace.by_selected > 0 or trace.by_selected < 0 < trace.original + trace.by_others
         ]
-
-
-def _note_writer(writers: list[int], statement_id: int) -> None:
-    if statement_id not in writers and len(writers) < _MAX_WRITERS:
-        writers.append(statement_id)
-
-
-def find_writer(writers: list[int]) -> int:
-    """Return the newest of some statements that is in effect, or 0. An undo and its statement cancel each other."""
-    remaining = writers.copy()
-    while remaining:
-        writer = remaining.pop()
-        undone = [earlier for earlier in remaining if is_undo_of(writer, earlier)]
-        if not undone or len(writers) >= _MAX_WRITERS:
-            return writer
-        remaining.remove(undone[0])
-    return 0
 
 
 def _count_links(record: Record | None, graph: GraphSchema) -> Counter[BagLink]:

@@ -1,6 +1,6 @@
-"""Undoes one statement in the running cluster, and keeps the later work. It is a recovery with another selection.
+"""Undoes statements in the running cluster, and keeps the later work. It is a recovery with another selection.
 
-1. The archive tells which records the statement has written. The recovery point before it has their old states.
+1. The archive tells which records the statements have written. The recovery point before them has the old states.
 2. `tracing.py` follows each of them to the end of the archive, and makes its tasks.
 3. `part.py` drafts, checks and writes these tasks, as for any part.
 
@@ -21,13 +21,20 @@ from quiesce.records import RID, Record
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.sql.point_queries import build_visible_definition
 from quiesce.v1.change_pb2 import Change
-from quiesce.v1.recovery_pb2 import RECORD_ACTION_OMIT, RECORD_ACTION_WRITTEN_SINCE, RecoverRequest, RecoveryReport
+from quiesce.v1.recovery_pb2 import (
+    RECORD_ACTION_PUT_BACK,
+    RECORD_ACTION_WRITTEN_SINCE,
+    RecoverRequest,
+    RecoveryReport,
+)
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.history import read_version
 from quiesce_core.recovery.part import PartRecovery
-from quiesce_core.recovery.planning import PlanNote, Stage
+from quiesce_core.recovery.planning import PlanNote, PlanRules, RecordTask, Stage
 from quiesce_core.recovery.selection import iterate_in_thread
-from quiesce_core.recovery.tracing import RecordTrace, derive_undo_id, find_writer
+from quiesce_core.recovery.tracing import RecordTrace, VersionAuthor
+from quiesce_core.recovery.undo_ids import UndoChain, derive_undo_id
+from quiesce_core.recovery.undo_selection import is_of_user
 from quiesce_core.recovery.vertices import GraphSchema
 from quiesce_core.recovery.worksheet import Worksheet, batch_items, open_worksheet
 from quiesce_core.recovery.writer import LiveDatabase
@@ -41,16 +48,16 @@ from quiesce_core.snapshot.pages import PAGE_POSITIONS
 async def undo_statement(
     client: AsyncClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt
 ) -> RecoveryReport:
-    """Undo the statement of a request. `point` is just before its first write. A dry run raises the same errors.
+    """Undo the statements of a request. `point` is just before their first write. A dry run raises the same errors.
 
     Raises:
-        SchemaChangeNotUndone: the statement has changed the schema. The error has the command that helps.
+        SchemaChangeNotUndone: a statement has changed the schema. The error has the command that helps.
         DatabaseReplacedSince: the database was dropped or replaced after the statement.
         ArchiveGap, DamagedObject: the later changes are not all known.
-        RecordsConflict, RecordsViolateSchema, RecoveryContended, FailedAfterChange: as in `recover_part`.
+        UndoConflict, RecoveryContended, FailedAfterChange: as in `recover_part`.
     """
-    tracer = _StatementTracer(point, request, attempt)
-    if request.undo.statement.changes_schema:
+    tracer, undo = _StatementTracer(point, request, attempt), request.undo.resolved
+    if undo.total.changes_schema:
         raise await asyncio.to_thread(tracer.explain_schema_change)
     source = await asyncio.to_thread(point.open_database, request.database)
     old = DatabaseSchema(build_visible_definition(source))
@@ -59,44 +66,56 @@ async def undo_statement(
     except UnknownDatabase:
         schema = None
     if schema is None or schema.id != old.id:
-        raise DatabaseReplacedSince(database=request.database, statement=format_statement_id(request.undo.statement_id))
-    live = LiveDatabase(client, schema, derive_undo_id(request.undo.statement_id, attempt.job_id))
+        raise DatabaseReplacedSince(database=request.database, statement=format_statement_id(undo.total.id))
+    live = LiveDatabase(client, schema, derive_undo_id(undo.ids, attempt.job_id))
     with open_worksheet() as sheet:
         recovery = PartRecovery(request, attempt, old, live, sheet, version_jump=1)
         ids = await asyncio.to_thread(tracer.list_written_ids, old.id)
-        await tracer.trace_records(source, ids, sheet, recovery.graph)
-        written_since = _add_tasks(sheet, recovery.graph, schema, attempt)
+        await tracer.trace_records(source, ids, sheet, recovery.rules.graph)
+        drops = {cluster: detail for cluster, detail in tracer.drops.items() if cluster not in schema.clusters}
+        _add_tasks(sheet, recovery.rules, drops, attempt)
         others = await asyncio.to_thread(tracer.find_other_writes, old.id, ids) if request.dry_run else []
         sheet.add_notes(others)
         report = await recovery.apply_tasks()
-    report.part.written_since, report.part.others_written_since = written_since, len(others)
+    report.part.written_since -= len(others)
+    report.part.others_written_since = len(others)
+    if live.statement_id in tracer.earlier_undo_ids:
+        # An earlier attempt of this job has written, and may have left nothing to do.
+        report.statement_id = live.statement_id
     return report
 
 
 class _StatementTracer:
-    """Reads a statement, and what has happened after it, from the archive."""
+    """Reads the selected statements, and what has happened after them, from the archive."""
 
     def __init__(self, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt) -> None:
         self._point = point
         self._attempt = attempt
-        self._statement = request.undo.statement
-        self._before = ChangePosition.from_message(self._statement.first).previous()
-        self._last = ChangePosition.from_message(self._statement.last)
+        self._undo = request.undo
+        self._total = request.undo.resolved.total
+        self._ids = set(request.undo.resolved.ids)
+        self._undo_chain = UndoChain(self._ids)
+        self.earlier_undo_ids: set[int] = set()
+        # Who has dropped a record cluster since, and how it comes back.
+        self.drops: dict[int, str] = {}
+        self._before = ChangePosition.from_message(self._total.first).previous()
+        self._last = ChangePosition.from_message(self._total.last)
         self._archive = Archive(
             point.repository, point.snapshot.timeline_id, on_read=lambda: attempt.report_progress("read the archive")
         )
 
-    def _is_own(self, change: Change) -> bool:
-        is_same = change.statement_id == self._statement.id and change.user == self._statement.user
+    def _is_selected(self, change: Change) -> bool:
+        # Up to the last position, no other user has these ids unless the request names its user.
+        is_same = change.statement_id in self._ids and is_of_user(self._undo, change.user)
         return is_same and ChangePosition.from_message(change.position) <= self._last
 
     def explain_schema_change(self) -> SchemaChangeNotUndone:
         """Return the error with the command that brings back what the statement has removed."""
-        name, statement_id = self._statement.database, format_statement_id(self._statement.id)
+        name, statement_id = self._total.database, format_statement_id(self._total.id)
         changes = [
             change.schema
             for change in scan_changes(self._archive, self._before, self._last)
-            if self._is_own(change) and change.database == name and change.HasField("schema")
+            if self._is_selected(change) and change.database == name and change.HasField("schema")
         ]
         recover = f"quiesce recover --before {statement_id} --database {quote(name)}"
         if all(database.name != name for database in self._point.manifest.databases):
@@ -112,12 +131,14 @@ class _StatementTracer:
             remedy = f"To get the old database beside the present one: `{recover} --as {quote(name[:100] + '_before')}`"
             if options := "".join(f" --class {quote(class_name)}" for class_name in classes):
                 remedy = f"To bring the dropped records back: `{recover}{options}`"
+        if len(self._ids) > len(self._undo.resolved.schema_ids):
+            remedy += ". `--on-conflict skip` undoes the other statements"
         return SchemaChangeNotUndone(statement=statement_id, database=name, remedy=remedy)
 
     def list_written_ids(self, database_id: int) -> dict[RID, bool]:
-        """Return the records that the statement has written, and for each whether it was missing before that."""
+        """Return the records that the statements have written, and for each whether it was missing before that."""
         ids: dict[RID, bool] = {}
-        for change in filter(self._is_own, scan_changes(self._archive, self._before, self._last, database_id)):
+        for change in filter(self._is_selected, scan_changes(self._archive, self._before, self._last, database_id)):
             for cluster in change.clusters:
                 for position, created in zip(cluster.positions, cluster.created, strict=True):
                     ids.setdefault(RID(cluster.cluster, position), created)
@@ -126,7 +147,7 @@ class _StatementTracer:
     async def trace_records(
         self, source: SnapshotDatabase, ids: dict[RID, bool], sheet: Worksheet, graph: GraphSchema
     ) -> None:
-        """Fill the worksheet with the traces of the statement's records, up to the end of the archive."""
+        """Fill the worksheet with the traces of these records, up to the end of the archive."""
         done = 0
         async for records in iterate_in_thread(_read_old_records(source, [rid for rid in ids if not ids[rid]])):
             sheet.store_traces((record.rid, RecordTrace(record)) for record in records)
@@ -137,20 +158,26 @@ class _StatementTracer:
             for change in batch:
                 self._attempt.report_progress("read the archive")
                 sheet.store_traces(list(self._add_versions(change, ids, sheet, graph)))
+                if change.schema.dropped_clusters:
+                    self.drops.update(dict.fromkeys(change.schema.dropped_clusters, _explain_drop(change)))
 
     def _add_versions(
         self, change: Change, ids: dict[RID, bool], sheet: Worksheet, graph: GraphSchema
     ) -> Iterator[tuple[RID, RecordTrace]]:
-        add_version = RecordTrace.add_own_version if self._is_own(change) else RecordTrace.add_other_version
+        author = VersionAuthor(
+            change.statement_id, self._is_selected(change), self._undo_chain.try_add(change.statement_id)
+        )
+        if author.is_earlier_undo:
+            self.earlier_undo_ids.add(change.statement_id)
         for cluster in change.clusters:
             for index, position in enumerate(cluster.positions):
                 if (rid := RID(cluster.cluster, position)) in ids:
                     trace = sheet.find_trace(rid) or RecordTrace(None)
-                    add_version(trace, read_version(cluster, index), change.statement_id, graph)
+                    trace.add_version(read_version(cluster, index), author, graph)
                     yield rid, trace
 
     def find_other_writes(self, database_id: int, own_ids: dict[RID, bool]) -> list[PlanNote]:
-        """Return a note for the first other records that were written after the statement had begun."""
+        """Return a note for the first other records that were written after the first statement had begun."""
         notes: dict[RID, PlanNote] = {}
         for change in scan_changes(self._archive, self._before, None, database_id):
             for cluster in () if change.hidden else change.clusters:
@@ -172,24 +199,40 @@ def _read_old_records(source: SnapshotDatabase, ids: list[RID]) -> Iterator[list
         yield list(map(Record.from_proto, source.get_records(rid for _, page_ids in batch for rid in page_ids)))
 
 
-def _add_tasks(sheet: Worksheet, graph: GraphSchema, live: DatabaseSchema, attempt: RecoveryAttempt) -> int:
-    """Turn the traces into tasks. Return how many of their records were written since."""
-    written_since = 0
+def _add_tasks(sheet: Worksheet, rules: PlanRules, drops: dict[int, str], attempt: RecoveryAttempt) -> None:
+    """Turn the traces into tasks."""
     for rid, trace in sheet.read_traces():
         attempt.report_progress("select")
-        if writer := find_writer(trace.record_writers):
-            sheet.add_notes([_note_later_write(rid, writer)])
-            written_since += 1
+        if trace.last_writer:
+            sheet.add_notes([_note_later_write(rid, trace.last_writer)])
         if (task := trace.build_record_task()) is None:
             continue
-        if rid.cluster not in live.clusters:
-            # The drop is later work, too.
-            sheet.add_notes([] if task.deletes else [PlanNote(rid, RECORD_ACTION_OMIT, "its class was dropped since")])
-            continue
-        stage = Stage.EDGES if graph.is_edge(rid) else Stage.RECORDS
-        sheet.add_record_tasks([(task, 0, Stage.VERTEX_DELETIONS if task.deletes and trace.link_changes else stage)])
+        if rid.cluster in drops:
+            rules.obstacles[rid, RECORD_ACTION_PUT_BACK] = drops[rid.cluster]
+        sheet.add_record_tasks([(task, 0, _choose_stage(task, trace, sheet, rules.graph))])
         sheet.add_link_tasks(trace.build_link_tasks(rid))
-    return written_since
+
+
+def _choose_stage(task: RecordTask, trace: RecordTrace, sheet: Worksheet, graph: GraphSchema) -> Stage:
+    """Delete created records as early as possible, because the old records may need their unique keys."""
+
+    def is_deleted_first(rid: RID) -> bool:
+        # An edge that was changed may stay, and then needs its old ends.
+        edge = sheet.find_trace(rid) if graph.is_edge(rid) else None
+        return edge is not None and edge.is_created and edge.current is not None and not edge.last_writer
+
+    if graph.is_edge(task.record.rid):
+        return Stage.EDGE_DELETIONS if task.deletes and is_deleted_first(task.record.rid) else Stage.EDGES
+    if task.deletes and trace.current is not None and not all(is_deleted_first(target) for _, target in trace.links):
+        return Stage.VERTEX_DELETIONS
+    return Stage.RECORDS
+
+
+def _explain_drop(change: Change) -> str:
+    statement_id = format_statement_id(change.statement_id)
+    classes = "".join(f" --class {quote(name)}" for name in change.schema.dropped_from_classes)
+    command = f"quiesce recover --before {statement_id} --database {quote(change.database)}{classes}"
+    return f"its class was dropped since; `{command}` brings it back" if classes else "its record cluster was dropped"
 
 
 def _note_later_write(rid: RID, statement_id: int) -> PlanNote:

@@ -12,6 +12,7 @@ import shutil
 import sqlite3
 import struct
 import tempfile
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import Any, TypeVar
@@ -30,6 +31,8 @@ Item = TypeVar("Item")
 _ID = struct.Struct(">HQ")
 _IDS_PER_QUERY = 500
 _PAGE_BYTES = 4_096
+# Names of fields can be long, and the cluster stores notes with the job.
+_DETAIL_CHARACTERS = 300
 _TABLES = """
 PRAGMA journal_mode = OFF;
 PRAGMA temp_store = FILE;
@@ -44,11 +47,14 @@ CREATE TABLE traces (id BLOB PRIMARY KEY, trace);
 -- The old records that need a write. Those with the same `turn` above 0 need the same write.
 CREATE TABLE needed (id BLOB PRIMARY KEY, stage, turn) WITHOUT ROWID;
 CREATE INDEX needed_in_order ON needed (stage, turn, id);
--- A record that is deleted has no body.
+-- The draft. A record that is deleted has no body.
 CREATE TABLE changes (id BLOB PRIMARY KEY, version, kind, body, action, old_version, old_body);
-CREATE TABLE notes (id, action, detail, PRIMARY KEY (action, id)) WITHOUT ROWID;
+-- The records that the recovery has changed in the cluster.
+CREATE TABLE written (id BLOB PRIMARY KEY, action) WITHOUT ROWID;
+CREATE TABLE notes (id, action, detail, is_draft, PRIMARY KEY (action, id)) WITHOUT ROWID;
 -- The keys of unique indexes that changed records get or lose.
 CREATE TABLE unique_keys (key, is_claimed, id, index_name, PRIMARY KEY (key, is_claimed, id)) WITHOUT ROWID;
+CREATE INDEX released_keys ON unique_keys (id) WHERE NOT is_claimed;
 """
 
 
@@ -173,12 +179,15 @@ class Worksheet:
                 rows = self._execute("SELECT * FROM record_tasks WHERE stage = ? ORDER BY depth, id", (int(stage),))
                 yield from batch_items(map(_unpack_record_task, rows), measure_task_bytes)
 
-    def mark_needed(self, tasks: Sequence[PartTask]) -> None:
-        """Note that some tasks need a write. This is allowed during `read_tasks`."""
+    def mark_needed(self, tasks: Sequence[PartTask], *, needed: bool) -> None:
+        """Note whether some tasks need a write. This is allowed while they are being read."""
         ids = ((_ID.pack(*task.record.rid),) for task in tasks if isinstance(task, RecordTask))
-        self._execute_many("INSERT INTO needed SELECT id, stage, 0 FROM record_tasks WHERE id = ?", ids)
-        links = (_pack_link(task) for task in tasks if isinstance(task, LinkTask))
-        self._execute_many("UPDATE links SET needed = 1 WHERE (vertex, bag, target) = (?, ?, ?)", links)
+        if needed:
+            self._execute_many("INSERT OR IGNORE INTO needed SELECT id, stage, 0 FROM record_tasks WHERE id = ?", ids)
+        else:
+            self._execute_many("DELETE FROM needed WHERE id = ?", ids)
+        links = ((needed, *_pack_link(task)) for task in tasks if isinstance(task, LinkTask))
+        self._execute_many("UPDATE links SET needed = ? WHERE (vertex, bag, target) = (?, ?, ?)", links)
 
     def count_needed(self) -> int:
         """Return the number of tasks that need a write."""
@@ -186,6 +195,7 @@ class Worksheet:
 
     def set_write_order(self, groups: Iterable[Iterable[RID]]) -> None:
         """Let some records be written in this order, after the others. The records of a group share a write."""
+        self._execute("UPDATE needed SET turn = 0 WHERE turn")
         self._execute_many(
             "UPDATE needed SET turn = ? WHERE id = ?",
             ((turn, _ID.pack(*rid)) for turn, group in enumerate(groups, 1) for rid in group),
@@ -193,7 +203,7 @@ class Worksheet:
 
     def read_needed_tasks(self) -> Iterator[Sequence[Sequence[PartTask]]]:
         """Yield the tasks that need a write, in order. Each batch has groups, whose tasks must share a write."""
-        yield from self._read_needed_records(Stage.RECORDS, Stage.EDGES)
+        yield from self._read_needed_records(Stage.EDGE_DELETIONS, Stage.EDGES)
         links = self._execute("SELECT * FROM links WHERE needed")
         yield from batch_items([_unpack_link(row)] for row in links)
         yield from self._read_needed_records(Stage.VERTEX_DELETIONS, Stage.VERTEX_DELETIONS)
@@ -212,23 +222,38 @@ class Worksheet:
 
     # --- changes
 
-    def add_plan(self, plan: WritePlan) -> None:
+    def add_to_draft(self, plan: WritePlan) -> None:
         """Add the changes and notes of a write. A record that changes again keeps its old state and its action."""
         self._execute_many(
             "INSERT INTO changes VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET body = excluded.body,"
             " action = CASE WHEN excluded.body IS NULL THEN excluded.action ELSE action END",
             map(_pack_change, plan.changes),
         )
+        self.add_notes(plan.notes, is_draft=True)
+
+    def add_written(self, plan: WritePlan) -> None:
+        """Note a write that the cluster has applied."""
+        self._execute_many(
+            "INSERT INTO written VALUES (?1, ?2) ON CONFLICT (id) DO UPDATE SET action = ?2 WHERE ?3",
+            ((_ID.pack(*rid), action, after is None) for rid, action, _, after in plan.changes),
+        )
         self.add_notes(plan.notes)
 
-    def add_notes(self, notes: Iterable[PlanNote]) -> None:
+    def add_notes(self, notes: Iterable[PlanNote], *, is_draft: bool = False) -> None:
         """Add notes. A record keeps its first note for each action."""
-        rows = ((_ID.pack(*rid), action, detail) for rid, action, detail in notes)
-        self._execute_many("INSERT OR IGNORE INTO notes VALUES (?, ?, ?)", rows)
+        rows = ((_ID.pack(*rid), action, detail[:_DETAIL_CHARACTERS], is_draft) for rid, action, detail in notes)
+        self._execute_many("INSERT OR IGNORE INTO notes VALUES (?, ?, ?, ?)", rows)
 
-    def clear_changes(self) -> None:
-        """Forget all changes."""
+    def clear_draft(self, *, keep_notes: bool = False) -> None:
+        """Forget the changes of the draft, their keys, and its notes. Notes that are kept stay for good."""
         self._execute("DELETE FROM changes")
+        self._execute("DELETE FROM unique_keys")
+        self._execute("UPDATE notes SET is_draft = 0" if keep_notes else "DELETE FROM notes WHERE is_draft")
+
+    def get_action(self, rid: RID) -> RecordAction.ValueType:
+        """Return what the draft does with one of its records."""
+        (action,) = self._execute("SELECT action FROM changes WHERE id = ?", (_ID.pack(*rid),)).fetchone()
+        return RecordAction.ValueType(action)
 
     def read_changed_records(self, ids: Iterable[RID]) -> Iterator[tuple[RID, Record | None]]:
         """Yield the new states of the records among `ids` that have a change. None: the record is deleted."""
@@ -254,9 +279,10 @@ class Worksheet:
             changes, lambda change: change.size_bytes + len(change.before.body if change.before else b"")
         )
 
-    def count_changes(self) -> int:
-        """Return the number of records with a change."""
-        return self._count("SELECT count(*) FROM changes")
+    def count_changes(self, *, written: bool) -> Counter[RecordAction.ValueType]:
+        """Return the number of changed records by action: in the cluster, or in the draft."""
+        query = f"SELECT action, count(*) FROM {'written' if written else 'changes'} GROUP BY action"  # noqa: S608
+        return Counter(dict(self._execute(query)))
 
     def list_changed_clusters(self) -> set[int]:
         """Return the record clusters with changes."""
@@ -267,12 +293,9 @@ class Worksheet:
         rows = self._execute("SELECT id, detail FROM notes WHERE action = ? ORDER BY id", (action,))
         return (PlanNote(_unpack_id(key), action, detail) for key, detail in rows)
 
-    def count_action(self, action: RecordAction.ValueType) -> int:
-        """Return the number of changes or notes with an action."""
-        return self._count(
-            "SELECT (SELECT count(*) FROM changes WHERE action = ?1) + (SELECT count(*) FROM notes WHERE action = ?1)",
-            action,
-        )
+    def count_notes(self) -> Counter[RecordAction.ValueType]:
+        """Return the number of notes by action."""
+        return Counter(dict(self._execute("SELECT action, count(*) FROM notes GROUP BY action")))
 
     # --- unique keys
 
@@ -282,9 +305,10 @@ class Worksheet:
         self._execute_many("INSERT INTO unique_keys VALUES (?, ?, ?, ?)", rows)
 
     def read_key_rivals(self) -> Iterator[tuple[str, RID, RID]]:
-        """Yield an index, a record, and another record that gets the same key."""
+        """Yield an index, a record, and the first record that gets the same key."""
         rows = self._execute(
-            "SELECT index_name, max(id), min(id) FROM unique_keys WHERE is_claimed GROUP BY key HAVING count(*) > 1"
+            "SELECT index_name, id, first_id FROM (SELECT key, min(id) AS first_id FROM unique_keys WHERE is_claimed"
+            " GROUP BY key HAVING count(*) > 1) JOIN unique_keys USING (key) WHERE is_claimed AND id > first_id"
         )
         return ((index_name, _unpack_id(key), _unpack_id(other_key)) for index_name, key, other_key in rows)
 
@@ -295,6 +319,15 @@ class Worksheet:
             " WHERE new.is_claimed AND NOT old.is_claimed"
         )
         return ((_unpack_id(new_key), _unpack_id(old_key)) for new_key, old_key in rows)
+
+    def list_key_takers(self, giver: RID, index_name: str) -> list[RID]:
+        """Return the records that get the keys which a record loses in an index."""
+        rows = self._execute(
+            "SELECT new.id FROM unique_keys old CROSS JOIN unique_keys new USING (key)"
+            " WHERE old.id = ? AND old.index_name = ? AND NOT old.is_claimed AND new.is_claimed",
+            (_ID.pack(*giver), index_name),
+        )
+        return [_unpack_id(key) for (key,) in rows]
 
     def read_late_handovers(self) -> Iterator[tuple[RID, RID]]:
         """Yield the handovers whose key becomes free only in a later stage."""
@@ -339,7 +372,7 @@ def measure_task_bytes(task: PartTask) -> int:
     """Return the size of the bodies that a task holds."""
     if isinstance(task, LinkTask):
         return 0
-    return len(task.record.body) + len((task.reversal and task.reversal.after) or b"")
+    return len(task.record.body) + (len(task.reversal.latest.body) if task.reversal else 0)
 
 
 def _unpack_id(key: bytes) -> RID:

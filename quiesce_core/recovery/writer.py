@@ -2,7 +2,7 @@
 
 Both run the same planner on the same tasks, so a dry run equals what is then done. Each write is planned from records
 that were read just before it, and expects their versions. If another client was faster, the write is planned again,
-and smaller unless the recovery is atomic.
+and smaller unless the recovery is atomic. If the nodes refuse it for a new reason, the rest needs a new draft.
 """
 
 from __future__ import annotations
@@ -10,24 +10,28 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Iterable, Sequence
 from itertools import chain
 
 from quiesce.client import AsyncClient
 from quiesce.errors import (
     AnswerTooLarge,
+    AtomicWriteContended,
     BatchTooLarge,
     ConstraintViolated,
+    DatabaseReplaced,
     DuplicateKey,
     InvalidDocument,
     RecoveryContended,
     StaleVersion,
+    UnknownClass,
     UnknownRecord,
+    UnknownRecordCluster,
 )
-from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, RECOVERY_STEP_RECORDS, RECOVERY_WRITE_ATTEMPTS
+from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, RECOVERY_STEP_RECORDS
 from quiesce.records import RID, Record, RecordKind, delete, expect
 from quiesce.v1 import record_pb2
-from quiesce.v1.recovery_pb2 import RECORD_ACTION_CONFLICT
+from quiesce.v1.recovery_pb2 import RECORD_ACTION_CONFLICT, RECORD_ACTION_RELINK
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.planning import PartTask, PlanRules, WritePlan, list_ids_to_read, plan_write
@@ -46,8 +50,12 @@ _MAX_PAUSE_S = 0.2
 _OVERHEAD_BYTES = 128
 
 
+class DraftOutdatedError(Exception):
+    """A conflict has arisen since the draft. The write that has met it was not applied."""
+
+
 class LiveDatabase:
-    """The database in the cluster. `schema` is its definition at the start of the recovery.
+    """The database in the cluster. `schema` is its definition at the time of the draft.
 
     All writes have the id `statement_id`. So the history shows them as one statement, which can be undone.
     """
@@ -56,6 +64,14 @@ class LiveDatabase:
         self.client = client
         self.schema = schema
         self.statement_id = statement_id
+        self.highest_read_version = 0
+
+    async def refresh_schema(self) -> None:
+        """Read the definition again. Raises DatabaseReplaced if another database has the name now."""
+        schema = DatabaseSchema(await self.client.database(self.schema.name))
+        if schema.id != self.schema.id:
+            raise DatabaseReplaced(database=schema.name)
+        self.schema = schema
 
     async def read_records(self, ids: Iterable[RID]) -> AsyncGenerator[dict[RID, Record]]:
         """Yield the records that exist, in parts that fit into one answer."""
@@ -67,6 +83,8 @@ class LiveDatabase:
             except AnswerTooLarge:
                 chunks += (chunk[: len(chunk) // 2], chunk[len(chunk) // 2 :])
             else:
+                versions = (record.version for record in records.values())
+                self.highest_read_version = max([self.highest_read_version, *versions])
                 yield records
 
     async def find_missing(self, ids: Iterable[RID]) -> set[RID]:
@@ -91,22 +109,34 @@ class PartWriter:
         self._rules = rules
         self._attempt = attempt
         self._version_jump = version_jump
-        # The number of writes that the cluster has applied.
-        self.write_count = 0
+        self.has_begun = False
 
     async def draft_changes(self) -> None:
-        """Fill the worksheet with the changes and notes of all tasks, and mark the tasks that need a write."""
-
-        async def draft_write(tasks: list[PartTask]) -> None:
-            plan = await self._plan_write(tasks, on_draft=True)
-            self._sheet.add_plan(plan)
-            self._sheet.mark_needed(plan.effective_tasks)
-
+        """Replace the draft, and mark the tasks that need a write. After `write_changes`, draft only what is left."""
+        self._sheet.clear_draft()
+        batches = self._sheet.read_tasks()
+        if self.has_begun:
+            batches = (list(chain.from_iterable(groups)) for groups in self._sheet.read_needed_tasks())
         done, total = 0, self._sheet.count_record_tasks()
-        for tasks in self._sheet.read_tasks():
+        for tasks in batches:
             self._attempt.report_progress("compare", min(done, total), total)
-            await _run_in_parts(draft_write, [[task] for task in tasks])
+            await self._draft_tasks(tasks)
             done += len(tasks)
+
+    async def _draft_tasks(self, tasks: Sequence[PartTask]) -> None:
+        try:
+            plan = await self._plan_write(tasks, on_draft=True)
+        except BatchTooLarge:
+            if len(tasks) == 1:
+                raise
+        else:
+            self._sheet.add_to_draft(plan)
+            if not self.has_begun:
+                self._sheet.mark_needed(tasks, needed=False)
+                self._sheet.mark_needed(plan.effective_tasks, needed=True)
+            return
+        await self._draft_tasks(tasks[: len(tasks) // 2])
+        await self._draft_tasks(tasks[len(tasks) // 2 :])
 
     async def fits_one_write(self, schema: DatabaseSchema) -> bool:
         """Return whether one write can hold all changes of the draft. `schema` has the classes that they need."""
@@ -125,13 +155,15 @@ class PartWriter:
             return False
         return True
 
-    async def write_changes(self, *, atomic: bool) -> None:
-        """Do the needed tasks in the cluster. Afterwards the worksheet has the changes that were written.
+    async def write_changes(self, *, atomic: bool, max_attempts: int) -> None:
+        """Do the needed tasks in the cluster, and note in the worksheet what was written.
 
         Raises:
-            RecoveryContended: other clients have changed the records since the draft, or keep changing them.
+            RecoveryContended: other clients were faster `max_attempts` times, in a write that cannot get smaller.
+            DraftOutdatedError: a conflict has arisen.
         """
-        self._sheet.clear_changes()
+        self._sheet.clear_draft(keep_notes=True)
+        self.has_begun = True
         batches: Iterable[TaskGroups] = self._sheet.read_needed_tasks()
         done, total = 0, self._sheet.count_needed()
         if atomic and total:
@@ -141,11 +173,15 @@ class PartWriter:
             while step := groups[:max_groups]:
                 self._attempt.report_progress("write" if atomic else "write in several steps", done, total)
                 try:
-                    await _run_in_parts(self._write_tasks, step)
+                    await self._write_tasks(list(chain.from_iterable(step)), atomic=atomic)
+                except BatchTooLarge:
+                    if len(step) == 1:
+                        raise
+                    max_groups = len(step) // 2
                 except (StaleVersion, UnknownRecord) as error:
-                    if (failures := failures + 1) == RECOVERY_WRITE_ATTEMPTS:
+                    if len(step) == 1 and (failures := failures + 1) == max_attempts:
                         detail = f"{error.fields['rid']} changed during the last of {failures} attempts"
-                        raise RecoveryContended(detail=detail) from None
+                        raise (AtomicWriteContended if atomic else RecoveryContended)(detail=detail) from None
                     # Other clients hit a smaller write less often.
                     max_groups = max(len(step) // 2, 1)
                     await asyncio.sleep(random.uniform(0, min(0.01 * failures, _MAX_PAUSE_S)))  # noqa: S311
@@ -154,21 +190,21 @@ class PartWriter:
                     done += sum(map(len, step))
                     max_groups, failures = min(max_groups + max_groups // 4 + 1, RECOVERY_STEP_RECORDS), 0
 
-    async def _write_tasks(self, tasks: list[PartTask]) -> None:
+    async def _write_tasks(self, tasks: list[PartTask], *, atomic: bool) -> None:
         await self._attempt.check_ownership()
         plan = await self._plan_write(tasks, on_draft=False)
-        for note in plan.notes:
-            if note.action == RECORD_ACTION_CONFLICT:
-                raise RecoveryContended(detail=f"{note.rid} is a conflict now")
-        await self._apply_plan(plan)
-        self._sheet.add_plan(plan)
+        if any(note.action == RECORD_ACTION_CONFLICT for note in plan.notes):
+            raise DraftOutdatedError
+        await self._apply_plan(plan, 0 if atomic else self._attempt.version_floor)
+        self._sheet.add_written(plan)
+        self._sheet.mark_needed(tasks, needed=False)
 
-    async def _apply_plan(self, plan: WritePlan) -> None:
+    async def _apply_plan(self, plan: WritePlan, version_floor: int) -> None:
         if not plan.changes:
             return
         live = self._live
         operations = [expect(record.rid, version=record.version) for record in plan.expected]
-        for rid, _, before, after in plan.changes:
+        for rid, action, before, after in plan.changes:
             if after is None:
                 operations.append(delete(rid, expected_version=before.version if before else None))
                 continue
@@ -178,7 +214,10 @@ class PartWriter:
                 kind=record_pb2.RecordKind.ValueType(after.kind),
                 body=after.body,
                 expected_version=0 if before is None else before.version,
-                min_version=after.version + self._version_jump,
+                min_version=max(
+                    after.version + self._version_jump if before is None else 0,
+                    0 if action == RECORD_ACTION_RELINK else version_floor,
+                ),
             )
             operations.append(record_pb2.Operation(put=put))
         hit_failpoint("recovery.part.write.before")
@@ -186,14 +225,8 @@ class PartWriter:
             await live.client.write(
                 live.schema.name, operations, database_id=live.schema.id, statement_id=live.statement_id
             )
-        except DuplicateKey as error:
-            # The messages of these errors have values, which the user may not be allowed to read.
-            detail = "{rid} has taken a key of the unique index `{index}`".format_map(error.fields)
-            raise RecoveryContended(detail=detail) from None
-        except ConstraintViolated as error:
-            detail = "a record no longer fits property `{property}` of class `{class_name}`".format_map(error.fields)
-            raise RecoveryContended(detail=detail) from None
-        self.write_count += 1
+        except (DuplicateKey, ConstraintViolated, InvalidDocument, UnknownClass, UnknownRecordCluster):
+            raise DraftOutdatedError from None
         hit_failpoint("recovery.part.write.after")
 
     async def _plan_write(self, tasks: Sequence[PartTask], *, on_draft: bool) -> WritePlan:
@@ -256,16 +289,3 @@ def _check_budget(plan: WritePlan, schema: DatabaseSchema) -> None:
                 if record is after:
                     budget.pay_for_constraints(class_plan.prices, values)
                 budget.pay_for_keys(class_plan.prices, values, str(rid), stored_before=True)
-
-
-async def _run_in_parts(run: Callable[[list[PartTask]], Awaitable[None]], groups: TaskGroups) -> None:
-    """Run the tasks of some groups together. If they are too many for one write, run each half by itself."""
-    try:
-        await run(list(chain.from_iterable(groups)))
-    except BatchTooLarge:
-        if len(groups) == 1:
-            raise
-    else:
-        return
-    await _run_in_parts(run, groups[: len(groups) // 2])
-    await _run_in_parts(run, groups[len(groups) // 2 :])

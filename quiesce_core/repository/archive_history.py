@@ -203,24 +203,29 @@ def list_statements(
     return [statement for _, _, statement in sorted(newest, reverse=True)]
 
 
-def find_unique_statement(
-    timeline: Timeline, statement_id: int, database: str = "", is_selected: Callable[[Change], bool] = lambda _: True
-) -> ArchivedStatement | None:
-    """Return the statement with an id among the selected changes of a database (empty: of all). None: there is none.
+def find_statements(
+    timeline: Timeline, ids: set[int], database: str = "", is_selected: Callable[[Change], bool] = lambda _: True
+) -> list[ArchivedStatement]:
+    """Return the statements with some ids among the selected changes of a database (empty: of all), the oldest first.
 
-    If it begins or ends near a gap or an end of the archive, it may have more writes.
+    If one begins or ends near a gap or an end of the archive, it may have more writes.
 
     Raises:
-        AmbiguousStatement: several statements have the id. Any writer can copy an id, or predict a derived one.
+        AmbiguousStatement: several statements have one id. Any writer can copy an id, or predict a derived one.
         DamagedObject: a file is damaged, and no check has found that yet.
     """
-    by_origin: dict[tuple[str, int, bool], ArchivedStatement] = {}
-    for change in _scan_statement_changes(timeline, statement_id):
+    by_id: dict[int, dict[tuple[str, int, bool], ArchivedStatement]] = {}
+    for change in _scan_statement_changes(timeline, ids):
         if not change.hidden and database in ("", change.database) and is_selected(change):
             # A command without an id is a whole statement, so not even its own user can add writes to it.
             origin = change.user, change.database_id, _has_derived_id(change)
+            by_origin = by_id.setdefault(change.statement_id, {})
             by_origin.setdefault(origin, ArchivedStatement.from_last_change(change)).add_earlier_change(change)
-    statements = list(by_origin.values())
+    statements = (_get_only_statement(list(by_origin.values())) for by_origin in by_id.values())
+    return sorted(statements, key=lambda statement: statement.first)
+
+
+def _get_only_statement(statements: list[ArchivedStatement]) -> ArchivedStatement:
     # A replacement changes two databases at one position. The one that gets the name comes first.
     if len({statement.first for statement in statements}) > 1:
         choices = (
@@ -228,27 +233,31 @@ def find_unique_statement(
             f"of {format_time(statement.first_ms)} (`--at {statement.first.previous()}`)"
             for statement in statements[:_NAMED_CHOICES]
         )
-        raise AmbiguousStatement(statement=format_statement_id(statement_id), choices="; ".join(choices))
-    return statements[0] if statements else None
+        raise AmbiguousStatement(statement=format_statement_id(statements[0].statement_id), choices="; ".join(choices))
+    return statements[0]
 
 
-def _scan_statement_changes(timeline: Timeline, statement_id: int) -> Iterator[Change]:
-    """Yield the changes with an id, backwards, up to MAX_STATEMENT_PAUSE_MS before the id was created or first used.
+def _scan_statement_changes(timeline: Timeline, ids: set[int]) -> Iterator[Change]:
+    """Yield the changes with some ids, backwards, up to MAX_STATEMENT_PAUSE_MS before each was created or first used.
 
     If the search ended near the newest use, a later copy of the id would hide the original. So it reads the whole
-    archive if the id has no plausible time.
+    archive if an id has no plausible time.
     """
     # Protocol Buffers store the id in these bytes. Looking for them is much faster than decoding each change.
-    id_bytes, created_ms, earliest_ms = struct.pack("<Q", statement_id), get_statement_hour_ms(statement_id), 0
+    id_bytes = struct.pack("<Q", *ids) if len(ids) == 1 else b""
+    created_ms = {statement_id: get_statement_hour_ms(statement_id) for statement_id in ids}
+    begin_ms = dict.fromkeys(ids, 0)
     with closing(_scan_backwards(timeline)) as files:
         for file in files:
-            is_plausible = created_ms <= earliest_ms + MAX_STATEMENT_PAUSE_MS
-            if is_plausible and file.span.until_ms < min(created_ms, earliest_ms) - MAX_STATEMENT_PAUSE_MS:
+            if all(file.span.until_ms < time_ms - MAX_STATEMENT_PAUSE_MS for time_ms in begin_ms.values()):
                 break
             messages = [message for message in reversed(file.messages) if id_bytes in message]
             for change in _decode_changes(timeline.archive, file.number, messages):
-                if change.statement_id == statement_id:
-                    created_ms, earliest_ms = change.time_ms if _has_derived_id(change) else created_ms, change.time_ms
+                if (statement_id := change.statement_id) in ids:
+                    if _has_derived_id(change):
+                        created_ms[statement_id] = change.time_ms
+                    is_plausible = created_ms[statement_id] <= change.time_ms + MAX_STATEMENT_PAUSE_MS
+                    begin_ms[statement_id] = min(created_ms[statement_id], change.time_ms) if is_plausible else 0
                     yield change
 
 

@@ -27,7 +27,7 @@ from quiesce_core.repository.archive import Archive, format_restore_command
 from quiesce_core.repository.archive_format import IDLE_FILE_INTERVAL_S
 from quiesce_core.repository.archive_history import (
     StatementFilter,
-    find_unique_statement,
+    find_statements,
     list_statements,
     scan_changes,
 )
@@ -273,7 +273,7 @@ def _resolve_in_timeline(timeline: Timeline, target: RecoveryTarget, database: s
         return resolve_position(timeline, ChangePosition.from_message(target.position))
     if target.HasField("time_ms"):
         return _resolve_time(timeline, target.time_ms)
-    statement = find_unique_statement(timeline, target.before_statement, database)
+    statement = next(iter(find_statements(timeline, {target.before_statement}, database)), None)
     if statement is None:
         return None
     point = resolve_position(timeline, statement.first.previous(), statement.first_ms)

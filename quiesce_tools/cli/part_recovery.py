@@ -27,6 +27,8 @@ from quiesce_tools.cli.options import COUNT, Decorated, ParsedValue
 from quiesce_tools.json_forms import fields_to_json, parse_enum_value
 
 NOT_ATOMIC = "This takes several writes, so it is not atomic: clients will see the records change in steps."
+# A line of a plan shows so much of a record that appears or goes. JSON has more.
+_WHOLE_RECORD_CHARACTERS = 100
 
 
 def _parse_record_id(text: str) -> RID:
@@ -42,6 +44,7 @@ def _parse_record_id(text: str) -> RID:
 
 RECORD_ID = ParsedValue("id", _parse_record_id)
 ON_CONFLICT = click.Choice(["fail", "skip", "overwrite"])
+add_steps_option = click.option("--allow-steps", is_flag=True, help="Write in steps if clients prevent one write.")
 
 
 def add_part_options(command: Decorated) -> Decorated:
@@ -63,8 +66,9 @@ def add_part_options(command: Decorated) -> Decorated:
         ),
         click.option(
             "--on-conflict", type=ON_CONFLICT,
-            help="For records that exist and differ.  [default: fail]",
+            help="Rule for conflicts.  [default: fail]",
         ),
+        add_steps_option,
     )  # fmt: skip
     for option in reversed(options):
         command = option(command)
@@ -83,8 +87,10 @@ def parse_part_options(
     if where is not None and not (classes and where.strip()):
         raise click.UsageError("--where needs a condition, and --class for the records that it is tested on.")
     if not classes and not records:
-        if with_links is not None or on_conflict is not None:
-            raise click.UsageError("--with-links and --on-conflict are for a part. Add --class or --record.")
+        if with_links is not None or on_conflict is not None or other_options["allow_steps"]:
+            raise click.UsageError(
+                "--allow-steps, --with-links and --on-conflict are for a part. Add --class or --record."
+            )
         return other_options
     if other_options["replace"]:
         raise click.UsageError("--replace is for a whole database. For a part, use --on-conflict overwrite.")
@@ -127,8 +133,11 @@ def format_field_changes(record: PlannedRecord | RecordVersion, *, is_whole: boo
 
 def format_planned_record(record: PlannedRecord) -> str:
     """Return a change of a dry run as one line."""
-    details = [record.detail] if record.detail else []
-    details += format_field_changes(record, is_whole=record.action in (RECORD_ACTION_PUT_BACK, RECORD_ACTION_DELETE))
+    is_whole = record.action in (RECORD_ACTION_PUT_BACK, RECORD_ACTION_DELETE)
+    fields = ", ".join(format_field_changes(record, is_whole=is_whole))
+    if is_whole and len(fields) > _WHOLE_RECORD_CHARACTERS:
+        fields = fields[:_WHOLE_RECORD_CHARACTERS] + "…"
+    details = filter(None, (record.detail, fields))
     action = fields_to_json(record, "action")["action"]
     return escape_to_single_line(f"{action:9}  {RID.from_proto(record.id)} {record.class_name}  {', '.join(details)}")
 
@@ -145,14 +154,32 @@ def format_source(request: RecoverRequest) -> str:
     )
 
 
-def describe_part(recovery: Recovery) -> str:
+def describe_part(recovery: Recovery, *, lists_skipped: bool = False) -> str:
     """Return what the recovery of a part would do, or has done. The first line has all that a user must know."""
     request, part = recovery.request, recovery.report.part
-    if request.HasField("undo"):
-        return _describe_undo(recovery)
+    lines = _describe_undo(recovery) if request.HasField("undo") else _describe_selection(recovery)
+    if recovery.report.records and not request.dry_run:
+        lines.insert(1, "It took one atomic write." if part.atomic else "It was written in steps, not atomically.")
+    elif recovery.report.records and not part.atomic:
+        lines[0] += f" {NOT_ATOMIC}"
+    if recovery.attempts > 1:
+        lines.append("The job was interrupted. These numbers are those of its last attempt.")
+    if part.skipped:
+        lines.append(f"Skipped because of conflicts: {format_amount(part.skipped, 'records')}.")
+    if lists_skipped:
+        lines += map(format_planned_record, part.skipped_records)
+        if unlisted_count := part.skipped + part.omitted - len(part.skipped_records):
+            lines.append(f"And {unlisted_count:,} more. The same command with `--dry-run` lists all.")
+    if request.HasField("undo") and (statement_id := recovery.report.statement_id):
+        lines.append(f"To undo this: quiesce undo {format_statement_id(statement_id)}")
+    return "\n".join(lines)
+
+
+def _describe_selection(recovery: Recovery) -> list[str]:
+    request, part = recovery.request, recovery.report.part
     source = f"`{recovery.report.database}` {format_source(request)}"
     if not part.selected and not changes_anything(part):
-        return f"Nothing to recover in {source}: no record matches the selection."
+        return [f"Nothing to recover in {source}: no record matches the selection."]
     if not changes_anything(part):
         first_line = (
             f"Nothing to recover in {source}: {format_amount(part.selected, 'records')} selected, none changed."
@@ -164,9 +191,8 @@ def describe_part(recovery: Recovery) -> str:
             f"{'This recovers' if request.dry_run else 'Recovered'} "
             f"{format_amount(recovery.report.records, 'records')} of {source}"
             + (f": {', '.join(changes)}." if changes else ".")
-            + (f" {NOT_ATOMIC}" if request.dry_run and not part.atomic else "")
         )
-    return "\n".join([first_line, *_list_remarks(part)])
+    return [first_line, *_list_remarks(part)]
 
 
 def _list_remarks(part: PartReport) -> list[str]:
@@ -175,8 +201,9 @@ def _list_remarks(part: PartReport) -> list[str]:
         unnamed_count = part.created_class_count - len(part.created_classes)
         names = ", ".join(part.created_classes) + (f", and {unnamed_count:,} more" if unnamed_count else "")
         remarks.append(f"Dropped classes that come back, with their properties and indexes: {names}.")
-    if part.skipped:
-        remarks.append(f"Skipped because of differences: {format_amount(part.skipped, 'records')}.")
+    if part.written_since:
+        records = format_amount(part.written_since, "records")
+        remarks.append(f"This continues an unfinished recovery. The changes since then stay, in {records}.")
     if part.omitted:
         remarks.append(
             f"Warning: {format_amount(part.omitted, 'edges')} omitted, to leave no edge broken. If the other end is "
@@ -190,39 +217,36 @@ def _list_remarks(part: PartReport) -> list[str]:
     return remarks
 
 
-def _describe_undo(recovery: Recovery) -> str:
-    request, part, statement = recovery.request, recovery.report.part, recovery.request.undo.statement
-    subject = f"statement {format_statement_id(statement.id)} in `{statement.database}`"
+def _describe_undo(recovery: Recovery) -> list[str]:
+    request, part, undo = recovery.request, recovery.report.part, recovery.request.undo.resolved
+    total, is_single = undo.total, len(undo.ids) == 1
+    subject = f"statement {format_statement_id(total.id)}" if is_single else f"{len(undo.ids):,} statements"
+    subject += f" in `{total.database}`"
     counts = {"reverted": part.reverted, "put back": part.put_back, "deleted": part.deleted, "relinked": part.relinked}
     changes = ", ".join(f"{count:,} {action}" for action, count in counts.items() if count)
     changes = format_amount(recovery.report.records, "records") + (f" ({changes})" if changes else "")
-    if not recovery.report.records:
-        lines = [f"Nothing to undo of {subject}."]
+    if not (recovery.report.records or recovery.report.statement_id):
+        lines = [f"Nothing {'can be undone' if part.skipped else 'to undo'} of {subject}."]
     elif request.dry_run:
-        author = f", by {statement.user}" if statement.user else ""
-        lines = [
-            f"This undoes {subject}, and changes {changes}." + ("" if part.atomic else f" {NOT_ATOMIC}"),
-            f"The statement is of {format_time(statement.first_ms)}{author}.",
-        ]
+        first, last = format_time(total.first_ms), format_time(total.last_ms)
+        time = f"The statement is of {first}" if is_single else f"The statements are from {first} to {last}"
+        author = f", by {total.user}" if total.user else ""
+        lines = [f"This undoes {subject}, and changes {changes}.", f"{time}{author}."]
     else:
         lines = [f"Undid {subject}, and changed {changes}."]
-    remarks = {
-        "Conflicts in which the later write stays: {}.": part.skipped,
-        "Warning: conflicts in which the later write is lost: {}.": part.overwritten,
-        "Warning: {} omitted, because an end of an edge, or a class, is gone.": part.omitted,
-    }
-    lines += [text.format(format_amount(count, "records")) for text, count in remarks.items() if count]
+    if undo.schema_ids:
+        lines.append(f"Skipped changes of the schema: {', '.join(map(format_statement_id, undo.schema_ids))}.")
+    if part.overwritten:
+        lines.append(f"Warning: later writes are lost in {format_amount(part.overwritten, 'records')}.")
     if part.dangling_links:
         lines.append(f"Warning: {format_amount(part.dangling_links, 'links')} to missing records.")
-    if request.dry_run and (part.written_since or part.others_written_since):
+    if part.written_since or part.others_written_since:
         others = f"{'at least ' * (part.others_written_since >= UNDO_OTHER_RECORDS)}{part.others_written_since:,}"
         lines.append(
-            f"Written since: {part.written_since:,} of its records, and {others} besides. Values that were computed "
-            "from wrong ones stay wrong."
+            f"Written since: {part.written_since:,} of its records{f', and {others} besides' * request.dry_run}. "
+            "Values that were computed from wrong ones stay wrong."
         )
-    if statement_id := recovery.report.statement_id:
-        lines.append(f"To undo this: quiesce undo {format_statement_id(statement_id)}")
-    return "\n".join(lines)
+    return lines
 
 
 def format_statement_classes(statement: StatementSummary) -> str:
@@ -255,7 +279,8 @@ def statement_to_json(statement: StatementSummary) -> dict[str, Any]:
 
 def part_to_json(part: PartReport) -> dict[str, Any]:
     """Return the report of a part in its JSON form."""
-    return fields_to_json(part, *(field.name for field in part.DESCRIPTOR.fields))
+    counts = fields_to_json(part, *(field.name for field in part.DESCRIPTOR.fields if field.message_type is None))
+    return {**counts, "skipped_records": list(map(planned_record_to_json, part.skipped_records))}
 
 
 def selection_to_json(request: RecoverRequest) -> dict[str, Any]:

@@ -163,7 +163,9 @@ class RecoveryCrashes:
             try:
                 is_undo = "statement" in options
                 events = (
-                    recoveries.undo(**options) if is_undo else recoveries.run(self._snapshot_id, DATABASE, **options)
+                    recoveries.undo(options["statement"])
+                    if is_undo
+                    else recoveries.run(self._snapshot_id, DATABASE, **options)
                 )
                 return list(events)[-1].recovery
             except QuiesceError as error:

@@ -18,7 +18,6 @@ from quiesce.errors import (
     PartOfOtherDatabase,
     QuiesceError,
     RecordsConflict,
-    RecordsViolateSchema,
 )
 from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Operation, Put
 from quiesce_core.base import failpoints
@@ -132,7 +131,7 @@ def check_wrong_update(site: Production, client: Client) -> None:
     client.command(DATABASE, "DELETE FROM Person WHERE number = 17")
     [(rival, _)] = client.write(DATABASE, [create(person(17), class_name="Person")])
     answer = site.try_run(*RECOVER, *part, *overwrite, **operator)
-    refused(answer, RecordsViolateSchema, str(rival))
+    assert (answer.code, f"{rival} has its key" in answer.output) == (0, True)
     client.command(DATABASE, f"DELETE FROM {rival}")
     answers = [answer, *(site.try_run(*RECOVER, *part, *overwrite, *more, **operator) for more in (["--dry-run"], []))]
     assert not any("secret" in answer.output + answer.error or "Person 1" in answer.error for answer in answers)

@@ -40,13 +40,13 @@ def _parse_past_time_ms(text: str) -> int:
     return parse_time_ms(text)
 
 
-_TIME = ParsedValue("time", _parse_past_time_ms)
+PAST_TIME = ParsedValue("time", _parse_past_time_ms)
 
 
 @click.command(name="history")
 @click.option("--database", required=True, shell_complete=complete_databases, metavar="NAME", help="The database.")
-@click.option("--since", "since_ms", type=_TIME, help='Only from this time on, like 09:30 or "2 hours ago".')
-@click.option("--until", "until_ms", type=_TIME, help="Only up to this time.")
+@click.option("--since", "since_ms", type=PAST_TIME, help='Only from this time on, like 09:30 or "2 hours ago".')
+@click.option("--until", "until_ms", type=PAST_TIME, help="Only up to this time.")
 @click.option("--user", metavar="NAME", help="Only what this user has written.")
 @click.option("--class", "class_name", metavar="NAME", help="Only statements that changed this class.")
 @click.option("--min-records", type=COUNT, metavar="N", help="Only statements that changed so many records.")

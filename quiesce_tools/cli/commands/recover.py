@@ -11,8 +11,8 @@ from typing import Any
 import click
 
 from quiesce.client import Recoveries
-from quiesce.errors import RecordsConflict, RecordsViolateSchema, Unavailable
-from quiesce.records.changes import format_statement_id
+from quiesce.errors import RecordsConflict, Unavailable
+from quiesce.records.changes import format_statement_id, format_statement_ids
 from quiesce.records.recovery_target import format_point, point_to_json
 from quiesce.text import format_amount, format_time
 from quiesce.v1.recovery_pb2 import (
@@ -140,8 +140,8 @@ def confirm_and_run(
     preview = _ChangePreview(output, change_limit)
     try:
         plan = _follow_events(output, start_dry_run(change_limit), preview.show_changes)
-    except (RecordsConflict, RecordsViolateSchema):
-        # These errors say that a dry run lists the records.
+    except RecordsConflict:
+        # This error says that a dry run lists the records.
         if not preview.count:
             output.print_message(_NOT_SHOWN)
         raise
@@ -153,7 +153,7 @@ def confirm_and_run(
         output.print_result(recovery_to_json(plan), f"{describe_plan(plan)}\nDry run: nothing was changed.")
         return
     if plan.report.HasField("part") and not changes_anything(plan.report.part):
-        output.print_result(recovery_to_json(plan), describe_plan(plan))
+        output.print_result(recovery_to_json(plan), describe_result(plan))
         return
     output.confirm_loss(lambda: describe_plan(plan))
     if output.confirmed and plan.report.HasField("part") and not plan.report.part.atomic:
@@ -255,7 +255,7 @@ def describe_result(recovery: Recovery) -> str:
     """Return what a recovery has done, and what the user should do next."""
     report = recovery.report
     if report.HasField("part"):
-        return describe_part(recovery)
+        return describe_part(recovery, lists_skipped=True)
     lines = [f"Recovered {_describe_source(recovery)} as database `{report.database}`."]
     if replaced := report.whole.replaced_database:
         lines.append(f"The replaced database stays. If you do not need it: quiesce databases drop {quote(replaced)}")
@@ -295,7 +295,7 @@ def format_recovery(recovery: Recovery) -> str:
             "Repository": request.repository,
             "Database": request.database + (f", as {request.target}" if request.target else ""),
             "Part": format_selection(request.selection),
-            "Undo of": format_statement_id(request.undo.statement_id) if request.HasField("undo") else "",
+            "Undo of": format_statement_ids(request.undo.resolved.ids),
             "Records": f"{recovery.report.records:,}" if recovery.HasField("report") else "",
             "Replaced": recovery.report.whole.replaced_database,
             "Attempts": recovery.attempts if recovery.attempts > 1 else "",
@@ -326,7 +326,9 @@ def recovery_to_json(recovery: Recovery) -> dict[str, Any]:
     if report.HasField("whole"):
         json_form |= fields_to_json(report.whole, "replaced_database", "replaced_records", "missing_indexes")
     if request.HasField("undo"):
-        json_form["undo"] = statement_to_json(request.undo.statement)
+        json_form["undo"] = statement_to_json(request.undo.resolved.total)
+        json_form["statements"] = list(map(format_statement_id, request.undo.resolved.ids))
+        json_form["skipped_statements"] = list(map(format_statement_id, request.undo.resolved.schema_ids))
     if request.HasField("selection"):
         json_form["selection"] = selection_to_json(request)
     if report.HasField("part"):

@@ -210,6 +210,25 @@ async def test_error_says_whether_anything_was_changed(
     assert not world.hidden_names
 
 
+@in_virtual_time
+async def test_only_the_same_request_continues_an_unfinished_part() -> None:
+    world = World()
+    service, leader = await world.start_coordinator()
+    request: dict[str, Any] = {"selection": PART, "snapshot_id": "s"}
+    call_run(service, **request).add_done_callback(lambda call: call.exception())
+    await world.direct(1, Recovery(version_floor=7), Recovery(writing=True))
+    leader.cancel()
+    service, _ = await world.start_coordinator()
+    await world.direct(2, fail_with(errors.RecordsConflict()))
+    message = (await list_jobs(service))[0].error.message
+    assert ("may have written" in message, "Nothing was changed" in message) == (True, False)
+    for number, snapshot_id in enumerate(["other", "s", "s"], 3):
+        call = call_run(service, **{**request, "snapshot_id": snapshot_id})
+        await world.direct(number, SUCCESS)
+        await call
+    assert [recovery.version_floor for recovery, _ in world.attempts] == [0, 7, 0, 7, 0]
+
+
 @pytest.mark.parametrize("end", [None, fail_with(errors.OutcomeUnknown())])
 @in_virtual_time
 async def test_published_database_is_a_success_whatever_the_process_says(end: Recovery | None) -> None:

@@ -53,7 +53,7 @@ class World:
         return call(self.site.repository)
 
     def resolve_undo(self, statement_id: int, cluster_id: str = "c1") -> RecoverRequest:
-        request = RecoverRequest(undo={"statement_id": statement_id})
+        request = RecoverRequest(undo={"statement_ids": [statement_id]})
         self.timeline_id = cluster_id
         asyncio.run(self.search.resolve_undo("here", request))
         return request
@@ -72,7 +72,7 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
 def test_an_undo_waits_until_the_archive_has_its_statement(world: World) -> None:
     statement_id, world.requests_until_flush = world.site.run("INSERT INTO Note SET n = 1"), 4
     request = world.resolve_undo(statement_id)
-    assert (request.database, request.undo.statement.created) == (NAME, 1)
+    assert (request.database, request.undo.resolved.total.created) == (NAME, 1)
 
 
 def test_a_statement_that_still_writes_is_not_undone(world: World, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,8 +12,9 @@ from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
 from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.record_pb2 import Operation
 from quiesce.v1.recovery_pb2 import OnConflict, RecoverRequest, RecoveryReport
-from quiesce_core.recovery.history import find_statement, read_history
+from quiesce_core.recovery.history import read_history
 from quiesce_core.recovery.undo import undo_statement
+from quiesce_core.recovery.undo_selection import resolve_undo
 from quiesce_core.repository.archive import Archive
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.repository.targets import find_snapshot
@@ -31,6 +32,7 @@ class ArchivedSite(Site):
         self.time_ms, self.user = START_MS, "ada"
         self.between_writes: Callable[[], object] = lambda: None
         self._last_statement_id = 0
+        self.last_request = RecoverRequest()
         self.replica.apply_ok(set_change_log(time_ms=START_MS))
         self.archive = Archive(self.repository, "c1")
         self._end = self.archive.start(self.position, START_MS)
@@ -69,15 +71,15 @@ class ArchivedSite(Site):
         return read_history(self.archive, request)
 
     def undo(
-        self, statement_id: int, on_conflict: str = "fail", *, flush: bool = True, **options: Any
+        self, ids: int | Sequence[int], on_conflict: str = "fail", *, flush: bool = True, **options: Any
     ) -> RecoveryReport:
         if flush:
             self.flush()
-        request = RecoverRequest(undo={"statement_id": statement_id, "user": options.pop("user", None)}, **options)
+        selection = {name: options.pop(name, None) for name in ("user", "since_ms", "until_ms")}
+        request = RecoverRequest(undo={"statement_ids": [ids] if isinstance(ids, int) else ids, **selection}, **options)
         request.on_conflict = OnConflict.Value(f"ON_CONFLICT_{on_conflict.upper()}")
-        statement, point = find_statement(self.archive, request, lambda _: True)
-        request.undo.statement.CopyFrom(statement)
-        request.database = statement.database
-        manifest = find_snapshot(self.repository, point.snapshot_id)
-        until = ChangePosition.from_message(point.position)
+        resolve_undo(self.archive, request, lambda _: True)
+        self.last_request = request
+        manifest = find_snapshot(self.repository, request.snapshot_id)
+        until = ChangePosition.from_message(request.point.position)
         return self.run_engine(undo_statement, RecoveryPoint(self.repository, manifest, until=until), request)

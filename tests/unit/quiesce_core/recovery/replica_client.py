@@ -63,6 +63,7 @@ class Site:
         self.before_write: Callable[[], None] = lambda: None
         self.after_write: Callable[[], None] = lambda: None
         # What the last recovery has done.
+        self.attempt = RecordingAttempt()
         self.write_count = self.read_count = 0
         self.changes: list[PlannedRecord] = []
 
@@ -88,18 +89,23 @@ class Site:
         *parts: str | RID,
         on_conflict: str = "fail",
         dry_run: bool = False,
+        allow_steps: bool = False,
+        continues: bool = False,
         **selection: Any,
     ) -> PartReport:
-        """Recover classes and records."""
+        """Recover classes and records. `continues`: the last run was the same, and has not finished."""
         request = RecoverRequest(database=NAME, dry_run=dry_run, selection=selection)  # type: ignore[arg-type]
+        request.allow_steps = allow_steps
         request.on_conflict = OnConflict.Value(f"ON_CONFLICT_{on_conflict.upper()}")
         request.selection.classes.extend(part for part in parts if isinstance(part, str))
         request.selection.records.extend(part.to_proto() for part in parts if isinstance(part, RID))
-        return self.run_engine(recover_part, point, request).part
+        return self.run_engine(recover_part, point, request, self.attempt.version_floor if continues else 0).part
 
-    def run_engine(self, engine: Callable[..., Any], point: RecoveryPoint, request: RecoverRequest) -> RecoveryReport:
+    def run_engine(
+        self, engine: Callable[..., Any], point: RecoveryPoint, request: RecoverRequest, version_floor: int = 0
+    ) -> RecoveryReport:
         client: Any = _EngineClient(self)
-        attempt = RecordingAttempt(f"recovery-{self.replica.state.applied}")
+        attempt = self.attempt = RecordingAttempt(f"recovery-{self.replica.state.applied}", version_floor=version_floor)
         self.changes, self.write_count, self.read_count = attempt.changes, 0, 0
         report: RecoveryReport = asyncio.run(engine(client, point, request, attempt))
         return report

@@ -20,7 +20,6 @@ from quiesce.errors import (
     NotInSnapshot,
     PartOfOtherDatabase,
     RecordsConflict,
-    RecordsViolateSchema,
     RecoveryContended,
     RecoveryTooLarge,
     StaleVersion,
@@ -65,6 +64,12 @@ def limit_writes(monkeypatch: pytest.MonkeyPatch, operations: int) -> None:
     monkeypatch.setattr(worksheet, "RECOVERY_STEP_RECORDS", operations)
 
 
+def keep_counts(report: PartReport) -> PartReport:
+    assert len(report.skipped_records) == report.skipped + report.omitted
+    report.ClearField("skipped_records")
+    return report
+
+
 def read_documents(site: Site) -> dict[RID, Any]:
     return {rid: record.document() for rid, record in site.read_all().items()}
 
@@ -81,7 +86,9 @@ def test_a_vertex_comes_back_with_its_edges_and_newer_edges_stay(site: Site) -> 
     assert site.read(ADA).version > seen_version
     with pytest.raises(StaleVersion):
         site.write([update(ADA, old.body, expected_version=seen_version)])
-    assert site.recover(point, "Person", on_conflict="skip") == PartReport(selected=3, skipped=1, atomic=True)
+    assert keep_counts(site.recover(point, "Person", on_conflict="skip")) == PartReport(
+        selected=3, skipped=1, atomic=True
+    )
 
 
 def test_an_overwritten_vertex_keeps_its_newer_edges(site: Site) -> None:
@@ -109,7 +116,9 @@ def test_an_edge_without_its_other_end_is_omitted_unless_links_are_followed(site
     site.sql(f"DELETE VERTEX [{ADA}, {BOB}]")
     site.recover(point, ADA, dry_run=True)
     assert (site.changes[0].action, site.changes[0].detail) == (RECORD_ACTION_OMIT, "its end #6:1 is missing")
-    assert site.recover(point, ADA) == PartReport(selected=1, put_back=2, relinked=1, omitted=1, atomic=True)
+    assert keep_counts(site.recover(point, ADA)) == PartReport(
+        selected=1, put_back=2, relinked=1, omitted=1, atomic=True
+    )
     assert not site.find_problems()
     site.recover(point, ADA, with_links=1)
     assert read_documents(site) == old
@@ -242,7 +251,7 @@ def test_lightweight_edges_come_back_at_both_ends(site: Site) -> None:
 @pytest.mark.parametrize(
     ("accident", "problem"),
     [
-        ("CREATE VERTEX Person SET name = 'Ada'", "#6:3 has its key in the unique index `Person.name` now"),
+        ("CREATE VERTEX Person SET name = 'Ada'", "#6:3 has its key in the unique index `Person.name`"),
         ("CREATE PROPERTY Person.mail STRING (MANDATORY TRUE)", "property `mail` of class `Person`"),
         ("ALTER PROPERTY Person.name MAX 2", "property `name` of class `Person`"),
     ],
@@ -251,7 +260,7 @@ def test_todays_schema_is_checked_first_and_errors_have_no_values(site: Site, ac
     point = site.back_up()
     site.sql(f"DELETE VERTEX {ADA}", accident)
     for dry_run in (True, False):
-        with pytest.raises(RecordsViolateSchema, match=problem) as error:
+        with pytest.raises(RecordsConflict, match=problem) as error:
             site.recover(point, ADA, dry_run=dry_run)
         assert ("Ada" in str(error.value), site.write_count) == (False, 0)
 
@@ -263,8 +272,9 @@ def test_two_records_cannot_get_the_same_new_key(site: Site) -> None:
         "CREATE PROPERTY Person.age INTEGER",
         "CREATE INDEX ages ON Person (age) UNIQUE",
     )
-    with pytest.raises(RecordsViolateSchema, match="the same key in the unique index `ages`"):
-        site.recover(point, "Person", on_conflict="overwrite")
+    report = site.recover(point, "Person", on_conflict="overwrite")
+    assert [record.detail for record in report.skipped_records] == ["#6:0 has its key in the unique index `ages`"] * 2
+    assert [site.read(rid)["age"] for rid in (ADA, BOB, CY)] == [30, 1, 2]
 
 
 def test_a_taken_index_name_is_found_before_any_change(site: Site) -> None:
@@ -292,9 +302,9 @@ def test_records_that_exchange_keys_share_a_write(
         assert not site.recover(point, "Person", on_conflict="overwrite").atomic
         assert read_documents(site) == old
     else:
-        with pytest.raises(RecordsViolateSchema, match="one of 5 records that exchange unique keys"):
-            site.recover(point, "Person", on_conflict="overwrite")
-        assert not site.write_count
+        report = site.recover(point, "Person", on_conflict="overwrite")
+        assert (report.overwritten, report.skipped) == (15, 5)
+        assert "one of 5 records that exchange unique keys" in report.skipped_records[0].detail
 
 
 def test_a_vertex_that_needs_its_edges_comes_back_only_in_one_write(
@@ -304,7 +314,7 @@ def test_a_vertex_that_needs_its_edges_comes_back_only_in_one_write(
     site.sql("DELETE VERTEX Person", "CREATE PROPERTY Person.out_Knows LINKBAG (MIN 1)")
     assert site.recover(point, "Person", dry_run=True).atomic
     limit_writes(monkeypatch, 3)
-    with pytest.raises(RecordsViolateSchema, match="`out_Knows` needs its edges in the same write"):
+    with pytest.raises(RecordsConflict, match="`out_Knows` needs its edges in the same write"):
         site.recover(point, "Person")
     assert not site.write_count
 
@@ -333,7 +343,9 @@ def test_a_write_is_planned_again_after_another_client_was_faster(site: Site) ->
     site.sql(f"DELETE VERTEX {ADA}")
     accidents = [f"CREATE EDGE Knows FROM {BOB} TO {BOB}", f"DELETE VERTEX {CY}"]
     site.before_write = lambda: accidents and site.sql(accidents.pop())  # type: ignore[assignment]
-    assert site.recover(point, ADA) == PartReport(selected=1, put_back=2, relinked=1, omitted=1, atomic=True)
+    assert keep_counts(site.recover(point, ADA)) == PartReport(
+        selected=1, put_back=2, relinked=1, omitted=1, atomic=True
+    )
     assert (len(site.read(BOB)["in_Knows"]), site.find_problems()) == (2, set())
 
 
@@ -342,7 +354,7 @@ def test_an_edge_is_not_put_back_if_its_end_has_just_gone(site: Site) -> None:
     site.write([delete(ADA_KNOWS_BOB)])
     accidents = [delete(BOB)]
     site.before_write = lambda: accidents and site.write([accidents.pop()])  # type: ignore[assignment]
-    assert site.recover(point, ADA_KNOWS_BOB) == PartReport(selected=1, omitted=1, atomic=True)
+    assert keep_counts(site.recover(point, ADA_KNOWS_BOB)) == PartReport(selected=1, omitted=1, atomic=True)
 
 
 @pytest.mark.parametrize("accident", [f"UPDATE {BOB} INCREMENT age = 1", "CREATE VERTEX Person SET name = 'Ada'"])
@@ -351,7 +363,7 @@ def test_other_clients_can_make_it_give_up(site: Site, monkeypatch: pytest.Monke
     point = site.back_up()
     site.sql(f"DELETE VERTEX {ADA}")
     site.before_write = lambda: site.sql(accident)  # type: ignore[assignment]
-    with pytest.raises(RecoveryContended) as error:
+    with pytest.raises(RecordsConflict if "Ada" in accident else RecoveryContended) as error:
         site.recover(point, ADA)
     assert ("Ada" in str(error.value), site.get([ADA])) == (False, [])
 
@@ -362,7 +374,7 @@ def test_a_failure_after_the_first_write_says_so(site: Site, monkeypatch: pytest
     limit_writes(monkeypatch, 3)
     monkeypatch.setattr(worksheet, "RECOVERY_STEP_RECORDS", 1)
     site.after_write = lambda: site.sql("CREATE VERTEX Person SET name = 'Cy'")  # type: ignore[assignment]
-    with pytest.raises(FailedAfterChange, match="Some records are recovered"):
+    with pytest.raises(FailedAfterChange, match="The recovery has changed 1 record"):
         site.recover(point, "Person")
 
 

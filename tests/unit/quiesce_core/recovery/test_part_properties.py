@@ -12,7 +12,7 @@ import pytest
 from hypothesis import HealthCheck, Phase, event, given, settings
 from hypothesis import strategies as st
 
-from quiesce.errors import QuiesceError, RecordsConflict, RecordsViolateSchema
+from quiesce.errors import QuiesceError, RecordsConflict
 from quiesce.records import RID, LinkBag, Record, update
 from quiesce.v1.recovery_pb2 import (
     RECORD_ACTION_OMIT,
@@ -180,7 +180,7 @@ def recover_and_check(site: Site, point: RecoveryPoint, old: Records, case: Case
     def recover(*, dry_run: bool) -> Any:
         try:
             return site.recover(point, *case.classes, *named, on_conflict=case.on_conflict, dry_run=dry_run, **options)
-        except (RecordsConflict, RecordsViolateSchema) as error:
+        except RecordsConflict as error:
             return type(error), error.fields
 
     planned = recover(dry_run=True)
@@ -208,7 +208,9 @@ def recover_and_check(site: Site, point: RecoveryPoint, old: Records, case: Case
             name for name in {*live, *after[rid]} if live.get(name) != after[rid].get(name)
         }
     assert planned.selected == len(selected)
-    check_promises(case, selected, old, before, after)
+    # The model of `tests/undos` knows what a taken key leaves out.
+    if not any("unique" in record.detail for record in planned.skipped_records):
+        check_promises(case, selected, old, before, after)
     assert site.find_broken_edges() <= broken_edges
     assert find_half_lightweight_edges(after) <= half_edges | {
         (a, b) for a in after for b in after if {a, b} - before.keys() and "Pilot" not in str(definition.classes)

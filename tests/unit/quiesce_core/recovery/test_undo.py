@@ -17,7 +17,6 @@ from quiesce.errors import (
     DatabaseReplacedSince,
     FailedAfterChange,
     NoLeader,
-    RecordsViolateSchema,
     SchemaChangeNotUndone,
     UndoConflict,
     UnknownStatement,
@@ -28,7 +27,7 @@ from quiesce.sql import changes as sql_changes
 from quiesce.v1.database_pb2 import DropDatabaseRequest
 from quiesce.v1.history_pb2 import GetHistoryRequest, RecordVersion
 from quiesce.v1.recovery_pb2 import RECORD_ACTION_WRITTEN_SINCE, Recovery
-from quiesce_core.recovery import undo
+from quiesce_core.recovery import undo, worksheet
 from quiesce_core.recovery.history import read_history
 from quiesce_tools.cli.commands.recover import describe_plan, recovery_to_json
 from quiesce_tools.cli.main import run
@@ -161,7 +160,7 @@ def test_a_vertex_that_has_replaced_another_gives_back_its_edges_and_its_key(
         update(CY, {**before[CY], "age": 0}),
     ]
     wrong = site.run(lambda: site.write(operations))
-    with monkeypatch.context() as patch, pytest.raises(RecordsViolateSchema, match="until its edges are gone"):  # noqa: PT012
+    with monkeypatch.context() as patch, pytest.raises(UndoConflict, match="until its edges are gone"):  # noqa: PT012
         limit_writes(patch, 4)
         site.undo(wrong)
     site.undo(wrong)
@@ -185,7 +184,7 @@ def test_a_newer_key_or_constraint_refuses_the_undo(site: ArchivedSite, later: s
     wrong = site.run("UPDATE Person SET name = name.append('!'), age = 0")
     site.sql(later)
     before = site.read_all()
-    with pytest.raises(RecordsViolateSchema):
+    with pytest.raises(UndoConflict):
         site.undo(wrong)
     assert site.read_all() == before
 
@@ -203,6 +202,7 @@ def test_an_interrupted_undo_continues_without_conflicts_with_itself(
     limit_writes(monkeypatch, 3)
     wrong = site.undo(deletion).statement_id
     assert read_documents(site) == before
+    monkeypatch.setattr(worksheet, "RECOVERY_STEP_RECORDS", 1)
     site.before_write = interrupt
     with pytest.raises(FailedAfterChange):
         site.undo(wrong)
@@ -246,7 +246,7 @@ def test_a_repeated_undo_does_not_bring_back_what_was_deleted_again(site: Archiv
 def test_a_later_drop_stays(site: ArchivedSite) -> None:
     wrong = site.run("DELETE EDGE Knows")
     site.sql("DROP CLASS Knows UNSAFE")
-    assert (site.undo(wrong).part.omitted, site.write_count) == (1, 0)
+    assert (site.undo(wrong, "skip").part.skipped, site.write_count) == (1, 0)
     site.replica.apply_ok(entries.command(drop_database=DropDatabaseRequest(name=NAME)), entries.new_database())
     with pytest.raises(DatabaseReplacedSince):
         site.undo(wrong)
@@ -358,8 +358,7 @@ def test_the_history_of_a_record_has_each_version_across_snapshots_and_gaps(site
 def test_the_commands_show_the_history_and_the_plan(site: ArchivedSite, capsys: pytest.CaptureFixture[str]) -> None:
     wrong = site.run("UPDATE Person SET age = 0")
     site.sql(f"UPDATE {ADA} SET fare = 1")
-    plan = Recovery(report=site.undo(wrong, dry_run=True), request={"dry_run": True})
-    plan.request.undo.statement.CopyFrom(site.history(min_records=3, limit=1).statements[0])
+    plan = Recovery(report=site.undo(wrong, dry_run=True), request=site.last_request)
     assert "changes 3 records (3 reverted).\n" in describe_plan(plan)
     assert "Written since: 1 of its records, and 0 besides." in describe_plan(plan)
     assert recovery_to_json(plan)["undo"]["id"] == format_statement_id(wrong)

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import HealthCheck, Phase, event, given, settings
 from hypothesis import strategies as st
 
-from quiesce.errors import RecordsViolateSchema, UndoConflict
+from quiesce.errors import UndoConflict
 from quiesce.records import RID, Record
 from quiesce.sql import changes as sql_changes
 from quiesce.v1 import recovery_pb2
@@ -134,7 +134,7 @@ def undo_and_check(site: ArchivedSite, statement_id: int, states: list[Records],
     def undo(undone_id: int, on_conflict: str, *, dry_run: bool = False) -> Any:
         try:
             return site.undo(undone_id, on_conflict, dry_run=dry_run)
-        except (UndoConflict, RecordsViolateSchema) as error:
+        except UndoConflict as error:
             return type(error)
 
     def list_ids(action: int) -> set[RID]:

@@ -16,7 +16,7 @@ from quiesce_core.repository import Repository, archive_format, archive_outline,
 from quiesce_core.repository.archive import Archive, list_archived_timelines
 from quiesce_core.repository.archive_history import (
     StatementFilter,
-    find_unique_statement,
+    find_statements,
     list_statements,
     read_record_changes,
 )
@@ -177,8 +177,8 @@ def test_searches_give_the_same_with_and_without_summaries(
     assert list_last_indexes(since_ms=START_MS + 10_000, until_ms=START_MS + 11_000) == [36, 11, 10]
     assert list_last_indexes(database="other") == list_last_indexes(class_name="Other") == []
     assert list_statements(read_timeline(archive), StatementFilter(), 99)[-1].deleted == 1
-    large = find_unique_statement(read_timeline(archive), 77, is_selected=lambda change: change.user == "ann")
-    small = find_unique_statement(read_timeline(archive), 77, is_selected=lambda change: not change.user)
+    [large] = find_statements(read_timeline(archive), {77}, is_selected=lambda change: change.user == "ann")
+    [small] = find_statements(read_timeline(archive), {77}, is_selected=lambda change: not change.user)
     assert large
     assert small
     assert (large.first, large.writes, large.updated, large.classes) == (ChangePosition(9, 0), 4, 40, {"Item": 40})
@@ -206,7 +206,7 @@ def test_a_later_copy_of_an_id_does_not_hide_the_statement(
         # These ids bound the search, so it does not reach this damage.
         repository.objects.replace(archive.format_name(2), archive.read_file(2).data[:-1] + b"!")
     with pytest.raises(AmbiguousStatement, match=r"eve.*--at 69999.*ann.*--at 49999"):
-        find_unique_statement(read_timeline(archive), statement_id, "db1")
+        find_statements(read_timeline(archive), {statement_id}, "db1")
 
 
 def test_a_predicted_id_does_not_move_the_start_of_a_statement(repository: Repository) -> None:
@@ -216,12 +216,12 @@ def test_a_predicted_id_does_not_move_the_start_of_a_statement(repository: Repos
         *map(make_change, (3, 4)),
     ]
     archive = write_archive(repository, CLUSTER, changes)
-    statement = find_unique_statement(read_timeline(archive), derive_statement_id(3, 0), "db1")
+    [statement] = find_statements(read_timeline(archive), {derive_statement_id(3, 0)}, "db1")
     assert statement
     assert statement.first == ChangePosition(3, 0)
     for index, database in ((3, ""), (4, "db1")):
         with pytest.raises(AmbiguousStatement):
-            find_unique_statement(read_timeline(archive), derive_statement_id(index, 0), database)
+            find_statements(read_timeline(archive), {derive_statement_id(index, 0)}, database)
 
 
 def test_the_largest_command_fits_behind_a_full_file(repository: Repository) -> None:

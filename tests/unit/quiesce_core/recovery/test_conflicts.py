@@ -1,0 +1,232 @@
+"""Undos and recoveries of a database that is in use: conflicts, contention, interruptions and scripts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import pytest
+
+from quiesce.errors import (
+    AtomicWriteContended,
+    FailedAfterChange,
+    InvalidRequest,
+    NoLeader,
+    OutsideRecoveryWindow,
+    SchemaChangeNotUndone,
+    UndoConflict,
+    UnknownStatement,
+)
+from quiesce.records import RID, create, update
+from quiesce.records.changes import format_statement_id
+from quiesce.v1.recovery_pb2 import PartReport, Recovery
+from quiesce_core.recovery import undo_selection, worksheet, writer
+from quiesce_tools.cli.commands.recover import describe_result, recovery_to_json
+from quiesce_tools.cli.part_recovery import format_planned_record
+from tests.unit.quiesce_core.recovery.archived_site import ArchivedSite
+from tests.unit.quiesce_core.recovery.test_part import ADA, ADA_KNOWS_BOB, BOB, CY, limit_writes
+from tests.unit.quiesce_core.recovery.test_undo import read_ages, read_documents, site
+
+__all__ = ["site"]
+RULES = ["fail", "skip", "overwrite"]
+
+
+@pytest.fixture
+def single_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each task gets a write of its own."""
+    monkeypatch.setattr(writer, "_MAX_ATOMIC_TASKS", 0)
+    monkeypatch.setattr(worksheet, "RECOVERY_STEP_RECORDS", 1)
+
+
+def list_skipped(report: PartReport) -> list[RID]:
+    assert all(record.detail for record in report.skipped_records)
+    return [RID.from_proto(record.id) for record in report.skipped_records]
+
+
+def interrupt(site: ArchivedSite, run: Callable[[], object], after_writes: int) -> None:
+    def fail() -> None:
+        if site.write_count >= after_writes:
+            raise NoLeader
+
+    site.before_write = fail
+    with pytest.raises(FailedAfterChange):
+        run()
+    site.before_write = lambda: None
+
+
+@pytest.mark.parametrize("rule", RULES[1:])
+@pytest.mark.parametrize(
+    ("wrong", "later", "skipped", "reason"),
+    [
+        ("UPDATE Person SET age = 0", f"DELETE VERTEX {CY}", [CY], "has deleted it"),
+        ("CREATE VERTEX Person", "DELETE VERTEX #6:3", [RID(6, 3)], "has deleted it"),
+        (f"DELETE VERTEX {ADA}", f"DELETE VERTEX {BOB}", [ADA_KNOWS_BOB], "its end #6:1 is missing"),
+        ("DELETE VERTEX Person", "CREATE VERTEX Person SET name = 'Bob'", [BOB, ADA_KNOWS_BOB], "#6:3 has its key"),
+        (f"DELETE VERTEX {ADA}", "CREATE PROPERTY Person.in_Knows LINKBAG (MAX 0)", [ADA_KNOWS_BOB], "#6:1 cannot"),
+        (f"DELETE VERTEX {ADA}", "DROP CLASS Knows UNSAFE", [ADA_KNOWS_BOB], "recover --before .* --class Knows"),
+    ],
+)
+def test_a_conflict_fails_the_undo_or_is_listed(
+    site: ArchivedSite, rule: str, wrong: str, later: str, skipped: list[RID], reason: str
+) -> None:
+    statement_id = site.run(wrong)
+    site.sql(later)
+    live = site.read_all()
+    with pytest.raises(UndoConflict, match=reason):
+        site.undo(statement_id)
+    assert site.read_all() == live
+    result = Recovery(report=site.undo(statement_id, rule), request=site.last_request)
+    assert list_skipped(result.report.part) == skipped
+    assert f"skip       {skipped[0]} " in describe_result(result)
+    assert recovery_to_json(result)["skipped_records"][0]["id"] == str(skipped[0])
+    assert (site.get(skipped), site.read(ADA)["age"], site.find_problems()) == ([], 30, set())
+    assert site.read_all().keys() >= live.keys()
+
+
+def test_a_taken_key_leaves_only_its_field_and_the_keys_that_wait_for_it(site: ArchivedSite) -> None:
+    names = {ADA: "Bob", BOB: "new", CY: "other"}
+    wrong = site.run(
+        lambda: site.write([update(rid, {**site.read(rid), "name": name, "age": 0}) for rid, name in names.items()])
+    )
+    site.sql("CREATE VERTEX Person SET name = 'Ada'")
+    assert list_skipped(site.undo(wrong, "skip").part) == [ADA, BOB]
+    assert ([site.read(rid)["name"] for rid in names], read_ages(site)) == (["Bob", "new", "Cy"], [30, 30, 30])
+
+
+@pytest.mark.usefixtures("single_steps")
+@pytest.mark.parametrize("rule", RULES)
+def test_a_conflict_between_steps_follows_the_same_rule(site: ArchivedSite, rule: str) -> None:
+    def write_once() -> None:
+        site.after_write = lambda: None
+        site.sql("CREATE VERTEX Person SET name = 'Bob'", f"UPDATE {ADA} SET age = 31")
+
+    wrong, site.after_write = site.run("DELETE VERTEX Person"), write_once
+    if rule == "fail":
+        with pytest.raises(FailedAfterChange, match=r"has changed 1 record.*#6:1: #6:3 has its key") as error:
+            site.undo(wrong)
+        assert "Nothing was changed" not in str(error.value)
+    report = site.undo(wrong, "skip" if rule == "fail" else rule).part
+    assert (list_skipped(report), site.read(ADA)["age"], site.read(CY)["age"]) == ([BOB, ADA_KNOWS_BOB], 31, 30)
+
+
+def test_a_contended_write_becomes_steps_only_on_request(site: ArchivedSite, monkeypatch: pytest.MonkeyPatch) -> None:
+    def lose_each_large_write(operations: Any, statement_id: int = 0) -> Any:
+        if len(operations) > 1:
+            write([update(BOB, {**site.read(BOB), "visits": site.time_ms})])
+        return write(operations, statement_id)
+
+    assert site.undo(site.run("UPDATE Person SET age = 1"), allow_steps=True).part.atomic
+    wrong, write = site.run("UPDATE Person SET age = 0"), site.write
+    monkeypatch.setattr(writer, "_MAX_PAUSE_S", 0)
+    monkeypatch.setattr(site, "write", lose_each_large_write)
+    with pytest.raises(AtomicWriteContended, match="--allow-steps"):
+        site.undo(wrong)
+    assert read_ages(site) == [0, 0, 0]
+    result = Recovery(report=site.undo(wrong, allow_steps=True), request=site.last_request)
+    assert ("in steps" in describe_result(result), read_ages(site)) == (True, [30, 30, 30])
+
+
+@pytest.mark.usefixtures("single_steps")
+@pytest.mark.parametrize("rule", RULES)
+@pytest.mark.parametrize("command", ["undo", "recover"])
+def test_a_rerun_keeps_what_clients_wrote_after_the_interruption(site: ArchivedSite, command: str, rule: str) -> None:
+    point, expected = site.back_up(), read_documents(site)
+    ids = [site.run("UPDATE Person SET age = 0"), site.run("DELETE VERTEX Person")]
+    recover = partial(site.recover, point, "Person", on_conflict=rule, continues=True)
+    run = recover if command == "recover" else lambda: site.undo(ids, rule).part
+    interrupt(site, run, after_writes=2)
+    site.sql("UPDATE Person SET age = 31")
+    expected[ADA]["age"] = expected[BOB]["age"] = 31
+    assert not run().skipped
+    assert read_documents(site) == expected
+
+
+@pytest.mark.usefixtures("single_steps")
+def test_a_rerun_overwrites_exactly_the_rest(site: ArchivedSite) -> None:
+    recover = partial(site.recover, site.back_up(), "Person", on_conflict="overwrite")
+    # The records of the first, finished recovery must not pass for those of the second.
+    for _ in range(2):
+        site.sql("UPDATE Person SET age = 0")
+        interrupt(site, recover, after_writes=1)
+        site.sql(f"UPDATE {ADA} SET age = 31")
+        recover(continues=True)
+        assert read_ages(site) == [31, 30, 30]
+
+
+@pytest.mark.usefixtures("single_steps")
+@pytest.mark.parametrize("after_writes", [1, 2, 3, 4])
+def test_a_rerun_follows_links_through_recovered_records(site: ArchivedSite, after_writes: int) -> None:
+    site.sql(f"CREATE EDGE Knows FROM {BOB} TO {CY}")
+    recover, expected = partial(site.recover, site.back_up(), ADA, with_links=2), read_documents(site)
+    site.sql("DELETE VERTEX Person")
+    interrupt(site, recover, after_writes)
+    recover(continues=True)
+    assert read_documents(site) == expected
+
+
+@pytest.mark.usefixtures("single_steps")
+def test_a_rerun_links_the_newer_edges_of_truncated_vertices(site: ArchivedSite) -> None:
+    recover = partial(site.recover, site.back_up(), "Person", where="age > 0")
+    site.sql(f"CREATE EDGE Knows FROM {BOB} TO {CY}", "TRUNCATE CLASS Person UNSAFE")
+    interrupt(site, recover, after_writes=3)
+    recover()
+    assert not site.find_problems()
+
+
+def test_a_script_is_undone_from_the_newest_statement(site: ArchivedSite, monkeypatch: pytest.MonkeyPatch) -> None:
+    site.user = "script"
+    earlier = site.run(f"UPDATE {BOB} SET age = 40")
+    undo_script = partial(site.undo, [], user="script", since_ms=site.time_ms + 1)
+    for site.user, statement in (
+        ("script", "UPDATE Person SET age = 1"),
+        ("app", f"UPDATE {ADA} SET age = 2"),
+        ("script", "UPDATE Person SET age = 3"),
+        ("script", f"DELETE VERTEX {ADA}"),
+    ):
+        site.sql(statement)
+    with pytest.raises(UndoConflict, match="has changed `age`"):
+        undo_script()
+    undo_script("skip")
+    assert (read_ages(site), site.write_count) == ([2, 40, 30], 1)
+    # This selects the first undo, too, because the same user has run it.
+    undo_script("overwrite")
+    site.undo(earlier)
+    assert (read_ages(site), site.find_problems()) == ([30, 30, 30], set())
+    with pytest.raises(UnknownStatement):
+        undo_script(user="nobody")
+    with pytest.raises(OutsideRecoveryWindow, match="The archive begins at"):
+        undo_script(since_ms=1)
+    monkeypatch.setattr(undo_selection, "UNDO_STATEMENTS", 2)
+    with pytest.raises(InvalidRequest, match="more than 2 statements"):
+        undo_script()
+
+
+def test_a_reloaded_graph_gets_its_keys_back_in_steps(site: ArchivedSite, monkeypatch: pytest.MonkeyPatch) -> None:
+    expected = read_documents(site)
+    ids = [
+        site.run("DELETE VERTEX Person"),
+        site.run(lambda: site.write([create({"name": name}, class_name="Person") for name in ("Ada", "Bob")])),
+        site.run("CREATE EDGE Knows FROM #6:3 TO #6:4"),
+    ]
+    limit_writes(monkeypatch, 3)
+    assert not site.undo(ids).part.atomic
+    assert read_documents(site) == expected
+
+
+def test_a_change_of_the_schema_in_a_script_is_refused_or_listed(site: ArchivedSite) -> None:
+    ids = [site.run("UPDATE Person SET age = 0"), site.run("CREATE CLASS Note"), site.run("INSERT INTO Note SET n = 1")]
+    with pytest.raises(SchemaChangeNotUndone, match=f"{format_statement_id(ids[1])}.*--on-conflict skip"):
+        site.undo(ids)
+    result = Recovery(report=site.undo(ids, "skip"), request=site.last_request)
+    assert f"Skipped changes of the schema: {format_statement_id(ids[1])}" in describe_result(result)
+    assert (result.report.part.reverted, result.report.part.deleted) == (3, 1)
+
+
+def test_the_plan_shows_where_values_differ(site: ArchivedSite) -> None:
+    for word, types in (("old", ""), ("new", ',"@fieldTypes":"age=l"')):
+        body = f'{{"@class":"Person","age":1,"text":"{"ä" * 200}{word}{"z" * 200}"{types}}}'
+        wrong = site.run(partial(site.write, [update(CY, body.encode())]))
+    site.undo(wrong, dry_run=True)
+    new, old = (f"…{'ä' * 8}{word}{'z' * 16}…" for word in ("new", "old"))
+    assert format_planned_record(site.changes[0]).endswith(f"age: 1 (type l) -> 1, text: {new} -> {old}")
