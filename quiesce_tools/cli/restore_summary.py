@@ -13,6 +13,8 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.snapshot.manifest import NO_DIGEST, DatabaseSummary, Manifest, UserTableSummary
 from quiesce_core.snapshot.omissions import NEVER_INCLUDED, describe_omissions
 
+_OWN_FILES = "configuration files, certificates and keys"
+
 
 @dataclass(frozen=True, slots=True)
 class RestoreOptions:
@@ -50,7 +52,7 @@ class RestoreSummary:
             "users": user_table.user_count if user_table else None,
             "tokens": user_table.token_count if user_table else None,
             "policies": self._list_policy_names(),
-            "left_out": self._list_omissions(),
+            "left_out": [*self._list_omissions(), *NEVER_INCLUDED.values(), _OWN_FILES],
             "warnings": self._list_warnings(),
         }
 
@@ -72,8 +74,8 @@ class RestoreSummary:
             "To be restored:" if self.options.dry_run else "Restored:",
             *(f"  {escape_to_single_line(text)}" for text in restored_parts or ["nothing"]),
             self._format_policies(),
-            "Left out:",
-            *(f"  {escape_to_single_line(text)}" for text in self._list_omissions()),
+            f"No backup has the audit log, past jobs, {_OWN_FILES}. `--output json` lists the details.",
+            *(f"Left out: {escape_to_single_line(text)}" for text in self._list_omissions()),
             *(f"Warning: {text}" for text in self._list_warnings()),
         ]
 
@@ -107,6 +109,7 @@ class RestoreSummary:
         )
 
     def _list_omissions(self) -> list[str]:
+        """Return what this restore lacks, unlike others. Only these lines need an action of the operator."""
         exclusions = self.options.exclusions
         texts = [f"database `{name}` (--without-database)" for name in exclusions.databases]
         texts += [f"index `{name}` (--without-index)" for name in exclusions.indexes]
@@ -119,12 +122,7 @@ class RestoreSummary:
             )
         if self.point is not None:
             texts.append(f"changes of policies after the snapshot of {format_time(self.snapshot.log_position.time_ms)}")
-        return [
-            *texts,
-            *describe_omissions(self.manifest),
-            *NEVER_INCLUDED.values(),
-            "configuration files, certificates and keys",
-        ]
+        return [*texts, *describe_omissions(self.manifest)]
 
     def _explain_missing_users(self) -> str:
         if self.plan.staging:

@@ -189,6 +189,14 @@ def test_show_and_restore_name_what_is_left_out(people: Replica, repository: Rep
         assert "index `A.k` of database `people`: its build had failed" in printed
         assert "index `A.n` of database `people`: it was being built" in printed
         assert "DICTIONARY" not in printed
+    assert printed.count("Left out:") == 3, "users and two indexes"
+    assert NEVER_INCLUDED["sessions"] not in printed
+
+
+def test_json_of_a_restore_lists_what_no_backup_has(people: Replica, repository: Repository, capsys: Capture) -> None:
+    back_up(people, repository, "s1")
+    assert run([*restore_arguments(repository), "--dry-run", "--output=json"]) == 0
+    printed = capsys.readouterr().out
     assert all(text in printed for text in NEVER_INCLUDED.values())
 
 
