@@ -92,6 +92,7 @@ _WARNING_INTERVAL_S = 10.0
 # After this time without a call of a client, workers make no more pauses.
 _CLIENTS_GONE_S = 1.0
 # Threads for long reads. Short reads run on the event loop. More threads would only wait for the interpreter lock.
+_READ_METHODS = ("Get", "Lookup", "ReadRanges", "Scan", "ScanIndex", "OpenView")
 _CHANGES = "quiesce.v1.Changes"
 _READ_THREADS = 4
 _CANCEL_GRACE_S = 0.5
@@ -406,8 +407,7 @@ class RunningNode:
             admit={f"/{RECORDS}/Write": records.writes.admit_call},
             packed={f"/{RECORDS}/Scan", f"/{_CHANGES}/Watch", f"/{_CHANGES}/WatchAll"},
             latencies={
-                f"/{RECORDS}/Get": latencies.reads,
-                f"/{RECORDS}/Lookup": latencies.reads,
+                **{f"/{RECORDS}/{method}": latencies.reads for method in _READ_METHODS},
                 f"/{RECORDS}/Write": latencies.writes,
             },
         )

@@ -21,6 +21,7 @@ from quiesce.records.changes import WatchToken
 from quiesce.v1 import change_pb2, database_pb2, record_pb2
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
+from quiesce_core.server.measurements import record_first_answer
 
 ReadRequest = (
     record_pb2.GetRequest
@@ -119,6 +120,7 @@ async def send_stream_message(context: Context, message: Any, stall_s: float) ->
     Raises:
         ScanStalled: the client read nothing for `stall_s` seconds.
     """
+    record_first_answer()
     try:
         async with asyncio.timeout(stall_s):
             await context.write(message)

@@ -54,8 +54,8 @@ class GetClientLatencyResponse(_message.Message):
     """The number of seconds in this answer."""
     @_builtins.property
     def reads(self) -> Global___LatencyHistogram:
-        """Calls of the service Records: `reads` are Get and Lookup, `writes` are Write. Scans are not counted, because their
-        duration depends on the number of records.
+        """Calls of the service Records: `writes` are Write, and `reads` are all calls that read. A stream counts until its
+        first answer, because its whole duration depends on the number of records, and on the client.
         """
 
     @_builtins.property

@@ -100,8 +100,8 @@ class Intake:
         admit: functions by the full name of a method, `/package.Service/Method`. They are called before the request is
             read, and raise an error if the method would refuse it anyway.
         packed: the full names of the methods whose handlers return serialized answers.
-        latencies: by the full name of a unary method, where the time is recorded that callers have waited. It counts
-            from the arrival of the call until its answer, or until the caller gave up or the deadline passed.
+        latencies: by the full name of a method, where the time is recorded that callers have waited. It counts
+            from the arrival of the call until its first answer, or until the caller gave up or the deadline passed.
         requests: counts the calls for the metrics.
     """
 
@@ -164,7 +164,8 @@ class Intake:
             return grpc.stream_unary_rpc_method_handler(unary, **serializers)
         if handler.unary_stream is not None:
             stream = self._wrap_server_stream_handler(call, access, admit)
-            return grpc.stream_stream_rpc_method_handler(counts.wrap_with_metrics(stream), **serializers)
+            stream = counts.wrap_with_metrics(stream, self._latencies.get(method))
+            return grpc.stream_stream_rpc_method_handler(stream, **serializers)
         streamed = counts.wrap_with_metrics(self._wrap_client_stream_handler(call, access))
         if handler.stream_unary is not None:
             return grpc.stream_unary_rpc_method_handler(streamed, **serializers)

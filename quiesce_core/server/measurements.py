@@ -149,6 +149,16 @@ BUCKETS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 10.0)
 _clock = time.monotonic
 # Whether the latency of the running call counts. Its handler sets this after it has read the request.
 IS_CLIENT_CALL: ContextVar[bool] = ContextVar("is_client_call", default=True)
+# Where the latency of the running call belongs, and when the call arrived. None: it is not measured, or is recorded.
+_UNANSWERED_CALL: ContextVar[tuple[RecentLatencies, float] | None] = ContextVar("unanswered_call", default=None)
+
+
+def record_first_answer() -> None:
+    """Record how long the caller of the running call has waited. The later answers of a stream do not count."""
+    if (call := _UNANSWERED_CALL.get()) is not None and IS_CLIENT_CALL.get():
+        (latencies, started_s), now_s = call, _clock()
+        latencies.record_latency(now_s - started_s, now_s)
+        _UNANSWERED_CALL.set(None)
 
 
 def is_client_request(request: Any) -> bool:
@@ -182,16 +192,16 @@ class MethodCounts:
 
         async def measure_call(request: Any, context: Context) -> Any:
             started_s, code = _clock(), OK
+            _UNANSWERED_CALL.set(None if latencies is None else (latencies, started_s))
             try:
                 return await handler(request, context)
             except BaseException as error:
                 code = _get_status_code(error, context)
                 raise
             finally:
-                now = _clock()
-                self.count_requests(code, now - started_s)
-                if latencies is not None and code in _LATENCY_CODES and IS_CLIENT_CALL.get():
-                    latencies.record_latency(now - started_s, now)
+                self.count_requests(code, _clock() - started_s)
+                if code in _LATENCY_CODES:
+                    record_first_answer()
 
         return measure_call
 

@@ -124,6 +124,23 @@ def test_node_reports_client_latency(cluster: Cluster) -> None:
             assert [writes[node] for node in cluster.members if node != leader] == [0, 0]
 
 
+def test_scan_of_many_messages_counts_as_one_read(cluster: Cluster) -> None:
+    with cluster.client() as client:
+        since = {node: client.admin.get_client_latency(node).second + 1 for node in cluster.members}
+
+        def wait_for_seconds(seconds: dict[int, int]) -> None:
+            until(
+                lambda: all(client.admin.get_client_latency(node).second >= seconds[node] for node in seconds),
+                60,
+                "the seconds are complete",
+            )
+
+        wait_for_seconds(since)
+        assert len(list(client.scan(DATABASE))) >= RECORDS
+        wait_for_seconds({node: client.admin.get_client_latency(node).second + 1 for node in since})
+        assert sum(sum(client.admin.get_client_latency(node, since=since[node]).reads.calls) for node in since) == 1
+
+
 def test_rate_change_applies_immediately_and_only_from_lease_holder(cluster: Cluster) -> None:
     # At this rate the first page alone would take half an hour.
     backup = Backup(cluster, rate_limit=1_000, repository="slow")
