@@ -129,6 +129,10 @@ UNDO_STATEMENTS = 10_000
 UNDO_OTHER_RECORDS = 10_000
 # The statements or versions in one answer of the history.
 HISTORY_ENTRIES = 10_000
+# The classes, the fields of a class, and the edits of the schema that the history names for one statement.
+HISTORY_NAMES = 10
+# The old and new values that a node compares to name the fields of one write. They take a few milliseconds.
+HISTORY_COMPARED_VALUES = 5_000
 # How long history and undo wait until the archive has the latest changes.
 ARCHIVE_WAIT_S = 15
 # A Parquet export: the properties of a class that get a column, and the sizes at which a row group and a file end.

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
+from nodes.state.change_details import encode_updated_fields, list_schema_edits, moves_records_between_classes
 from nodes.state.pending import Changes
 from nodes.state.working import WorkingState, WriteSet
 from nodes.store import keys
@@ -28,6 +29,7 @@ from quiesce_core._native import encode_change
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.schema.system import SYSTEM
+from quiesce_core.schema.write_budget import WriteBudget
 
 _MAX_TIME_MS = (1 << 63) - 1
 # The most that a `KeyOwnerChange` adds to the length of a stored key.
@@ -124,7 +126,12 @@ def _append_event(working: WorkingState, position: ChangePosition, event: LogEve
 
 
 def record_write(
-    working: WorkingState, command: Command, position: ChangePosition, schema: DatabaseSchema, write_set: WriteSet
+    working: WorkingState,
+    command: Command,
+    position: ChangePosition,
+    schema: DatabaseSchema,
+    write_set: WriteSet,
+    budget: WriteBudget,
 ) -> None:
     """Add the change of a write. The change log must be on, and the write set must be committed next."""
     if not write_set.records or schema.name == SYSTEM:
@@ -143,10 +150,12 @@ def record_write(
         # `WriteSet.finish` has updated the checksum of each record cluster that the write touches.
         write_set.meta if working.state.has_checksums else None,
     )
+    # Joined messages are one message.
     if schema.dictionary_prefixes:
-        # Joined messages are one message.
         _add_key_owners(owners := Change(), schema, write_set.indexes)
         value += owners.SerializeToString(deterministic=True)
+    if write_set.previous:
+        value += encode_updated_fields(schema, write_set, budget)
     _check_change_size(len(value))
     _append_change(working, state, position, value)
 
@@ -240,6 +249,7 @@ def _describe_definition_change(
 ) -> None:
     """Set `schema` and `hidden` of a change. None stands for a database that does not exist."""
     was_visible, described = old is not None and not old.importing, change.schema
+    described.rescan = old is None or new is None
     if new is None:
         described.dropped, change.hidden = True, not was_visible
         return
@@ -266,6 +276,11 @@ def _describe_definition_change(
     lost_ids = dropped_clusters & {cluster.id for cluster in old.message.clusters if not cluster.importing}
     described.dropped_from_classes.extend(sorted({old.owners[lost].name for lost in lost_ids & old.owners.keys()}))
     change.hidden = new.importing or not (lost_ids or _get_visible_part(old) != _get_visible_part(new))
+    if described.published or described.former_name:
+        described.rescan = True
+    elif not change.hidden:
+        described.rescan = bool(lost_ids or described.published_clusters) or moves_records_between_classes(old, new)
+        described.edits.extend(list_schema_edits(old, new))
 
 
 def _get_visible_part(schema: DatabaseSchema) -> Database:

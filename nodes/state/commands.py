@@ -186,7 +186,7 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
             write_set, schema, request, encoded, position.index, outcome.write, level=level, budget=budget
         )
         if working.state.change_log is not None:
-            change_log.record_write(working, command, position.to_change_position(), schema, write_set)
+            change_log.record_write(working, command, position.to_change_position(), schema, write_set, budget)
         write_set.commit()
     except QuiesceError as error:
         if error.scope is Scope.NODE:

@@ -328,7 +328,7 @@ class AsyncClient:
         """Yield the committed transactions of a database: in order, each once, and none is left out.
 
         The change log must be on. If a node fails, the watch continues on another one. To follow a database from a
-        known state, scan it, and pass `watch_token` of the scan as `after`.
+        known state, scan it, and pass `watch_token` of the scan as `after`. Repeat both if an event has `rescan`.
 
         Args:
             database: the name of the database. If another database gets the name, the watch follows the name.

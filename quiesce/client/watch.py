@@ -45,8 +45,12 @@ class WatchEvent:
     statement_id: int = 0
     # Sorted by id.
     records: Sequence[WatchedRecord] = ()
-    # With `published` or `published_clusters`, records have appeared without events: scan them.
     schema: DefinitionChange | None = None
+
+    @property
+    def rescan(self) -> bool:
+        """Whether records may have appeared, gone or changed their class without events. Then scan again."""
+        return self.schema is not None and self.schema.rescan
 
     @property
     def is_progress(self) -> bool:

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from quiesce.errors import InvalidRequest
+from quiesce.limits import HISTORY_NAMES
 from quiesce.text import clock_ms
 from quiesce.v1 import change_pb2
 
@@ -137,6 +138,17 @@ def parse_statement_id(text: str) -> int:
     if not _STATEMENT_ID.fullmatch(text):
         raise InvalidRequest(detail=f"`{text}` is no statement id, which has 16 hexadecimal digits")
     return int(text, 16)
+
+
+def describe_schema_change(schema: change_pb2.DefinitionChange) -> str:
+    """Return what a change of the schema has done, in words."""
+    if schema.dropped or schema.created:
+        return "drop database" if schema.dropped else "create database"
+    if schema.published or schema.former_name:
+        return "import or recover database" if schema.published else "rename database"
+    # Older archives have no edits.
+    drops = (f"drop records of {name}" for name in schema.dropped_from_classes[:HISTORY_NAMES])
+    return "; ".join(schema.edits or drops) or "alter schema"
 
 
 def remove_secret(message: bytes) -> bytes:

@@ -26,7 +26,7 @@ from quiesce.v1 import access_pb2 as quiesce_dot_v1_dot_access__pb2
 from quiesce.v1 import database_pb2 as quiesce_dot_v1_dot_database__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quiesce/v1/change.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x19quiesce/v1/database.proto\"/\n\x0e\x43hangePosition\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0e\n\x06number\x18\x02 \x01(\r\"N\n\nWatchToken\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12,\n\x08position\x18\x02 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\"\xfe\x02\n\x06\x43hange\x12,\n\x08position\x18\x01 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0f\n\x07time_ms\x18\x02 \x01(\x04\x12\x13\n\x0b\x64\x61tabase_id\x18\x03 \x01(\r\x12\x10\n\x08\x64\x61tabase\x18\x04 \x01(\t\x12\x0c\n\x04user\x18\x05 \x01(\t\x12\x14\n\x0cstatement_id\x18\x06 \x01(\x06\x12+\n\x08\x63lusters\x18\x07 \x03(\x0b\x32\x19.quiesce.v1.ClusterChange\x12,\n\x06schema\x18\x08 \x01(\x0b\x32\x1c.quiesce.v1.DefinitionChange\x12\x0e\n\x06hidden\x18\t \x01(\x08\x12.\n\nkey_owners\x18\n \x03(\x0b\x32\x1a.quiesce.v1.KeyOwnerChange\x12*\n\x07\x61\x63\x63ount\x18\x14 \x01(\x0b\x32\x19.quiesce.v1.AccountChange\x12#\n\x05\x65vent\x18\x15 \x01(\x0b\x32\x14.quiesce.v1.LogEvent\"q\n\x08LogEvent\x12\x1e\n\x16\x63heckpoint_log_time_ms\x18\x01 \x01(\x04\x12\x17\n\x0f\x63lock_before_ms\x18\x02 \x01(\x04\x12\x16\n\x0e\x63lock_after_ms\x18\x03 \x01(\x04\x12\x14\n\x0c\x63lock_jumped\x18\x04 \x01(\x08\">\n\rAccountChange\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x64\x65leted\x18\x02 \x01(\x08\x12\x0e\n\x06secret\x18\x03 \x01(\x0c\"\xd3\x01\n\rClusterChange\x12\x0f\n\x07\x63luster\x18\x01 \x01(\r\x12\x12\n\nclass_name\x18\x02 \x01(\t\x12\x11\n\tpositions\x18\x03 \x03(\x04\x12\x10\n\x08versions\x18\x04 \x03(\r\x12\r\n\x05kinds\x18\x05 \x03(\r\x12\x0f\n\x07\x63reated\x18\x06 \x03(\x08\x12\x0e\n\x06\x62odies\x18\x07 \x03(\x0c\x12\x15\n\rnext_position\x18\x08 \x01(\x04\x12\x0f\n\x07records\x18\t \x01(\x04\x12\x10\n\x08\x63hecksum\x18\n \x01(\x0c\x12\x0e\n\x06hidden\x18\x0b \x01(\x08\"\xda\x01\n\x10\x44\x65\x66initionChange\x12(\n\ndefinition\x18\x01 \x01(\x0b\x32\x14.quiesce.v1.Database\x12\x18\n\x10\x64ropped_clusters\x18\x02 \x03(\r\x12\x1a\n\x12published_clusters\x18\x03 \x03(\r\x12\x0f\n\x07\x63reated\x18\x04 \x01(\x08\x12\x0f\n\x07\x64ropped\x18\x05 \x01(\x08\x12\x11\n\tpublished\x18\x06 \x01(\x08\x12\x13\n\x0b\x66ormer_name\x18\x07 \x01(\t\x12\x1c\n\x14\x64ropped_from_classes\x18\x08 \x03(\t\"c\n\x0eKeyOwnerChange\x12\x10\n\x08index_id\x18\x01 \x01(\r\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\x14\n\x07\x63luster\x18\x03 \x01(\rH\x00\x88\x01\x01\x12\x10\n\x08position\x18\x04 \x01(\x04\x42\n\n\x08_cluster\"y\n\x0cWatchRequest\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12%\n\x05\x61\x66ter\x18\x02 \x01(\x0b\x32\x16.quiesce.v1.WatchToken\x12\x1a\n\x12max_response_bytes\x18\x03 \x01(\r\x12\x14\n\x0cwith_secrets\x18\x04 \x01(\x08\"\x95\x01\n\rWatchResponse\x12#\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x12.quiesce.v1.Change\x12%\n\x05token\x18\x02 \x01(\x0b\x32\x16.quiesce.v1.WatchToken\x12\x0f\n\x07time_ms\x18\x03 \x01(\x04\x12\x10\n\x08\x66ragment\x18\x04 \x01(\x0c\x12\x15\n\rlast_fragment\x18\x05 \x01(\x08\"&\n\x13SetChangeLogRequest\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\"A\n\x15ReportArchivedRequest\x12(\n\x08\x61rchived\x18\x01 \x01(\x0b\x32\x16.quiesce.v1.WatchToken\"\x93\x02\n\x0f\x43hangeLogStatus\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\x12.\n\nenabled_at\x18\x02 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x32\n\x0e\x63omplete_after\x18\x03 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12(\n\x04last\x18\x04 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\r\n\x05\x62ytes\x18\x05 \x01(\x04\x12\x13\n\x0blimit_bytes\x18\x06 \x01(\x04\x12,\n\x08\x61rchived\x18\x07 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0f\n\x07time_ms\x18\x08 \x01(\x04\x32\xc8\x02\n\x07\x43hanges\x12H\n\x05Watch\x12\x18.quiesce.v1.WatchRequest\x1a\x19.quiesce.v1.WatchResponse\"\x08\xc8\xa5\x19\x03\xd0\xa5\x19\x03\x30\x01\x12G\n\x08WatchAll\x12\x18.quiesce.v1.WatchRequest\x1a\x19.quiesce.v1.WatchResponse\"\x04\xc8\xa5\x19\r0\x01\x12R\n\x0cSetChangeLog\x12\x1f.quiesce.v1.SetChangeLogRequest\x1a\x1b.quiesce.v1.ChangeLogStatus\"\x04\xc8\xa5\x19\r\x12V\n\x0eReportArchived\x12!.quiesce.v1.ReportArchivedRequest\x1a\x1b.quiesce.v1.ChangeLogStatus\"\x04\xc8\xa5\x19\rB1\n\nquiesce.v1B\x0b\x43hangeProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quiesce/v1/change.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x19quiesce/v1/database.proto\"/\n\x0e\x43hangePosition\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0e\n\x06number\x18\x02 \x01(\r\"N\n\nWatchToken\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12,\n\x08position\x18\x02 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\"\xb1\x03\n\x06\x43hange\x12,\n\x08position\x18\x01 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0f\n\x07time_ms\x18\x02 \x01(\x04\x12\x13\n\x0b\x64\x61tabase_id\x18\x03 \x01(\r\x12\x10\n\x08\x64\x61tabase\x18\x04 \x01(\t\x12\x0c\n\x04user\x18\x05 \x01(\t\x12\x14\n\x0cstatement_id\x18\x06 \x01(\x06\x12+\n\x08\x63lusters\x18\x07 \x03(\x0b\x32\x19.quiesce.v1.ClusterChange\x12,\n\x06schema\x18\x08 \x01(\x0b\x32\x1c.quiesce.v1.DefinitionChange\x12\x0e\n\x06hidden\x18\t \x01(\x08\x12.\n\nkey_owners\x18\n \x03(\x0b\x32\x1a.quiesce.v1.KeyOwnerChange\x12\x31\n\x0eupdated_fields\x18\x0b \x03(\x0b\x32\x19.quiesce.v1.UpdatedFields\x12*\n\x07\x61\x63\x63ount\x18\x14 \x01(\x0b\x32\x19.quiesce.v1.AccountChange\x12#\n\x05\x65vent\x18\x15 \x01(\x0b\x32\x14.quiesce.v1.LogEvent\"F\n\rUpdatedFields\x12\x12\n\nclass_name\x18\x01 \x01(\t\x12\r\n\x05names\x18\x02 \x03(\t\x12\x12\n\nincomplete\x18\x03 \x01(\x08\"q\n\x08LogEvent\x12\x1e\n\x16\x63heckpoint_log_time_ms\x18\x01 \x01(\x04\x12\x17\n\x0f\x63lock_before_ms\x18\x02 \x01(\x04\x12\x16\n\x0e\x63lock_after_ms\x18\x03 \x01(\x04\x12\x14\n\x0c\x63lock_jumped\x18\x04 \x01(\x08\">\n\rAccountChange\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x64\x65leted\x18\x02 \x01(\x08\x12\x0e\n\x06secret\x18\x03 \x01(\x0c\"\xd3\x01\n\rClusterChange\x12\x0f\n\x07\x63luster\x18\x01 \x01(\r\x12\x12\n\nclass_name\x18\x02 \x01(\t\x12\x11\n\tpositions\x18\x03 \x03(\x04\x12\x10\n\x08versions\x18\x04 \x03(\r\x12\r\n\x05kinds\x18\x05 \x03(\r\x12\x0f\n\x07\x63reated\x18\x06 \x03(\x08\x12\x0e\n\x06\x62odies\x18\x07 \x03(\x0c\x12\x15\n\rnext_position\x18\x08 \x01(\x04\x12\x0f\n\x07records\x18\t \x01(\x04\x12\x10\n\x08\x63hecksum\x18\n \x01(\x0c\x12\x0e\n\x06hidden\x18\x0b \x01(\x08\"\xf9\x01\n\x10\x44\x65\x66initionChange\x12(\n\ndefinition\x18\x01 \x01(\x0b\x32\x14.quiesce.v1.Database\x12\x18\n\x10\x64ropped_clusters\x18\x02 \x03(\r\x12\x1a\n\x12published_clusters\x18\x03 \x03(\r\x12\x0f\n\x07\x63reated\x18\x04 \x01(\x08\x12\x0f\n\x07\x64ropped\x18\x05 \x01(\x08\x12\x11\n\tpublished\x18\x06 \x01(\x08\x12\x13\n\x0b\x66ormer_name\x18\x07 \x01(\t\x12\x1c\n\x14\x64ropped_from_classes\x18\x08 \x03(\t\x12\x0e\n\x06rescan\x18\t \x01(\x08\x12\r\n\x05\x65\x64its\x18\n \x03(\t\"c\n\x0eKeyOwnerChange\x12\x10\n\x08index_id\x18\x01 \x01(\r\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\x14\n\x07\x63luster\x18\x03 \x01(\rH\x00\x88\x01\x01\x12\x10\n\x08position\x18\x04 \x01(\x04\x42\n\n\x08_cluster\"y\n\x0cWatchRequest\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12%\n\x05\x61\x66ter\x18\x02 \x01(\x0b\x32\x16.quiesce.v1.WatchToken\x12\x1a\n\x12max_response_bytes\x18\x03 \x01(\r\x12\x14\n\x0cwith_secrets\x18\x04 \x01(\x08\"\x95\x01\n\rWatchResponse\x12#\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x12.quiesce.v1.Change\x12%\n\x05token\x18\x02 \x01(\x0b\x32\x16.quiesce.v1.WatchToken\x12\x0f\n\x07time_ms\x18\x03 \x01(\x04\x12\x10\n\x08\x66ragment\x18\x04 \x01(\x0c\x12\x15\n\rlast_fragment\x18\x05 \x01(\x08\"&\n\x13SetChangeLogRequest\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\"A\n\x15ReportArchivedRequest\x12(\n\x08\x61rchived\x18\x01 \x01(\x0b\x32\x16.quiesce.v1.WatchToken\"\x93\x02\n\x0f\x43hangeLogStatus\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\x12.\n\nenabled_at\x18\x02 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x32\n\x0e\x63omplete_after\x18\x03 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12(\n\x04last\x18\x04 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\r\n\x05\x62ytes\x18\x05 \x01(\x04\x12\x13\n\x0blimit_bytes\x18\x06 \x01(\x04\x12,\n\x08\x61rchived\x18\x07 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0f\n\x07time_ms\x18\x08 \x01(\x04\x32\xc8\x02\n\x07\x43hanges\x12H\n\x05Watch\x12\x18.quiesce.v1.WatchRequest\x1a\x19.quiesce.v1.WatchResponse\"\x08\xc8\xa5\x19\x03\xd0\xa5\x19\x03\x30\x01\x12G\n\x08WatchAll\x12\x18.quiesce.v1.WatchRequest\x1a\x19.quiesce.v1.WatchResponse\"\x04\xc8\xa5\x19\r0\x01\x12R\n\x0cSetChangeLog\x12\x1f.quiesce.v1.SetChangeLogRequest\x1a\x1b.quiesce.v1.ChangeLogStatus\"\x04\xc8\xa5\x19\r\x12V\n\x0eReportArchived\x12!.quiesce.v1.ReportArchivedRequest\x1a\x1b.quiesce.v1.ChangeLogStatus\"\x04\xc8\xa5\x19\rB1\n\nquiesce.v1B\x0b\x43hangeProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -47,27 +47,29 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_WATCHTOKEN']._serialized_start=140
   _globals['_WATCHTOKEN']._serialized_end=218
   _globals['_CHANGE']._serialized_start=221
-  _globals['_CHANGE']._serialized_end=603
-  _globals['_LOGEVENT']._serialized_start=605
-  _globals['_LOGEVENT']._serialized_end=718
-  _globals['_ACCOUNTCHANGE']._serialized_start=720
-  _globals['_ACCOUNTCHANGE']._serialized_end=782
-  _globals['_CLUSTERCHANGE']._serialized_start=785
-  _globals['_CLUSTERCHANGE']._serialized_end=996
-  _globals['_DEFINITIONCHANGE']._serialized_start=999
-  _globals['_DEFINITIONCHANGE']._serialized_end=1217
-  _globals['_KEYOWNERCHANGE']._serialized_start=1219
-  _globals['_KEYOWNERCHANGE']._serialized_end=1318
-  _globals['_WATCHREQUEST']._serialized_start=1320
-  _globals['_WATCHREQUEST']._serialized_end=1441
-  _globals['_WATCHRESPONSE']._serialized_start=1444
-  _globals['_WATCHRESPONSE']._serialized_end=1593
-  _globals['_SETCHANGELOGREQUEST']._serialized_start=1595
-  _globals['_SETCHANGELOGREQUEST']._serialized_end=1633
-  _globals['_REPORTARCHIVEDREQUEST']._serialized_start=1635
-  _globals['_REPORTARCHIVEDREQUEST']._serialized_end=1700
-  _globals['_CHANGELOGSTATUS']._serialized_start=1703
-  _globals['_CHANGELOGSTATUS']._serialized_end=1978
-  _globals['_CHANGES']._serialized_start=1981
-  _globals['_CHANGES']._serialized_end=2309
+  _globals['_CHANGE']._serialized_end=654
+  _globals['_UPDATEDFIELDS']._serialized_start=656
+  _globals['_UPDATEDFIELDS']._serialized_end=726
+  _globals['_LOGEVENT']._serialized_start=728
+  _globals['_LOGEVENT']._serialized_end=841
+  _globals['_ACCOUNTCHANGE']._serialized_start=843
+  _globals['_ACCOUNTCHANGE']._serialized_end=905
+  _globals['_CLUSTERCHANGE']._serialized_start=908
+  _globals['_CLUSTERCHANGE']._serialized_end=1119
+  _globals['_DEFINITIONCHANGE']._serialized_start=1122
+  _globals['_DEFINITIONCHANGE']._serialized_end=1371
+  _globals['_KEYOWNERCHANGE']._serialized_start=1373
+  _globals['_KEYOWNERCHANGE']._serialized_end=1472
+  _globals['_WATCHREQUEST']._serialized_start=1474
+  _globals['_WATCHREQUEST']._serialized_end=1595
+  _globals['_WATCHRESPONSE']._serialized_start=1598
+  _globals['_WATCHRESPONSE']._serialized_end=1747
+  _globals['_SETCHANGELOGREQUEST']._serialized_start=1749
+  _globals['_SETCHANGELOGREQUEST']._serialized_end=1787
+  _globals['_REPORTARCHIVEDREQUEST']._serialized_start=1789
+  _globals['_REPORTARCHIVEDREQUEST']._serialized_end=1854
+  _globals['_CHANGELOGSTATUS']._serialized_start=1857
+  _globals['_CHANGELOGSTATUS']._serialized_end=2132
+  _globals['_CHANGES']._serialized_start=2135
+  _globals['_CHANGES']._serialized_end=2463
 # @@protoc_insertion_point(module_scope)

@@ -89,6 +89,7 @@ class Change(_message.Message):
     SCHEMA_FIELD_NUMBER: _builtins.int
     HIDDEN_FIELD_NUMBER: _builtins.int
     KEY_OWNERS_FIELD_NUMBER: _builtins.int
+    UPDATED_FIELDS_FIELD_NUMBER: _builtins.int
     ACCOUNT_FIELD_NUMBER: _builtins.int
     EVENT_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
@@ -125,6 +126,10 @@ class Change(_message.Message):
         """
 
     @_builtins.property
+    def updated_fields(self) -> _containers.RepeatedCompositeFieldContainer[Global___UpdatedFields]:
+        """The fields that a write has changed in existing documents, sorted by class. Older archives lack them."""
+
+    @_builtins.property
     def account(self) -> Global___AccountChange:
         """Set if a user, its password or its tokens have changed. Such a change has no database."""
 
@@ -145,16 +150,48 @@ class Change(_message.Message):
         schema: Global___DefinitionChange | None = ...,
         hidden: _builtins.bool = ...,
         key_owners: _abc.Iterable[Global___KeyOwnerChange] | None = ...,
+        updated_fields: _abc.Iterable[Global___UpdatedFields] | None = ...,
         account: Global___AccountChange | None = ...,
         event: Global___LogEvent | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "event", b"event", "position", b"position", "schema", b"schema"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "clusters", b"clusters", "database", b"database", "database_id", b"database_id", "event", b"event", "hidden", b"hidden", "key_owners", b"key_owners", "position", b"position", "schema", b"schema", "statement_id", b"statement_id", "time_ms", b"time_ms", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "clusters", b"clusters", "database", b"database", "database_id", b"database_id", "event", b"event", "hidden", b"hidden", "key_owners", b"key_owners", "position", b"position", "schema", b"schema", "statement_id", b"statement_id", "time_ms", b"time_ms", "updated_fields", b"updated_fields", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Change: _TypeAlias = Change  # noqa: Y015
+
+@_typing.final
+class UpdatedFields(_message.Message):
+    """It helps people to recognise a write. Do not use it to decide whether a value has changed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLASS_NAME_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    INCOMPLETE_FIELD_NUMBER: _builtins.int
+    class_name: _builtins.str
+    incomplete: _builtins.bool
+    """There are more names, or the write was too large to compare all its records."""
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """At most 10 top-level fields, sorted, each cut after 60 characters."""
+
+    def __init__(
+        self,
+        *,
+        class_name: _builtins.str = ...,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+        incomplete: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["class_name", b"class_name", "incomplete", b"incomplete", "names", b"names"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UpdatedFields: _TypeAlias = UpdatedFields  # noqa: Y015
 
 @_typing.final
 class LogEvent(_message.Message):
@@ -302,14 +339,21 @@ class DefinitionChange(_message.Message):
     PUBLISHED_FIELD_NUMBER: _builtins.int
     FORMER_NAME_FIELD_NUMBER: _builtins.int
     DROPPED_FROM_CLASSES_FIELD_NUMBER: _builtins.int
+    RESCAN_FIELD_NUMBER: _builtins.int
+    EDITS_FIELD_NUMBER: _builtins.int
     created: _builtins.bool
     """The database is new."""
     dropped: _builtins.bool
     """The database is gone, with all its records."""
     published: _builtins.bool
-    """The database was hidden, and is in service now. Watch has not sent its records: scan it."""
+    """The database was hidden, and is in service now. Watch has not sent its records."""
     former_name: _builtins.str
     """Not empty: the database had this name before."""
+    rescan: _builtins.bool
+    """The one signal for watchers: records may have appeared, gone or moved to another class without changes of their own.
+    Discard your copy, scan again, and watch from the token of that scan. It is also set if the database is created,
+    dropped, renamed or replaced. Older archives lack it.
+    """
     @_builtins.property
     def definition(self) -> _database_pb2.Database:
         """The whole new definition, as a checkpoint has it: with the counters of the record clusters, with `allocation`, and
@@ -322,11 +366,17 @@ class DefinitionChange(_message.Message):
 
     @_builtins.property
     def published_clusters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The record clusters that were hidden, and are in service now. Watch has not sent their records: scan them."""
+        """The record clusters that were hidden, and are in service now. Watch has not sent their records."""
 
     @_builtins.property
     def dropped_from_classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The classes to which `dropped_clusters` belonged, without those of hidden record clusters. Sorted."""
+
+    @_builtins.property
+    def edits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For people: what was done inside the database, such as "drop property Item.price". After 10 texts, "…" stands for the
+        rest. Older archives lack them.
+        """
 
     def __init__(
         self,
@@ -339,10 +389,12 @@ class DefinitionChange(_message.Message):
         published: _builtins.bool = ...,
         former_name: _builtins.str = ...,
         dropped_from_classes: _abc.Iterable[_builtins.str] | None = ...,
+        rescan: _builtins.bool = ...,
+        edits: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "definition", b"definition", "dropped", b"dropped", "dropped_clusters", b"dropped_clusters", "dropped_from_classes", b"dropped_from_classes", "former_name", b"former_name", "published", b"published", "published_clusters", b"published_clusters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "definition", b"definition", "dropped", b"dropped", "dropped_clusters", b"dropped_clusters", "dropped_from_classes", b"dropped_from_classes", "edits", b"edits", "former_name", b"former_name", "published", b"published", "published_clusters", b"published_clusters", "rescan", b"rescan"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -69,7 +69,7 @@ class ChangesServicer:
         """Streams the changes of one database: in order, each once, and none is left out. If the stream ends, continue on any
         node with the last `token`. It fails with CHANGE_LOG_OFF, or with CHANGES_TRIMMED if the next changes are gone.
 
-        The stream follows the name of the database. If the database is dropped or replaced, a change says so, and later
+        The stream follows the name of the database. If the database is dropped or replaced, a change has `rescan`, and later
         changes have another `database_id`. If all changes are sent and no database has the name, the stream fails with
         UNKNOWN_DATABASE. Hidden changes, hidden record clusters, `key_owners` and `allocation` are left out.
         """

@@ -41,6 +41,8 @@ class StatementSummary(_message.Message):
     MORE_CLASSES_FIELD_NUMBER: _builtins.int
     CHANGES_SCHEMA_FIELD_NUMBER: _builtins.int
     DROPS_RECORDS_FIELD_NUMBER: _builtins.int
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    FIELDS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     user: _builtins.str
     """Empty: the cluster has no users."""
@@ -57,6 +59,10 @@ class StatementSummary(_message.Message):
     """It has changed the definition, the name or the existence of the database."""
     drops_records: _builtins.bool
     """It has dropped the database, or record clusters. `classes` has their classes, but their records are not counted."""
+    description: _builtins.str
+    """Only GetHistory sets these two, because they need RIGHT_READ. For people: what the statement has done, such as
+    "updated 3 Item (price)".
+    """
     @_builtins.property
     def first(self) -> _change_pb2.ChangePosition:
         """Its first write and its last one. The times are Unix milliseconds."""
@@ -66,6 +72,10 @@ class StatementSummary(_message.Message):
     @_builtins.property
     def classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The 10 classes with the most changed records, and the number of the others."""
+
+    @_builtins.property
+    def fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The changed fields that `description` names, such as "Item.price"."""
 
     def __init__(
         self,
@@ -84,10 +94,12 @@ class StatementSummary(_message.Message):
         more_classes: _builtins.int = ...,
         changes_schema: _builtins.bool = ...,
         drops_records: _builtins.bool = ...,
+        description: _builtins.str = ...,
+        fields: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["first", b"first", "last", b"last"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes_schema", b"changes_schema", "classes", b"classes", "created", b"created", "database", b"database", "deleted", b"deleted", "drops_records", b"drops_records", "first", b"first", "first_ms", b"first_ms", "id", b"id", "last", b"last", "last_ms", b"last_ms", "more_classes", b"more_classes", "updated", b"updated", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes_schema", b"changes_schema", "classes", b"classes", "created", b"created", "database", b"database", "deleted", b"deleted", "description", b"description", "drops_records", b"drops_records", "fields", b"fields", "first", b"first", "first_ms", b"first_ms", "id", b"id", "last", b"last", "last_ms", b"last_ms", "more_classes", b"more_classes", "updated", b"updated", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -10,7 +10,7 @@ import time
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import replace
-from itertools import islice
+from itertools import islice, product
 
 from quiesce.errors import (
     DatabaseNotInHistory,
@@ -18,7 +18,7 @@ from quiesce.errors import (
     NoArchive,
     SeveralClusters,
 )
-from quiesce.limits import HISTORY_ENTRIES
+from quiesce.limits import HISTORY_ENTRIES, HISTORY_NAMES
 from quiesce.records import RID, Record, RecordKind
 from quiesce.text import format_time
 from quiesce.v1.change_pb2 import Change, ClusterChange
@@ -39,7 +39,7 @@ from quiesce_core.snapshot.history import select_cluster_snapshots
 from quiesce_core.snapshot.manifest import Manifest
 
 _DEFAULT_LIMIT = 20
-_NAMED_CLASSES, _NAMED_GAPS = 10, 10
+_NAMED_GAPS = 10
 _MAX_BODY_BYTES = 8 << 10
 
 
@@ -111,7 +111,7 @@ def read_history(archive: Archive, request: GetHistoryRequest, search_s: float =
         if timeline.find_range(timeline.outline.ranges[-1].until) is None:
             response.warnings.append("The newest versions may be missing, because their snapshot is not finished.")
     elif statements := list_statements(timeline, selection, limit + 1, is_time_over):
-        response.statements.extend(map(summarize_statement, statements[:limit]))
+        response.statements.extend(map(_explain_statement, statements[:limit]))
         response.more = len(statements) > limit
     else:
         # A misspelt name must not look like a quiet database.
@@ -142,9 +142,41 @@ def describe_gaps(outline: ArchiveOutline, request: GetHistoryRequest) -> list[s
     return warnings
 
 
+def _explain_statement(statement: ArchivedStatement) -> StatementSummary:
+    """Return a summary with the details that only a reader of the database may see."""
+    summary = summarize_statement(statement)
+    summary.description = "; ".join(_describe_effects(statement))
+    summary.fields.extend(f"{name}.{field}" for name in summary.classes for field in statement.classes[name].fields)
+    return summary
+
+
+def _describe_effects(statement: ArchivedStatement) -> Iterator[str]:
+    """Yield texts such as `deleted 3 Person`. Edges and neighbours are marked, because SQL does not count them."""
+    classes = {name: statement.classes[name] for name in _rank_classes(statement)[:HISTORY_NAMES]}
+    # A change does not say which classes are edges. But a vertex lists the edges of class X in `in_X` and `out_X`.
+    edge_fields = {f"{side}_{'' if name == 'E' else name}": name for name in classes if name for side in ("in", "out")}
+    edge_classes = {edge_fields.get(field) for changed in classes.values() for field in changed.fields}
+    if statement.changes_schema:
+        yield statement.schema_description
+    for action, name in product(("deleted", "created", "updated"), sorted(classes, key=edge_classes.__contains__)):
+        changed, remark = classes[name], "edges" if name in edge_classes else ""
+        if action == "updated":
+            remark = ", ".join([*changed.fields, *["…"] * changed.may_have_more_fields])
+            if changed.fields and edge_fields.keys() >= set(changed.fields):
+                remark = f"neighbours: {remark}"
+        if count := getattr(changed, action):
+            yield f"{action} {count:,} {name or 'without class'}" + (f" ({remark})" if remark else "")
+    if len(statement.classes) > len(classes) and statement.records:
+        yield "…"
+
+
+def _rank_classes(statement: ArchivedStatement) -> list[str]:
+    return sorted(statement.classes, key=lambda name: -statement.classes[name].records)
+
+
 def summarize_statement(statement: ArchivedStatement) -> StatementSummary:
     """Return a statement as a message."""
-    names = [name for name, _ in statement.classes.most_common() if name]
+    names = [name for name in _rank_classes(statement) if name]
     return StatementSummary(
         id=statement.statement_id,
         user=statement.user,
@@ -156,8 +188,8 @@ def summarize_statement(statement: ArchivedStatement) -> StatementSummary:
         created=statement.created,
         updated=statement.updated,
         deleted=statement.deleted,
-        classes=names[:_NAMED_CLASSES],
-        more_classes=len(names[_NAMED_CLASSES:]),
+        classes=names[:HISTORY_NAMES],
+        more_classes=len(names[HISTORY_NAMES:]),
         changes_schema=statement.changes_schema,
         drops_records=statement.drops_records,
     )

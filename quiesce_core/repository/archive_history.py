@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 import struct
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Generator, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
@@ -13,7 +13,14 @@ from shlex import quote
 from typing import NamedTuple
 
 from quiesce.errors import AmbiguousStatement
-from quiesce.records.changes import ChangePosition, derive_statement_id, format_statement_id, get_statement_hour_ms
+from quiesce.limits import HISTORY_NAMES
+from quiesce.records.changes import (
+    ChangePosition,
+    derive_statement_id,
+    describe_schema_change,
+    format_statement_id,
+    get_statement_hour_ms,
+)
 from quiesce.text import format_time
 from quiesce.v1.change_pb2 import Change, ClusterChange
 from quiesce_core.repository import archive_format
@@ -29,6 +36,22 @@ _MAX_LISTED_PAUSE_MS = 60_000
 # If more statements come between two writes of one, a list shows it in two parts.
 _MAX_OPEN_STATEMENTS = 100_000
 _NAMED_CHOICES = 5
+
+
+@dataclass(slots=True)
+class ChangedClass:
+    """The numbers of records that a statement has changed in one class, and the fields of the updated ones."""
+
+    created: int = 0
+    updated: int = 0
+    deleted: int = 0
+    fields: tuple[str, ...] = ()
+    may_have_more_fields: bool = False
+
+    @property
+    def records(self) -> int:
+        """The number of changed records."""
+        return self.created + self.updated + self.deleted
 
 
 @dataclass(slots=True)
@@ -50,10 +73,11 @@ class ArchivedStatement:
     created: int = 0
     updated: int = 0
     deleted: int = 0
-    # The number of changed records by class. The key is empty for record clusters without a class.
-    classes: Counter[str] = field(default_factory=Counter)
-    # Whether it has changed the definition, the name or the existence of the database.
+    # By name. The name is empty for record clusters without a class.
+    classes: dict[str, ChangedClass] = field(default_factory=dict)
+    # Whether it has changed the definition, the name or the existence of the database, and how.
     changes_schema: bool = False
+    schema_description: str = ""
     # Whether it has dropped the database, or record clusters. Their classes are in `classes`, with no records.
     drops_records: bool = False
 
@@ -75,16 +99,24 @@ class ArchivedStatement:
         self.first, self.first_ms = ChangePosition.from_message(change.position), change.time_ms
         self.writes += 1
         if change.HasField("schema"):
-            self.changes_schema = True
+            self.changes_schema, self.schema_description = True, describe_schema_change(change.schema)
             self.drops_records |= change.schema.dropped or bool(change.schema.dropped_clusters)
-            self.classes.update(dict.fromkeys(change.schema.dropped_from_classes, 0))
+            self.classes = {name: ChangedClass() for name in change.schema.dropped_from_classes} | self.classes
         for cluster in change.clusters:
             if not cluster.hidden:
                 count, created, deleted = len(cluster.positions), sum(cluster.created), list(cluster.kinds).count(0)
                 self.created += created
                 self.deleted += deleted
                 self.updated += count - created - deleted
-                self.classes[cluster.class_name] += count
+                changed = self.classes.setdefault(cluster.class_name, ChangedClass())
+                changed.created += created
+                changed.deleted += deleted
+                changed.updated += count - created - deleted
+        for updated in change.updated_fields:
+            changed = self.classes.setdefault(updated.class_name, ChangedClass())
+            names = sorted({*changed.fields, *updated.names})
+            changed.fields = tuple(names[:HISTORY_NAMES])
+            changed.may_have_more_fields |= updated.incomplete or len(names) > HISTORY_NAMES
 
 
 @dataclass(frozen=True, slots=True)

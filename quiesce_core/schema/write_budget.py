@@ -37,6 +37,7 @@ _SMALL_DOCUMENT_BYTES = 1_024
 _VALUE = 40
 _CONTAINER = 200
 _FRACTION = 300
+_COMPARED_VALUE = 500
 _LONG_NUMBER, _LONG_NUMBER_PART = b"0" * 64, 4_000
 _KEY = 3_500
 _KEY_FIELD = 1_000
@@ -107,6 +108,10 @@ class WriteBudget:
                 + count(b"0.") * _FRACTION
                 + count(_LONG_NUMBER) * _LONG_NUMBER_PART
             )
+
+    def pay_for_comparison(self, values: int) -> None:
+        """Pay for naming the changed fields. That has its own limit, so the change log never causes a refusal here."""
+        self.spent += values * _COMPARED_VALUE
 
     def pay_for_constraints(self, prices: ClassPrices, values: tuple[Any, ...]) -> None:
         """Pay for the check of a document's values."""

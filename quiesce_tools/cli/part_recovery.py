@@ -249,13 +249,6 @@ def _describe_undo(recovery: Recovery) -> list[str]:
     return lines
 
 
-def format_statement_classes(statement: StatementSummary) -> str:
-    """Return what a statement has changed: the schema, or the classes of its records."""
-    more = [f"and {statement.more_classes:,} more"] if statement.more_classes else []
-    kind = ["(drop)" if statement.drops_records else "(schema)"] if statement.changes_schema else []
-    return ", ".join([*kind, *statement.classes, *more]) or "-"
-
-
 def statement_to_json(statement: StatementSummary) -> dict[str, Any]:
     """Return a statement in its JSON form."""
     return {

@@ -1258,6 +1258,13 @@ self._working.sessions._sessions = sessions._sessions
         changes={"sorted(dropped_clusters)": "()"},
     ),
     Mutant(
+        "watch-misses-a-new-database",
+        breaks="a watcher keeps the records of a database that was dropped and created again",
+        kill="pytest tests/unit/nodes/service/test_watch_example.py",
+        where="nodes.state.change_log:_describe_definition_change",
+        changes={"old is None or new is None": "False"},
+    ),
+    Mutant(
         "deleted-range-waits-for-the-next-flush",
         breaks="a failed command undoes the trim or the drop before it",
         kill="pytest tests/unit/nodes/state/test_change_log.py",

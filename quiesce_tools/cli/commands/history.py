@@ -27,7 +27,6 @@ from quiesce_tools.cli.part_recovery import (
     RECORD_ID,
     field_changes_to_json,
     format_field_changes,
-    format_statement_classes,
     statement_to_json,
 )
 from quiesce_tools.json_forms import fields_to_json
@@ -98,13 +97,14 @@ def _print_statements(output: Output, history: GetHistoryResponse) -> None:
             statement.created,
             statement.updated,
             statement.deleted,
-            format_statement_classes(statement),
+            statement.description,
         )
         for statement in statements
     ]
-    columns = ("statement", "time", "position", "user", ">created", ">updated", ">deleted", "classes")
-    json_form = {"statements": list(map(statement_to_json, statements)), "more": history.more}
-    output.print_table(columns, rows, json_form, wide=("position",))
+    columns = ("statement", "time", "position", "user", ">created", ">updated", ">deleted", "change")
+    entries = [statement_to_json(entry) | fields_to_json(entry, "description", "fields") for entry in statements]
+    json_form = {"statements": entries, "more": history.more}
+    output.print_table(columns, rows, json_form, wide=("position", "created", "updated", "deleted"))
 
 
 def _print_versions(output: Output, history: GetHistoryResponse) -> None:

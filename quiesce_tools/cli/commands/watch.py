@@ -9,7 +9,7 @@ import click
 
 from quiesce.client import Client, WatchedRecord, WatchEvent
 from quiesce.records import RecordKind
-from quiesce.records.changes import format_statement_id
+from quiesce.records.changes import describe_schema_change, format_statement_id
 from quiesce.text import escape_to_single_line, format_rfc3339, format_size, format_time
 from quiesce.v1.change_pb2 import DefinitionChange
 from quiesce_tools.cli.options import LONG_TIMEOUT_S, cluster_option, find_credentials
@@ -58,7 +58,7 @@ def _print_event(output: Output, event: WatchEvent) -> None:
     statement = format_statement_id(event.statement_id)
     lines = [f"{format_time(event.time_ms)} statement {statement}{user}, token {event.token}"]
     if event.schema is not None:
-        lines.append(f"  {_describe_schema_change(event.schema)}")
+        lines.append(f"  {escape_to_single_line(describe_schema_change(event.schema))}{': scan again' * event.rescan}")
     is_wide = output.output_format == "wide"
     lines += [f"  {_describe_record(changed, is_wide=is_wide)}" for changed in event.records]
     output.print_text("\n".join(lines))
@@ -75,23 +75,6 @@ def _describe_record(changed: WatchedRecord, *, is_wide: bool) -> str:
     return escape_to_single_line(" ".join(filter(None, words)))
 
 
-def _describe_schema_change(schema: DefinitionChange) -> str:
-    if schema.dropped:
-        return "the database was dropped"
-    if schema.created:
-        return "the database was created"
-    if schema.published:
-        return "an import or a recovery has filled the database: scan it again"
-    if schema.former_name:
-        return f"the database `{schema.former_name}` has the name `{schema.definition.name}` now"
-    parts = ["the schema was changed"]
-    if schema.dropped_clusters:
-        parts.append(f"record clusters dropped: {', '.join(map(str, schema.dropped_clusters))}")
-    if schema.published_clusters:
-        parts.append(f"record clusters filled by an import: {', '.join(map(str, schema.published_clusters))}")
-    return "; ".join(parts)
-
-
 def _event_to_json(event: WatchEvent) -> dict[str, Any]:
     schema = event.schema
     return {
@@ -103,6 +86,7 @@ def _event_to_json(event: WatchEvent) -> dict[str, Any]:
         "user": event.user,
         "statement": format_statement_id(event.statement_id),
         "records": list(map(_record_to_json, event.records)),
+        "rescan": event.rescan,
         "schema": None if schema is None else _schema_change_to_json(schema),
     }
 

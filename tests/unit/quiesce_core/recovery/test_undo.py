@@ -31,7 +31,6 @@ from quiesce_core.recovery import undo, worksheet
 from quiesce_core.recovery.history import read_history
 from quiesce_tools.cli.commands.recover import describe_plan, recovery_to_json
 from quiesce_tools.cli.main import run
-from quiesce_tools.cli.part_recovery import format_statement_classes
 from tests.unit.nodes.state import entries
 from tests.unit.quiesce_core.recovery.archived_site import ArchivedSite
 from tests.unit.quiesce_core.recovery.replica_client import NAME
@@ -319,11 +318,7 @@ def test_the_history_tells_drops_from_other_changes_of_the_schema(site: Archived
     drop = site.run("DROP CLASS Knows UNSAFE")
     site.sql("CREATE CLASS Note")
     site.replica.apply_ok(entries.command(drop_database=DropDatabaseRequest(name=NAME)))
-    assert list(map(format_statement_classes, site.history(limit=3).statements)) == [
-        "(drop)",
-        "(schema)",
-        "(drop), Knows",
-    ]
+    assert [statement.drops_records for statement in site.history(limit=3).statements] == [True, False, True]
     assert site.history(class_name="Knows").statements[0].id == drop
 
 
@@ -366,5 +361,5 @@ def test_the_commands_show_the_history_and_the_plan(site: ArchivedSite, capsys: 
     for options in ([], ["--record", "6:0"]):
         assert run([*history, *options, "--output", "json"]) == run([*history, *options]) == 0
     lines = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
-    for ending in ("ada 0 3 0 Person", "ada age: 30 -> 0"):
+    for ending in ("ada updated 3 Person (age)", "ada age: 30 -> 0"):
         assert any(format_statement_id(wrong) in line and line.endswith(ending) for line in lines)

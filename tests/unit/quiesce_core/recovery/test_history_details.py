@@ -1,0 +1,87 @@
+"""The history says enough about a statement for people to recognise it."""
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from nodes.state import change_log
+from quiesce_core.recovery.history import summarize_statement
+from quiesce_core.repository.archive_history import ArchivedStatement
+from tests.unit.nodes.state.changes import read_changes
+from tests.unit.nodes.state.entries import alter, body, create, new_class, update
+from tests.unit.quiesce_core.recovery.archived_site import ArchivedSite
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[ArchivedSite]:
+    with contextlib.closing(ArchivedSite(tmp_path)) as site:
+        site.sql("CREATE CLASS P EXTENDS V", "INSERT INTO P (n, age) VALUES (0, 0), (1, 30), (2, 30)")
+        yield site
+
+
+def describe_newest(site: ArchivedSite) -> str:
+    return site.history(limit=1).statements[0].description
+
+
+def test_each_kind_of_statement_is_described(site: ArchivedSite) -> None:
+    expected = {
+        "UPDATE P SET age = 0": "updated 3 P (age)",
+        "UPDATE P SET in_stock = 1, n = n": "updated 3 P (in_stock)",
+        "UPDATE P SET in_stock = true": "updated 3 P (in_stock)",
+        "UPDATE P REMOVE age, in_stock": "updated 3 P (age, in_stock)",
+        "CREATE CLASS K EXTENDS E": "create class K",
+        "CREATE EDGE K FROM #6:0 TO [#6:1, #6:2]": "created 2 K (edges); updated 3 P (neighbours: in_K, out_K)",
+        "CREATE EDGE FROM #6:1 TO #6:2": "created 1 E (edges); updated 2 P (neighbours: in_, out_)",
+        "DELETE VERTEX #6:0": "deleted 1 P; deleted 2 K (edges); updated 2 P (neighbours: in_K)",
+        "CREATE PROPERTY P.n INTEGER": "create property P.n",
+        "ALTER PROPERTY P.n MANDATORY true": "alter property P.n (mandatory)",
+        "CREATE INDEX P.n UNIQUE": "create index P.n",
+        "DROP INDEX P.n": "drop index P.n",
+        "DROP PROPERTY P.n": "drop property P.n",
+        "ALTER CLASS P STRICTMODE true": "alter class P (strict_mode)",
+        "CREATE CLUSTER extra": "create record cluster extra",
+        "ALTER CLUSTER extra NAME spare": "rename record cluster extra to spare",
+        "DROP CLUSTER spare": "drop record cluster spare",
+        "DROP CLASS K UNSAFE": "drop class K",
+    }
+    site.sql(*expected)
+    statements = site.history(limit=len(expected)).statements[::-1]
+    assert [statement.description for statement in statements] == list(expected.values())
+    assert statements[0].fields == ["P.age"]
+
+
+def test_other_spelling_of_a_value_is_no_changed_field(site: ArchivedSite) -> None:
+    site.write([update(6, 0, rb'{"@class": "P", "size": 1.0E3, "name": "\u00e4", "tags": [1, 2]}')])
+    site.sql("UPDATE #6:0 SET age = 1")
+    assert describe_newest(site) == "updated 1 P (age)"
+
+
+def test_descriptions_are_bounded_and_say_so(site: ArchivedSite) -> None:
+    site.write([update(6, 0, body("P", **{f"{number}{'x' * 500}": 1 for number in range(50)}))])
+    assert describe_newest(site).endswith("x, …)")
+    assert len(describe_newest(site)) < 700
+    site.write([update(6, 1, body("P", n=1, age=30, text="x" * 100_000)), update(6, 2, body("P", many=[0] * 6_000))])
+    assert describe_newest(site) == "updated 2 P (text, …)"
+    site.replica.apply_ok(alter(*(new_class(f"C{number:02}") for number in range(12))))
+    assert describe_newest(site).endswith("create class C09; …")
+    site.write([create(f"C{number:02}") for number in range(12)])
+    assert describe_newest(site).endswith("created 1 C09; …")
+
+
+def test_older_archive_is_described_without_details(site: ArchivedSite, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(change_log, "encode_updated_fields", lambda *_: b"")
+    monkeypatch.setattr(change_log, "list_schema_edits", lambda *_: [])
+    site.sql("UPDATE P SET age = 1", "CREATE CLASS Q", "DROP CLASS P UNSAFE")
+    descriptions = [statement.description for statement in site.history(limit=3).statements]
+    assert descriptions == ["drop records of P", "alter schema", "updated 3 P"]
+
+
+def test_summary_in_a_job_has_no_field_names(site: ArchivedSite) -> None:
+    """Users without the right `read` can see jobs."""
+    site.sql("UPDATE P SET diagnosis = 1")
+    change = read_changes(site.replica.state.store)[-1]
+    (statement := ArchivedStatement.from_last_change(change)).add_earlier_change(change)
+    assert "diagnosis" in describe_newest(site)
+    assert "diagnosis" not in str(summarize_statement(statement))
