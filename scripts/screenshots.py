@@ -1,6 +1,7 @@
 """Takes the pictures of the status page for docs/guide/web.md.
 
 $ quiesce up
+$ quiesce policies create nightly --every 1d --continuous 1d    # then change some records
 $ quiesce web
 $ python scripts/screenshots.py http://127.0.0.1:2480 USER PASSWORD DATABASE "SELECT FROM V"
 
@@ -58,6 +59,7 @@ def main(address: str, user: str, password: str, database: str, statement: str) 
         page.get_by_label("Password").fill(password)
         page.get_by_role("button", name="Log in").click()
         take(page, "restore", "restore", ".days", 400)
+        take(page, "history", f"history/{quote(database)}", ".history", 520)
         take(page, "nodes", "nodes", "tbody tr", 440)
         take(page, "cost", "cost", "canvas", 600)
         take(page, "snapshots", "snapshots", "tbody tr", 440)

@@ -308,8 +308,12 @@ def build_repositories_headline(repositories: Sequence[str]) -> Headline:
     """Return which repositories have the newest snapshot."""
     if not repositories:
         return Headline(Urgency.NOTE, ("No repository that can be read has a snapshot of this cluster.",))
-    only = "only " if len(repositories) == 1 else ""
-    return Headline(Urgency.GOOD, (f"The newest snapshot is {only}in {' and '.join(repositories)}.",))
+    if len(repositories) == 1:
+        remedy = (
+            "If that repository is lost, so is the backup. Add a copy at another site with `--copy-to` in a policy."
+        )
+        return Headline(Urgency.WARN, (f"The newest snapshot is only in {repositories[0]}.",), ((remedy,),))
+    return Headline(Urgency.GOOD, (f"The newest snapshot is in {' and '.join(repositories)}.",))
 
 
 # --- What did the last backup cost my clients?

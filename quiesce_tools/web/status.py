@@ -41,6 +41,7 @@ from quiesce_tools.json_forms import fields_to_json, health_to_json
 from quiesce_tools.web.backups import BackupReader
 from quiesce_tools.web.databases import describe_database
 from quiesce_tools.web.headlines import Headline, Urgency, build_database_headline, build_nodes_headline
+from quiesce_tools.web.history import fetch_history
 from quiesce_tools.web.record_json import decode_submitted_json, graph_element_to_json
 from quiesce_tools.web.requests import JSON, WebRequest, build_json_response
 from quiesce_tools.web.snapshots import SnapshotExecution, SnapshotPath, compare_with_now, list_readable_snapshots
@@ -58,6 +59,7 @@ _NO_BACKUPS: dict[str, dict[str, Any]] = {
     "backups": {"policies": [], "snapshots": [], "jobs": []},
     "repositories": {"repositories": []},
     "job": {"job": None},
+    "history": {},
     "retention": {"decisions": {}},
     "readable-snapshots": {"snapshots": [], "unreadable": []},
 }
@@ -126,6 +128,7 @@ class StatusPage:
             ("GET", "job"): self._read_job,
             ("GET", "retention"): self._read_retention,
             ("GET", "snapshot"): self._read_snapshot,
+            ("GET", "history"): self._read_history,
             ("GET", "databases"): list_databases,
             ("GET", "readable-snapshots"): self._list_readable_snapshots,
             ("GET", "database"): self._show_database,
@@ -210,6 +213,9 @@ class StatusPage:
         return await self._get_backup_reader(request).read_snapshot_details(
             request.get_path_argument(1), request.options.get("repository", "")
         )
+
+    async def _read_history(self, request: WebRequest) -> dict[str, Any]:
+        return await fetch_history(self._get_snapshot_client(request), request.get_path_argument(1), request.options)
 
     def _get_backup_reader(self, request: WebRequest) -> BackupReader:
         client = request.session.client

@@ -60,7 +60,8 @@ def test_commands_and_page_read_a_time_between_snapshots(site: Production, page:
     page.goto(f"{page.url.partition('#')[0]}#/data/{DATABASE}%40at%3A{good_time}%40default")
     expect(page.locator("main")).to_contain_text("0 records removed, 20 changed")
     expect(page.locator("main")).to_contain_text("quiesce recover --at ")
-    page.get_by_label("Time", exact=True).fill("2020-01-01T10:00:01")
+    page.get_by_label("Time", exact=True).fill("2020-01-01 10:00:01")
+    page.keyboard.press("Enter")
     expect(page.locator(".headline")).to_contain_text("The nearest point after it")
 
     site.run("recover", "--at", good_time, "--database", DATABASE, "--as", "copy", "--yes")

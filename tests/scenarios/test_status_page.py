@@ -164,6 +164,7 @@ def test_every_control_works_and_each_fault_appears_once(site: Production, page:
     log_in(page)
     expect(page.locator("nav .cluster")).to_have_text(f"Cluster {NAME}")
     expect(page).to_have_title(re.compile(f"^{NAME} "))
+    use_history_view(page)
     use_data_view(page)
     use_query_view(page)
     use_repositories_view(page, site)
@@ -206,6 +207,14 @@ def test_time_line_shows_gaps_and_a_click_opens_its_time(site: Production, page:
     page.go_back()
     line.press("Enter")
     expect(people).to_have_text("15")
+
+    create_user(site, "bob", "--role", "reader", "--database", "orders")
+    page.get_by_role("button", name="Log out").click()
+    log_in(page, "bob")
+    open_view(page, "History")
+    expect(page.get_by_role("row", name="application deleted 5 Person")).to_contain_text("quiesce undo")
+    page.goto(f"{page.url}/people")
+    expect(page.locator(".headline")).to_contain_text("lacks the right read in database people")
 
 
 def test_snapshot_shows_what_differs_and_its_commands_recover_it(site: Production, page: Page) -> None:
@@ -278,8 +287,18 @@ def test_snapshot_shows_what_differs_and_its_commands_recover_it(site: Productio
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
 
 
+def use_history_view(page: Page) -> None:
+    """test_page_history.py uses it with continuous backup."""
+    open_view(page, "History")
+    page.get_by_label("Database").select_option(label="people")
+    page.get_by_label("User").fill("ada")
+    page.get_by_role("button", name="Refresh").click()
+    expect(get_headline(page)).to_have_text("There is no history without continuous backup.")
+
+
 def use_time_field(page: Page) -> None:
-    page.get_by_label("Time", exact=True).fill("2020-01-01T10:00:01")
+    page.get_by_label("Time", exact=True).fill("2020-01-01 10:00:01")
+    page.keyboard.press("Enter")
     expect(page).to_have_url(re.compile("20(19|20)-"))
     page.go_back()
 

@@ -5,11 +5,13 @@ import { CopyableCommand, Message, StatusIcon, Time, fetchJson, getLevel, timeZo
 import { RestoreView, SnapshotsView } from "./backups.js";
 import { CostView } from "./cost.js";
 import { DatabaseView, QueryView } from "./data.js";
+import { HistoryView } from "./history.js";
 import { NodesView } from "./nodes.js";
 import { RepositoriesView } from "./repositories.js";
 
 const VIEWS = {
   restore: { title: "Restore", view: RestoreView },
+  history: { title: "History", view: HistoryView },
   nodes: { title: "Nodes", view: NodesView },
   cost: { title: "Backup cost", view: CostView },
   snapshots: { title: "Snapshots", view: SnapshotsView },

@@ -2,8 +2,8 @@
 
 import { html, useState } from "./vendor/preact.js";
 import {
-  CopyableCommand, Details, Headline, Message, StatusIcon, TableHead, Time, formatDate, formatNumber, formatSize,
-  usePolling,
+  CopyableCommand, Details, Headline, Message, StatusIcon, TableHead, Time, formatDate, formatMonth, formatNumber,
+  formatSize, usePolling,
 } from "./common.js";
 import { ArchiveTimeline } from "./timeline.js";
 
@@ -39,7 +39,8 @@ function PolicyRow({ policy, commands }) {
       ${policy.paused ? "paused" : html`next run <${Time} unixMs=${policy.next_ms} />`}
       ${policy.drill_next_ms > 0 && html`, next test restore <${Time} unixMs=${policy.drill_next_ms} />`}</small>`}</h2>
     <fieldset class="days"><legend class="visually-hidden">${name}: choose a day</legend>
-      ${policy.days.map((day) => html`<label data-status=${day.state} title=${describeDay(day)}>
+      ${policy.days.map((day, index) => html`<label data-status=${day.state} title=${describeDay(day)}>
+        ${(index === 0 || day.date.endsWith("-01")) && html`<b aria-hidden="true">${formatMonth(day.date)}</b>`}
         <input type="radio" name=${`day-${policy.name}`} checked=${day === selectedDay} aria-label=${describeDay(day)}
           onChange=${() => setSelectedDate(day.date)} />
         <span aria-hidden="true">${Number(day.date.slice(8))}</span><${StatusIcon} status=${day.state} /></label>`)}

@@ -1,11 +1,12 @@
 // What all views share: requests, times and sizes as text, and the headline.
 
-import { html, useEffect, useState } from "./vendor/preact.js";
+import { html, useEffect, useLayoutEffect, useRef, useState } from "./vendor/preact.js";
 
 export class RequestError extends Error {
-  constructor(status, message) {
+  constructor(status, message, reason) {
     super(message);
     this.status = status;
+    this.reason = reason;
   }
 }
 
@@ -29,7 +30,7 @@ export async function fetchJson(path, body, method = body === undefined ? "GET" 
   const content = await response.json().catch(() => ({}));
   if (response.ok) return content;
   const message = content.message ?? `The answer has the status ${response.status}.`;
-  throw new RequestError(response.status, message);
+  throw new RequestError(response.status, message, content.reason);
 }
 
 /**
@@ -79,6 +80,7 @@ const numberFormat = new Intl.NumberFormat("en-GB");
 /** The first clause of an error. The rest says why, and what to do. */
 const summarizeError = (message) => `${message.split(/: (?![^(]*\))|\. /)[0].replace(/\.$/, "")}.`;
 export const formatNumber = (value) => numberFormat.format(value);
+export const formatMonth = (isoDate) => new Date(isoDate).toLocaleString("en-GB", { month: "short", timeZone: "UTC" });
 export const formatDate = (isoDate) => weekdayFormat.format(new Date(isoDate));
 
 export function formatSize(bytes) {
@@ -115,6 +117,10 @@ export function formatDayAndTime(unixMs, withSeconds) {
   return `${day} ${(withSeconds ? secondsFormat : minutesFormat).format(time)}`;
 }
 
+/** The label of a tick on an axis, as exact as the distance between the ticks needs it. */
+export const formatTick = (unixMs, stepMs) =>
+  (stepMs < 60_000 ? secondsFormat : stepMs < 86_400_000 ? minutesFormat : dayFormat).format(unixMs);
+
 /** A point in time with its age, such as "today 02:30 (2 h ago)". */
 export function Time({ unixMs, withSeconds, withoutAge }) {
   if (!unixMs) return "–";
@@ -124,13 +130,16 @@ export function Time({ unixMs, withSeconds, withoutAge }) {
     withoutAge ? "" : html`<span class="ago"> (${formatAge(unixMs)})</span>`}</time>`;
 }
 
+/** A local time without its zone, such as "2026-12-18 10:15:30". */
+const formatLocalTime = (unixMs) => new Date(unixMs - 60_000 * new Date(unixMs).getTimezoneOffset())
+  .toISOString().replace("T", " ").replace(/(\.000)?Z/, "");
+
 /** A local time in a form that `--at` accepts in any zone, such as "2026-12-18 10:15:30+01:00". */
 export function TargetTime({ unixMs }) {
   const time = new Date(unixMs);
   const offsetMs = -60_000 * time.getTimezoneOffset();
-  const local = new Date(unixMs + offsetMs).toISOString().replace("T", " ").replace(/(\.000)?Z/, "");
   const zone = `${offsetMs < 0 ? "-" : "+"}${new Date(Math.abs(offsetMs)).toISOString().slice(11, 16)}`;
-  return html`<time class="target" datetime=${time.toISOString()}>${local}${zone}</time>`;
+  return html`<time class="target" datetime=${time.toISOString()}>${formatLocalTime(unixMs)}${zone}</time>`;
 }
 
 /** Round a period inwards to whole seconds, so that both ends can be restored. A very short one stays exact. */
@@ -184,8 +193,11 @@ const Sentence = ({ parts }) => parts.map((part) => {
 const describeError = ({ status, message }) =>
   (status === 0 || status >= 500 ? "Unknown at the moment." : summarizeError(message));
 
-/** How urgent the answer of a resource is. A missing right is no fault of the cluster. */
-export const getLevel = ({ data, error } = {}) => (error ? (error.status === 403 ? "note" : "bad") : data?.answer?.level);
+export const isDatabaseAbsent = (error) => ["DATABASE_NOT_AT_POINT", "DATABASE_NOT_IN_SNAPSHOT"].includes(error?.reason);
+
+/** How urgent the answer of a resource is. A missing right, or a time before a database, is no fault of the cluster. */
+export const getLevel = ({ data, error } = {}) =>
+  (error ? (error.status === 403 || isDatabaseAbsent(error) ? "note" : "bad") : data?.answer?.level);
 
 /** The question of a view, and its answer. */
 export function Headline({ question, resource, children }) {
@@ -210,8 +222,36 @@ export function Headline({ question, resource, children }) {
 }
 
 /** The head of a table. The name of a column with numbers begins with ">". */
-export const TableHead = ({ names }) => html`<thead><tr>${names.map((name) =>
-  html`<th class=${name[0] === ">" ? "number" : ""}>${name.replace(/^>/, "")}</th>`)}</tr></thead>`;
+export function TableHead({ names }) {
+  const head = useRef();
+  const titles = names.map((name) => name.replace(/^>/, ""));
+  // A phone has no space for columns, so each cell shows the title of its column there.
+  useLayoutEffect(() => {
+    for (const cell of head.current.parentElement.querySelectorAll(":scope > tbody > tr > td:not([colspan])")) {
+      cell.dataset.title = titles[cell.cellIndex];
+    }
+  });
+  return html`<thead class="titles" ref=${head}><tr>${titles.map((title, index) =>
+    html`<th class=${title === names[index] ? "" : "number"}>${title}</th>`)}</tr></thead>`;
+}
+
+/** A field for a time; an empty one gives 0. The browser's own field would use its locale, with AM and PM. */
+export function TimeField({ label, unixMs, onChoose }) {
+  function chooseTime({ target }) {
+    const text = target.value.trim();
+    const chosenMs = /^\d{4}-\d\d-\d\d[ T]\d\d:\d\d/.test(text) ? Date.parse(text.replace(" ", "T")) : 0;
+    target.setCustomValidity(!text || chosenMs > 0 ? "" : "Write a time like 2026-12-18 21:15:30.");
+    if (target.reportValidity()) onChoose(chosenMs);
+  }
+  function confirmWithEnter(event) {
+    if (event.key !== "Enter") return;
+    // A form around the field would be submitted with the previous time.
+    event.preventDefault();
+    event.target.blur();
+  }
+  return html`<label>${label} <input key=${unixMs || 0} size="22" placeholder="YYYY-MM-DD hh:mm:ss"
+    defaultValue=${unixMs ? formatLocalTime(unixMs) : ""} onChange=${chooseTime} onKeyDown=${confirmWithEnter} /></label>`;
+}
 
 /** A command for the terminal, with a button that copies it. */
 export function CopyableCommand({ text }) {
@@ -222,8 +262,11 @@ export function CopyableCommand({ text }) {
     setTimeout(() => setCopied(false), 2000);
   }
   if (!text) return null;
+  // A line must not break between the dashes and the name of an option.
+  const parts = text.split(/(--[a-z-]+)/).map((part, index) =>
+    (index % 2 ? html`<span class="nowrap">${part}</span>` : part));
   // Browsers offer the clipboard only to pages from this machine or with HTTPS.
-  return html`<div class="command"><code tabindex="0">${text}</code>
+  return html`<div class="command"><code>${parts}</code>
     ${navigator.clipboard &&
       html`<button type="button" onClick=${copyText}>${copied ? "Copied" : "Copy"}</button>`}</div>`;
 }

@@ -1,11 +1,13 @@
 // What is in my database? And any query, as a table, as JSON, as a graph, or explained. Now, or in the past.
 //
 // In addresses, a source is a live database, `shop`, a database in a snapshot, `shop@SNAPSHOT@REPOSITORY`, or one at a
-// time: `shop@at:2026-12-18T09:15:30.000Z@REPOSITORY`. Without `shop`, it is the first live database.
+// time: `shop@at:2026-12-18T09:15:30.000Z@REPOSITORY`. Without `shop`, it is the first database that existed then.
 
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 import { Changes } from "./changes.js";
-import { Headline, Message, TableHead, fetchJson, formatDayAndTime, formatNumber, usePolling } from "./common.js";
+import {
+  Headline, Message, TableHead, TimeField, fetchJson, formatDayAndTime, formatNumber, isDatabaseAbsent, usePolling,
+} from "./common.js";
 import { Graph } from "./graph.js";
 
 const PREVIEW_RECORDS = 50;
@@ -14,7 +16,7 @@ const MODES = { table: "Table", json: "JSON", graph: "Graph", explain: "Explain"
 const HIDDEN_FIELDS = new Set(["@type", "@fieldTypes", "@version"]);
 // No object, because a field may have the name of an inherited property, such as `constructor`.
 const COLUMN_TITLES = new Map([["@rid", "Record"], ["@class", "Class"]]);
-const buildHash = (...parts) => `#/${parts.map(encodeURIComponent).join("/")}`;
+export const buildHash = (...parts) => `#/${parts.map(encodeURIComponent).join("/")}`;
 const TIME_PREFIX = "@at:";
 /** Return the time in the suffix of a source, in Unix milliseconds. NaN: it has none. */
 const parseSuffixTime = (suffix) => Date.parse(/^@at:(\d{4}-[^@]*)@/.exec(suffix)?.[1]);
@@ -68,24 +70,27 @@ function QueryResult({ database, statement, mode, onDone }) {
   return html`<${ResultTable} rows=${rows} database=${database} />`;
 }
 
-const Options = ({ names, selected }) =>
+export const Options = ({ names, selected }) =>
   names.map((name) => html`<option key=${name} value=${name} selected=${name === selected}>${name}</option>`);
 const buildHeadline = (level, text, ...notes) => ({ data: { answer: { level, parts: [text], notes } } });
+export const NO_DATABASE = buildHeadline("note", "There is no database.", ["Create one: `quiesce databases create shop`"]);
 
-/** The sources that the user may read. `name` is the one in the address, or else the first live database. */
-function useSources(requested = "") {
+/** The sources that the user may read. `name` is the one in the address, or else the first that is not `absent`. */
+export function useSources(requested = "", absent = []) {
   const databases = usePolling("databases", 0);
   const listing = usePolling("readable-snapshots", 0);
   const snapshots = (listing.data?.snapshots ?? [])
     .map((snapshot) => ({ ...snapshot, suffix: `@${snapshot.id}@${snapshot.repository}` }));
   const liveNames = databases.data?.databases ?? [];
+  const knownNames = [...new Set([...liveNames, ...snapshots.flatMap((snapshot) => snapshot.databases)])];
   function listNames(wanted) {
     if (!wanted) return liveNames;
     // Only the changes say which databases existed at a time. So all that are known are offered.
-    if (wanted.startsWith(TIME_PREFIX)) return [...new Set([...liveNames, ...snapshots.flatMap((s) => s.databases)])];
+    if (wanted.startsWith(TIME_PREFIX)) return knownNames;
     return snapshots.find((snapshot) => snapshot.suffix === wanted)?.databases ?? [];
   }
-  const firstName = listNames(requested)[0];
+  const candidates = listNames(requested);
+  const firstName = candidates.find((candidate) => !absent.includes(candidate + requested)) ?? candidates.at(-1);
   const name = /^[^@]/.test(requested) ? requested : firstName ? firstName + requested : "";
   const [database] = name.split("@");
   const suffix = name.slice(database.length);
@@ -94,17 +99,14 @@ function useSources(requested = "") {
     const names = listNames(wantedSuffix);
     return (names.includes(wantedDatabase) ? wantedDatabase : names[0] ?? wantedDatabase) + wantedSuffix;
   }
-  return { databases, listing, snapshots, name, database, suffix, names: listNames(suffix), choose };
+  return { databases, listing, snapshots, name, database, suffix, names: listNames(suffix), knownNames, choose };
 }
 
 function SourceMenus({ sources: { listing, snapshots, database, suffix, names, choose }, onChoose }) {
   const isListed = !suffix || snapshots.some((snapshot) => snapshot.suffix === suffix);
-  const timeMs = parseSuffixTime(suffix);
-  const localTime = timeMs ? new Date(timeMs - new Date(timeMs).getTimezoneOffset() * 60_000).toISOString() : "";
-  function chooseTime(event) {
-    const chosen = new Date(event.target.value);
+  function chooseTime(unixMs) {
     const repository = suffix.split("@")[2] ?? snapshots[0]?.repository ?? "default";
-    if (chosen.getTime() > 0) onChoose(`${database}${TIME_PREFIX}${chosen.toISOString()}@${repository}`);
+    onChoose(unixMs ? `${database}${TIME_PREFIX}${new Date(unixMs).toISOString()}@${repository}` : choose(database, ""));
   }
   const unreadable = listing.data?.unreadable ?? [];
   const warning = listing.error ? "The snapshots are not known at the moment."
@@ -121,22 +123,22 @@ function SourceMenus({ sources: { listing, snapshots, database, suffix, names, c
       ${snapshots.map((snapshot) => html`<option key=${snapshot.id} value=${snapshot.suffix}
         selected=${snapshot.suffix === suffix}>snapshot of ${formatDayAndTime(snapshot.time_ms, true)}</option>`)}
     </select></label>
-    <label>Time <input type="datetime-local" step="1" value=${localTime.slice(0, 19)}
-      onChange=${chooseTime} /></label>`}
+    <${TimeField} label="Time" unixMs=${parseSuffixTime(suffix)} onChoose=${chooseTime} />`}
     ${warning && html`<small>${warning}</small>`}`;
 }
 
 export function DatabaseView({ route: [source, className] }) {
-  const sources = useSources(source);
+  const [absent, setAbsent] = useState([]);
+  const sources = useSources(source, absent);
   const { databases, name, suffix } = sources;
   // A snapshot never changes.
   const schema = usePolling(name ? `database/${encodeURIComponent(name)}` : null, suffix ? 0 : 10);
+  useEffect(() => { if (isDatabaseAbsent(schema.error)) setAbsent([...absent, name]); }, [schema.error]);
   const [queryError, setQueryError] = useState();
   const classes = schema.data?.classes ?? [];
   const point = schema.data?.point;
   const expandedClass = classes.find((schemaClass) => schemaClass.name === className);
-  const noDatabase = buildHeadline("note", "There is no database.", ["Create one: `quiesce databases create shop`"]);
-  const headline = name ? schema : databases.data ? noDatabase : databases;
+  const headline = name ? schema : databases.data ? NO_DATABASE : databases;
   return html`
     <${Headline} question=${suffix ? "What was in my database?" : "What is in my database?"} resource=${headline} />
     <div class="choice menus"><${SourceMenus} sources=${sources}

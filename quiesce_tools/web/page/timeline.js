@@ -2,13 +2,29 @@
 
 import { html, useState } from "./vendor/preact.js";
 import {
-  RestorablePeriod, TableHead, TargetTime, Time, formatDayAndTime, formatDuration, formatNumber, roundInwards,
+  RestorablePeriod, TableHead, TargetTime, Time, formatDayAndTime, formatDuration, formatNumber, formatTick,
+  roundInwards,
 } from "./common.js";
 
 const SCALES = ["Hour", "Day", "All"];
 const KEY_STEPS = { ArrowLeft: -1, ArrowRight: 1 };
 // An arrow key moves the cursor by this part of the line.
 const KEY_STEP_SHARE = 0.01;
+// So many labels fit on a phone.
+const MAX_TICKS = 5;
+const DAY_MS = 86_400_000;
+const TICK_STEPS_MS = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10_800, 21_600, 43_200]
+  .map((seconds) => seconds * 1000);
+
+/** Round local times in a period, with their labels. */
+function listTicks(startMs, endMs) {
+  const minStepMs = (endMs - startMs) / MAX_TICKS;
+  const stepMs = TICK_STEPS_MS.find((step) => step >= minStepMs) ?? DAY_MS * Math.ceil(minStepMs / DAY_MS);
+  const midnightMs = new Date(startMs).setHours(0, 0, 0, 0);
+  const firstMs = midnightMs + stepMs * Math.ceil((startMs - midnightMs) / stepMs);
+  return Array.from({ length: MAX_TICKS }, (_, index) => firstMs + index * stepMs)
+    .filter((unixMs) => unixMs <= endMs).map((unixMs) => ({ unixMs, label: formatTick(unixMs, stepMs) }));
+}
 
 /** The time that can be restored, and is nearest to a time. */
 function findRestorable(ranges, unixMs) {
@@ -94,7 +110,12 @@ function WindowChart({ history, repository }) {
       ${history.snapshots_ms.filter((unixMs) => unixMs >= startMs).map((unixMs) => html`<span class="snapshot"
         style=${{ left: `${toPercent(unixMs)}%` }} title=${`Snapshot of ${formatDayAndTime(unixMs, true)}`}></span>`)}
       <span class="cursor" style=${{ left: `${toPercent(selectedMs)}%` }}></span>
+      ${bars.length > 0 && html`<small class="peak">
+        Changes in ${formatDuration(step_ms)}: ${formatNumber(highest)}</small>`}
     </a>
+    <p class="ticks" aria-hidden="true">${listTicks(startMs, endMs).map(({ unixMs, label }) =>
+      html`<span style=${{ left: `${toPercent(unixMs)}%` }}>
+        <small style=${{ translate: `${-toPercent(unixMs)}%` }}>${label}</small></span>`)}</p>
     <p class="ends">${roundInwards(startMs, endMs).map((unixMs) => html`<${TargetTime} unixMs=${unixMs} />`)}</p>
     <p class="facts">A click opens the data of <b><${TargetTime} unixMs=${selectedMs} /></b>.
       ${" "}Changes in this interval of ${formatDuration(step_ms)}: ${formatNumber(selectedCount)}.</p>
