@@ -27,6 +27,7 @@ from quiesce_core.recovery.fields import add_field_changes, compare_fields
 from quiesce_core.repository.archive import Archive, list_archived_timelines
 from quiesce_core.repository.archive_history import (
     ArchivedStatement,
+    ChangedClass,
     StatementFilter,
     list_statements,
     read_record_changes,
@@ -145,19 +146,19 @@ def describe_gaps(outline: ArchiveOutline, request: GetHistoryRequest) -> list[s
 def _explain_statement(statement: ArchivedStatement) -> StatementSummary:
     """Return a summary with the details that only a reader of the database may see."""
     summary = summarize_statement(statement)
-    summary.description = "; ".join(_describe_effects(statement))
-    summary.fields.extend(f"{name}.{field}" for name in summary.classes for field in statement.classes[name].fields)
+    # `+` leaves out the dropped classes, whose records are not counted.
+    classes = {name: statement.class_details[name] for name, _ in (+statement.classes).most_common(HISTORY_NAMES)}
+    more = "…" if len(statement.class_details) > len(classes) else ""
+    summary.description = "; ".join(filter(None, (statement.schema_description, *_describe_classes(classes), more)))
+    summary.fields.extend(f"{name}.{field}" for name, changed in classes.items() for field in changed.fields)
     return summary
 
 
-def _describe_effects(statement: ArchivedStatement) -> Iterator[str]:
+def _describe_classes(classes: dict[str, ChangedClass]) -> Iterator[str]:
     """Yield texts such as `deleted 3 Person`. Edges and neighbours are marked, because SQL does not count them."""
-    classes = {name: statement.classes[name] for name in _rank_classes(statement)[:HISTORY_NAMES]}
     # A change does not say which classes are edges. But a vertex lists the edges of class X in `in_X` and `out_X`.
     edge_fields = {f"{side}_{'' if name == 'E' else name}": name for name in classes if name for side in ("in", "out")}
     edge_classes = {edge_fields.get(field) for changed in classes.values() for field in changed.fields}
-    if statement.changes_schema:
-        yield statement.schema_description
     for action, name in product(("deleted", "created", "updated"), sorted(classes, key=edge_classes.__contains__)):
         changed, remark = classes[name], "edges" if name in edge_classes else ""
         if action == "updated":
@@ -166,17 +167,11 @@ def _describe_effects(statement: ArchivedStatement) -> Iterator[str]:
                 remark = f"neighbours: {remark}"
         if count := getattr(changed, action):
             yield f"{action} {count:,} {name or 'without class'}" + (f" ({remark})" if remark else "")
-    if len(statement.classes) > len(classes) and statement.records:
-        yield "…"
-
-
-def _rank_classes(statement: ArchivedStatement) -> list[str]:
-    return sorted(statement.classes, key=lambda name: -statement.classes[name].records)
 
 
 def summarize_statement(statement: ArchivedStatement) -> StatementSummary:
     """Return a statement as a message."""
-    names = [name for name in _rank_classes(statement) if name]
+    names = [name for name, _ in statement.classes.most_common() if name]
     return StatementSummary(
         id=statement.statement_id,
         user=statement.user,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 import struct
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Generator, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
@@ -48,11 +48,6 @@ class ChangedClass:
     fields: tuple[str, ...] = ()
     may_have_more_fields: bool = False
 
-    @property
-    def records(self) -> int:
-        """The number of changed records."""
-        return self.created + self.updated + self.deleted
-
 
 @dataclass(slots=True)
 class ArchivedStatement:
@@ -73,8 +68,9 @@ class ArchivedStatement:
     created: int = 0
     updated: int = 0
     deleted: int = 0
-    # By name. The name is empty for record clusters without a class.
-    classes: dict[str, ChangedClass] = field(default_factory=dict)
+    # The number of changed records by class. The key is empty for record clusters without a class.
+    classes: Counter[str] = field(default_factory=Counter)
+    class_details: dict[str, ChangedClass] = field(default_factory=dict)
     # Whether it has changed the definition, the name or the existence of the database, and how.
     changes_schema: bool = False
     schema_description: str = ""
@@ -101,19 +97,20 @@ class ArchivedStatement:
         if change.HasField("schema"):
             self.changes_schema, self.schema_description = True, describe_schema_change(change.schema)
             self.drops_records |= change.schema.dropped or bool(change.schema.dropped_clusters)
-            self.classes = {name: ChangedClass() for name in change.schema.dropped_from_classes} | self.classes
+            self.classes.update(dict.fromkeys(change.schema.dropped_from_classes, 0))
         for cluster in change.clusters:
             if not cluster.hidden:
                 count, created, deleted = len(cluster.positions), sum(cluster.created), list(cluster.kinds).count(0)
                 self.created += created
                 self.deleted += deleted
                 self.updated += count - created - deleted
-                changed = self.classes.setdefault(cluster.class_name, ChangedClass())
+                self.classes[cluster.class_name] += count
+                changed = self.class_details.setdefault(cluster.class_name, ChangedClass())
                 changed.created += created
                 changed.deleted += deleted
                 changed.updated += count - created - deleted
         for updated in change.updated_fields:
-            changed = self.classes.setdefault(updated.class_name, ChangedClass())
+            changed = self.class_details.setdefault(updated.class_name, ChangedClass())
             names = sorted({*changed.fields, *updated.names})
             changed.fields = tuple(names[:HISTORY_NAMES])
             changed.may_have_more_fields |= updated.incomplete or len(names) > HISTORY_NAMES

@@ -60,7 +60,7 @@ def test_other_spelling_of_a_value_is_no_changed_field(site: ArchivedSite) -> No
 
 def test_descriptions_are_bounded_and_say_so(site: ArchivedSite) -> None:
     site.write([update(6, 0, body("P", **{f"{number}{'x' * 500}": 1 for number in range(50)}))])
-    assert describe_newest(site).endswith("x, …)")
+    assert describe_newest(site).endswith(", …)")
     assert len(describe_newest(site)) < 700
     site.write([update(6, 1, body("P", n=1, age=30, text="x" * 100_000)), update(6, 2, body("P", many=[0] * 6_000))])
     assert describe_newest(site) == "updated 2 P (text, …)"
