@@ -451,6 +451,8 @@ class BackupJobManager:
                 runner.task.cancel()
                 with contextlib.suppress(asyncio.CancelledError):
                     await runner.task
+            # Its end may be unrecorded. If this coordinator leads again, it must find the job as an orphan.
+            self._unrecorded.pop(runner.job.id, None)
 
     async def stop(self, timeout_s: float) -> None:
         """Leave running jobs to the next coordinator.
@@ -461,11 +463,14 @@ class BackupJobManager:
         current_job = self._runner.job if self._runner is not None else None
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                for runner in list(self._unrecorded.values()):
-                    if runner.job.running:
-                        await runner.recorder.wait_latest_state_written()
-                    else:
-                        await runner.recorder.wait_final_state_written()
+                writes = (
+                    runner.recorder.wait_latest_state_written()
+                    if runner.job.running
+                    else runner.recorder.wait_final_state_written()
+                    for runner in self._unrecorded.values()
+                )
+                # A recorder that has failed or was stopped must not prevent the rest of the shutdown.
+                await asyncio.gather(*writes, return_exceptions=True)
         await self.abandon_jobs()
         if current_job is not None and current_job.lease is not None and current_job.timeouts.lease_ms > HAND_OVER_MS:
             with contextlib.suppress(QuiesceError, TimeoutError):

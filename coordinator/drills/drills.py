@@ -222,9 +222,12 @@ class RestoreDrills:
             running.interrupt(running.drill.build_step_error(reason))
 
     async def find(self, drill_id: str) -> Drill | None:
-        """Return the current state of a drill, or None if the id is unknown."""
-        running = self.get_running_drill(drill_id)
-        return running.drill if running is not None else await self._history.find_run(drill_id)
+        """Return the current state of a drill, or None if the id is unknown. An orphaned drill is ended first."""
+        if running := self.get_running_drill(drill_id):
+            return running.drill
+        entries = [entry for entry in await self._history.load_all() if entry.value.id == drill_id]
+        await self._end_orphaned_drills(entries, include_own=False)
+        return entries[0].value if entries else None
 
     async def list(self, limit: int) -> list[Drill]:
         """Return the latest drills, newest first. Drills whose coordinator is gone are ended first."""
@@ -239,7 +242,7 @@ class RestoreDrills:
         now_ms = self._clock().unix_ms
         for entry in entries:
             drill = entry.value
-            orphaned = include_own if drill.owner == self._owner else drill.seen_ms < now_ms - HEARTBEAT_TIMEOUT_MS
+            orphaned = (include_own and drill.owner == self._owner) or drill.seen_ms < now_ms - HEARTBEAT_TIMEOUT_MS
             if not drill.running or not orphaned or drill.id in self._unrecorded:
                 continue
             log.warning("a restore drill was interrupted because its coordinator ended", id=drill.id, step=drill.step)

@@ -466,8 +466,8 @@ class Consensus:
     ) -> int:
         """Transfer leadership to node `target`, and return the new leader.
 
-        If `target` is 0, the voter with the longest log is chosen among those that answer. A node in `avoid` is chosen
-        only if there is no other, and a node in `without` never.
+        If `target` is 0, the voter with the longest log is chosen among those that answer. A node in `avoid` or with a
+        full disk is chosen only if there is no other, and a node in `without` never.
 
         With `leaving`, do not wait until the successor is elected, and give up as soon as the link to it fails. If all
         nodes of a cluster stop, no successor is ever elected.
@@ -483,7 +483,10 @@ class Consensus:
         if not self.is_leader:
             raise self._build_not_leader_error()
         target = target or choose_next_leader(
-            self.get_status().peers, leader=self._node_id, avoid=avoid, without=without
+            self.get_status().peers,
+            leader=self._node_id,
+            avoid={*avoid, *self.get_peers_with_full_disk()},
+            without=without,
         )
         if target not in node.status.voters:
             raise UnknownNode(node_id=target, known=", ".join(map(str, node.status.voters)))

@@ -185,7 +185,9 @@ class FreeSpaceMonitor:
         """Hand leadership to a node with free space, if this one is the leader and such a node exists."""
         if not self._consensus.is_leader:
             return
-        excluded = (self._serving_control.drained_node_id, *self._consensus.get_peers_with_full_disk())
+        control = self._serving_control
+        # Each of these nodes would hand leadership on at once.
+        excluded = (control.drained_node_id, *control.diverged_node_ids, *self._consensus.get_peers_with_full_disk())
         try:
             leader = await self._consensus.transfer_leadership(without=excluded, timeout_s=_CONSENSUS_TIMEOUT_S)
             _log.info("leadership moved to a node with free space", to=leader)

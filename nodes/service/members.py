@@ -284,9 +284,9 @@ class ClusterMembers:
             MembershipChangeRefused: no other node can lead.
             DeadlineExceeded: no other node took over in time. The call may be repeated.
         """
-        avoid = (self._serving_control.drained_node_id,)
+        avoid, diverged = (self._serving_control.drained_node_id,), self._serving_control.diverged_node_ids
         try:
-            leader = await self._consensus.transfer_leadership(avoid=avoid, timeout_s=timeout_s)
+            leader = await self._consensus.transfer_leadership(avoid=avoid, without=diverged, timeout_s=timeout_s)
         except ClusterDegraded as error:
             detail = f"node {self._node_id} is the leader, and no other node can take over"
             raise MembershipChangeRefused(detail=detail) from error

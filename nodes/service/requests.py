@@ -186,7 +186,8 @@ class ClientCalls:
         """End all running reads with OutOfService."""
         now = asyncio.get_running_loop().time()
         for scope in list(self.reads):
-            scope.reschedule(now)
+            if not scope.expired():
+                scope.reschedule(now)
 
     def report_damage(self, error: QuiesceError) -> QuiesceError:
         """Record disk damage found by a read, and return the error that sends the client to another node."""

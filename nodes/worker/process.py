@@ -205,7 +205,8 @@ class WorkerProcess(Generic[Report]):
     async def wait_terminated(self) -> None:
         """Wait until a stopped worker has ended."""
         if self._terminate_task is not None:
-            await self._terminate_task
+            # Several callers wait for this task, so the cancellation of one must not reach it.
+            await asyncio.shield(self._terminate_task)
 
     async def _read_stderr(self, process: asyncio.subprocess.Process) -> None:
         assert process.stderr is not None  # noqa: S101

@@ -8,6 +8,7 @@ import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
@@ -447,3 +448,32 @@ async def test_slow_calls_of_clients_do_not_stop_a_backup(tmp_path: Path, monkey
     finally:
         release.set()
         await asyncio.gather(*listing)
+
+
+async def test_unrecorded_end_is_written_when_coordinator_leads_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = FakeCluster()
+    cluster.worker_may_end.clear()
+    one, running = await start_job(cluster, new_repository(tmp_path), "snapshot")
+    with monkeypatch.context() as unreachable:
+        unreachable.setattr("coordinator.backup.jobs.FLUSH_TIMEOUT_S", 0)
+        unreachable.setattr(RunHistory, "compare_and_set", AsyncMock(side_effect=errors.NoLeader))
+        running.cancel("enough")
+        await until(lambda: one.jobs._runner is None)
+        await one.jobs.abandon_jobs()
+    cluster.worker_may_end.set()
+    await one.jobs._resume_unfinished_jobs()
+    await wait_for_job_end(one, running.job.id)
+    await one.stop()
+    assert not (await one.jobs._history.find_run(running.job.id)).running
+
+
+async def test_stopped_recorder_does_not_abort_the_shutdown(tmp_path: Path) -> None:
+    cluster = FakeCluster()
+    cluster.worker_may_end.clear()
+    one, running = await start_job(cluster, new_repository(tmp_path), "snapshot")
+    running.recorder.stop()
+    running.recorder.record_state(replace(running.job))
+    await one.stop()
+    assert not one.leadership.is_leader

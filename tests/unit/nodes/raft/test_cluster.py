@@ -28,6 +28,7 @@ from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER
 from quiesce.v1.peer_pb2 import Command, LogEntry
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, CallerClass, Principal
 from tests.unit.nodes.raft.cluster import CLUSTER_ID, InProcessCluster, command, send
+from tests.waiting import until
 
 SMALL = {"segment_bytes": 4096, "compact_bytes": 16384, "keep_bytes": 4096}
 
@@ -102,7 +103,11 @@ async def test_a_follower_names_the_leader_and_a_transfer_changes_it(tmp_path):
         await cluster.write("c")
         await cluster.wait_until_settled()
         assert leader.state.values == {"b": 1, "c": 1}
-        assert await follower.consensus.transfer_leadership(0, timeout_s=5) != follower.id
+        # With equal logs, the lower id would win.
+        full, healthy = sorted(cluster.nodes.keys() - {follower.id})
+        follower.consensus.get_peers_with_full_disk = lambda: {full}
+        await until(lambda: follower.consensus.get_status().peers[healthy].active)
+        assert await follower.consensus.transfer_leadership(0, timeout_s=5) == healthy
 
 
 async def test_a_node_knows_the_levels_of_the_connected_nodes(tmp_path):

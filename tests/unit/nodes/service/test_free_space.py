@@ -49,6 +49,7 @@ class FakeNode:
         self.exhausted: set[int] = set()
         self.transfers: list[str] = []
         self.drained_node_id: int | None = None
+        self.diverged_node_ids: list[int] = []
 
     def check_can_propose(self) -> None:
         if not self.is_leader:
@@ -401,3 +402,11 @@ def test_disk_reserve_configuration(tmp_path: Path) -> None:
     assert parse_node_config({**values, "disk_reserve": 0}).disk_reserve == 0
     with pytest.raises(InvalidConfiguration, match="disk_reserve: `much`"):
         parse_node_config({**values, "disk_reserve": "much"})
+
+
+@in_virtual_time
+async def test_full_leader_never_chooses_a_diverged_node() -> None:
+    node, _, monitor = make_monitor(0)
+    node.diverged_node_ids = [3]
+    await run_monitor_once(monitor)
+    assert node.transferred == [2]

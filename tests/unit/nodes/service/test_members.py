@@ -55,12 +55,14 @@ class FakeLeader:
         self.membership = membership.apply_change(self.membership, command.change_membership)
         return Outcome(membership=self.membership)
 
-    async def _transfer_leadership(self, *, avoid: Any, timeout_s: float) -> int:
+    async def _transfer_leadership(self, *, avoid: Any, without: Any, timeout_s: float) -> int:
+        assert without == self.diverged_node_ids
         self.leads = False
         return 2
 
     # What `ServingControl` offers.
     drained_node_id = None
+    diverged_node_ids = (3,)
 
     def get_voter_progress(self) -> dict[int, MemberProgress]:
         return (

@@ -162,6 +162,9 @@ async def test_cancelled_read_ends_with_retryable_error():
     gate.step(LeaseGranted(5, "backup"))
     assert gate.state is GateState.DRAINING
     calls.cancel_reads()
+    await asyncio.sleep(0)
+    # The read is being cancelled, but has not ended yet.
+    calls.cancel_reads()
     with pytest.raises(OutOfService):
         await reading
     assert gate.state is GateState.DRAINED

@@ -432,3 +432,14 @@ async def test_unread_rate_messages_do_not_accumulate(tmp_path: Path, monkeypatc
         await worker.wait_terminated()
         await until_closed(worker)
         assert time.monotonic() - began < 60
+
+
+async def test_cancelled_waiter_does_not_cancel_termination(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    replace_worker(tmp_path, monkeypatch, "exec sleep 60")
+    worker = await WorkerProcess.start(2, [], SNAPSHOT, lambda: True)
+    worker.kill(LeaseLost(epoch=7))
+    waiter = asyncio.create_task(worker.wait_terminated())
+    await asyncio.sleep(0)
+    waiter.cancel()
+    await worker.wait_terminated()
+    await until_closed(worker)
