@@ -139,7 +139,7 @@ class Catalog:
     def ignores_case(self, class_name: str | None, field: str) -> bool:
         """Return whether comparisons of a property ignore case (collate `ci`)."""
         declared = self.find_property(class_name or "", field)
-        return declared is not None and declared.collate == "ci"
+        return declared is not None and to_lower_case(declared.collate) == "ci"
 
     def find_cluster(self, name: str) -> RecordCluster | None:
         """Return a record cluster by its name or number, or None."""
@@ -157,10 +157,8 @@ class Catalog:
         return cluster
 
     def find_index(self, name: str) -> IndexDefinition | None:
-        """Return an index by its name, or None. The name ignores case."""
-        return next(
-            (index for index in self.database.indexes if to_lower_case(index.name) == to_lower_case(name)), None
-        )
+        """Return an index by its name, or None. Case matters, because `P.id` and `P.ID` index different fields."""
+        return next((index for index in self.database.indexes if index.name == name), None)
 
     def get_index(self, name: str) -> IndexDefinition:
         """Return an index.

@@ -360,18 +360,20 @@ class WriteExecutor:
         """Change the records of a batch that still match, and return their number."""
         count, retry, is_vertex_detached = 0, 0, False
         while step := batch[: self._max_records]:
-            # Earlier writes of the statement may have changed the vertices of this batch.
-            if retry or (batched.changes_neighbors and self._progress.batches):
-                with self._database.open_view() as current_view:
-                    current_reader = _StatementReader(current_view, batched.statement, self._now_ms)
-                    records = self._recheck_batch(batched, step, current_reader, must_match=is_vertex_detached)
-                    plan = batched.plan_batch(records, current_reader)
-            else:
-                records, plan = step, batched.plan_batch(step, reader)
+            plan = None
             try:
+                # Earlier writes of the statement may have changed the vertices of this batch.
+                if retry or (batched.changes_neighbors and self._progress.batches):
+                    with self._database.open_view() as current_view:
+                        current_reader = _StatementReader(current_view, batched.statement, self._now_ms)
+                        records = self._recheck_batch(batched, step, current_reader, must_match=is_vertex_detached)
+                        plan = batched.plan_batch(records, current_reader)
+                else:
+                    records, plan = step, batched.plan_batch(step, reader)
                 count += self._write_plan(batched, plan, records)
             except CONFLICTS:
-                if retry == MAX_CONFLICT_RETRIES:
+                # Without a plan, the conflict is a vertex that no longer matches. A retry cannot change that.
+                if plan is None or retry == MAX_CONFLICT_RETRIES:
                     raise
                 back_off_after_conflict(retry)
                 retry += 1
@@ -399,12 +401,12 @@ class WriteExecutor:
                     self._own_versions[rid] += version - write.version
         return len(done)
 
-    def _try_shrink_writes(self, batched: _BatchedStatement, refused: _BatchPlan, record_count: int) -> bool:
+    def _try_shrink_writes(self, batched: _BatchedStatement, refused: _BatchPlan | None, record_count: int) -> bool:
         """Halve the next writes of the statement, because one was too large. Return False if that is not possible."""
         if record_count > 1:
             self._max_records = record_count // 2
             return True
-        self._max_edges = min(self._max_edges, len(refused.writes)) // 2
+        self._max_edges = min(self._max_edges, len(refused.writes) if refused else MAX_DETACHED_EDGES) // 2
         return batched.deletes_vertices and self._max_edges > 0
 
     def _recheck_batch(

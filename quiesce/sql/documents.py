@@ -251,8 +251,9 @@ class _DocumentEditor:
             predicate = compile_condition(path.key, self._context)
             container, _ = self._resolve_path(path.base)
             if is_collection(container):
-                self._context.links.get_all(item for item in container if isinstance(item, RID))
-                _remove_items(container, lambda item: item_matches(item, predicate, self._context))
+                items = self._context.links.prefetch(container)
+                matching_ids = {id(item) for item in items if item_matches(item, predicate, self._context)}
+                _remove_items(container, lambda item: id(item) in matching_ids)
             elif container is not None:
                 raise _build_path_error(path, container)
         else:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from typing import Any, TypeAlias
@@ -240,8 +240,7 @@ def get_member(value: Any, name: str, context: EvaluationContext) -> Any:
     if isinstance(value, Mapping):
         return value.get(name)
     if is_collection(value):
-        items = list_items(value)
-        context.links.get_all(item for item in items if isinstance(item, RID))
+        items = context.links.prefetch(list_items(value))
         return [context.meter.count_value(get_member(item, name, context)) for item in items]
     return None
 
@@ -257,7 +256,7 @@ def _compile_subscript(base: Expression, key: Expression, context: EvaluationCon
                 return None
             return [
                 item
-                for item in (list_items(value) if is_collection(value) else [value])
+                for item in context.links.prefetch(list_items(value) if is_collection(value) else [value])
                 if item_matches(item, predicate, context)
             ]
 
@@ -345,10 +344,7 @@ def _compile_predicate(expression: Expression, context: EvaluationContext) -> Ev
         case IsDefined(operand, negated):
             return _compile_is_defined(operand, negated, context)
         case Between(operand, low, high):
-            evaluate, evaluate_low, evaluate_high = (
-                compile_single_value(part, context) for part in (operand, low, high)
-            )
-            return lambda row: is_between(evaluate(row), evaluate_low(row), evaluate_high(row))
+            return _compile_between((operand, low, high), context)
         case ContainsWhere(operand, condition):
             evaluate, predicate = compile_expression(operand, context), _compile_item_condition(condition, context)
             return lambda row: any_item_matches(evaluate(row), predicate, context)
@@ -369,9 +365,7 @@ def any_item_matches(value: Any, predicate: Callable[[Row], bool], context: Eval
     """Return whether any item of a collection matches a condition."""
     if not is_collection(value):
         return False
-    if any(isinstance(item, RID) for item in value):
-        context.links.get_all(item for item in value if isinstance(item, RID))
-    return any(item_matches(item, predicate, context) for item in value)
+    return any(item_matches(item, predicate, context) for item in context.links.prefetch(value))
 
 
 def _compile_comparison(expression: Comparison, context: EvaluationContext) -> Evaluator:
@@ -384,16 +378,9 @@ def _compile_comparison(expression: Comparison, context: EvaluationContext) -> E
         is_member = compile_membership_test(right(ComputedRow({})))
         return lambda row: is_member(left(row)) is (operator is Comparator.IN)
     test = context.regexes.matches if operator is Comparator.MATCHES else COMPARISONS[operator]
-    field_names = [side.name for side in (expression.left, expression.right) if isinstance(side, Field)]
-    if not field_names or operator not in SINGLE_VALUE_OPERATORS:
+    if operator not in SINGLE_VALUE_OPERATORS:
         return lambda row: test(left(row), right(row))
-    catalog = context.catalog
-
-    @cache
-    def ignores_case(class_name: str | None) -> bool:
-        # As in OrientDB: the first side that is a property decides.
-        declared = [name for name in field_names if class_name and catalog.find_property(class_name, name)]
-        return bool(declared) and catalog.ignores_case(class_name, declared[0])
+    ignores_case = _compile_collation((expression.left, expression.right), context.catalog)
 
     def compare_with_collation(row: Row) -> bool:
         left_value, right_value = left(row), right(row)
@@ -402,6 +389,30 @@ def _compile_comparison(expression: Comparison, context: EvaluationContext) -> E
         return test(left_value, right_value)
 
     return compare_with_collation
+
+
+def _compile_between(operands: Sequence[Expression], context: EvaluationContext) -> Evaluator:
+    evaluate, evaluate_low, evaluate_high = (compile_single_value(operand, context) for operand in operands)
+    ignores_case = _compile_collation(operands, context.catalog)
+
+    def compare_with_collation(row: Row) -> bool:
+        values = evaluate(row), evaluate_low(row), evaluate_high(row)
+        return is_between(*(map(_lower_case_value, values) if ignores_case(row.class_name) else values))
+
+    return compare_with_collation
+
+
+def _compile_collation(operands: Sequence[Expression], catalog: Catalog) -> Callable[[str | None], bool]:
+    """Return a function that says whether a comparison of these operands ignores case in the records of a class."""
+    field_names = [operand.name for operand in operands if isinstance(operand, Field)]
+
+    @cache
+    def ignores_case(class_name: str | None) -> bool:
+        # As in OrientDB: the first operand that is a property decides.
+        declared = [name for name in field_names if class_name and catalog.find_property(class_name, name)]
+        return bool(declared) and catalog.ignores_case(class_name, declared[0])
+
+    return ignores_case
 
 
 def _is_constant_list(expression: Expression) -> bool:

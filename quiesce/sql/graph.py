@@ -11,7 +11,8 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
-from quiesce.errors import UnfitValue, UnknownRecord
+from quiesce.errors import BatchTooLarge, UnfitValue, UnknownRecord
+from quiesce.limits import BATCH_BYTES
 from quiesce.records import RID, Document, LinkBag, LinkList, LinkSet
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.conversion import is_collection
@@ -56,8 +57,8 @@ def _resolve_records(value: Any, links: LinkCache) -> Iterator[RecordRow]:
         if record is not None:
             yield record
     elif is_collection(value):
-        for record in links.get_all(item for item in value if isinstance(item, RID)):
-            if record is not None:
+        for rid in links.prefetch(_list_links(value)):
+            if (record := links.get(rid)) is not None:
                 yield record
 
 
@@ -89,8 +90,8 @@ def _make_neighbors_function(directions: Sequence[str]) -> GraphFunction:
 
 
 def _find_opposite_vertices(bag: Sequence[RID], direction: str, links: LinkCache) -> Iterator[RID]:
-    for rid, edge in zip(bag, links.get_all(bag), strict=True):
-        if edge is None:
+    for rid in links.prefetch(bag):
+        if (edge := links.get(rid)) is None:
             continue
         end = edge.get(direction)
         # A record without this link is not an edge. It is the other vertex of a lightweight edge.
@@ -150,6 +151,7 @@ class GraphChange:
         self._fetch = fetch
         self._catalog = catalog
         self._read_set: dict[RID, RecordRow | None] = {}
+        self._vertex_bytes = 0
         # The links that each vertex gets, by the name of the field, and those that it loses, by direction.
         self._added_links: defaultdict[RID, dict[str, list[RID]]] = defaultdict(dict)
         self._removed_links: defaultdict[RID, dict[str, set[RID]]] = defaultdict(dict)
@@ -157,16 +159,19 @@ class GraphChange:
         self._created: list[RecordRow] = []
 
     def read_records(self, rids: Iterable[RID]) -> list[RecordRow]:
-        """Return the records that exist. Ids without a record are skipped."""
+        """Return the records that exist. Ids without a record are skipped.
+
+        Raises:
+            BatchTooLarge: the vertices that were read do not fit into one write. The others are not read.
+        """
         unique_rids = list(dict.fromkeys(rids))
         missing = [rid for rid in unique_rids if rid not in self._read_set]
         self._read_set.update(dict.fromkeys(missing))
-        self._read_set.update(
-            {
-                record.rid: RecordRow.from_record(record, self._catalog.time_zone)
-                for record in fetch_records(self._fetch, missing)
-            }
-        )
+        for stored in fetch_records(self._fetch, missing):
+            row = self._read_set[stored.rid] = RecordRow.from_record(stored, self._catalog.time_zone)
+            self._vertex_bytes += row.size if self._is_instance_of(row, "V") else 0
+            if self._vertex_bytes > BATCH_BYTES:
+                raise BatchTooLarge(size=self._vertex_bytes, limit=BATCH_BYTES, unit="bytes of vertices")
         return [record for rid in unique_rids if (record := self._read_set[rid]) is not None]
 
     def build_writes(self) -> list[RecordWrite]:

@@ -18,6 +18,7 @@ from quiesce.records.types import MAX_CLUSTER_ID
 from quiesce.sql.database_access import UNORDERED_KEY, DatabaseView, IndexPage
 from quiesce.sql.index_choice import IndexChoice, IndexOrder, IndexRanges
 from quiesce.sql.key_ranges import FRACTION_KEY_TYPES, build_prefix_range, widen_number
+from quiesce.sql.link_cache import fetch_batches
 from quiesce.sql.rows import Row
 from quiesce.sql.stored_values import RowDecoder
 
@@ -74,7 +75,7 @@ class ClassReader:
                 yield from self._scan(limit=_FIRST_PAGE_ENTRIES)
             rids = self._list_rids(choice.filters, _MAX_CANDIDATES_TO_SORT if choice.order else INDEX_CANDIDATES)
             if rids is not None:
-                yield from map(self._select_rows, self._fetch_in_batches(rids))
+                yield from (self._select_rows(filter(None, batch)) for batch in fetch_batches(self._view.get, rids))
                 return
         if choice.order is not None and (rows := self._try_read_first_rows(choice.order)) is not None:
             yield rows
@@ -164,19 +165,6 @@ class ClassReader:
         except _IndexUnsuitable:
             return None
         return sorted(rids, key=_get_scan_position)
-
-    def _fetch_in_batches(self, rids: Sequence[RID]) -> Iterator[list[Record]]:
-        start, size = 0, _BATCH_RECORDS
-        while batch := rids[start : start + size]:
-            try:
-                records = self._view.get(batch)
-            except AnswerTooLarge:
-                if size == 1:
-                    raise
-                size //= 2
-                continue
-            start += len(batch)
-            yield sorted(records, key=lambda record: _get_scan_position(record.rid))
 
     # --- the first records in an order
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from itertools import chain
 from typing import TypeVar
 
-from quiesce.errors import AnswerTooLarge, StatementTooLarge
-from quiesce.limits import GET_IDS
+from quiesce.errors import AnswerTooLarge
+from quiesce.limits import GET_IDS, READ_RESPONSE_BYTES
 from quiesce.records import RID, Record
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.rows import COMPUTED_BYTES, RecordRow, SizeMeter
@@ -20,6 +21,8 @@ Fetch = Callable[[Sequence[RID]], Iterable[Record]]
 
 # Maximum size of the bodies of cached linked records. A record needs several times the size of its body in memory.
 CACHE_BYTES = 32 << 20
+# Maximum number of ids in one request. A query with a LIMIT may need only the first records.
+_FETCH_IDS = 1_000
 
 
 class LinkCacheMiss(Exception):
@@ -28,6 +31,9 @@ class LinkCacheMiss(Exception):
 
 class LinkCache:
     """A cache of linked records. It runs the computation of each row again until all of its links are cached.
+
+    If the links of a batch overflow the cache, its remaining rows read through: each fetches its records while it is
+    computed. So a row can follow any number of links in bounded memory.
 
     `meter` starts at 0 for each run. The results that wait for an earlier row have the limit of one row.
     """
@@ -42,31 +48,48 @@ class LinkCache:
         self._records: dict[RID, RecordRow | None] = {}
         self._missing_rids: dict[RID, None] = {}
         self._size_bytes = 0
+        self._reads_through = False
 
     def get(self, rid: RID) -> RecordRow | None:
-        """Return a record from the cache, or None if the record does not exist.
+        """Return a record, or None if the record does not exist.
 
         Raises:
             LinkCacheMiss: the record must be fetched first.
         """
-        try:
-            return self._records[rid]
-        except KeyError:
-            self._missing_rids[rid] = None
-            raise LinkCacheMiss from None
+        if rid not in self._records:
+            next(self.prefetch([rid]))
+        return self._records[rid]
 
-    def get_all(self, rids: Iterable[RID]) -> list[RecordRow | None]:
-        """Return records from the cache, in order.
+    def prefetch(self, items: Collection[Item]) -> Iterator[Item]:
+        """Yield the items. The record of each link is cached when the link is yielded, but may be evicted later.
 
         Raises:
             LinkCacheMiss: some records must be fetched first.
         """
-        requested_rids = list(rids)
-        missing = [rid for rid in requested_rids if rid not in self._records]
-        if missing:
+        missing = [item for item in items if isinstance(item, RID) and item not in self._records]
+        if missing and not self._reads_through:
             self._missing_rids.update(dict.fromkeys(missing))
             raise LinkCacheMiss
-        return [self._records[rid] for rid in requested_rids]
+        return self._read_through(items) if missing else iter(items)
+
+    def _read_through(self, items: Collection[Item]) -> Iterator[Item]:
+        records = chain.from_iterable(fetch_batches(self._fetch, [item for item in items if isinstance(item, RID)]))
+        for item in items:
+            if isinstance(item, RID):
+                if self._is_full:
+                    self._records.clear()
+                    self._size_bytes = 0
+                self._add_record(item, next(records))
+            yield item
+
+    @property
+    def _is_full(self) -> bool:
+        return self._size_bytes > self._cache_bytes
+
+    def _add_record(self, rid: RID, record: Record | None) -> None:
+        if rid not in self._records:
+            self._records[rid] = None if record is None else self._decoder.decode_row(record)
+            self._size_bytes += 0 if record is None else len(record.body)
 
     def compute_for_each(
         self, batches: Iterable[Sequence[Item]], compute: Callable[[Item], Result]
@@ -78,9 +101,6 @@ class LinkCache:
         Args:
             batches: the items, in batches that fit into memory.
             compute: computes the result of one item. It is called again each time that a linked record was missing.
-
-        Raises:
-            StatementTooLarge: one item needs more linked records than fit into the cache.
         """
         for batch in batches:
             yield from self._compute_batch(batch, compute)
@@ -91,13 +111,14 @@ class LinkCache:
 
     def _compute_batch(self, batch: Sequence[Item], compute: Callable[[Item], Result]) -> Iterator[tuple[Item, Result]]:
         done = 0
-        window = len(batch)
         # Each result that waits for an earlier one, with its size.
         results: dict[int, tuple[Result, int]] = {}
         results_bytes = 0
-        single_item = False
+        has_overflowed = False
         while done < len(batch):
-            for index in range(done, min(done + window, len(batch))):
+            # While this generator waited, another step of the query may have used the cache.
+            self._reads_through = has_overflowed
+            for index in range(done, done + 1 if has_overflowed else len(batch)):
                 if index in results:
                     continue
                 if index > done and results_bytes > COMPUTED_BYTES:
@@ -109,46 +130,43 @@ class LinkCache:
                 except LinkCacheMiss:
                     if len(self._missing_rids) >= GET_IDS:
                         break
+            missing_rids, self._missing_rids = list(self._missing_rids), {}
             while done in results:
                 result, self._meter.computed_bytes = results.pop(done)
                 results_bytes -= self._meter.computed_bytes
                 yield batch[done], result
                 done += 1
-                single_item = False
-            if self._missing_rids:
-                if self._size_bytes > self._cache_bytes:
-                    self._evict_all(single_item)
-                    window, single_item = 1, True
-                self._fetch_missing()
+            if missing_rids and not self._try_cache_records(missing_rids):
+                has_overflowed = True
 
-    def _evict_all(self, single_item: bool) -> None:
-        """Clear the cache. If one row alone has filled the cache, the statement fails."""
-        if single_item:
-            limit = self._cache_bytes >> 20
-            raise StatementTooLarge(
-                limit=limit, unit="MiB", purpose="the records that one row links to", remedy="follow fewer links"
-            )
-        self._records.clear()
-        self._size_bytes = 0
-
-    def _fetch_missing(self) -> None:
-        rids, self._missing_rids = list(self._missing_rids), {}
-        records = list(fetch_records(self._fetch, rids))
-        self._records.update(dict.fromkeys(rids))
-        for record in records:
-            self._records[record.rid] = self._decoder.decode_row(record)
-            self._size_bytes += len(record.body)
+    def _try_cache_records(self, rids: Sequence[RID]) -> bool:
+        """Fetch records until the cache is full. Return whether all of them fit."""
+        records = chain.from_iterable(fetch_batches(self._fetch, rids))
+        for rid in rids:
+            if self._is_full:
+                return False
+            self._add_record(rid, next(records))
+        return True
 
 
-def fetch_records(fetch: Fetch, rids: Sequence[RID]) -> Iterator[Record]:
-    """Yield the records of any number of ids. Each request and each answer stays within its limit."""
-    for start in range(0, len(rids), GET_IDS):
-        batch = rids[start : start + GET_IDS]
+def fetch_batches(fetch: Fetch, rids: Sequence[RID]) -> Iterator[list[Record | None]]:
+    """Yield the record of each id or None, in order. Each batch is one answer, whose size follows the records."""
+    start, count = 0, _FETCH_IDS
+    while batch := rids[start : start + count]:
         try:
-            records = list(fetch(batch))
+            records = {record.rid: record for record in fetch(list(dict.fromkeys(batch)))}
         except AnswerTooLarge:
             if len(batch) == 1:
                 raise
-            half = len(batch) // 2
-            records = [*fetch_records(fetch, batch[:half]), *fetch_records(fetch, batch[half:])]
-        yield from records
+            count = max(1, len(batch) // 4)
+            continue
+        start += len(batch)
+        # Aim at half the limit, because the node has read a whole answer in vain when it refuses a request.
+        record_bytes = 1 + sum(len(record.body) for record in records.values()) // len(batch)
+        count = max(1, min(2 * count, _FETCH_IDS, READ_RESPONSE_BYTES // 2 // record_bytes))
+        yield list(map(records.get, batch))
+
+
+def fetch_records(fetch: Fetch, rids: Sequence[RID]) -> Iterator[Record]:
+    """Yield the records of any number of ids, in order. Ids without a record are left out."""
+    return filter(None, chain.from_iterable(fetch_batches(fetch, rids)))

@@ -28,7 +28,7 @@ from quiesce.sql.formatting import get_column_name
 from quiesce.sql.index_choice import choose_indexes
 from quiesce.sql.index_reads import ClassReader
 from quiesce.sql.lets import is_correlated
-from quiesce.sql.link_cache import LinkCache
+from quiesce.sql.link_cache import LinkCache, fetch_records
 from quiesce.sql.metadata import describe_metadata
 from quiesce.sql.patterns import RegexMatcher
 from quiesce.sql.planner import (
@@ -78,6 +78,8 @@ SizedRow = TypeVar("SizedRow", bound=Row)
 KeyedRow: TypeAlias = tuple[Row, list[Any]]
 CHUNK_ROWS = 250
 CHUNK_BYTES = 1 << 20
+# What a column or a record id counts in the size of a row, besides the texts and collections in it.
+_COLUMN_BYTES = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,6 +147,7 @@ def compile_projections(projections: Sequence[Projection], context: EvaluationCo
         else (get_column_name(projection), compile_expression(projection.expression, context))
         for projection in projections
     ]
+    has_star = (None, None) in columns
 
     def project_row(row: Row) -> Row:
         values: dict[str, Any] = {}
@@ -155,7 +158,8 @@ def compile_projections(projections: Sequence[Projection], context: EvaluationCo
                     values |= {"@rid": row.rid, "@version": row.version, "@class": row.class_name}
             else:
                 values[name] = context.meter.count_value(evaluate(row))
-        return ComputedRow(values, row.size)
+        column_bytes = context.meter.computed_bytes + _COLUMN_BYTES * len(values)
+        return ComputedRow(values, row.size if has_star else min(row.size, column_bytes))
 
     return project_row
 
@@ -208,7 +212,6 @@ def _sort_by_keys(rows: list[KeyedRow], select: Select) -> list[KeyedRow]:
 
 
 Batches: TypeAlias = Iterator[list[Row]]
-_GET_BATCH_SIZE = 1_000
 
 
 class QueryExecutor:
@@ -229,7 +232,7 @@ class QueryExecutor:
         """Return the context for the expressions of a statement. This executes its subqueries."""
         subquery_rows = {}
         for select in find_subqueries(node):
-            rows = subquery_rows[select] = self._limits.collect_rows(self.execute_select(select))
+            rows = subquery_rows[select] = self._limits.collect_rows(map(_drop_fields, self.execute_select(select)))
             self._subquery_bytes += sum(row.size for row in rows)
             self._limits.check(0, self._subquery_bytes)
         return EvaluationContext(self.links, self._meter, self._catalog, subquery_rows, self._regexes, self._now_ms)
@@ -374,10 +377,7 @@ class QueryExecutor:
                 close()
 
     def _read_records(self, ids: Sequence[RID]) -> Batches:
-        for start in range(0, len(ids), _GET_BATCH_SIZE):
-            batch_ids = ids[start : start + _GET_BATCH_SIZE]
-            records_by_id = {record.rid: record for record in self._view.get(batch_ids)}
-            yield [self._decoder.decode_row(records_by_id[rid]) for rid in batch_ids if rid in records_by_id]
+        return split_into_batches(map(self._decoder.decode_row, fetch_records(self._view.get, ids)))
 
     # --- variables
 
@@ -422,7 +422,7 @@ class QueryExecutor:
     def _run_correlated(self, select: Select) -> list[Any]:
         # The rows of its own subqueries are freed afterwards.
         subquery_bytes = self._subquery_bytes
-        rows = self._limits.collect_rows(self.execute_select(select))
+        rows = self._limits.collect_rows(map(_drop_fields, self.execute_select(select)))
         self._subquery_bytes = subquery_bytes
         return rows_to_value(rows)
 
@@ -431,24 +431,27 @@ class QueryExecutor:
     def _expand_rows(self, rows: Batches, expression: Expression, context: EvaluationContext) -> Batches:
         evaluate = compile_expression(expression, context)
 
-        def expand_row(row: Row) -> list[Row]:
+        def expand_row(row: Row) -> list[Row | RID]:
             value = evaluate(row)
             # As in OrientDB: a single value gives a row only if it is a record or a document.
             items = list_items(value) if is_collection(value) else [value] * isinstance(value, RID | Document)
-            self.links.get_all([item for item in items if isinstance(item, RID)])
-            return [item_row for item in items if (item_row := self._value_to_row(item)) is not None]
+            return [item if isinstance(item, RID) else self._value_to_row(item) for item in items]
 
-        for _, expanded_rows in self.links.compute_for_each(rows, expand_row):
-            yield expanded_rows
+        def resolve_link(item: Row | RID) -> Row | None:
+            return self.links.get(item) if isinstance(item, RID) else item
+
+        for batch in rows:
+            # Links are resolved in a step of their own, because the records of one row may not fit into memory.
+            items = (item for _, row_items in self.links.compute_for_each([batch], expand_row) for item in row_items)
+            resolved = self.links.compute_for_each(split_into_batches(items), resolve_link)
+            yield from split_into_batches(row for _, row in resolved if row is not None)
 
     def add_computed_size(self, row: SizedRow) -> SizedRow:
         """Return a row whose size is at least that of the values that were last computed."""
         size_bytes = self._meter.computed_bytes
         return replace(row, size=size_bytes) if size_bytes > row.size else row  # type: ignore[type-var]
 
-    def _value_to_row(self, value: Any) -> Row | None:
-        if isinstance(value, RID):
-            return self.links.get(value)
+    def _value_to_row(self, value: Any) -> Row:
         size_before = self._meter.computed_bytes
         columns = self._meter.count_value(dict(value) if isinstance(value, Document) else {"value": value})
         return ComputedRow(columns, self._meter.computed_bytes - size_before)
@@ -506,6 +509,11 @@ class QueryExecutor:
             # As in OrientDB: a single count() returns a row even if no record matches. Other aggregates return no row.
             no_rows = RowGroup(ComputedRow({}), {aggregate_columns[0][1]: Long(0)}, 0)
             yield self.links.compute_with_links(lambda: compute_result(no_rows))
+
+
+def _drop_fields(row: Row) -> Row:
+    """Return a row of a subquery as `rows_to_value` needs it: of a record, only the id."""
+    return RecordRow(row.rid, row.version, Document(), size=_COLUMN_BYTES) if isinstance(row, RecordRow) else row
 
 
 def _unwind_column(rows: Iterable[Row], name: str) -> Iterator[Row]:

@@ -20,9 +20,9 @@ from quiesce.errors import InvalidRequest, StatementNotSupported, UnknownClass
 from quiesce.records import RID, Record
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.execution import CommandResult, WriteStatement
+from quiesce.sql.link_cache import fetch_records
 from quiesce.sql.parameters import Parameters
 from quiesce.sql.parser import is_script, parse_statement
-from quiesce.sql.queries import split_into_batches
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.sql.scripts import build_plan_row, build_result_rows
 from quiesce.sql.syntax import (
@@ -202,13 +202,10 @@ class StatementExecution:
 
     def _read_records(self, rids: Iterable[RID], catalog: Catalog) -> dict[RID, RecordRow]:
         """Read records, in their current state. Records that do not exist are left out."""
-        rows_by_id = {}
-        for batch in split_into_batches(sorted(rids)):
-            rows = (RecordRow.from_record(record, catalog.time_zone) for record in self._fetch_records(batch))
-            rows_by_id.update({row.rid: row for row in rows})
-        return rows_by_id
+        records = fetch_records(self._get_records, sorted(rids))
+        return {record.rid: RecordRow.from_record(record, catalog.time_zone) for record in records}
 
-    def _fetch_records(self, rids: list[RID]) -> Iterable[Record]:
+    def _get_records(self, rids: Sequence[RID]) -> Iterable[Record]:
         return self._thread.run(self._session.client.get(self._session.database, rids)).values()
 
     # --- the rows

@@ -72,6 +72,7 @@ BYTES = (
 EXTRA_DIGITS = "some numbers from 10⁷, such as `3e10`"
 BLANK_LINKS = "a blank text or a document compared with a link"
 DECIMAL_TEXTS = "a DECIMAL equal to a text with more or fewer zeros"
+COLLATED_BETWEEN = "`COLLATE ci` in BETWEEN"
 LOST_COLLATION = "`COLLATE ci` in `links CONTAINS (condition)`, `links[condition]` and `FROM (SELECT *, …)`"
 EMBEDDED_VERTICES = "`.out()` and the like of a collection with documents"
 SURROGATES = "a character above U+FFFF in `length`, `left` and the like"
@@ -91,7 +92,7 @@ ALL_DIFFERENCES = (
     FRACTIONS, NUMBER_TYPES, OVERFLOW, NEGATIVE_ZERO, TIME_TEXTS, SUBQUERIES, SINGLE_VALUES, DOCUMENTS, ORDER_OF_SETS,
     TEXT_OF_OBJECTS, BYTES, SURROGATES, NULL_IN_METHODS, SMALL_AVERAGE, MIXED_ORDER, DEFINED_PATHS, BAGS, ORDERED_THIS,
     NULL_CHAINS, GRAPH_OPERANDS, LOADED_LINKS, LINKED_DOCUMENTS, EXTRA_DIGITS, BLANK_LINKS, EMBEDDED_VERTICES,
-    DECIMAL_TEXTS, LOST_COLLATION, COLLECTED_EDGES, AFTERNOONS,
+    DECIMAL_TEXTS, COLLATED_BETWEEN, LOST_COLLATION, COLLECTED_EDGES, AFTERNOONS,
 )  # fmt: skip
 
 _ORDERING = ("<", "<=", ">", ">=", "BETWEEN")
@@ -138,6 +139,8 @@ def find_known_differences(statement: Any, run_select: RunSelect) -> set[str]:
         may_lose_collation = reads_copies or all(operand in item_operands for operand in operands)
         if operator in _SINGLE and Field("ci") in operands and may_lose_collation:
             differences.update(LOST_COLLATION for value in flatten_value(rows) if _has_upper_case(value))
+        if operator == "BETWEEN" and Field("ci") in operands:
+            differences.add(COLLATED_BETWEEN)
         if operands and _may_be_loaded(operands[0]):
             differences.update(_inspect_loaded_first_operand(operator, operands, rows))
         if operator == "CONTAINS" and follows_edges(operands[0]) and any(is_collection(right) for _, right in rows):

@@ -11,9 +11,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from quiesce.errors import CheckFailed, InvalidDocument
-from quiesce.records import RID, Document, RecordKind
+from quiesce.records import RID, Document, Record, RecordKind
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.conversion import is_collection
+from quiesce.sql.link_cache import fetch_records
 from quiesce.text import format_amount
 from quiesce.v1.database_pb2 import IndexDefinition
 from quiesce_core.orientdb.record_ids import RidSet
@@ -70,10 +71,11 @@ def check_database(session: ConsoleSession, output: Output) -> None:
         "problems": state.problem_count,
         "told": state.listed_problems,
     }
+    verdict = "inconsistent" if state.problem_count else "consistent"
+    checked = f"{format_amount(state.record_count, 'records')}, {format_amount(state.link_count, 'links')}"
+    output.print_result(json_form, f"Database `{session.database_name}` is {verdict}: {checked}.")
     if state.problem_count:
         raise CheckFailed(database=session.database_name, problems=state.problem_count)
-    checked = f"{format_amount(state.record_count, 'records')}, {format_amount(state.link_count, 'links')}"
-    output.print_result(json_form, f"Database `{session.database_name}` is consistent: {checked}.")
 
 
 def _check_links(session: ConsoleSession, catalog: Catalog, state: _CheckState) -> None:
@@ -116,16 +118,18 @@ def _recheck_suspect_links(
 
 def _find_missing_records(session: ConsoleSession, rids: list[RID]) -> set[RID]:
     """Return the ids without a record."""
-    return set(rids) - session.client.get(session.database_name, rids).keys()
+    return set(rids) - {record.rid for record in _read_records(session, rids)}
+
+
+def _read_records(session: ConsoleSession, rids: list[RID]) -> Iterator[Record]:
+    return fetch_records(lambda batch: session.client.get(session.database_name, batch).values(), rids)
 
 
 def _check_edges(session: ConsoleSession, edges: list[tuple[RID, Document]], state: _CheckState) -> None:
     """Check that both vertices of each edge link to the edge."""
     vertex_rids = {link for _, edge in edges for name in ("out", "in") if isinstance(link := edge.get(name), RID)}
     links_by_vertex: dict[RID, frozenset[RID]] = {}
-    for record in session.client.get(
-        session.database_name, [vertex_rid for vertex_rid in vertex_rids if vertex_rid.cluster >= 0]
-    ).values():
+    for record in _read_records(session, [vertex_rid for vertex_rid in vertex_rids if vertex_rid.cluster >= 0]):
         # Any link of the vertex counts. The field that holds it depends on the program that wrote the edge.
         fields = record.document() if record.kind is RecordKind.DOCUMENT else {}
         links_by_vertex[record.rid] = frozenset(link for _, link in _iter_links(fields, ""))

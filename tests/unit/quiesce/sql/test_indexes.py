@@ -317,3 +317,19 @@ def test_a_request_for_ranges_is_bounded(people: StoreDatabase) -> None:
     for count, error in ((2, InvalidRequest), (1_001, BatchTooLarge)):
         with pytest.raises(error):
             validate_ranges_request(ReadRangesRequest(database=NAME, index_name="ab", ranges=[everything] * count))
+
+
+def test_index_names_that_differ_in_case(people: StoreDatabase) -> None:
+    people.run("CREATE CLASS Q")
+    for name in ("Q.ID", "Q.id"):
+        people.run(f"CREATE PROPERTY {name} INTEGER", f"CREATE INDEX {name} IF NOT EXISTS UNIQUE")
+    people.run("DROP INDEX Q.id", "DROP INDEX Q.id IF EXISTS")
+    with people.open_view() as view:
+        assert [index.name for index in view.catalog.database.indexes if index.class_name == "Q"] == ["Q.ID"]
+
+
+def test_between_uses_the_collation(people: StoreDatabase) -> None:
+    people.run("CREATE CLASS Name", "CREATE PROPERTY Name.c STRING (COLLATE ci)", "CREATE INDEX Name.c NOTUNIQUE")
+    people.run("INSERT INTO Name (c) VALUES ('ada'), ('ADA'), ('Bob'), ('Cy')")
+    for condition in ("c BETWEEN 'ada' AND 'Bob'", "c >= 'ada' AND c <= 'Bob'", "'BOB' BETWEEN c AND 'z'"):
+        assert [row["c"] for row in people.query(f"SELECT c FROM Name WHERE {condition}")] == ["ada", "ADA", "Bob"]

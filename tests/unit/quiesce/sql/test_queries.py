@@ -153,16 +153,16 @@ def test_order_by_with_a_limit_keeps_the_right_rows() -> None:
     assert [row.get("n") for row in found] == sorted(numbers, reverse=True)[1:4]
 
 
-def test_row_whose_links_exceed_the_cache_is_refused() -> None:
+def test_row_whose_links_exceed_the_cache_reads_through() -> None:
     memory = MemoryDatabase()
     memory.run("create class A")
     rows = ", ".join(f"('{'x' * 2000}')" for _ in range(50))
     memory.run(f"insert into A (text) values {rows}")
     links = LinkCache(MemoryView(memory).get, SizeMeter(), cache_bytes=1000)
-    first, second = RID(6, 0), RID(6, 1)
-    with pytest.raises(StatementTooLarge):
-        # Two steps one behind the other, each larger than what may be kept.
-        links.compute_with_links(lambda: (links.get(first), links.get(second), links.get(RID(6, 2))))
+    rids = [RID(6, position) for position in (*range(50), 99, 0)]
+    records = links.compute_with_links(lambda: list(map(links.get, links.prefetch(rids))))
+    assert [record and record.rid for record in records] == [*rids[:50], None, rids[0]]
+    assert len(links._records) <= 2
 
 
 def test_planner_reads_counts_and_ids_without_a_scan(people: MemoryDatabase) -> None:

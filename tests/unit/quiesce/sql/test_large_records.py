@@ -1,0 +1,89 @@
+"""Statements on records that exceed one answer. Data and limits are a hundredth of those in the scenario test."""
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from quiesce.errors import AnswerTooLarge, BatchTooLarge, CheckFailed
+from quiesce.limits import BATCH_BYTES, READ_RESPONSE_BYTES
+from quiesce.records import RID, Record
+from quiesce.sql import changes, link_cache, queries
+from quiesce.sql.execution import run_command, run_query
+from quiesce.sql.parser import parse_statement
+from quiesce.sql.transactions import StagedTransaction
+from quiesce_tools.cli.console.database_check import check_database
+from quiesce_tools.web.statements import StatementExecution, SubmittedStatement
+from tests.large_records import create_graph, list_changes, list_queries
+from tests.unit.quiesce.sql import store_database
+from tests.unit.quiesce.sql.memory_database import MemoryDatabase
+from tests.unit.quiesce.sql.store_database import StoreDatabase
+
+COUNT, RECORD_BYTES, SCALE = 100, 20_000, 100
+
+
+@pytest.fixture
+def graph(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[StoreDatabase]:
+    database = StoreDatabase(tmp_path)
+    create_graph(database.run, COUNT, RECORD_BYTES)
+    limits = queries.MemoryLimits(body_bytes=queries.MemoryLimits().body_bytes // SCALE)
+    monkeypatch.setattr(queries, "MemoryLimits", lambda: limits)
+    monkeypatch.setattr(store_database, "READ_RESPONSE_BYTES", READ_RESPONSE_BYTES // SCALE)
+    monkeypatch.setattr(changes, "BATCH_BYTES", changes.BATCH_BYTES // SCALE)
+    for module in ("graph", "transactions"):
+        monkeypatch.setattr(f"quiesce.sql.{module}.BATCH_BYTES", BATCH_BYTES // SCALE, raising=False)
+    monkeypatch.setitem(link_cache.LinkCache.__init__.__kwdefaults__, "cache_bytes", link_cache.CACHE_BYTES // SCALE)
+    yield database
+    database.replica.state.close()
+
+
+def test_queries(graph: StoreDatabase) -> None:
+    with closing(StagedTransaction(graph)) as transaction:
+        run_command(transaction, parse_statement("UPDATE #6:5 SET m = 1"))
+        for text, count in list_queries(COUNT):
+            rows = graph.query(text)
+            assert len(rows) == count, text
+            assert list(map(dict, run_query(transaction, parse_statement(text)))) == rows, text
+
+
+def test_changes(graph: StoreDatabase) -> None:
+    with pytest.raises(BatchTooLarge):
+        graph.run("CREATE EDGE Has FROM #7:0 TO (SELECT FROM P)")
+    for text, count in list_changes(COUNT):
+        assert run_command(graph, parse_statement(text)).count == count, text
+    assert graph.query("SELECT FROM Has") == []
+
+
+@pytest.fixture
+def session() -> Any:
+    """A session of the console and of `quiesce web`, whose answers have at most three records."""
+    memory = MemoryDatabase()
+    create_graph(memory.run, 20, 1)
+
+    def get(_: str, rids: list[RID]) -> dict[RID, Record]:
+        if len(rids) > 3:
+            raise AnswerTooLarge(records=len(rids), limit=3)
+        return {rid: memory.records[rid] for rid in rids if rid in memory.records}
+
+    client = SimpleNamespace(
+        get=get, scan=lambda _: memory.records.values(), scan_index=lambda *_: (), database=lambda _: memory.message
+    )
+    return Mock(client=client, fetch_catalog=memory.catalog, memory=memory)
+
+
+def test_check_database_prints_its_result_also_with_problems(session: Any) -> None:
+    session.memory.run("DELETE FROM #6:0 UNSAFE")
+    output = Mock()
+    with pytest.raises(CheckFailed):
+        check_database(session, output)
+    assert output.print_result.call_args.args[0]["problems"] == 3
+
+
+def test_graph_over_http_has_the_ends_of_all_edges(session: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    execution = StatementExecution(Mock(session=session), Mock(run=lambda result: result), SubmittedStatement(""))
+    monkeypatch.setattr(execution, "execute", lambda: run_query(session.memory, parse_statement("SELECT FROM Has")))
+    assert list(map(len, execution.collect_subgraph())) == [21, 20]
