@@ -289,6 +289,9 @@ CHANNEL_OPTIONS: list[tuple[str, int]] = [
     ("grpc.max_reconnect_backoff_ms", 1_000),
     # On Kubernetes, a restarted pod has a new address under its old name. By default gRPC asks for it only every 30 s.
     ("grpc.dns_min_time_between_resolutions_ms", 1_000),
+    # If the server closes an idle connection, gRPC prints "Got goaway" into the application's output. So the client
+    # closes it first. That takes up to twice this time, and the server's `max_connection_idle_ms` has a jitter of 10 %.
+    ("grpc.client_idle_timeout_ms", 25_000),
 ]
 
 SERVER_OPTIONS: list[tuple[str, int]] = [

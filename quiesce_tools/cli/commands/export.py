@@ -102,8 +102,6 @@ def run_export(
     snapshot, at = choose_source(snapshot, targets) if targets else (snapshot, None)
     if snapshot is None and (repository or cluster_id):
         raise click.UsageError("--repository and --cluster-id need --snapshot, --at or --before.")
-    # Version 0.2.0 took every value for an address.
-    repository = str(Path(repository).absolute()) if repository and Path(repository).is_dir() else repository
     source = _Source(
         name, cluster, SnapshotLocation(repository, coordinator, cluster_id, passphrase_file), snapshot, at
     )

@@ -86,7 +86,7 @@ _repository_argument = click.argument("repository", type=REPOSITORY, metavar="AD
 
 @click.group(name="repository")
 def repository_group() -> None:
-    """Create, check, repair and copy repositories, and manage their keys. Only `accept_repository` needs a cluster.
+    """Create, check, repair and copy repositories, and manage their keys. Only `accept` needs a cluster.
 
     $ quiesce repository init s3://backups/shop
     """

@@ -6,10 +6,11 @@ import json
 import shutil
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
-from quiesce.errors import ExitCode, RepositoryUnusable, SnapshotDeleted
+from quiesce.errors import ExitCode, RepositoryUnusable, SnapshotDeleted, UnknownRepository
 from quiesce.sql.parser import parse_statement
 from quiesce_core.repository import open_repository, removal
 from quiesce_core.repository.removal import read_pin_reasons
@@ -146,3 +147,12 @@ def test_diff_streams_json_and_its_exit_code_says_whether_anything_differs(
     ]
     code, lines = run_json(capsys, *arguments, "blog")
     assert (code, lines[-1]["equal"], lines[-1]["unchanged"], lines[-1]["after"]["snapshot"]) == (0, True, 1, "s2")
+
+
+def test_export_asks_coordinator_for_a_name_that_is_also_a_folder(
+    repository: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(Path(repository).parent)
+    monkeypatch.setattr("quiesce.client.SnapshotRecords.open", Mock(side_effect=UnknownRepository))
+    arguments = ["export", "shop", str(tmp_path / "shop.json.gz"), "--snapshot=s1", "--repository=repository"]
+    assert run(arguments) == UnknownRepository.exit_code

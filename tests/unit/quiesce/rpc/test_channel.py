@@ -1,0 +1,25 @@
+"""The client closes an idle connection before the server does, because gRPC prints the server's GOAWAY."""
+
+import asyncio
+
+import grpc
+import pytest
+
+from quiesce.limits import CHANNEL_OPTIONS, SERVER_OPTIONS
+from quiesce.rpc import open_channel
+from quiesce_core.server.server import RpcServer
+
+IDLE_OPTION = "grpc.client_idle_timeout_ms"
+
+
+async def test_client_closes_idle_connection_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert 2 * dict(CHANNEL_OPTIONS)[IDLE_OPTION] < 0.9 * dict(SERVER_OPTIONS)["grpc.max_connection_idle_ms"]
+    monkeypatch.setattr("quiesce.rpc.channel.CHANNEL_OPTIONS", [*CHANNEL_OPTIONS, (IDLE_OPTION, 1_000)])
+    server = RpcServer("127.0.0.1:0", lambda: None, lambda: None)
+    async with open_channel(f"127.0.0.1:{await server.start([])}") as channel:
+        check_health = channel.unary_unary("/grpc.health.v1.Health/Check")
+        await check_health(b"", wait_for_ready=True)
+        await asyncio.wait_for(channel.wait_for_state_change(grpc.ChannelConnectivity.READY), 30)
+        assert channel.get_state() is grpc.ChannelConnectivity.IDLE
+        await check_health(b"", wait_for_ready=True)
+    await server.stop(0)
