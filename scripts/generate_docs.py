@@ -13,7 +13,7 @@ import quiesce.rpc  # noqa: E402 - first, because it and `access` import each ot
 import quiesce.v1  # noqa: E402
 from quiesce import limits  # noqa: E402
 from quiesce.errors import ExitCode, NotApplied, QuiesceError, list_error_classes  # noqa: E402
-from quiesce.v1.access_pb2 import RIGHT_CONNECT, RIGHT_PUBLIC, Right, Role  # noqa: E402
+from quiesce.v1.access_pb2 import RIGHT_CONNECT, RIGHT_PUBLIC, RIGHT_WRITE, Right, Role  # noqa: E402
 from quiesce_core.server.access import ROLE_RIGHTS, format_right, get_required_right  # noqa: E402
 
 DOCS = ROOT / "docs"
@@ -76,7 +76,20 @@ the right `public` need no token.
 | method | right | roles |
 |---|---|---|
 {methods}
+
+Some requests need a further right:
+
+| request | right |
+|---|---|
+| a recovery from a file | write |
+| a recovery with a condition; a policy or a restore drill with assertions | read |
+| a backup that creates its repository again | protection |
+| reading a snapshot of another cluster | restore |
+| `Audit/List` | all databases: a user who is limited to some is refused |
 """
+
+# The handlers of these methods check a second right in every call.
+FURTHER_RIGHTS = {"/quiesce.v1.Recoveries/Upload": [RIGHT_WRITE]}
 
 # A row of docs/limits.md whose third cell names a constant. Its second cell is generated.
 LIMIT_ROW = re.compile(r"^(\|[^|\n]*\|)[^|\n]*(\| `([A-Z][A-Z0-9_]*)` \|)", re.MULTILINE)
@@ -118,9 +131,11 @@ def render_rights() -> str:
     method_rows = []
     for method in list_methods():
         required_right = get_required_right(method)
-        roles = ", ".join(names[role] for role, role_rights in ROLE_RIGHTS.items() if required_right in role_rights)
+        needed = [required_right, *FURTHER_RIGHTS.get(method, ())]
+        roles = ", ".join(names[role] for role, role_rights in ROLE_RIGHTS.items() if role_rights.issuperset(needed))
+        right_names = " and ".join(map(format_right, needed))
         callers = {RIGHT_PUBLIC: "everybody", RIGHT_CONNECT: "all"}.get(required_right, roles or "daemons only")
-        method_rows.append(f"| `{method.removeprefix('/quiesce.v1.')}` | {format_right(required_right)} | {callers} |")
+        method_rows.append(f"| `{method.removeprefix('/quiesce.v1.')}` | {right_names} | {callers} |")
     return RIGHTS_PAGE.format(
         rights=" | ".join(map(format_right, rights)),
         lines="---|" * len(rights),

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import textwrap
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from enum import StrEnum
 from typing import Any, TypeVar
@@ -49,7 +48,6 @@ Result = TypeVar("Result")
 # After this process was suspended, a result and the end of its time limit may arrive together. The result takes
 # precedence.
 _GRACE_S = 0.1
-_SHOWN_QUERY_CHARACTERS = 200
 
 
 class DrillStep(StrEnum):
@@ -352,9 +350,9 @@ class RunningDrill:
             DrillStep.ASSERT, self._cluster.check_assertions(self._assertions, self._report_progress)
         )
         failures = [
-            f"assertion `{textwrap.shorten(assertion.query, _SHOWN_QUERY_CHARACTERS)}` "
-            f"on database `{assertion.database}`: {problem}"
-            for assertion, problem in zip(self._assertions, problems, strict=True)
+            # Not the query: it may quote records, and logs, alerts and users without `read` get this text.
+            f"assertion {number} on database `{assertion.database}`: {problem}"
+            for number, (assertion, problem) in enumerate(zip(self._assertions, problems, strict=True), 1)
             if problem
         ]
         more = f". {len(failures)} of {len(problems)} assertions have failed" if len(failures) > 1 else ""

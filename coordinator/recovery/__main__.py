@@ -12,6 +12,7 @@ import os
 import sys
 import threading
 import time
+from itertools import chain
 from pathlib import Path
 from typing import BinaryIO
 
@@ -19,9 +20,16 @@ import msgspec
 
 from coordinator.recovery.model import RECOVERY_JOBS, RecoverySource, RecoveryTask, error_to_message
 from quiesce.client import AsyncClient
-from quiesce.errors import JobTakenOver, QuiesceError, RecoveryCancelled, RecoveryTooLarge, UnknownSnapshot
+from quiesce.errors import (
+    InvalidDocument,
+    JobTakenOver,
+    QuiesceError,
+    RecoveryCancelled,
+    RecoveryTooLarge,
+    UnknownSnapshot,
+)
 from quiesce.limits import RECOVERY_MEMORY_BYTES
-from quiesce.records import RID
+from quiesce.records import RID, RecordKind
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_size
 from quiesce.v1.recovery_pb2 import (
@@ -44,6 +52,7 @@ from quiesce_core.repository import open_repository
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.repository.snapshot_file import open_snapshot_file
 from quiesce_core.repository.targets import find_snapshot
+from quiesce_core.schema.bodies import validate_and_read_class
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.snapshot.manifest import LATEST
@@ -116,6 +125,7 @@ def _open_point(source: RecoverySource, request: RecoverRequest, attempt: Recove
         point = open_snapshot_file(Path(source.file), source.passphrase, name=source.file_name)
         if request.snapshot_id not in ("", LATEST, point.manifest.snapshot_id):
             raise UnknownSnapshot(snapshot_id=request.snapshot_id, repository=source.file_name)
+        _validate_documents(point, request.database, attempt)
     else:
         repository = open_repository(resolve_shared_repository(source.repository), expected=source.protection)
         point = RecoveryPoint(
@@ -125,6 +135,19 @@ def _open_point(source: RecoverySource, request: RecoverRequest, attempt: Recove
             on_progress=lambda: attempt.report_progress("changes"),
         )
     return point
+
+
+def _validate_documents(point: RecoveryPoint, name: str, attempt: RecoveryAttempt) -> None:
+    """Raise DamagedObject for a body that no node has accepted. Anybody can write a file with correct checksums."""
+    database = point.open_database(name)
+    for record in chain.from_iterable(database.read_pages(database.list_pages())):
+        attempt.report_progress("open")
+        try:
+            if record.kind != RecordKind.BLOB:
+                validate_and_read_class(record.body, name)
+        except InvalidDocument as error:
+            rid = RID(record.cluster, record.position)
+            raise point.repository.build_damage_error(f"{rid} of database {name}", error.fields["detail"]) from None
 
 
 async def _run_engine(task: RecoveryTask, recovery: Recovery, events: _EventWriter) -> RecoveryReport:

@@ -28,10 +28,12 @@ from coordinator.schedule.timing import CRON_SYNONYMS
 from quiesce.errors import DeadlineExceeded, InvalidRequest
 from quiesce.text import DAY_MS, format_amount, format_duration
 from quiesce.v1 import drill_pb2, policy_pb2
+from quiesce.v1.access_pb2 import RIGHT_READ
 from quiesce.v1.drill_pb2_grpc import DrillsServicer
 from quiesce.v1.policy_pb2 import RetentionRules
 from quiesce.v1.policy_pb2_grpc import PoliciesServicer
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
+from quiesce_core.server.access import CALLER
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context
 from quiesce_core.snapshot.manifest import LATEST
@@ -394,7 +396,12 @@ class PoliciesService(PoliciesServicer):
         return policy_pb2.ListNextRunsResponse(runs=runs)
 
     def _to_message(self, policy: BackupPolicy) -> policy_pb2.Policy:
-        return policy_to_message(policy, self._clock())
+        message, caller = policy_to_message(policy, self._clock()), CALLER.get()
+        for assertion in message.spec.assertions:
+            # A query may quote records.
+            if caller is not None and not (RIGHT_READ in caller.rights and caller.can_use_database(assertion.database)):
+                assertion.query = "hidden"
+        return message
 
 
 DRILLS_SERVICE = drill_pb2.DESCRIPTOR.services_by_name["Drills"].full_name

@@ -27,8 +27,11 @@ from coordinator.repositories.known_repositories import KnownRepositories
 from coordinator.snapshots.statements import StatementSearch
 from quiesce.errors import (
     AnswerTooLarge,
+    DamagedObject,
     InvalidRequest,
     NotAllowed,
+    QuiesceError,
+    RepositoryUnusable,
     ServerOverloaded,
     SnapshotDeleted,
     SnapshotReadTimeout,
@@ -45,7 +48,7 @@ from quiesce.limits import (
 )
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import snapshot_records_pb2 as messages
-from quiesce.v1.access_pb2 import RIGHT_RESTORE
+from quiesce.v1.access_pb2 import RIGHT_MONITOR, RIGHT_RESTORE
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
 from quiesce.v1.node_pb2 import CheckpointPosition, MemberList
 from quiesce.v1.snapshot_records_pb2_grpc import SnapshotRecordsServicer
@@ -154,7 +157,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
             page_items, token = paginate(request, readable, lambda snapshot: snapshot.id)
             return messages.ListReadableSnapshotsResponse(snapshots=page_items, next_page_token=token)
 
-        return await self._run_in_slot(location, lambda: self._threads.run_with_repository(location, list_readable))
+        return await self._run_for_caller(location, lambda: self._threads.run_with_repository(location, list_readable))
 
     async def Open(
         self, request: messages.OpenSnapshotDatabaseRequest, context: Context
@@ -172,10 +175,10 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
                 lineage=lineage,
                 database=request.database,
             )
-            point = await self._run_in_slot(location, resolve)
+            point = await self._run_for_caller(location, resolve)
             snapshot_id = point.snapshot_id
         find_manifest = partial(self._repositories.find_manifest, location, snapshot_id, request.cluster_id, lineage)
-        request.snapshot_id, caller = (await self._run_in_slot(location, find_manifest)).snapshot_id, CALLER.get()
+        request.snapshot_id, caller = (await self._run_for_caller(location, find_manifest)).snapshot_id, CALLER.get()
         return await self._read(
             request,
             lambda opened: messages.OpenSnapshotDatabaseResponse(
@@ -251,7 +254,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
     async def GetHistory(self, request: GetHistoryRequest, context: Context) -> GetHistoryResponse:
         """Return the newest statements of a database, or the newest versions of a record."""
         location = self._locate(request.repository)
-        history = await self._run_in_slot(location, lambda: self._statements.read_history(location, request))
+        history = await self._run_for_caller(location, lambda: self._statements.read_history(location, request))
         entries = history.versions or history.statements
         while len(entries) > 1 and history.ByteSize() > get_max_response_bytes(request):
             del entries[len(entries) * 3 // 4 :]
@@ -287,7 +290,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
                 raise SnapshotDeleted(snapshot_id=snapshot_id, repository=location) from None
             return await self._threads.run(location, lambda: read_and_check(opened))
 
-        return await self._run_in_slot(location, open_and_read)
+        return await self._run_for_caller(location, open_and_read)
 
     async def _open_database(self, key: _DatabaseKey) -> _OpenDatabase:
         """Return an open database, if the caller may read its recovery point. Raises NotAllowed."""
@@ -324,6 +327,16 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         if opened is not None and opened.idle_timer is not None:
             opened.idle_timer.cancel()
 
+    async def _run_for_caller(self, location: str, work: Callable[[], Awaitable[Result]]) -> Result:
+        """Run `work` in a slot. Its errors have the repository's address only if the caller may list the addresses."""
+        try:
+            return await self._run_in_slot(location, work)
+        except QuiesceError as error:
+            if (caller := CALLER.get()) is None or RIGHT_MONITOR in caller.rights:
+                raise
+            names = {address: name for name, address in self._threads.known_repositories.configured.items()}
+            raise _hide_address(error, location, names[location]) from None
+
     async def _run_in_slot(self, location: str, work: Callable[[], Awaitable[Result]]) -> Result:
         """Wait for one of the repository's slots, and return the result of `work`.
 
@@ -354,6 +367,16 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         if self._lineage is None:
             self._lineage = Lineage.from_member_list(await self._fetch_members())
         return self._lineage
+
+
+def _hide_address(error: QuiesceError, location: str, name: str) -> QuiesceError:
+    """Return an error with the name of a repository in place of its address."""
+    if isinstance(error, RepositoryUnusable | DamagedObject):
+        # The texts of a file system or an S3 server have parts of the address in any form.
+        hidden = {"address": name, "detail": "only users with the right `monitor` see the cause"}
+        error = type(error)(**error.fields | hidden)
+    # A store may spell its address in another way than the configuration.
+    return error.replace_in_fields(location, name).replace_in_fields(error.fields.get("repository", location), name)
 
 
 def is_own_snapshot(lineage: Lineage, manifest: Manifest) -> bool:

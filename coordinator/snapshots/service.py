@@ -9,6 +9,8 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 
+import msgspec
+
 from coordinator.archive.repository_monitor import RepositoryMonitor
 from coordinator.backup.lineage import LineageChecker
 from coordinator.repositories.access import Repositories, require_snapshot_id
@@ -31,7 +33,7 @@ from quiesce.errors import DamagedObject, InvalidRequest, LastSnapshot, QuiesceE
 from quiesce.limits import RESPONSE_BYTES
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import node_pb2, retention_pb2, snapshot_pb2, snapshot_pb2_grpc
-from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_PURGE
+from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_PURGE, RIGHT_READ
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce.v1.retention_pb2_grpc import RetentionServicer
 from quiesce_core.repository import Repository, VerifyProgress, markers
@@ -50,7 +52,7 @@ from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context
 from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.history import generate_cluster_id
-from quiesce_core.snapshot.manifest import LATEST, encode_manifest
+from quiesce_core.snapshot.manifest import LATEST, PolicyDocument, decode_manifest, encode_manifest
 
 SNAPSHOTS_SERVICE = snapshot_pb2.DESCRIPTOR.services_by_name["Snapshots"].full_name
 RETENTION_SERVICE = retention_pb2.DESCRIPTOR.services_by_name["Retention"].full_name
@@ -111,14 +113,16 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         """Return one snapshot, or the one from which a target is restored."""
         location, snapshot_id = self._locate(request.repository), require_snapshot_id(request.snapshot_id)
         if not request.HasField("at"):
-            return await self._repositories.get_snapshot_details(
+            details = await self._repositories.get_snapshot_details(
                 location, snapshot_id, request.cluster_id, with_window=request.with_window
             )
-        point = await self._repositories.resolve_target(
-            location, request.at, snapshot_id=snapshot_id, cluster_id=request.cluster_id
-        )
-        details = await self._repositories.get_snapshot_details(location, point.snapshot_id)
-        details.point.CopyFrom(point)
+        else:
+            point = await self._repositories.resolve_target(
+                location, request.at, snapshot_id=snapshot_id, cluster_id=request.cluster_id
+            )
+            details = await self._repositories.get_snapshot_details(location, point.snapshot_id)
+            details.point.CopyFrom(point)
+        details.manifest = _hide_policy_settings(details.manifest)
         return details
 
     async def Verify(
@@ -181,6 +185,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
                 async with contextlib.aclosing(restore_cluster(nodes, node_request, idle_s=self._idle_s)) as progresses:  # type: ignore[type-var]
                     async for progress in progresses:
                         progress.plan.CopyFrom(plan)
+                        progress.point_manifest = _hide_policy_settings(progress.point_manifest)
                         yield progress
             finally:
                 self.running_restores -= 1
@@ -194,7 +199,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             location, lambda repository: check_restorable(repository, manifest, exclusions, until)
         )
         if described is not manifest:
-            plan.point_manifest = encode_manifest(described)
+            plan.point_manifest = _hide_policy_settings(encode_manifest(described))
         return plan
 
     async def _plan_restore(
@@ -470,3 +475,13 @@ def decision_to_message(decision: SnapshotDecision) -> retention_pb2.RetentionDe
         reasons=decision.reasons,
         repository=decision.repository,
     )
+
+
+def _hide_policy_settings(encoded_manifest: bytes) -> bytes:
+    """Return a manifest as the caller may see it. The assertions of its policies may quote records of any database."""
+    caller = CALLER.get()
+    if not encoded_manifest or caller is None or (RIGHT_READ in caller.rights and not caller.databases):
+        return encoded_manifest
+    manifest = decode_manifest(encoded_manifest)
+    policies = manifest.policies and [PolicyDocument(policy.name, "{}") for policy in manifest.policies]
+    return encode_manifest(msgspec.structs.replace(manifest, policies=policies))

@@ -61,7 +61,7 @@ from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.restore_check import check_exclusions, read_restored_accounts
 from quiesce_core.repository.targets import find_snapshot
 from quiesce_core.repository.window import compute_window
-from quiesce_core.schema.changes import build_new_database, change_schema
+from quiesce_core.schema.changes import build_new_database, change_schema, check_database_name
 from quiesce_core.schema.system import (
     POLICY,
     POLICY_KEY,
@@ -297,6 +297,7 @@ class SnapshotLoad:
 
         Raises:
             DamagedObject: an object is missing or damaged. The loaded data is useless then.
+            InvalidDatabaseName: no node has written this snapshot.
         """
         # One plan covers all databases, so that small ones share their requests.
         databases = self.point.open_databases(self._names)
@@ -305,6 +306,7 @@ class SnapshotLoad:
         )
         for name in self._names:
             with self._add_exclusion_hint(name):
+                check_database_name(name)
                 self._load_database(loader, next(databases), segments)
         if self.progress.pages_done != self.progress.pages_total:
             loaded = f"{self.progress.pages_done} of {self.progress.pages_total}"

@@ -170,12 +170,12 @@ class UsersService(access_pb2_grpc.UsersServicer):
         return access_pb2.DeleteUserResponse()
 
     async def List(self, request: access_pb2.ListUsersRequest, context: Context) -> access_pb2.ListUsersResponse:
-        """Return the users."""
+        """Return the users that the caller may manage."""
         self._calls.check_cluster_id(context)
         self._proposals.check_accepts_writes()
         accounts = self._state.store.state.accounts
         all_users = (_hide_token_hashes(accounts[name].user) for name in sorted(accounts))
-        users, token = paginate(request, all_users, lambda user: user.name)
+        users, token = paginate(request, filter(_may_manage, all_users), lambda user: user.name)
         return access_pb2.ListUsersResponse(users=users, next_page_token=token)
 
     async def CreateToken(self, request: access_pb2.CreateTokenRequest, context: Context) -> Token:
@@ -285,14 +285,18 @@ def _require_account(account: Account | None, name: str) -> Account:
     return account
 
 
-def _check_caller_may_manage(user: User) -> None:
-    """Check that a caller who is limited to databases has all databases and rights of a user. Raises NotAllowed."""
+def _may_manage(user: User) -> bool:
+    """Return False if the caller is limited to databases, and lacks a database or a right of the user."""
     caller = CALLER.get()
     if caller is None or not caller.databases:
-        return
+        return True
     managed = Caller.from_user(user)
     # An empty set stands for all databases.
-    if not (managed.databases and managed.databases <= caller.databases and managed.rights <= caller.rights):
+    return bool(managed.databases) and managed.databases <= caller.databases and managed.rights <= caller.rights
+
+
+def _check_caller_may_manage(user: User) -> None:
+    if (caller := CALLER.get()) is not None and not _may_manage(user):
         raise NotAllowed(user=caller.name, right=f"to manage `{user.name}` with more databases or rights than its own")
 
 

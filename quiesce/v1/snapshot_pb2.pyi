@@ -448,7 +448,9 @@ class SnapshotDetails(_message.Message):
     POINT_FIELD_NUMBER: _builtins.int
     SOLE_BASE_END_MS_FIELD_NUMBER: _builtins.int
     manifest: _builtins.bytes
-    """The manifest, byte by byte as in the repository."""
+    """The manifest, byte by byte as in the repository. A caller who may not read all databases gets only the names of
+    its policies.
+    """
     sole_base_end_ms: _builtins.int
     """Without this snapshot, the times from it up to these Unix milliseconds could not be restored. 0: there are none."""
     @_builtins.property

@@ -7,6 +7,7 @@ moved to a temporary file when the memory is full.
 from __future__ import annotations
 
 import contextlib
+import secrets
 import tempfile
 import threading
 import weakref
@@ -15,6 +16,7 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 import msgspec
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from quiesce.errors import build_disk_error
 from quiesce.v1.change_pb2 import ClusterChange
@@ -40,6 +42,8 @@ _CHUNK = msgspec.msgpack.Decoder(tuple[Extent | None, PageChanges])
 class SpillFile:
     """A temporary file without a name. It is gone when this object is, or the process. Any thread may use it.
 
+    It has records of all databases, so it is encrypted with a key that exists only in memory.
+
     Raises:
         DiskFailed: the directory is full, or cannot be used.
     """
@@ -50,11 +54,12 @@ class SpillFile:
         weakref.finalize(self, self._file.close)
         self._lock = threading.Lock()
         self._size = 0
+        self._key = algorithms.AES(secrets.token_bytes(32))
 
     def append(self, data: bytes) -> Extent:
         """Store bytes, and return their place."""
         with self._open_at(None):
-            self._file.write(data)
+            self._file.write(self._apply_key_stream(self._size, data))
             self._file.flush()
             self._size += len(data)
             return self._size - len(data), len(data)
@@ -62,7 +67,11 @@ class SpillFile:
     def read(self, extent: Extent) -> bytes:
         """Return the bytes that `append` has stored."""
         with self._open_at(extent[0]):
-            return self._file.read(extent[1])
+            return self._apply_key_stream(extent[0], self._file.read(extent[1]))
+
+    def _apply_key_stream(self, offset: int, data: bytes) -> bytes:
+        """Encrypt or decrypt an extent. It has no more blocks than bytes, so no two extents share a counter."""
+        return Cipher(self._key, modes.CTR(offset.to_bytes(16))).encryptor().update(data)
 
     @contextlib.contextmanager
     def _open_at(self, offset: int | None) -> Iterator[None]:

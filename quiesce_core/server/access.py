@@ -178,6 +178,9 @@ class Caller:
                 self.authorize_request(part, RIGHT_WRITE if kind == "write" else RIGHT_READ)
             return
         self.require_right(required_right)
+        # The audit log has the names of all databases and users, and a filtered hash chain could not be verified.
+        if required_right == RIGHT_AUDIT and self.databases:
+            raise NotAllowed(user=self.name, right="audit in all databases")
         if isinstance(request, CreateBackupRequest) and request.create_repository:
             self.require_right(RIGHT_PROTECTION)
         # The result of an assertion tells what the records contain.

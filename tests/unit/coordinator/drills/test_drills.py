@@ -13,19 +13,29 @@ import msgspec
 import pytest
 
 from coordinator.backup.model import ClockReading
+from coordinator.drills.assertions import DrillAssertion
 from coordinator.drills.drill import DrillOutcome, DrillTimeouts
 from coordinator.drills.drills import HEARTBEAT_TIMEOUT_MS, RestoreDrills
 from coordinator.drills.temporary_cluster import ScratchDirectory
 from coordinator.repositories.access import Repositories
 from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec, DrillSpec
 from coordinator.schedule.scheduler import PolicyStore, Scheduler
-from coordinator.schedule.service import DRILLS_SERVICE, DrillsService, policy_to_message, spec_from_message
+from coordinator.schedule.service import (
+    DRILLS_SERVICE,
+    DrillsService,
+    PoliciesService,
+    policy_to_message,
+    spec_from_message,
+)
 from quiesce import errors
 from quiesce.client import AsyncDrills as Client
 from quiesce.v1 import drill_pb2, drill_pb2_grpc, policy_pb2
+from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR, User
+from quiesce.v1.policy_pb2 import GetPolicyRequest
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.storage import format_manifest_name
 from quiesce_core.repository.summary import read_verified_times
+from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.server.server import RpcServer
 from tests.unit.coordinator.drills.fakes import FakeTemporaryCluster, NoRuns, put_snapshot
 from tests.unit.coordinator.fakes import FakeCluster, new_repository, new_threads
@@ -352,3 +362,36 @@ async def test_ambiguous_latest_is_rejected_without_failed_drill(coordinator: Co
         # With a snapshot of this cluster, `latest` means its history.
         repository.publish_manifest(msgspec.structs.replace(manifest, snapshot_id="own", cluster_id="fake"))
         assert [answer async for answer in client.run()][-1].drill.snapshot_id == "own"
+
+
+@pytest.mark.parametrize("owner", ["here", "standby"])
+async def test_scheduler_finds_drill_of_dead_coordinator_ended(
+    coordinator: Coordinator, repository: str, tmp_path: Path, owner: str
+) -> None:
+    standby = Coordinator(coordinator.drills._client, repository, tmp_path / "standby", owner)
+    await standby.drills.make_ready()
+    coordinator.temporary.gate.clear()
+    running = await coordinator.drills.start(repository, "s1")
+    await asyncio.wait_for(coordinator.temporary.restoring.wait(), 10)
+    await coordinator.crash()
+    # The scheduler calls only `find`. `list` would hide the fault.
+    assert (await standby.drills.find(running.drill.id)).running
+    standby.time_ms += HEARTBEAT_TIMEOUT_MS + 1
+    assert (await standby.drills.find(running.drill.id)).outcome == "interrupted"
+
+
+@pytest.mark.parametrize(
+    ("role", "databases", "query"),
+    [(ROLE_OPERATOR, [], "hidden"), (ROLE_ADMIN, ["other"], "hidden"), (ROLE_ADMIN, ["shop"], "SELECT secret")],
+)
+async def test_only_readers_see_the_query_of_an_assertion(
+    coordinator: Coordinator, role: int, databases: list[str], query: str
+) -> None:
+    assertions = (DrillAssertion("shop", "SELECT secret"),)
+    await coordinator.add(spec=BackupPolicySpec("hourly", cron="0 0 1 1 *", assertions=assertions))
+    service = PoliciesService(
+        policies=coordinator.policies, scheduler=coordinator.scheduler, clock=lambda: START, locate=str, lock_days=None
+    )
+    CALLER.set(Caller.from_user(User(roles=[role], databases=databases)))
+    policy = await service.Get(GetPolicyRequest(name="hourly"), None)
+    assert policy.spec.assertions[0].query == query

@@ -243,7 +243,7 @@ async def test_a_failed_assertion_fails_the_drill_but_does_not_hide_damage(locat
         steps.cluster.check_result = replace(steps.cluster.check_result, content_id="bad")
     drill = await steps.run()
     assert (drill.outcome, [record.verified for record in steps.records]) == (DrillOutcome.FAILED, [False] * is_damaged)
-    text = "step assert: assertion `SELECT b` on database `people`: it is false. 2 of 3 assertions have failed"
+    text = "step assert: assertion 2 on database `people`: it is false. 2 of 3 assertions have failed"
     assert (text in str(drill.get_error())) is not is_damaged
 
 

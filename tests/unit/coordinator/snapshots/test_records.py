@@ -10,13 +10,16 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar, cast
+from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec.structs import replace
 
 from coordinator.repositories.access import resolve_repository
 from coordinator.repositories.known_repositories import KnownRepositories
 from coordinator.snapshots import records
 from coordinator.snapshots.records import SnapshotRecordsService
+from coordinator.snapshots.service import SnapshotsService
 from coordinator.snapshots.statements import StatementSearch
 from quiesce.client import AsyncSnapshotRecords, ServedDatabase, SnapshotRecords
 from quiesce.errors import (
@@ -24,6 +27,7 @@ from quiesce.errors import (
     DatabaseNotInSnapshot,
     InvalidRequest,
     NotAllowed,
+    QuiesceError,
     ServerOverloaded,
     SnapshotDeleted,
     SnapshotReadTimeout,
@@ -36,6 +40,7 @@ from quiesce.v1 import snapshot_records_pb2 as messages
 from quiesce.v1.access_pb2 import ROLE_OPERATOR, ROLE_READER, User
 from quiesce.v1.node_pb2 import ClusterAncestor, MemberList
 from quiesce.v1.record_pb2 import RecordId
+from quiesce.v1.snapshot_pb2 import GetSnapshotRequest, SnapshotDetails
 from quiesce.v1.snapshot_records_pb2_grpc import add_SnapshotRecordsServicer_to_server
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.recovery_point import RecoveryPoint
@@ -44,6 +49,7 @@ from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, CallerClass, Principal
 from quiesce_core.snapshot import compress, decode_manifest
+from quiesce_core.snapshot.manifest import PolicyDocument, encode_manifest
 from tests.unit.coordinator.fakes import FakeDocuments, new_threads
 from tests.unit.coordinator.repositories.test_stalls import HangingMount
 from tests.unit.nodes.state.entries import alter, create, new_class, new_database, write
@@ -292,3 +298,32 @@ async def test_reader_of_many_snapshots_closes_only_its_own(site: Site) -> None:
         take_snapshot(site.store, site.repository, snapshot_id)
         await site.get(snapshot_id)
     assert [key.snapshot_id for key in site.service._open_databases] == ["s1", *snapshot_ids[1:]]
+
+
+async def test_errors_show_a_reader_no_address(site: Site, tmp_path: Path) -> None:
+    shutil.rmtree(site.other_repository.location)
+    shutil.rmtree(tmp_path / "default" / "packs")
+    for roles in ([ROLE_READER], [ROLE_READER, ROLE_OPERATOR]):
+        log_in(*roles)
+        for repository, snapshot_id in (("default", "missing"), ("default", "s1"), ("other", "s1")):
+            for method, request_type in (
+                (site.service.Open, messages.OpenSnapshotDatabaseRequest),
+                (site.service.ListPages, messages.ListSnapshotPagesRequest),
+            ):
+                with pytest.raises(QuiesceError, match=repository) as caught:
+                    await method(request_type(repository=repository, snapshot_id=snapshot_id, database="world"), None)
+                assert (str(tmp_path) in str(caught.value.fields)) is (ROLE_OPERATOR in roles)
+
+
+async def test_manifest_has_assertions_only_for_readers_of_all_databases(site: Site) -> None:
+    manifest = replace(site.repository.read_manifest("s1"), policies=[PolicyDocument("nightly", "secret")])
+    service = Mock(_repositories=AsyncMock())
+    for role, databases, settings in (
+        (ROLE_OPERATOR, (), "{}"),
+        (ROLE_READER, ("a",), "{}"),
+        (ROLE_READER, (), "secret"),
+    ):
+        log_in(role, databases=databases)
+        service._repositories.get_snapshot_details.return_value = SnapshotDetails(manifest=encode_manifest(manifest))
+        details = await SnapshotsService.Get(service, GetSnapshotRequest(snapshot_id="s1"), NO_CONTEXT)
+        assert decode_manifest(details.manifest).policies == [PolicyDocument("nightly", settings)]

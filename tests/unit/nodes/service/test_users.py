@@ -47,6 +47,7 @@ from quiesce.v1.access_pb2 import (
     User,
     WhoAmIRequest,
 )
+from quiesce.v1.audit_pb2 import ListAuditEntriesRequest
 from quiesce.v1.database_pb2 import ClassDefinition, Database, RecordCluster
 from quiesce.v1.peer_pb2 import Account, ChangeAccount, Command
 from quiesce.v1.record_pb2 import OpenSessionRequest, WriteRequest
@@ -373,3 +374,13 @@ async def test_cancelled_log_in_keeps_its_slot_until_its_hash_ends(monkeypatch: 
     assert 0 < results.count(True) < LOG_INS
     assert all(result is True or isinstance(result, TooManyLogIns) for result in results)
     await until(lambda: not any(pool.used for pool in admission))
+
+
+async def test_limited_administrator_sees_no_names_of_other_databases() -> None:
+    admin = User(name="limited", roles=[ROLE_ADMIN], databases=["mine"])
+    leader: Any = AccountsInMemory(admin, User(name="all"), User(name="both", databases=["mine", "other"]))
+    CALLER.set(caller := Caller.from_user(admin))
+    listed = await UsersService(leader, leader, leader, leader).List(ListUsersRequest(), FakeContext())
+    assert [user.name for user in listed.users] == ["limited"]
+    with pytest.raises(NotAllowed):
+        caller.authorize_request(ListAuditEntriesRequest(), get_required_right("/quiesce.v1.Audit/List"))

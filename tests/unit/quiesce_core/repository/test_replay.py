@@ -29,6 +29,7 @@ from quiesce.v1.node_pb2 import RestoreExclusions
 from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce_core.repository import changed_pages
+from quiesce_core.repository.changed_pages import SpillFile
 from quiesce_core.repository.protection import Protection
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.snapshot import Manifest
@@ -357,3 +358,13 @@ def test_missing_file_and_full_disk_stop_a_restore(
     (Path(source.repository.location) / source.archive.format_name(2)).unlink()
     with pytest.raises(DamagedObject, match="missing"):
         restore_node(tmp_path / "node", source.repository, "s1", 1, "c2", MEMBERS, until=until)
+
+
+def test_temporary_file_has_no_plain_text(tmp_path: Path) -> None:
+    file, body = SpillFile(tmp_path), b"secret" * 10
+    extents = [file.append(body) for _ in range(2)]
+    assert list(map(file.read, extents)) == [body, body]
+    file._file.seek(0)
+    stored = file._file.read()
+    assert b"secret" not in stored
+    assert stored[: len(body)] != stored[len(body) :]

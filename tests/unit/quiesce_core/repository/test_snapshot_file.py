@@ -10,12 +10,15 @@ import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from coordinator.recovery.__main__ import _open_point
+from coordinator.recovery.model import RecoverySource
 from quiesce.errors import (
     DamagedObject,
     DamagedSnapshotFile,
@@ -27,12 +30,15 @@ from quiesce.errors import (
     RepositoryUnusable,
     SnapshotFileLocked,
 )
+from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database
+from quiesce.v1.recovery_pb2 import RecoverRequest
 from quiesce_core.repository import RecoveryPoint, keys, open_repository, verify_snapshot
 from quiesce_core.repository.snapshot_file import open_snapshot_file, save_snapshot_file, select_databases_to_save
 from quiesce_core.snapshot import Manifest, SegmentRow
 from quiesce_core.snapshot.manifest import PolicyDocument, ProtectionDocument
 from tests.sampling import sample
-from tests.unit.nodes.worker.snapshots import build_sample_store, take_snapshot_with_delta
+from tests.unit.nodes.offline.restored import restore_replica
+from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, take_snapshot, take_snapshot_with_delta
 
 PASSPHRASE = "correct horse battery"  # noqa: S105
 BOTH_KINDS = pytest.mark.parametrize("passphrase", ["", PASSPHRASE], ids=["plain", "encrypted"])
@@ -203,3 +209,20 @@ def test_other_files_get_their_remedy(tmp_path: Path) -> None:
     for name, text in (("export", "quiesce import"), ("fifo", "regular"), (".", "regular"), ("missing", "No such")):
         with pytest.raises(FileUnusable, match=text):
             open_snapshot_file(tmp_path / name)
+
+
+@pytest.mark.parametrize("body", [b"not JSON", b"[]", b'{"@class":5}', b'{"a":"\xff"}'])
+def test_recovery_refuses_a_file_with_an_invalid_document(tmp_path: Path, body: bytes) -> None:
+    store, repository = build_sample_store(pages=1, per_page=1), open_repository(tmp_path / "forged", create=True)
+    store.put(1, 3, 0, body)
+    save(RecoveryPoint(repository, take_snapshot(store, repository, "s1")[0]), path := tmp_path / "forged.snapshot")
+    with pytest.raises(DamagedObject, match="#3:0"):
+        _open_point(RecoverySource(file=str(path)), RecoverRequest(database="world"), Mock())
+
+
+def test_restore_refuses_an_invalid_database_name(tmp_path: Path) -> None:
+    store, repository = MemoryStore(), open_repository(tmp_path / "forged", create=True)
+    store.add_database(Database(name="../../hit", state=DATABASE_STATE_ONLINE))
+    take_snapshot(store, repository, "s1")
+    with pytest.raises(QuiesceError, match=r"\.\./hit"):
+        restore_replica(tmp_path / "node", repository, "s1")
