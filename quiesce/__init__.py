@@ -10,6 +10,7 @@ This package is a distribution of its own. It must stay pure Python, and import 
 from __future__ import annotations
 
 import importlib
+import os
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -70,6 +71,10 @@ __all__ = [
     "expect_free_key",
     "update",
 ]
+
+# Otherwise gRPC prints "Got goaway" when a server closes a connection, even one of a closed client that is not garbage
+# collected yet. This comes too late if the application has used gRPC already: see `client_idle_timeout_ms`.
+os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
 
 # The names that are not from `quiesce.client`.
 _MODULE_BY_NAME = {

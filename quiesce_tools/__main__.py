@@ -9,8 +9,6 @@ def main() -> None:
     # The daemons fork only to exec. Without this setting gRPC waits at each fork until its own threads are idle. This
     # can block the whole daemon for a minute (grpc/grpc#31885; doc/fork_support.md).
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
-    # Otherwise gRPC may print a line to the terminal when a server closes a connection.
-    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     try:
         # Imported here: the import takes a third of a second, and Ctrl-C during it must not print a traceback.
         from quiesce_tools.cli.main import run

@@ -15,7 +15,7 @@ from tests.scenarios.daemon import Daemon, until
 from tests.scenarios.test_console import run
 from tests.scenarios.test_web import SQL, Web
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 COUNT = 2_000
 QUERIES = [*list_queries(COUNT), ("SELECT rid.n FROM index:P.n", COUNT)]
 

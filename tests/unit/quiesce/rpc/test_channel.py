@@ -1,6 +1,8 @@
 """The client closes an idle connection before the server does, because gRPC prints the server's GOAWAY."""
 
 import asyncio
+import subprocess
+import sys
 
 import grpc
 import pytest
@@ -10,6 +12,20 @@ from quiesce.rpc import open_channel
 from quiesce_core.server.server import RpcServer
 
 IDLE_OPTION = "grpc.client_idle_timeout_ms"
+APPLICATION = """
+import asyncio, grpc, quiesce.rpc
+
+async def main():
+    server = grpc.aio.server(options=[("grpc.max_connection_idle_ms", 1_000)])
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    async with quiesce.rpc.open_channel(f"127.0.0.1:{port}") as channel:
+        await channel.unary_unary("/no/Method")(b"", wait_for_ready=True).code()
+        await channel.wait_for_state_change(grpc.ChannelConnectivity.READY)
+    await server.stop(0)
+
+asyncio.run(main())
+"""
 
 
 async def test_client_closes_idle_connection_first(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -23,3 +39,9 @@ async def test_client_closes_idle_connection_first(monkeypatch: pytest.MonkeyPat
         assert channel.get_state() is grpc.ChannelConnectivity.IDLE
         await check_health(b"", wait_for_ready=True)
     await server.stop(0)
+
+
+def test_goaway_is_not_printed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("GRPC_VERBOSITY", raising=False)
+    ended = subprocess.run([sys.executable, "-c", APPLICATION], capture_output=True, check=True, timeout=60)
+    assert b"goaway" not in ended.stderr
