@@ -29,9 +29,10 @@ from quiesce.errors import (
     UnknownSnapshot,
 )
 from quiesce.limits import RECOVERY_MEMORY_BYTES
-from quiesce.records import RID, RecordKind
+from quiesce.records import RID
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_size
+from quiesce.v1.record_pb2 import RECORD_KIND_BLOB
 from quiesce.v1.recovery_pb2 import (
     RECOVERY_STATE_FAILED,
     RECOVERY_STATE_SUCCEEDED,
@@ -143,7 +144,7 @@ def _validate_documents(point: RecoveryPoint, name: str, attempt: RecoveryAttemp
     for record in chain.from_iterable(database.read_pages(database.list_pages())):
         attempt.report_progress("open")
         try:
-            if record.kind != RecordKind.BLOB:
+            if record.kind != RECORD_KIND_BLOB:
                 validate_and_read_class(record.body, name)
         except InvalidDocument as error:
             rid = RID(record.cluster, record.position)
