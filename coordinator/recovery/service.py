@@ -191,8 +191,9 @@ def _validate_undo(request: RecoverRequest) -> None:
     undo = request.undo
     if bool(undo.statement_ids) == bool(undo.since_ms) or (undo.until_ms and not undo.since_ms):
         raise InvalidRequest(detail="an undo needs either statement ids, or --since and perhaps --until")
-    if undo.since_ms and not (undo.user or request.database):
-        raise InvalidRequest(detail="--since needs --user, or --database to undo the statements of all users")
+    # Without an end, a repeated command would also undo all that the application has written meanwhile.
+    if undo.since_ms and not (undo.user or (request.database and undo.until_ms)):
+        raise InvalidRequest(detail="--since needs --user. For the statements of all users, add --database and --until")
     if 0 < undo.until_ms < undo.since_ms:
         raise InvalidRequest(detail="--since is later than --until")
     if (count := len(undo.statement_ids)) > UNDO_STATEMENTS:

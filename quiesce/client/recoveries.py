@@ -143,7 +143,7 @@ class AsyncRecoveries(AsyncCoordinatorClient["recovery_pb2_grpc.RecoveriesAsyncS
         Args:
             statements: their ids from `SnapshotRecords.get_history`, as numbers or as 16 hexadecimal digits.
             since_ms: without ids, undo all statements of `user` or `database` from this time on, in Unix milliseconds.
-            until_ms: the end of that time; 0: now.
+            until_ms: the end of that time. 0: now, which needs `user`.
             database: look only in this database.
             user: look only at the statements of this user.
             repository: the repository of the archive; empty: the coordinator's default.

@@ -415,7 +415,7 @@ class UndoSelection(_message.Message):
     """Only the statements of this user."""
     since_ms: _builtins.int
     """Without ids: each statement that wrote between these Unix milliseconds, as a whole. `until_ms` 0: until now. This
-    needs `user` or a database.
+    needs `user`, or a database and `until_ms`.
     """
     until_ms: _builtins.int
     @_builtins.property
@@ -547,7 +547,7 @@ class Recovery(_message.Message):
     writing: _builtins.bool
     """The job may have begun to write."""
     version_floor: _builtins.int
-    """The records of a part that is recovered in steps get at least this version. A job with the same request as an
+    """A recovery in steps, or with OVERWRITE, gives its records at least this version. A job with the same request as an
     unfinished one inherits it, and so recognises them. 0: nothing is written yet.
     """
     @_builtins.property

@@ -15,8 +15,8 @@ class RecoveryAttempt(ABC):
     Attributes:
         job_id: the same in all attempts of a job. Empty in a dry run.
         number: 1, and one more after each takeover.
-        version_floor: the recovery of a part gives at least this version to the records that it writes in steps. So a
-            run that continues it can tell them from conflicts. 0: no unfinished run has begun to write.
+        version_floor: a recovery in steps, or with `overwrite`, gives its records at least this version. So a run
+            that continues it can tell them from conflicts. 0: no unfinished run has begun to write.
     """
 
     job_id: str = ""

@@ -73,6 +73,8 @@ from quiesce_core.snapshot.pages import FULL_STATE_LEVEL
 _UNKNOWN_VERSIONS_JUMP = 1_000_000
 # The version floor is so far above the live versions. Clients must not reach it before an unfinished run continues.
 _VERSION_FLOOR_MARGIN = 100_000
+# Thousands of recoveries must not use up the 31 bits of a version.
+_MAX_VERSION_WITH_MARGIN = 1 << 30
 # If steps are allowed, they begin after so many attempts of the atomic write.
 _ATTEMPTS_BEFORE_STEPS = 5
 # A message of a dry run then has below 1 MiB.
@@ -278,7 +280,8 @@ class PartRecovery:
         live, attempt, failed_drafts = self._live, self._attempt, 0
         # An undo finds its earlier writes in the archive.
         if not (self.rules.is_undo or attempt.version_floor):
-            await attempt.save_version_floor(live.highest_read_version + _VERSION_FLOOR_MARGIN)
+            margin = _VERSION_FLOOR_MARGIN if live.highest_read_version < _MAX_VERSION_WITH_MARGIN else 1
+            await attempt.save_version_floor(live.highest_read_version + margin)
         while failed_drafts < RECOVERY_WRITE_ATTEMPTS:
             needed_count, may_fall_back = self._sheet.count_needed(), self._is_atomic and self._request.allow_steps
             max_attempts = _ATTEMPTS_BEFORE_STEPS if may_fall_back else RECOVERY_WRITE_ATTEMPTS

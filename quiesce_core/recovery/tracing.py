@@ -69,7 +69,10 @@ class _FieldTrace:
             self.pending = _PendingRevert(pending.original, author.statement_id, new)
         self.changes.append(change)
         if len(self.changes) > _MAX_CHANGES:
-            del self.changes[_MAX_CHANGES // 2]
+            # The undo of a whole script returns to its first change, so a change after another kind of author stays.
+            kinds, middle = [change.author.is_selected for change in self.changes], _MAX_CHANGES // 2
+            repetitions = (index for index in range(middle, _MAX_CHANGES) if kinds[index] == kinds[index - 1])
+            del self.changes[next(repetitions, middle)]
 
     def _find_undone_change(self, new: StoredField | None, author: VersionAuthor) -> _TracedChange | None:
         for change in reversed(self.changes) if is_undo(author.statement_id) else ():

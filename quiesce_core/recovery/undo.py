@@ -158,6 +158,9 @@ class _StatementTracer:
             for change in batch:
                 self._attempt.report_progress("read the archive")
                 sheet.store_traces(list(self._add_versions(change, ids, sheet, graph)))
+                if change.schema.HasField("definition"):
+                    # An edge class may have come and gone since. Its bags must not be reverted like plain fields.
+                    graph.add_schema(DatabaseSchema(change.schema.definition))
                 if change.schema.dropped_clusters:
                     self.drops.update(dict.fromkeys(change.schema.dropped_clusters, _explain_drop(change)))
 

@@ -29,13 +29,17 @@ class GraphSchema:
         self.edge_labels: dict[int, str] = {}
         self._known_labels = {""}
         for schema in schemas:
-            if "v" in schema.classes:
-                self.vertex_clusters.update(schema.list_class_clusters("V"))
-            if "e" in schema.classes:
-                self._known_labels |= schema.collect_class_with_descendants("E")
-                for cluster in schema.list_class_clusters("E"):
-                    class_name = schema.owners[cluster].name
-                    self.edge_labels[cluster] = "" if class_name == "E" else class_name
+            self.add_schema(schema)
+
+    def add_schema(self, schema: DatabaseSchema) -> None:
+        """Add the classes of one more definition."""
+        if "v" in schema.classes:
+            self.vertex_clusters.update(schema.list_class_clusters("V"))
+        if "e" in schema.classes:
+            self._known_labels |= schema.collect_class_with_descendants("E")
+            for cluster in schema.list_class_clusters("E"):
+                class_name = schema.owners[cluster].name
+                self.edge_labels[cluster] = "" if class_name == "E" else class_name
 
     def is_vertex(self, record: Record) -> bool:
         """Return whether a record is a vertex."""

@@ -305,10 +305,10 @@ class Worksheet:
         self._execute_many("INSERT INTO unique_keys VALUES (?, ?, ?, ?)", rows)
 
     def read_key_rivals(self) -> Iterator[tuple[str, RID, RID]]:
-        """Yield an index, a record, and the first record that gets the same key."""
+        """Yield an index, a record, and the newest record that gets the same key."""
         rows = self._execute(
-            "SELECT index_name, id, first_id FROM (SELECT key, min(id) AS first_id FROM unique_keys WHERE is_claimed"
-            " GROUP BY key HAVING count(*) > 1) JOIN unique_keys USING (key) WHERE is_claimed AND id > first_id"
+            "SELECT index_name, id, last_id FROM (SELECT key, max(id) AS last_id FROM unique_keys WHERE is_claimed"
+            " GROUP BY key HAVING count(*) > 1) JOIN unique_keys USING (key) WHERE is_claimed AND id < last_id"
         )
         return ((index_name, _unpack_id(key), _unpack_id(other_key)) for index_name, key, other_key in rows)
 

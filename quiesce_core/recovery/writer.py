@@ -31,7 +31,7 @@ from quiesce.errors import (
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, RECOVERY_STEP_RECORDS
 from quiesce.records import RID, Record, RecordKind, delete, expect
 from quiesce.v1 import record_pb2
-from quiesce.v1.recovery_pb2 import RECORD_ACTION_CONFLICT, RECORD_ACTION_RELINK
+from quiesce.v1.recovery_pb2 import ON_CONFLICT_OVERWRITE, RECORD_ACTION_CONFLICT, RECORD_ACTION_RELINK
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.planning import PartTask, PlanRules, WritePlan, list_ids_to_read, plan_write
@@ -195,7 +195,9 @@ class PartWriter:
         plan = await self._plan_write(tasks, on_draft=False)
         if any(note.action == RECORD_ACTION_CONFLICT for note in plan.notes):
             raise DraftOutdatedError
-        await self._apply_plan(plan, 0 if atomic else self._attempt.version_floor)
+        # After an atomic write, only a takeover that overwrites would touch the records again.
+        needs_floor = not atomic or self._rules.on_conflict == ON_CONFLICT_OVERWRITE
+        await self._apply_plan(plan, self._attempt.version_floor if needs_floor else 0)
         self._sheet.add_written(plan)
         self._sheet.mark_needed(tasks, needed=False)
 

@@ -230,3 +230,26 @@ def test_the_plan_shows_where_values_differ(site: ArchivedSite) -> None:
     site.undo(wrong, dry_run=True)
     new, old = (f"…{'ä' * 8}{word}{'z' * 16}…" for word in ("new", "old"))
     assert format_planned_record(site.changes[0]).endswith(f"age: 1 (type l) -> 1, text: {new} -> {old}")
+
+
+def test_an_edge_class_that_came_and_went_leaves_no_broken_bags(site: ArchivedSite) -> None:
+    first = site.run("UPDATE Person SET age = 0")
+    site.sql("CREATE CLASS Likes EXTENDS E", f"CREATE EDGE Likes FROM {ADA} TO {BOB}")
+    second = site.run("DELETE EDGE Likes")
+    site.sql("DROP CLASS Likes")
+    assert (site.undo([first, second], "skip").part.skipped, site.read(ADA)["out_Likes"]) == (1, [])
+
+
+def test_long_scripts_on_one_field_are_undone_one_after_the_other(site: ArchivedSite) -> None:
+    scripts = [[site.run(f"UPDATE {ADA} INCREMENT age = 1") for _ in range(40)] for _ in range(3)]
+    for ids in reversed(scripts):
+        site.undo(ids)
+    assert read_ages(site) == [30, 30, 30]
+
+
+def test_a_takeover_does_not_repeat_an_atomic_overwrite(site: ArchivedSite) -> None:
+    point = site.back_up()
+    for age in (0, 31):
+        site.sql(f"UPDATE Person SET age = {age}")
+        site.recover(point, "Person", on_conflict="overwrite", continues=True)
+    assert read_ages(site) == [31, 31, 31]

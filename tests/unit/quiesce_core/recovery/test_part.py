@@ -273,8 +273,8 @@ def test_two_records_cannot_get_the_same_new_key(site: Site) -> None:
         "CREATE INDEX ages ON Person (age) UNIQUE",
     )
     report = site.recover(point, "Person", on_conflict="overwrite")
-    assert [record.detail for record in report.skipped_records] == ["#6:0 has its key in the unique index `ages`"] * 2
-    assert [site.read(rid)["age"] for rid in (ADA, BOB, CY)] == [30, 1, 2]
+    assert [record.detail for record in report.skipped_records] == ["#6:2 has its key in the unique index `ages`"] * 2
+    assert [site.read(rid)["age"] for rid in (ADA, BOB, CY)] == [0, 1, 30]
 
 
 def test_a_taken_index_name_is_found_before_any_change(site: Site) -> None:
