@@ -31,7 +31,7 @@ from quiesce.errors import (
 )
 from quiesce.limits import RECOVERY_LISTED_SKIPS, RECOVERY_WRITE_ATTEMPTS
 from quiesce.records import RID, Record
-from quiesce.records.changes import format_statement_id, generate_statement_id
+from quiesce.records.changes import format_statement_id
 from quiesce.records.point_database import PointDatabase
 from quiesce.sql.point_queries import build_visible_definition
 from quiesce.text import format_amount
@@ -61,6 +61,7 @@ from quiesce_core.recovery.fields import FieldDifference, add_field_changes, com
 from quiesce_core.recovery.hidden import get_target
 from quiesce_core.recovery.planning import PlannedChange, PlanRules, RecordTask
 from quiesce_core.recovery.selection import PartSelector, check_selection
+from quiesce_core.recovery.undo_ids import derive_recovery_id
 from quiesce_core.recovery.vertices import GraphSchema, list_link_targets
 from quiesce_core.recovery.worksheet import Worksheet, batch_items, open_worksheet
 from quiesce_core.recovery.writer import DraftOutdatedError, LiveDatabase, PartWriter
@@ -108,7 +109,7 @@ async def recover_part(
     lineage = Lineage.from_member_list(members)
     _refuse_other_database(request, part_schema.find_history_problem(manifest, lineage))
     try:
-        live = LiveDatabase(client, DatabaseSchema(await client.database(name)), generate_statement_id())
+        live = LiveDatabase(client, DatabaseSchema(await client.database(name)), derive_recovery_id(attempt.job_id))
     except UnknownDatabase:
         raise PartOfOtherDatabase(database=request.database, detail=f"the cluster has no database `{name}`") from None
     _refuse_other_database(request, part_schema.find_identity_problem(old, live.schema))
@@ -330,6 +331,8 @@ class PartRecovery:
             created_class_count=len(class_names),
             atomic=self._is_atomic,
         )
-        statement_id = self._live.statement_id if changes and is_written else 0
+        # An earlier attempt of this job may have left nothing to do.
+        continues_writes = self._attempt.number > 1 and self.rules.version_floor
+        statement_id = self._live.statement_id if (changes or continues_writes) and is_written else 0
         name = self._live.schema.name
         return RecoveryReport(database=name, records=changes.total(), part=part, statement_id=statement_id)

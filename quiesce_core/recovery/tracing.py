@@ -75,7 +75,11 @@ class _FieldTrace:
             del self.changes[next(repetitions, middle)]
 
     def _find_undone_change(self, new: StoredField | None, author: VersionAuthor) -> _TracedChange | None:
-        for change in reversed(self.changes) if is_undo(author.statement_id) else ():
+        candidates = self.changes[::-1] if is_undo(author.statement_id) else []
+        if author.is_earlier_undo and undoes_several(author.statement_id):
+            # An earlier run of this undo has gone back to the oldest selected change, not to the latest that fits.
+            candidates = [change for change in self.changes if change.author.is_selected]
+        for change in candidates:
             if change.old_value_hash == hash(new) and may_undo(author.statement_id, change.author.statement_id):
                 # A selected undo of other work must be undone itself.
                 return change if change.author.is_selected or not author.is_selected else None
@@ -89,12 +93,21 @@ class _LinkTrace:
     original: int
     by_selected: int = 0
     by_others: int = 0
+    # The last statement that has counted as selected, and what it has added.
+    last_selected: tuple[int, int] = (0, 0)
 
     def add_change(self, added: int, author: VersionAuthor) -> None:
         # Parallel lightweight edges look the same. In doubt, an undo of unknown statements has reverted the others.
-        reverts_selected = added * self.by_selected < 0 <= added * self.by_others
-        if author.is_selected or author.is_earlier_undo or (undoes_several(author.statement_id) and reverts_selected):
+        last_id, last_added = self.last_selected
+        reverts_last = may_undo(author.statement_id, last_id) and added * last_added < 0
+        reverts_any = undoes_several(author.statement_id) and added * self.by_selected < 0
+        if (
+            author.is_selected
+            or author.is_earlier_undo
+            or ((reverts_last or reverts_any) and added * self.by_others >= 0)
+        ):
             self.by_selected += added
+            self.last_selected = author.statement_id, added
         elif added > 0 and not is_undo(author.statement_id):
             # A new link stays, even if others have removed the link of a selected statement before.
             self.by_others = max(self.by_others, -self.original) + added

@@ -98,6 +98,7 @@ class _StatementTracer:
         self.earlier_undo_ids: set[int] = set()
         # Who has dropped a record cluster since, and how it comes back.
         self.drops: dict[int, str] = {}
+        self._drop_authors: dict[int, VersionAuthor] = {}
         self._before = ChangePosition.from_message(self._total.first).previous()
         self._last = ChangePosition.from_message(self._total.last)
         self._archive = Archive(
@@ -172,10 +173,14 @@ class _StatementTracer:
         )
         if author.is_earlier_undo:
             self.earlier_undo_ids.add(change.statement_id)
+        self._drop_authors.update(dict.fromkeys(change.schema.dropped_clusters, author._replace(is_selected=False)))
         for cluster in change.clusters:
             for index, position in enumerate(cluster.positions):
                 if (rid := RID(cluster.cluster, position)) in ids:
                     trace = sheet.find_trace(rid) or RecordTrace(None)
+                    if cluster.created[index] and trace.current is not None and rid.cluster in self._drop_authors:
+                        # A drop does not list its records, so only their recovery shows that they were gone.
+                        trace.add_version(None, self._drop_authors[rid.cluster], graph)
                     trace.add_version(read_version(cluster, index), author, graph)
                     yield rid, trace
 

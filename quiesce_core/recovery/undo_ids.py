@@ -10,13 +10,18 @@ from collections.abc import Collection
 
 _JOB_BITS, _UNDONE_BITS, _SUFFIX_BITS = 16, 28, 20
 _MARK_BITS = _UNDONE_BITS + _SUFFIX_BITS
-# The ids of clients have the hour in these bits. These two hours are in the year 2089.
-_ONE_STATEMENT, _SEVERAL_STATEMENTS = 0xFFFFE, 0xFFFFF
+# The ids of clients have the hour in these bits. These hours are in the year 2089.
+_RECOVERY, _ONE_STATEMENT, _SEVERAL_STATEMENTS = 0xFFFFD, 0xFFFFE, 0xFFFFF
 
 
 def derive_undo_id(statement_ids: Collection[int], job_id: str) -> int:
     """Return the statement id for the writes of a job that undoes some statements."""
     return _hash(job_id.encode(), _JOB_BITS) << _MARK_BITS | _derive_mark(statement_ids)
+
+
+def derive_recovery_id(job_id: str) -> int:
+    """Return the statement id for the writes of all attempts of a job that recovers a part. It is never an undo."""
+    return _hash(job_id.encode(), _JOB_BITS + _UNDONE_BITS) << _SUFFIX_BITS | _RECOVERY
 
 
 def is_undo(statement_id: int) -> bool:

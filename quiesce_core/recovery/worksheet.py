@@ -21,7 +21,7 @@ from quiesce.errors import RecoveryInterrupted, RecoveryTooLarge
 from quiesce.limits import RECOVERY_STEP_BYTES, RECOVERY_STEP_RECORDS
 from quiesce.records import RID, Record, RecordKind
 from quiesce.text import format_size
-from quiesce.v1.recovery_pb2 import RecordAction
+from quiesce.v1.recovery_pb2 import RECORD_ACTION_RELINK, RecordAction
 from quiesce_core.recovery.planning import LinkTask, PartTask, PlannedChange, PlanNote, RecordTask, Stage, WritePlan
 from quiesce_core.recovery.tracing import RecordTrace
 from quiesce_core.snapshot.pages import PAGE_POSITIONS
@@ -223,11 +223,11 @@ class Worksheet:
     # --- changes
 
     def add_to_draft(self, plan: WritePlan) -> None:
-        """Add the changes and notes of a write. A record that changes again keeps its old state and its action."""
+        """Add the changes and notes of a write. A record keeps its first old state, and a relink hides no action."""
         self._execute_many(
             "INSERT INTO changes VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET body = excluded.body,"
-            " action = CASE WHEN excluded.body IS NULL THEN excluded.action ELSE action END",
-            map(_pack_change, plan.changes),
+            " action = CASE excluded.action WHEN ? THEN action ELSE excluded.action END",
+            ((*_pack_change(change), RECORD_ACTION_RELINK) for change in plan.changes),
         )
         self.add_notes(plan.notes, is_draft=True)
 
@@ -235,7 +235,7 @@ class Worksheet:
         """Note a write that the cluster has applied."""
         self._execute_many(
             "INSERT INTO written VALUES (?1, ?2) ON CONFLICT (id) DO UPDATE SET action = ?2 WHERE ?3",
-            ((_ID.pack(*rid), action, after is None) for rid, action, _, after in plan.changes),
+            ((_ID.pack(*rid), action, action != RECORD_ACTION_RELINK) for rid, action, _, _ in plan.changes),
         )
         self.add_notes(plan.notes)
 

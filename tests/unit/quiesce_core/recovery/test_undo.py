@@ -1,4 +1,4 @@
-"""The undo and the history, on the real state machine and a real archive: what the property test does not reach."""
+"""The undo and the history, on the real state machine and a real archive: what tests/undos does not reach."""
 
 from __future__ import annotations
 
@@ -26,14 +26,15 @@ from quiesce.records.changes import format_statement_id
 from quiesce.sql import changes as sql_changes
 from quiesce.v1.database_pb2 import DropDatabaseRequest
 from quiesce.v1.history_pb2 import GetHistoryRequest, RecordVersion
-from quiesce.v1.recovery_pb2 import RECORD_ACTION_WRITTEN_SINCE, Recovery
+from quiesce.v1.recovery_pb2 import RECORD_ACTION_WRITTEN_SINCE, RecoverRequest, Recovery
 from quiesce_core.recovery import undo, worksheet
 from quiesce_core.recovery.history import read_history
+from quiesce_core.recovery.part import recover_part
 from quiesce_tools.cli.commands.recover import describe_plan, recovery_to_json
 from quiesce_tools.cli.main import run
 from tests.unit.nodes.state import entries
 from tests.unit.quiesce_core.recovery.archived_site import ArchivedSite
-from tests.unit.quiesce_core.recovery.replica_client import NAME
+from tests.unit.quiesce_core.recovery.replica_client import NAME, RecordingAttempt
 from tests.unit.quiesce_core.recovery.test_part import ADA, ADA_KNOWS_BOB, BOB, CY, limit_writes
 from tests.unit.quiesce_core.recovery.test_part_properties import count_links
 
@@ -363,3 +364,56 @@ def test_the_commands_show_the_history_and_the_plan(site: ArchivedSite, capsys: 
     lines = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
     for ending in ("ada updated 3 Person (age)", "ada age: 30 -> 0"):
         assert any(format_statement_id(wrong) in line and line.endswith(ending) for line in lines)
+
+
+def test_refused_field_of_a_vertex_does_not_keep_its_created_edge(site: ArchivedSite) -> None:
+    ids = [site.run(f"UPDATE {CY} SET name = 'Cyd', age = 0"), site.run(f"CREATE EDGE Knows FROM {ADA} TO {CY}")]
+    site.sql("CREATE VERTEX Person SET name = 'Cy'")
+    part = site.undo(ids, "skip").part
+    assert (part.deleted, part.reverted, part.skipped, site.read(CY)["age"]) == (1, 1, 1, 30)
+
+
+def test_lightweight_edge_is_undone_again_after_its_undo_was_undone(site: ArchivedSite) -> None:
+    loop = {**site.read(CY), "out_": LinkBag([CY]), "in_": LinkBag([CY])}
+    wrong = site.run(lambda: site.write([update(CY, loop)]))
+    site.undo([site.undo(wrong).statement_id, site.run(f"UPDATE {ADA} SET age = 1")])
+    assert count_links(site.read(CY))
+    site.undo(wrong)
+    assert not count_links(site.read(CY))
+
+
+def test_rerun_has_no_conflict_with_later_statements_that_were_undone(site: ArchivedSite) -> None:
+    ids = [site.run("CREATE VERTEX Person SET age = 5"), site.run(f"UPDATE {ADA} SET age = 1")]
+    site.undo(site.run("DELETE VERTEX Person WHERE age = 5"))
+    assert site.undo(ids).records == 2
+    assert not site.undo(ids).records
+
+
+def test_rerun_has_no_conflict_after_an_undo_of_several_was_undone(site: ArchivedSite) -> None:
+    wrong = site.run(f"CREATE EDGE Knows FROM {ADA} TO {CY}")
+    site.undo(site.undo([wrong, site.run(f"UPDATE {ADA} SET age = 1")]).statement_id)
+    assert site.undo(wrong).part.deleted == 1
+    assert not site.undo(wrong).records
+
+
+def test_recovery_of_a_dropped_class_is_undone_together_with_an_earlier_update(site: ArchivedSite) -> None:
+    note, point = site.sql("CREATE CLASS Note", "INSERT INTO Note SET n = 1"), site.back_up()
+    wrong = site.run("UPDATE Note SET n = 2")
+    site.sql("DROP CLASS Note")
+    site.recover(point, note)
+    [recovery] = (line.id for line in site.history(since_ms=site.time_ms).statements if line.created)
+    assert site.undo([wrong, recovery]).part.deleted == 1
+
+
+def test_all_attempts_of_a_recovery_name_one_statement(site: ArchivedSite) -> None:
+    point, attempt = site.back_up(), RecordingAttempt("job")
+    request = RecoverRequest(database=NAME, selection={"classes": ["Person"]})
+    site.sql(f"DELETE VERTEX {CY}")
+
+    def run_attempt(number: int) -> int:
+        attempt.number = number
+        return site.run_engine(
+            lambda client, *_: recover_part(client, point, request, attempt), point, request
+        ).statement_id
+
+    assert run_attempt(1) == run_attempt(2) != 0
