@@ -86,6 +86,10 @@ HISTORIES ?= 2000
 histories: $(BUILT) ## Compare each time and position of HISTORIES generated histories of backups (2000) with a model; SEED=7
 	@$(BIN)/python -m tests.histories --count $(HISTORIES) $(if $(SEED),--seed $(SEED))
 
+.PHONY: undos
+undos: $(BUILT) ## Compare generated undos and recoveries with a model: UNDOS=500 histories in one process, REAL=20 with daemons; SEED=7
+	@$(BIN)/python -m tests.undos $(if $(UNDOS),--count $(UNDOS)) $(if $(REAL),--real $(REAL)) $(if $(SEED),--seed $(SEED))
+
 .PHONY: costs
 costs: $(BUILT) ## Search for the requests whose apply takes the most processor time; MINUTES=10, SEED=7
 	@$(BIN)/python -m tests.costs --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))

@@ -19,6 +19,7 @@ from benchmarks import (
     archiver,
     backup_latency,
     backup_speed,
+    busy_undo,
     change_log,
     large_import,
     orientdb_cases,
@@ -65,10 +66,11 @@ CASES = {
     "orientdb": Case(orientdb_cases.measure, 8, ["orientdb"]),
 }
 # The others run only by name.
-DEFAULT = [name for name in CASES if name != "orientdb"]
+DEFAULT = [*(name for name in CASES if name != "orientdb"), "busy-undo"]
 # These do not compare systems, and report by themselves.
 OTHERS: dict[str, Callable[[Path], None]] = {
     "archiver": archiver.run,
+    "busy-undo": busy_undo.run,
     "change-log": change_log.run,
     "large-import": large_import.run,
     "parquet": parquet_export.run,
@@ -107,7 +109,7 @@ def main(
     profile: bool,
     publish: bool,
 ) -> None:
-    """Measure NAMES (default: the cases of the summary, except orientdb), and print the summary.
+    """Measure NAMES (default: busy-undo and the cases of the summary, except orientdb), and print the summary.
 
     Each result is saved when its case ends. Without --publish, the page is written beside the directory.
     """

@@ -183,7 +183,7 @@ class RecoveryCrashes:
             coordinator.pause()
             field.start(standby)
             self._wait_for_end(known_ids)
-            finished, children = read(), _list_children(coordinator.pid)
+            finished, children = read(), list_recovery_children(coordinator.pid)
             self._file.unlink()
             field.expect(lambda: not any(map(_is_alive, children)), REACHED_S, "the old child ends")
             coordinator.resume()
@@ -197,7 +197,7 @@ class RecoveryCrashes:
             self._file.unlink()
             field.start(leader)
         elif victim == CHILD_DIES:
-            [child] = _list_children(coordinator.pid)
+            [child] = list_recovery_children(coordinator.pid)
             os.kill(child, signal.SIGKILL)
         else:
             with self._connect() as recoveries:
@@ -245,7 +245,7 @@ def _has_hidden_database(client: Client) -> bool:
     return any(database.state == DATABASE_STATE_IMPORTING for database in client.list_databases(all=True))
 
 
-def _list_children(pid: int) -> list[int]:
+def list_recovery_children(pid: int) -> list[int]:
     """Return the processes of recoveries. The archiver is a child, too."""
     children = (child for file in Path(f"/proc/{pid}/task").glob("*/children") for child in file.read_text().split())
     return [int(child) for child in children if b"coordinator.recovery" in Path(f"/proc/{child}/cmdline").read_bytes()]

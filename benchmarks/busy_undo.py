@@ -1,0 +1,100 @@
+"""Undoes an UPDATE and the deletion of a vertex, while clients change another field of the same records.
+
+The time is that of the whole command, with its dry run. WRITES_PER_S in the environment gives another load.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import time
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import click
+
+from benchmarks.measure import fresh_directory
+from benchmarks.report import rows_table, write_json
+from quiesce import RID, AsyncClient, create
+from quiesce.records.changes import format_statement_id
+from tests.scenarios.archiving import turn_on
+from tests.scenarios.cli import quiesce
+from tests.scenarios.cluster import STABLE_LEADER, Cluster
+from tests.undos.history import check_equal, parse_graph
+
+WRITES_PER_S = float(os.environ.get("WRITES_PER_S", "200"))
+# A machine that is too slow then shows a lower rate, instead of an endless queue.
+_MAX_OPEN_WRITES = 200
+
+
+async def write_until(
+    client: AsyncClient, database: str, rids: Sequence[RID], end: asyncio.Future[Any]
+) -> Counter[RID]:
+    """Increment `seen` of random records at random times, and return how often. A write that fails ends the case."""
+    random, counts, slots, due_s = Random(1), Counter[RID](), asyncio.Semaphore(_MAX_OPEN_WRITES), time.monotonic()
+
+    async def increment(rid: RID) -> None:
+        await client.change(database, rid, lambda fields: {**fields, "seen": fields["seen"] + 1})
+        counts[rid] += 1
+        slots.release()
+
+    async with asyncio.TaskGroup() as writes:
+        while not end.done():
+            await slots.acquire()
+            writes.create_task(increment(random.choice(rids)))
+            due_s += random.expovariate(WRITES_PER_S)
+            await asyncio.sleep(due_s - time.monotonic())
+    return counts
+
+
+async def measure_undo(cluster: Cluster, record_count: int, *, deletes_vertex: bool) -> dict[str, object]:
+    """Make one mistake, undo it beside the writers, and check all records and edges."""
+    database = f"shop{record_count}"
+    with cluster.client() as client:
+        client.create_database(database)
+        client.command(database, "CREATE CLASS Person EXTENDS V")
+        client.command(database, "CREATE CLASS Knows EXTENDS E")
+        operations = [create({"price": 4, "seen": 0}, class_name="Person")] * record_count
+        rids, mistake = [written.rid for written in client.write(database, operations)], "UPDATE Person SET price = 0"
+        if deletes_vertex:
+            hub = client.command(database, "CREATE VERTEX V").records[0].rid
+            for skip in range(0, record_count, 500):
+                client.command(database, f"CREATE EDGE Knows FROM {hub} TO (SELECT FROM Person SKIP {skip} LIMIT 500)")
+            mistake = f"DELETE VERTEX {hub}"
+        expected = parse_graph(client.scan(database))
+        statement = format_statement_id(client.command(database, mistake).statement_ids[0])
+        options = ("--allow-steps", "--yes", "--output=json", "--coordinator", cluster.coordinator_address)
+        async with AsyncClient(cluster.addresses) as writer:
+            began_s = time.monotonic()
+            undo = asyncio.create_task(asyncio.to_thread(quiesce, "undo", statement, *options))
+            counts = await write_until(writer, database, rids, undo)
+            seconds = time.monotonic() - began_s
+        if (answer := undo.result()).code:
+            raise RuntimeError(f"quiesce undo failed:\n{answer.error[-2000:]}")
+        for rid, count in counts.items():
+            expected[rid]["seen"] = count
+        check_equal(parse_graph(client.scan(database)), expected, "a write is lost, or the undo is incomplete")
+    return {
+        "undone": f"a vertex with {record_count:,} edges" if deletes_vertex else f"an UPDATE of {record_count} records",
+        "seconds": seconds,
+        "way": "atomic" if json.loads(answer.output.splitlines()[-1])["atomic"] else "steps",
+        "writes, none lost or failed": counts.total(),
+        "writes/s": counts.total() / seconds,
+    }
+
+
+def run(directory: Path) -> None:
+    """Measure both cases on three nodes."""
+    with fresh_directory(directory) as fresh, Cluster(fresh, node_options=STABLE_LEADER) as cluster:
+        turn_on(cluster)
+        rows = [
+            asyncio.run(measure_undo(cluster, 400, deletes_vertex=False)),
+            asyncio.run(measure_undo(cluster, 1_000, deletes_vertex=True)),
+        ]
+    title = f"Undo beside {WRITES_PER_S:g} writes per second"
+    click.echo(f"\n{rows_table(title, rows)}\n")
+    write_json(directory / "busy-undo.json", {"title": title, "cases": rows})
