@@ -91,7 +91,7 @@ undos: $(BUILT) ## Compare generated undos and recoveries with a model: UNDOS=50
 	@$(BIN)/python -m tests.undos $(if $(UNDOS),--count $(UNDOS)) $(if $(REAL),--real $(REAL)) $(if $(SEED),--seed $(SEED))
 
 .PHONY: costs
-costs: $(BUILT) ## Search for the requests whose apply takes the most processor time; MINUTES=10, SEED=7
+costs: $(BUILT) ## Search for the requests that take the most processor time; MINUTES=10, SEED=7
 	@$(BIN)/python -m tests.costs --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 .PHONY: mutants

@@ -59,6 +59,7 @@ from nodes.service.serving import GateState, ServingGate
 from nodes.service.serving_control import ServingControl
 from nodes.service.snapshots import SnapshotRunner, VerificationWorker, WorkerRateControl
 from nodes.service.users import UsersService
+from nodes.service.views import READ_THREADS, ReadScheduler
 from nodes.service.watermark import Watermark
 from nodes.state import ReplicatedState
 from nodes.state.leases import LeaseId
@@ -91,10 +92,8 @@ _POLL_INTERVAL_S = 0.1
 _WARNING_INTERVAL_S = 10.0
 # After this time without a call of a client, workers make no more pauses.
 _CLIENTS_GONE_S = 1.0
-# Threads for long reads. Short reads run on the event loop. More threads would only wait for the interpreter lock.
 _READ_METHODS = ("Get", "Lookup", "ReadRanges", "Scan", "ScanIndex", "OpenView")
 _CHANGES = "quiesce.v1.Changes"
-_READ_THREADS = 4
 _CANCEL_GRACE_S = 0.5
 _MIN_WORKSPACE_BYTES = 4 << 20
 _log = structlog.get_logger("node")
@@ -250,7 +249,7 @@ class RunningNode:
         self._identity = identity
         self._server = server
         self._peer_server = peer_server
-        self._read_executor = ThreadPoolExecutor(_READ_THREADS, thread_name_prefix="read")
+        self._read_executor = ThreadPoolExecutor(READ_THREADS, thread_name_prefix="read")
         watermark = Watermark(lambda: read_free_bytes(data.path), _get_reserve_bytes(config))
         workspace_bytes = _compute_workspace_bytes(config)
         # On a nearly full disk, no compaction may begin before the compactor has seen the tables.
@@ -393,11 +392,12 @@ class RunningNode:
             compactor=self._compactor,
             get_scrub_status=self._scrubber.get_status,
         )
+        scheduler = ReadScheduler(self._calls, self._read_executor)
         records = RecordsService(
             self._calls,
             reads,
             proposals,
-            self._read_executor,
+            scheduler,
             latencies,
             scan_stall_s=config.scan_stall,
             authorizer=server.authorizer,
@@ -413,7 +413,9 @@ class RunningNode:
         )
         clients = self._intake.as_server
         record_pb2_grpc.add_RecordsServicer_to_server(records, clients)
-        database_pb2_grpc.add_DatabasesServicer_to_server(DatabasesService(self._calls, reads, proposals), clients)
+        database_pb2_grpc.add_DatabasesServicer_to_server(
+            DatabasesService(self._calls, reads, proposals, scheduler), clients
+        )
         self._tokens = UserTokens(reads, self._state)
         users = UsersService(self._calls, self._tokens, proposals, self._state)
         access_pb2_grpc.add_UsersServicer_to_server(users, clients)
@@ -423,7 +425,7 @@ class RunningNode:
             self._consensus,
             self._state,
             proposals,
-            self._read_executor,
+            scheduler,
             get_limit_bytes=self._trimmer.get_limit_bytes,
             stall_s=config.scan_stall,
         )

@@ -538,6 +538,10 @@ class AnswerTooLarge(NotApplied, status=Status.RESOURCE_EXHAUSTED):
     """The response with {records} records is larger than {limit} bytes. Request fewer records at once, or scan them."""
 
 
+class ReadTooCostly(AnswerTooLarge):
+    """Reading {count} ids or keys takes more than {seconds} s of processor time. Ask for fewer at once, or scan."""
+
+
 class MaxResponseBytesExceeded(QuiesceError, status=Status.RESOURCE_EXHAUSTED):
     """The response is larger than {limit} bytes, the limit of this request. Request less at once, or allow more: set
     `max_response_bytes` in the request, and the same limit in your gRPC client (in Go grpc.MaxCallRecvMsgSize, in Java

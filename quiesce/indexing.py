@@ -130,9 +130,12 @@ def build_index_entries(
                 return []
             return [index.prefix + encode_single(value) + suffix]
         columns = list_key_columns(index, values, index_by_name)
-        keys = dict.fromkeys(
-            _limit_total_bytes(encode_key(index.fields, values) for values in _combine_columns(columns))
-        )
+        rows = _combine_columns(columns)
+        if len(columns) == 1:
+            encoded: Iterator[bytes] = itertools.starmap(build_single_field_encoder(index.fields[0]), rows)
+        else:
+            encoded = (encode_key(index.fields, row) for row in rows)
+        keys = dict.fromkeys(_limit_total_bytes(encoded))
         return [index.prefix + key + suffix for key in keys]
     except InvalidKeyValue as error:
         raise InvalidDocument(where=record_label, detail=f"index `{index.name}`: {error}") from None
@@ -158,6 +161,8 @@ _BASE64 = re.compile(r"(?:[A-Za-z0-9+/]{4})*+(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]
 # Longer keys would slow down every comparison. OrientDB has about the same limit.
 MAX_KEY_BYTES = 16_384
 _MAX_EXPONENT = 1 << 40
+_DIGIT_CHARACTERS = bytes.maketrans(bytes(range(10)), b"0123456789")
+_COMPLEMENTS = bytes(reversed(range(256)))
 _TERMINATOR = b"\x00\x00"
 # A string of this many characters is always within the limit, whatever its characters are.
 _SHORT_STRING_CHARACTERS = MAX_KEY_BYTES // 4 - 4
@@ -199,7 +204,9 @@ def build_single_field_encoder(field: KeyField) -> Callable[[Any], bytes]:
     key_type, fields = field.key_type, (field,)
 
     def encode_generic(value: Any) -> bytes:
-        return encode_key(fields, (value,))
+        key = encode_value(field, value)
+        # `encode_key` raises the error.
+        return key if len(key) <= MAX_KEY_BYTES else encode_key(fields, (value,))
 
     if key_type in INTEGERS:
         half, pack = 1 << INTEGERS[key_type] - 1, _I64.pack
@@ -321,6 +328,10 @@ def _encode_decimal(value: Any) -> bytes:
     """Encode sign, exponent of the first digit, and digits without trailing zeros; complemented if negative."""
     if isinstance(value, bool) or not isinstance(value, int | float | Decimal):
         raise InvalidKeyValue(f"{_format_value(value)} is not a number")
+    if type(value) is int and 0 < value < _SIGN:
+        # The most common numbers need no Decimal, which is slow.
+        text = b"%d" % value
+        return b"\x02" + _I64.pack(len(text) + _SIGN) + text.rstrip(b"0") + b"\x00"
     try:
         number = value if isinstance(value, Decimal) else Decimal(value)
         negative, digits, exponent = number.as_tuple()
@@ -328,13 +339,13 @@ def _encode_decimal(value: Any) -> bytes:
         raise InvalidKeyValue(f"{_format_value(value)} is not a decimal") from error
     if not isinstance(exponent, int) or abs(exponent) > _MAX_EXPONENT:
         raise InvalidKeyValue(f"{_format_value(value)} is not a decimal of bounded size")
-    text = "".join(map(str, digits)).lstrip("0")
+    text = bytes(digits).translate(_DIGIT_CHARACTERS).lstrip(b"0")
     exponent += len(text)
-    text = text.rstrip("0")
+    text = text.rstrip(b"0")
     if not text:
         return b"\x01"
-    magnitude = _I64.pack(exponent + _SIGN) + text.encode() + b"\x00"
-    return b"\x00" + bytes(b ^ 0xFF for b in magnitude) if negative else b"\x02" + magnitude
+    magnitude = _I64.pack(exponent + _SIGN) + text + b"\x00"
+    return b"\x00" + magnitude.translate(_COMPLEMENTS) if negative else b"\x02" + magnitude
 
 
 def _encode_string(field: KeyField, value: Any) -> bytes:
@@ -373,6 +384,8 @@ def _decode_base64(value: Any) -> bytes:
 
 
 def _encode_untyped(field: KeyField, value: Any) -> bytes:
+    if type(value) is int:
+        return b"\x20" + _encode_decimal(value)
     if isinstance(value, bool):
         return b"\x11" if value else b"\x10"
     if isinstance(value, int | float | Decimal):

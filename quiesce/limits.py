@@ -18,7 +18,9 @@ BATCH_OPERATIONS = 10_000
 # added. All three are rules of the replicated state: a change needs a new level.
 WRITE_WORK = 900_000_000
 RECORD_KEYS_WORK = 1_000_000_000
-STORED_KEYS_WORK = 10_000_000_000
+STORED_KEYS_WORK = 1_100_000_000
+# The budget of a schema change, and the limit for the price of a definition. It is such a rule, too.
+SCHEMA_CHANGE_WORK = WRITE_WORK
 # The work of one user's writes that may be in the log, ahead of the leader's apply.
 UNAPPLIED_WORK = WRITE_WORK
 # Seconds for which the leader delays a proposal of a user who keeps the apply busy.
@@ -46,6 +48,8 @@ CLIENT_REQUESTS = 1_024
 BATCHED_RESPONSE_BYTES = 32 << 10
 # The records of one get. A lookup stops at this size, and reports that its answer is truncated.
 READ_RESPONSE_BYTES = 16 * MEBIBYTE
+# The processor seconds after which a get, a lookup or a page of ranges ends, as it does at its size.
+READ_PROCESSOR_S = 1
 # Seconds until an open view of the store ends, even if it is in use. An open view keeps deleted data on the disk.
 VIEW_S = 24 * 3_600
 # Reads of snapshots through a coordinator: calls that run at the same time for each repository, the seconds for one,

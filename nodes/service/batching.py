@@ -15,6 +15,7 @@ import structlog
 
 from nodes.service.requests import ClientCalls, Proposer, ViewProvider, build_outcome_error, get_remaining_timeout_s
 from nodes.service.validation import validate_get_request
+from nodes.service.views import ReadScheduler
 from nodes.service.writes import WriteHandler, has_put, is_control_write, may_use_reserve
 from nodes.store import StoreView
 from nodes.store.view import LOOKUP_LIMIT
@@ -70,10 +71,12 @@ class BatchExecutor:
         proposals: Proposer,
         latencies: ClientLatencies,
         *,
+        scheduler: ReadScheduler,
         writes: WriteHandler,
         get: Callable[[GetRequest, Context], Awaitable[GetResponse]],
         lookup: Callable[[LookupRequest, Context], Awaitable[LookupResponse]],
     ) -> None:
+        self._scheduler = scheduler
         self._writes = writes
         self._get = get
         self._lookup = lookup
@@ -207,19 +210,17 @@ class BatchExecutor:
     async def _execute_gets(
         self, gets: dict[int, GetRequest], response: CombineResponse, limit_bytes: int, context: Context
     ) -> None:
-        """Read single records from one view."""
+        """Read single records from one view. Those that take too long for the event loop are read like single calls."""
         async with self._calls.admit_read(context) as timeout_s:
             with await self._reads.open_view(READ_CONSISTENCY_LINEARIZABLE, timeout_s) as view:
-                for part_index, request in gets.items():
-                    try:
-                        get_response = _read_records(view, request, min(limit_bytes, BATCHED_RESPONSE_BYTES))
-                    except Exception as error:
-                        if isinstance(error, QuiesceError) and error.scope is Scope.NODE:
-                            # This node must not answer any of them.
-                            raise
-                        _add_error_part(response, part_index, error)
-                    else:
-                        response.parts.add(place=part_index).get.CopyFrom(get_response)
+                async with self._scheduler.run_inline(view, len(gets)):
+                    _add_get_parts(view, gets, response, min(limit_bytes, BATCHED_RESPONSE_BYTES))
+        for part_index in list(gets)[len(response.parts) :]:
+            parts = {part_index: CombineRequest.Part(get=gets[part_index])}
+            try:
+                await self._execute_single_request(parts, response, limit_bytes, context)
+            except QuiesceError as error:
+                _add_error_part(response, part_index, error)
 
     async def _execute_single_request(
         self, parts: dict[int, CombineRequest.Part], response: CombineResponse, limit_bytes: int, context: Context
@@ -257,6 +258,22 @@ def _is_small_write(request: WriteRequest) -> bool:
 def _reads_current_state(request: GetRequest) -> bool:
     """Return whether a get reads the current state, so that it can share a view."""
     return request.consistency != READ_CONSISTENCY_STALE and not request.min_index and not request.view
+
+
+def _add_get_parts(view: StoreView, gets: dict[int, GetRequest], response: CombineResponse, limit_bytes: int) -> None:
+    """Answer gets in their order, until the time of the view ends."""
+    for part_index, request in gets.items():
+        try:
+            get_response = _read_records(view, request, limit_bytes)
+        except Exception as error:
+            if isinstance(error, QuiesceError) and error.scope is Scope.NODE:
+                # This node must not answer any of them.
+                raise
+            if view.is_out_of_time():
+                return
+            _add_error_part(response, part_index, error)
+        else:
+            response.parts.add(place=part_index).get.CopyFrom(get_response)
 
 
 def _read_records(view: StoreView, request: GetRequest, limit_bytes: int) -> GetResponse:

@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import Executor
 from typing import NamedTuple
 
 import structlog
@@ -20,7 +19,7 @@ from nodes.raft import Consensus
 from nodes.raft.consensus import encode_protobuf_field
 from nodes.service.requests import ClientCalls, Proposer, get_remaining_timeout_s
 from nodes.service.validation import validate_database_name
-from nodes.service.views import send_stream_message
+from nodes.service.views import ReadScheduler, send_stream_message
 from nodes.state import ReplicatedState
 from nodes.store.change_log import ChangeLogView, build_change_log_status
 from nodes.store.store import Store
@@ -79,7 +78,7 @@ class ChangesService(change_pb2_grpc.ChangesServicer):
         consensus: Consensus,
         state: ReplicatedState,
         proposals: Proposer,
-        threads: Executor,
+        scheduler: ReadScheduler,
         *,
         get_limit_bytes: Callable[[], int],
         stall_s: float,
@@ -88,7 +87,7 @@ class ChangesService(change_pb2_grpc.ChangesServicer):
         self._consensus = consensus
         self._state = state
         self._proposals = proposals
-        self._threads = threads
+        self._scheduler = scheduler
         self._get_limit_bytes = get_limit_bytes
         self._stall_s = stall_s
         self._watches = calls.create_pool("watches", WATCHES)
@@ -176,7 +175,7 @@ class ChangesService(change_pb2_grpc.ChangesServicer):
         token = WatchToken(self._calls.cluster_id, after)
         try:
             answer, step = await asyncio.wrap_future(
-                self._threads.submit(_read_answer, self._state.store, request, token, max_bytes)
+                await self._scheduler.submit(lambda: _read_answer(self._state.store, request, token, max_bytes))
             )
         except (DamagedStore, DiskFailed) as error:
             raise self._calls.report_damage(error) from error

@@ -21,6 +21,7 @@ from nodes.service.validation import (
     validate_database_name,
     validate_used_ids,
 )
+from nodes.service.views import ReadScheduler
 from nodes.state import ReplicatedState
 from nodes.state.commands import INDEX_BUILDS_LEVEL
 from quiesce.errors import BatchTooLarge, InvalidRequest, QuiesceError, UnknownDatabase
@@ -52,9 +53,10 @@ _log = structlog.get_logger("indexes")
 class DatabasesService(database_pb2_grpc.DatabasesServicer):
     """Reads and changes databases and their schema. Changes need the leader."""
 
-    def __init__(self, calls: ClientCalls, reads: ViewProvider, proposals: Proposer) -> None:
+    def __init__(self, calls: ClientCalls, reads: ViewProvider, proposals: Proposer, scheduler: ReadScheduler) -> None:
         self._calls = calls
         self._reads = reads
+        self._scheduler = scheduler
         self._proposals = proposals
         self._pattern_checks = calls.create_pool("pattern_checks", _PATTERN_THREADS)
 
@@ -94,9 +96,9 @@ class DatabasesService(database_pb2_grpc.DatabasesServicer):
             contextlib.suppress(UnknownDatabase),
             await self._reads.open_view(record_pb2.READ_CONSISTENCY_STALE, timeout_s) as view,
         ):
-            if needs_stepwise_index_build(request, view):
-                level = INDEX_BUILDS_LEVEL
-            frees_space = only_frees_space(request, view.get_schema(request.database))
+            async with self._scheduler.run_inline(view):
+                level = INDEX_BUILDS_LEVEL if needs_stepwise_index_build(request, view) else 0
+                frees_space = only_frees_space(request, view.get_schema(request.database))
         outcome = await self._proposals.propose(
             timeout_s=timeout_s, frees_space=frees_space, alter_schema=request, level=level
         )
@@ -135,10 +137,11 @@ class DatabasesService(database_pb2_grpc.DatabasesServicer):
         """List the databases of the caller."""
         async with self._calls.admit_read(context) as timeout_s:
             with await self._reads.open_view(record_pb2.READ_CONSISTENCY_LINEARIZABLE, timeout_s) as view:
-                visible = filter_visible_databases(
-                    CALLER.get(),
-                    (database for database in view.list_databases() if request.all or _is_listed_by_default(database)),
-                )
+                async with self._scheduler.run_inline(view):
+                    listed = (
+                        view.list_databases() if request.all else filter(_is_listed_by_default, view.list_databases())
+                    )
+                    visible = filter_visible_databases(CALLER.get(), listed)
                 databases, token = paginate(request, visible, lambda database: database.name)
                 return database_pb2.ListDatabasesResponse(databases=databases, next_page_token=token)
 
@@ -147,7 +150,8 @@ class DatabasesService(database_pb2_grpc.DatabasesServicer):
         validate_database_name(request.name)
         async with self._calls.admit_read(context) as timeout_s:
             with await self._reads.open_view(record_pb2.READ_CONSISTENCY_LINEARIZABLE, timeout_s) as view:
-                return view.get_database(request.name)
+                async with self._scheduler.run_inline(view):
+                    return view.get_database(request.name)
 
 
 def filter_visible_databases(

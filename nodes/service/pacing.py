@@ -89,7 +89,7 @@ class ProposalPacer:
             propose: puts the command into the log, and waits for its outcome.
             size: the bytes of the command in the log.
             timeout_s: the time for the delay and the outcome together.
-            alone: the command has no budget of work. So the user's next proposal waits for its outcome.
+            alone: the command has no `work_limit`. So the user's next proposal waits for its outcome.
 
         Raises:
             UserThrottled: the delay would be too long. Nothing was proposed.

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
-from concurrent.futures import Executor, Future
+from concurrent.futures import Future
+from itertools import chain
 from typing import Any, TypeVar, cast
 
 import structlog
@@ -25,17 +26,19 @@ from nodes.service.validation import (
     validate_ranges_request,
     validate_rid,
 )
-from nodes.service.views import OpenViews, get_online_database, send_stream_message
+from nodes.service.views import OpenViews, ReadScheduler, get_online_database, send_stream_message
 from nodes.service.writes import WriteHandler
 from nodes.state.sessions import encode_session_label
 from nodes.store import StoreView
+from nodes.store.engine import close_on_error
 from nodes.store.view import PackedRecords
 from quiesce.errors import (
     AnswerTooLarge,
     InvalidRequest,
     MaxResponseBytesExceeded,
+    ReadTooCostly,
 )
-from quiesce.limits import LARGE_RESPONSES, READ_RESPONSE_BYTES
+from quiesce.limits import LARGE_RESPONSES, READ_PROCESSOR_S, READ_RESPONSE_BYTES
 from quiesce.v1 import database_pb2, record_pb2, record_pb2_grpc
 from quiesce.v1.change_pb2 import WatchToken
 from quiesce_core.server.access import CALLER, Authorizer
@@ -68,7 +71,7 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
         calls: ClientCalls,
         reads: ViewProvider,
         proposals: Proposer,
-        threads: Executor,
+        scheduler: ReadScheduler,
         latencies: ClientLatencies,
         *,
         scan_stall_s: float,
@@ -76,13 +79,20 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
     ) -> None:
         self._calls = calls
         self._proposals = proposals
-        self._threads = threads
+        self._scheduler = scheduler
         self._scan_stall_s = scan_stall_s
-        self._views = OpenViews(calls, reads, stall_s=scan_stall_s)
+        self._views = OpenViews(calls, reads, scheduler, stall_s=scan_stall_s)
         self._large_slots = calls.create_pool("large_responses", LARGE_RESPONSES)
         self.writes = WriteHandler(calls, reads, proposals, authorizer)
         self._batch_executor = BatchExecutor(
-            calls, reads, proposals, latencies, writes=self.writes, get=self.Get, lookup=self.Lookup
+            calls,
+            reads,
+            proposals,
+            latencies,
+            scheduler=scheduler,
+            writes=self.writes,
+            get=self.Get,
+            lookup=self.Lookup,
         )
 
     async def Get(self, request: record_pb2.GetRequest, context: Context) -> record_pb2.GetResponse:
@@ -95,10 +105,7 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
         """Read records by the keys of an index."""
         validate_lookup_request(request)
         async with self._views.acquire_view(request, context) as view:
-            # In an index that is not unique, each key needs a seek, which may step over many deleted entries.
-            inline = 0 < len(request.keys) * request.limit <= _INLINE_READS and (
-                len(request.keys) == 1 or view.has_unique_index(request.database, request.index_name)
-            )
+            inline = 0 < len(request.keys) * request.limit <= _INLINE_READS and request.ByteSize() <= _INLINE_BYTES
             return await self._run_read(context, view, _look_up_keys, request, inline=inline)
 
     async def ReadRanges(
@@ -115,13 +122,9 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
         # Uses `context.write`, because a generator that waits in `yield` for a slow caller could not be cancelled.
         validate_scan_request(request)
         async with self._views.acquire_view(request, context) as view:
-            try:
-                database = get_online_database(view, request.database)
-            except BaseException:
-                view.close()
-                raise
+            database = await self._read_scanned_database(view, request.database)
             responses = generate_scan_responses(view, request, database, self._views.build_watch_token(view))
-            await stream_messages(context, view, responses, self._threads, self._scan_stall_s)
+            await stream_messages(context, view, responses, self._scheduler, self._scan_stall_s)
 
     async def ScanIndex(self, request: record_pb2.ScanIndexRequest, context: Context) -> None:  # type: ignore[override]
         """Stream the entries of an index from one view."""
@@ -129,13 +132,9 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
         if not request.index_name:
             raise InvalidRequest(detail="the index name is missing")
         async with self._views.acquire_view(request, context) as view:
-            try:
-                get_online_database(view, request.database)
-            except BaseException:
-                view.close()
-                raise
+            await self._read_scanned_database(view, request.database)
             await stream_messages(
-                context, view, generate_index_scan_responses(view, request), self._threads, self._scan_stall_s
+                context, view, generate_index_scan_responses(view, request), self._scheduler, self._scan_stall_s
             )
 
     async def OpenView(self, request: record_pb2.OpenViewRequest, context: Context) -> None:  # type: ignore[override]
@@ -162,6 +161,11 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
         request.client = encode_session_label(owner="" if caller is None else caller.name, client=request.client)
         return (await self._proposals.propose(timeout_s=timeout_s, open_session=request)).open_session
 
+    async def _read_scanned_database(self, view: StoreView, name: str) -> database_pb2.Database:
+        with close_on_error(view.close):
+            async with self._scheduler.run_inline(view):
+                return get_online_database(view, name)
+
     async def _run_read(
         self,
         context: Context,
@@ -173,30 +177,39 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
     ) -> Response:
         """Read on the event loop if that is fast, otherwise in a thread.
 
-        Close the view after the thread has finished.
+        The work of the thread ends with the call. Close the view after the thread has finished.
         """
         future: Future[Response] | None = None
         slot: Slot | None = None
         limit = _get_response_limit(request)
+
+        def read_in_thread() -> Response:
+            view.limit_time(READ_PROCESSOR_S)
+            return read(view, request, limit)
+
         try:
             if inline:
                 try:
-                    return read(view, request, min(_INLINE_BYTES, limit))
+                    async with self._scheduler.run_inline(view):
+                        response = read(view, request, min(_INLINE_BYTES, limit))
+                    if not view.is_out_of_time():
+                        return response
                 except AnswerTooLarge:
-                    if limit <= _INLINE_BYTES:
+                    if limit <= _INLINE_BYTES and not view.is_out_of_time():
                         raise
             if limit > _INLINE_BYTES:
                 slot = await self._large_slots.wait_and_acquire(PRINCIPAL.get(), SLOT_TIMEOUT_S)
-            future = self._threads.submit(read, view, request, limit)
+            future = await self._scheduler.submit(read_in_thread)
             return await asyncio.wrap_future(future)
-        except AnswerTooLarge:
-            if limit == READ_RESPONSE_BYTES:
+        except AnswerTooLarge as error:
+            if limit == READ_RESPONSE_BYTES or isinstance(error, ReadTooCostly):
                 raise
             raise MaxResponseBytesExceeded(limit=limit) from None
         finally:
             if future is None:
                 view.close()
             else:
+                view.cancel()
                 # The callback also runs if the read was cancelled before it began.
                 future.add_done_callback(lambda _: view.close())
             if slot is not None:
@@ -268,13 +281,15 @@ def select_clusters_to_scan(
     Raises:
         UnknownClass: the class does not exist.
     """
+    # The seek of each empty record cluster would step over the same tombstones of the later ones.
+    filled_clusters = {cluster.id for cluster in database.clusters if cluster.records}
     match request.WhichOneof("target"):
         case "cluster":
             return [request.cluster]
         case "class_name":
-            return sorted(view.list_class_clusters(request.database, request.class_name))
+            return sorted(filled_clusters.intersection(view.list_class_clusters(request.database, request.class_name)))
         case _:
-            return sorted(cluster.id for cluster in database.clusters)
+            return sorted(filled_clusters)
 
 
 def generate_scan_responses(
@@ -348,7 +363,7 @@ def generate_index_scan_responses(
     index = view.index
     message = record_pb2.ScanIndexResponse(index=index)
     size = 0
-    for entry in _flatten_batches(view.scan_index(request.database, request.index_name)):
+    for entry in chain.from_iterable(view.scan_index(request.database, request.index_name)):
         message.entries.append(entry)
         size += len(entry.key) + 16
         if size >= SCAN_RESPONSE_BYTES:
@@ -357,13 +372,8 @@ def generate_index_scan_responses(
     yield message
 
 
-def _flatten_batches(batches: Iterable[list[record_pb2.IndexEntry]]) -> Iterator[record_pb2.IndexEntry]:
-    for batch in batches:
-        yield from batch
-
-
 async def stream_messages(
-    context: Context, view: StoreView, messages: Generator[Message], threads: Executor, stall_s: float
+    context: Context, view: StoreView, messages: Generator[Message], scheduler: ReadScheduler, stall_s: float
 ) -> None:
     """Send the messages. A thread prepares the next message while one is sent.
 
@@ -380,9 +390,9 @@ async def stream_messages(
         view.close()
 
     try:
-        pending = threads.submit(next, messages, None)
+        pending = await scheduler.submit(lambda: next(messages, None))
         while (message := await asyncio.wrap_future(pending)) is not None:
-            pending = threads.submit(next, messages, None)
+            pending = await scheduler.submit(lambda: next(messages, None))
             await send_stream_message(context, message, stall_s)
     finally:
         if pending is None:

@@ -562,7 +562,7 @@ class Proposer:
 
         if is_for_system or _PACED_COMMANDS.isdisjoint(command):
             return raise_on_failure(await propose_now(timeout_s))
-        # None of these has a budget of work. Even the repetition of one copies a whole definition.
+        # The state counts no work of a user for these. Even the repetition of one copies a whole definition.
         return raise_on_failure(
             await self.pacer.propose(proposed.user, propose_now, size=size, timeout_s=timeout_s, alone=True)
         )

@@ -92,7 +92,7 @@ def validate_used_ids(used: database_pb2.UsedIds) -> None:
 def needs_stepwise_index_build(request: database_pb2.AlterSchemaRequest, view: StoreView) -> bool:
     """Return whether the new indexes of a request have too many records to be filled at once.
 
-    Every node would apply nothing else meanwhile. A merge is always applied at once, because it may fail as a whole.
+    Every node would apply nothing else meanwhile. A merge should fail as a whole, so only its budget decides.
 
     Raises:
         UnknownDatabase: there is no database with that name.

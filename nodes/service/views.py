@@ -1,5 +1,6 @@
-"""Views that clients keep open, so that several reads see one state. See docs/decisions/0045-queries-read-one-view.md.
+"""What each read gets: a view, and a fair turn on the event loop or in a thread.
 
+Clients keep views open, so that several reads see one state. See docs/decisions/0045-queries-read-one-view.md.
 A view exists as long as the call `OpenView`. So it needs no lease, and a client that dies leaves no view behind.
 """
 
@@ -8,8 +9,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-from collections.abc import AsyncIterator
-from typing import Any, NoReturn
+import time
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable
+from concurrent.futures import Executor, Future
+from typing import Any, NoReturn, TypeVar
 
 from nodes.service.requests import ClientCalls, ViewProvider
 from nodes.service.validation import validate_database_name
@@ -22,6 +26,7 @@ from quiesce.v1 import change_pb2, database_pb2, record_pb2
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import record_first_answer
+from quiesce_core.server.shares import PRINCIPAL, Principal
 
 ReadRequest = (
     record_pb2.GetRequest
@@ -38,6 +43,53 @@ _SCANNED_FAMILIES = {
     record_pb2.ReadRangesRequest: INDEXES,
 }
 _STREAMING_REQUESTS = (record_pb2.ScanRequest, record_pb2.ScanIndexRequest)
+Result = TypeVar("Result")
+
+# More threads would only wait for the interpreter lock.
+READ_THREADS = 4
+# Only for calls without an earlier deadline.
+_THREAD_TIMEOUT_S = 60.0
+# The processor time for which the reads of one caller may keep the event loop, before others get as much.
+_INLINE_S = 0.02
+# Receiving a request takes about as long, so this much causes no delay.
+_ORDINARY_READ_S = 0.0002
+
+
+class ReadScheduler:
+    """Decides when a read of the current principal runs. `threads` has READ_THREADS threads."""
+
+    def __init__(self, calls: ClientCalls, threads: Executor) -> None:
+        self._threads = threads
+        self._thread_slots = calls.create_pool("read_threads", READ_THREADS)
+        # When each principal will have left the event loop to others for as long as it has used it.
+        self._paid_at_s = defaultdict[Principal, float](float)
+        self._turns = defaultdict[Principal, asyncio.Lock](asyncio.Lock)
+
+    async def submit(self, work: Callable[[], Result]) -> Future[Result]:
+        """Wait for a thread, and start `work` in it. The slot stays taken until the work ends.
+
+        Raises:
+            Overloaded: the principal got no thread.
+        """
+        slot = await self._thread_slots.wait_and_acquire(PRINCIPAL.get(), _THREAD_TIMEOUT_S)
+        loop, future = asyncio.get_running_loop(), self._threads.submit(work)
+        future.add_done_callback(lambda _: loop.call_soon_threadsafe(slot.release))
+        return future
+
+    @contextlib.asynccontextmanager
+    async def run_inline(self, view: StoreView, requests: int = 1) -> AsyncIterator[None]:
+        """Wait for the principal's turn on the event loop, and limit the time of the view. The block must not await."""
+        principal, clock = PRINCIPAL.get(), asyncio.get_running_loop().time
+        if self._paid_at_s[principal] > clock() + _INLINE_S:
+            async with self._turns[principal]:
+                await asyncio.sleep(self._paid_at_s[principal] - clock())
+        started_at_s, thread_started_s = clock(), time.thread_time()
+        view.limit_time(_INLINE_S)
+        try:
+            yield
+        finally:
+            if (excess_s := time.thread_time() - thread_started_s - requests * _ORDINARY_READ_S) > 0:
+                self._paid_at_s[principal] = max(self._paid_at_s[principal], started_at_s) + 2 * excess_s
 
 
 class OpenViews:
@@ -47,9 +99,10 @@ class OpenViews:
         stall_s: a view ends if no read has used it for this many seconds.
     """
 
-    def __init__(self, calls: ClientCalls, reads: ViewProvider, *, stall_s: float) -> None:
+    def __init__(self, calls: ClientCalls, reads: ViewProvider, scheduler: ReadScheduler, *, stall_s: float) -> None:
         self._calls = calls
         self._reads = reads
+        self._scheduler = scheduler
         self._stall_s = stall_s
         self._shared_views: dict[int, SharedView] = {}
 
@@ -68,7 +121,8 @@ class OpenViews:
             # Random, so that an id from before a restart never names a new view.
             view_id = 1 + secrets.randbelow((1 << 63) - 1)
             try:
-                database = get_online_database(view, request.database)
+                async with self._scheduler.run_inline(view):
+                    database = get_online_database(view, request.database)
                 response = record_pb2.OpenViewResponse(
                     index=view.index,
                     view=view_id,

@@ -175,7 +175,7 @@ def _add_key_owners(change: Change, schema: DatabaseSchema, entries: Changes) ->
     """Add the changed entries of DICTIONARY indexes. Unlike other entries, they do not follow from the records."""
     prefix_size = keys.INDEX.size
     # The key that is only a prefix holds the progress of a build.
-    entry_keys = [key for key in entries if key.startswith(schema.dictionary_prefixes) and len(key) > prefix_size]
+    entry_keys = [key for key in entries if key[:prefix_size] in schema.dictionary_prefixes and len(key) > prefix_size]
     check_dictionary_keys(entry_keys)
     for key in sorted(entry_keys):
         owner = change.key_owners.add(index_id=keys.INDEX.unpack_from(key)[1], key=key[prefix_size:])
@@ -264,12 +264,11 @@ def _describe_definition_change(
         if family == RECORDS and len(begin) == keys.CLUSTER.size
     }
     described.dropped_clusters.extend(sorted(dropped_clusters))
+    kept_clusters = new.clusters.keys() - dropped_clusters
     described.published_clusters.extend(
         cluster.id
         for cluster in old.message.clusters
-        if cluster.importing
-        and cluster.id in new.clusters.keys() - dropped_clusters
-        and not new.clusters[cluster.id].importing
+        if cluster.importing and cluster.id in kept_clusters and not new.clusters[cluster.id].importing
     )
     described.published = old.importing and not new.importing
     described.former_name = "" if old.name == new.name else old.name

@@ -6,7 +6,7 @@ once. `commands.py` does both.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from itertools import islice
 
 from nodes.levels import BUDGET_LEVEL, PATTERN_STEPS_LEVEL
@@ -15,15 +15,17 @@ from nodes.state.used_ids import remember_used_ids
 from nodes.state.working import WorkingState
 from nodes.store import index_entries, keys
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS
+from nodes.store.index_entries import IndexClusters
 from quiesce.errors import (
     DatabaseExists,
     DatabaseImporting,
     DatabaseNotEmpty,
     DatabaseNotImporting,
     DefinitionTooLarge,
+    InvalidSchemaChange,
 )
 from quiesce.indexing import IndexPlan, plan_index
-from quiesce.limits import DATABASES, DEFINITIONS_BYTES, MEBIBYTE, WRITE_WORK
+from quiesce.limits import DATABASES, DEFINITIONS_BYTES, SCHEMA_CHANGE_WORK
 from quiesce.v1.database_pb2 import (
     AlterSchemaRequest,
     CreateDatabaseRequest,
@@ -35,6 +37,7 @@ from quiesce.v1.database_pb2 import (
 )
 from quiesce.v1.peer_pb2 import BuildIndex, Failure
 from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT
+from quiesce_core.schema.bodies import make_field_reader
 from quiesce_core.schema.changes import (
     SchemaResult,
     build_new_database,
@@ -44,10 +47,7 @@ from quiesce_core.schema.changes import (
 )
 from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.schema.patterns import check_pattern_steps, list_class_patterns, list_new_patterns
-from quiesce_core.schema.write_budget import WriteBudget
-
-# The records and keys of the new indexes that one command fills at once. It is a rule of level 3.
-_MAX_FILL_BYTES = 4 * MEBIBYTE
+from quiesce_core.schema.write_budget import ClassPrices, WriteBudget, price_definition
 
 
 def create_database(working: WorkingState, request: CreateDatabaseRequest, log_index: int) -> Database:
@@ -135,12 +135,40 @@ def alter_schema(working: WorkingState, request: AlterSchemaRequest, log_index: 
     Raises:
         UnknownDatabase, InvalidSchemaChange, UnknownClass: a change is not possible.
         DefinitionTooLarge: the definition would not fit into a message.
+        BatchTooLarge: the changes together exceed the budget of work.
         DuplicateKey, InvalidDocument: the existing records do not fit a new index.
     """
     old_schema = working.get_schema(request.database)
     next_cluster, next_index = working.get_next_ids(old_schema.id)
-    result = change_schema(old_schema.message, request.changes, next_cluster=next_cluster, next_index=next_index)
-    if in_steps or _has_costly_fill(working, old_schema, request, result):
+    has_budget = working.state.level.level >= BUDGET_LEVEL
+    budget = WriteBudget(enforced=has_budget, limit=SCHEMA_CHANGE_WORK)
+    budget.pay_for_schema_changes(old_schema.message, request.changes)
+    result = change_schema(
+        old_schema.message, request.changes, next_cluster=next_cluster, next_index=next_index, budget=budget
+    )
+    new_schema = DatabaseSchema(result.message)
+    if has_budget:
+        budget.spent += _check_definition_work(old_schema, new_schema) // 2
+    filled_clusters = set(working.list_filled_clusters(old_schema.id, old_schema.clusters))
+    fills, additions, removals = index_entries.plan_index_changes(
+        old_schema, new_schema, filled_clusters, result.dropped_clusters
+    )
+    if has_budget:
+        # This budget never raises BatchTooLarge, because smaller requests are no remedy here.
+        records_budget = WriteBudget(enforced=True)
+        records_budget.spent = budget.spent
+        for changes, checks_keys in ((removals, False), (additions, True)):
+            if index := _find_unaffordable_index(working, new_schema, changes, records_budget, checks_keys=checks_keys):
+                raise InvalidSchemaChange(
+                    database=request.database,
+                    detail=f"adding records to index `{index.name}`, or removing them, needs more than "
+                    f"{SCHEMA_CHANGE_WORK} units of work. Drop that index, repeat the change, and create it again",
+                )
+        in_steps = in_steps or bool(
+            _find_unaffordable_index(working, new_schema, fills, records_budget, checks_keys=True)
+        )
+    if in_steps:
+        fills = []
         for definition in result.message.indexes:
             if definition.id in result.created_indexes and definition.maintained:
                 definition.maintained = False
@@ -149,67 +177,74 @@ def alter_schema(working: WorkingState, request: AlterSchemaRequest, log_index: 
     if working.state.level.level >= PATTERN_STEPS_LEVEL and list_new_patterns(request.changes):
         # The leader has checked the patterns of the request, but not those of the whole database.
         check_pattern_steps(request.database, list_class_patterns(result.message.classes))
-    if _affects_stored_data(working, old_schema, result):
-        _migrate_data_to_schema(working, old_schema, result)
+    if fills or additions or removals or result.dropped_clusters or result.dropped_indexes:
+        _migrate_data_to_schema(working, result, fills, additions, removals)
     _reserve_positions(working, result)
     return working.get_definition_with_counters(_store_definition(working, result, log_index))
 
 
-def _has_costly_fill(
-    working: WorkingState, old_schema: DatabaseSchema, request: AlterSchemaRequest, result: SchemaResult
-) -> bool:
-    """Return whether new indexes must be built in steps after all. The leader has only counted their records."""
-    is_merge = any(change.HasField("publish_cluster") for change in request.changes)
-    if not result.created_indexes or is_merge or working.state.level.level < BUDGET_LEVEL:
-        return False
-    new_schema, created_indexes = DatabaseSchema(result.message), set(result.created_indexes)
-    filled_clusters = [
-        cluster
-        for cluster in old_schema.clusters.keys() & new_schema.clusters.keys() - set(result.created_clusters)
-        if working.pending.get_counter(old_schema.id, cluster)[1]
-    ]
-    if not filled_clusters:
-        return False
-    additions, _ = index_entries.plan_index_changes(old_schema, new_schema, filled_clusters)
-    fills = [(index, clusters) for index, clusters in additions if index.id in created_indexes]
+def _check_definition_work(old_schema: DatabaseSchema, new_schema: DatabaseSchema) -> int:
+    """Return the price of a new definition. Raises DefinitionTooLarge if it grows above the budget."""
+    work = price_definition(new_schema.message)
+    if work > SCHEMA_CHANGE_WORK and work > price_definition(old_schema.message):
+        raise DefinitionTooLarge(database=new_schema.name, size=work, unit="units of work", limit=SCHEMA_CHANGE_WORK)
+    return work
+
+
+def _find_unaffordable_index(
+    working: WorkingState, schema: DatabaseSchema, changes: IndexClusters, budget: WriteBudget, *, checks_keys: bool
+) -> IndexPlan | None:
+    """Pay for the entries of record clusters in indexes. Return the index at which the budget ends, or None."""
     engine = working.store.engine
-    rows = (
-        row
-        for index, clusters in fills
-        if _needs_key_check(working, new_schema, index)
-        for row in index_entries.scan_unbuilt_records(engine, old_schema.id, index, clusters)
-    )
-    return _check_record_keys(new_schema, rows, _MAX_FILL_BYTES) is not None or index_entries.is_fill_larger(
-        engine, old_schema.id, fills, _MAX_FILL_BYTES
-    )
+    for index, clusters in changes:
+        records = sum(working.pending.get_counter(schema.id, cluster)[1] for cluster in clusters)
+        budget.pay_for_indexing(index, len(clusters), records)
+        rows = (
+            row for cluster in clusters for row in engine.scan(RECORDS, *keys.get_cluster_range(schema.id, cluster))
+        )
+        if any(
+            budget.spent > SCHEMA_CHANGE_WORK
+            for _ in _pay_for_entries(schema, index, rows, budget, checks_keys=checks_keys)
+        ):
+            return index
+    return None
 
 
-def _needs_key_check(working: WorkingState, schema: DatabaseSchema, index: IndexPlan) -> bool:
-    """Other indexes add one key to a record. And an import or a recovery must bring back all that has existed."""
-    return bool(index.list_fields) and not schema.importing and working.state.level.level >= BUDGET_LEVEL
+def _needs_key_check(schema: DatabaseSchema, index: IndexPlan) -> bool:
+    """Other indexes add one key to a record. And a recovery must bring back all that has existed."""
+    return bool(index.list_fields) and not schema.importing
 
 
-def _check_record_keys(schema: DatabaseSchema, rows: Iterable[tuple[bytes, bytes]], max_bytes: int) -> int | None:
-    """Check that a write would accept the keys of stored records. Otherwise a new index would prevent their updates.
+def _pay_for_entries(
+    schema: DatabaseSchema,
+    index: IndexPlan,
+    rows: Iterable[tuple[bytes, bytes]],
+    budget: WriteBudget,
+    *,
+    checks_keys: bool,
+) -> Iterator[None]:
+    """Pay for the entries of stored records in an index, and yield after each record.
 
-    Stop at `max_bytes` of records or at the budget of a write, and return the number of records. None: all are checked.
+    With `checks_keys`, a write must accept the keys of each record. Otherwise the index would prevent its updates.
 
     Raises:
-        InvalidDocument: a record has too many keys in the indexes of its class.
+        InvalidDocument: a record has too many keys in this index, or in all indexes of its class.
     """
-    budget = WriteBudget(enforced=True)
-    for count, (key, value) in enumerate(rows, 1):
+    field_positions = {name: position for position, name in enumerate(dict.fromkeys(index.names))}
+    read_fields, prices = make_field_reader(list(field_positions)), ClassPrices(0, [index], (), field_positions)
+    checks_keys = checks_keys and _needs_key_check(schema, index)
+    for key, value in rows:
         _, cluster, position = keys.RECORD.unpack(key)
         _, kind, body = keys.split_record(value)
-        plan = schema.get_cluster_plan(cluster)
-        if kind == RECORD_KIND_DOCUMENT and plan is not None and plan.read_fields is not None:
-            budget.pay_for_keys(
-                plan.prices, plan.read_fields(body)[1], keys.format_rid(cluster, position), stored_before=False
-            )
-        max_bytes -= len(value)
-        if max_bytes <= 0 or budget.spent > WRITE_WORK:
-            return count
-    return None
+        if checks_keys and (plan := schema.get_cluster_plan(cluster)) and plan.read_fields:
+            read_fields, prices = plan.read_fields, plan.prices
+        budget.pay_for_class(prices)
+        budget.pay_for_stored_record(len(value))
+        if kind == RECORD_KIND_DOCUMENT:
+            budget.pay_for_document(body)
+            location = keys.format_rid(cluster, position)
+            budget.pay_for_keys(prices, read_fields(body)[1], location, stored_before=not checks_keys)
+        yield
 
 
 def build_index_step(working: WorkingState, request: BuildIndex, log_index: int) -> None:
@@ -223,11 +258,16 @@ def build_index_step(working: WorkingState, request: BuildIndex, log_index: int)
         return
     schema, definition = build
     plan = plan_index(schema.id, definition)
-    engine, clusters = working.store.engine, schema.list_class_clusters(definition.class_name)
-    max_records = request.records
-    if _needs_key_check(working, schema, plan):
+    clusters = working.list_filled_clusters(schema.id, schema.list_class_clusters(definition.class_name))
+    engine, max_records = working.store.engine, request.records
+    if plan.list_fields and working.state.level.level >= BUDGET_LEVEL:
+        # The bytes of a step do not bound its work, because repeated items give only one key.
         rows = islice(index_entries.scan_unbuilt_records(engine, schema.id, plan, clusters), max_records)
-        max_records = _check_record_keys(schema, rows, request.bytes) or max_records
+        budget = WriteBudget(enforced=True)
+        payments = _pay_for_entries(schema, plan, rows, budget, checks_keys=True)
+        max_records = next(
+            (max(count, 1) for count, _ in enumerate(payments) if budget.spent > SCHEMA_CHANGE_WORK // 2), max_records
+        )
     step = index_entries.compute_build_step(
         engine, schema.id, plan, clusters, max_records=max_records, max_bytes=request.bytes
     )
@@ -308,44 +348,25 @@ def _store_definition(working: WorkingState, result: SchemaResult, log_index: in
     return working.set_database(result.message)
 
 
-def _affects_stored_data(working: WorkingState, old_schema: DatabaseSchema, result: SchemaResult) -> bool:
-    """Return whether the change affects existing records or index entries."""
-    if result.dropped_clusters or result.dropped_indexes:
-        return True
-    additions, removals = index_entries.plan_index_changes(
-        old_schema, DatabaseSchema(result.message), old_schema.clusters
-    )
-    return any(
-        working.pending.get_counter(old_schema.id, cluster)[1]
-        for _, clusters in (*additions, *removals)
-        for cluster in clusters
-    )
-
-
-def _migrate_data_to_schema(working: WorkingState, old_schema: DatabaseSchema, result: SchemaResult) -> None:
-    engine, database_id = working.store.engine, old_schema.id
-    new_schema = DatabaseSchema(result.message)
-    recreated_clusters = set(result.created_clusters)
-    additions, removals = index_entries.plan_index_changes(
-        old_schema, new_schema, old_schema.clusters.keys() & new_schema.clusters.keys() - recreated_clusters
-    )
-    created_indexes = set(result.created_indexes)
-    for index_id in created_indexes:
+def _migrate_data_to_schema(
+    working: WorkingState, result: SchemaResult, fills: IndexClusters, additions: IndexClusters, removals: IndexClusters
+) -> None:
+    engine, database_id = working.store.engine, result.message.id
+    for index, _ in fills:
         # Remove the entries of an earlier attempt that a crash interrupted.
-        index_entries.clear_index(engine, database_id, index_id)
+        index_entries.clear_index(engine, database_id, index.id)
     batch = engine.create_batch()
     try:
         # Removals come first, so that they do not delete keys that are added below.
         for index, clusters in removals:
             index_entries.remove_clusters_from_index(engine, batch, database_id, index, clusters)
         for index, clusters in additions:
-            if index.id in created_indexes:
-                index_entries.fill_new_index(engine, database_id, index, clusters)
-            else:
-                index_entries.add_clusters_to_index(engine, batch, database_id, index, clusters)
+            index_entries.add_clusters_to_index(engine, batch, database_id, index, clusters)
+        for index, clusters in fills:
+            index_entries.fill_new_index(engine, database_id, index, clusters)
     except Exception:
-        for index_id in created_indexes:
-            index_entries.clear_index(engine, database_id, index_id)
+        for index, _ in fills:
+            index_entries.clear_index(engine, database_id, index.id)
         raise
     pending = working.pending
     pending.prefilled_batch = batch

@@ -72,7 +72,8 @@ def rebuild_index_step(working: WorkingState, request: BuildIndex) -> None:
     repair = IndexRepair(schema, index, pending.get_record, partial(pending.get, INDEXES))
     step = _RebuildStep(working.store.engine, index, repair, progress, request)
     if progress.records_end:
-        step.add_missing_entries(schema.id, schema.list_class_clusters(definition.class_name))
+        clusters = working.list_filled_clusters(schema.id, schema.list_class_clusters(definition.class_name))
+        step.add_missing_entries(schema.id, clusters)
     else:
         step.remove_wrong_entries()
     for key, value in repair.changes.items():

@@ -5,6 +5,8 @@ Until then, the database is hidden and filled like that of an import. See quiesc
 
 from __future__ import annotations
 
+from functools import cache
+
 from nodes.state import used_ids
 from nodes.state.working import WorkingState
 from nodes.store import keys
@@ -24,6 +26,7 @@ from quiesce.v1.record_pb2 import RecordKind
 from quiesce_core.schema.changes import check_database_name
 from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.schema.system import SYSTEM
+from quiesce_core.schema.write_budget import ClassPrices, WriteBudget
 from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, RecordTally, describe_differences
 
 
@@ -34,16 +37,20 @@ def set_key_owners(working: WorkingState, request: SetKeyOwnersRequest) -> None:
         UnknownDatabase, DatabaseNotImporting: there is no such hidden database.
         UnknownIndex, IndexNotMaintained, IndexNotBuilt, InvalidRequest: it has no such DICTIONARY index.
         RecoveredDatabaseDiffers: an owner does not exist, or does not have its key.
+        BatchTooLarge: the keys of the owners exceed the budget of work.
     """
     schema = _get_hidden_schema(working, request.database)
     index = plan_index(schema.id, schema.get_queryable_index(request.index_name))
     if not index.replaces_duplicates:
         raise InvalidRequest(detail=f"index `{index.name}` is no DICTIONARY")
+    budget = WriteBudget(enforced=True)
+    budget.pay_for_request(len({(owner.cluster, owner.position) for owner in request.owners}), request.ByteSize())
+    collect_record_keys = cache(lambda *rid: set(_list_record_keys(working, schema, index, budget, *rid)))
     for owner in request.owners:
         key, rid = index.prefix + owner.key, None
         if owner.HasField("cluster"):
             # An entry without its record would look like a damaged store to every lookup.
-            if key not in _list_record_keys(working, schema, index, owner.cluster, owner.position):
+            if key not in collect_record_keys(owner.cluster, owner.position):
                 rid_text = keys.format_rid(owner.cluster, owner.position)
                 raise RecoveredDatabaseDiffers(detail=f"record {rid_text} lacks a key of index `{index.name}`")
             rid = keys.ENTRY_RID.pack(owner.cluster, owner.position)
@@ -52,7 +59,7 @@ def set_key_owners(working: WorkingState, request: SetKeyOwnersRequest) -> None:
 
 
 def _list_record_keys(
-    working: WorkingState, schema: DatabaseSchema, index: IndexPlan, cluster: int, position: int
+    working: WorkingState, schema: DatabaseSchema, index: IndexPlan, budget: WriteBudget, cluster: int, position: int
 ) -> list[bytes]:
     """Return the keys that a record has in an index. A missing record has none."""
     plan = schema.get_cluster_plan(cluster) if cluster in schema.clusters and position <= MAX_POSITION else None
@@ -65,7 +72,13 @@ def _list_record_keys(
     if kind != RecordKind.RECORD_KIND_DOCUMENT:
         return []
     rid, location = keys.ENTRY_RID.pack(cluster, position), keys.format_rid(cluster, position)
-    return build_index_entries(index, plan.read_fields(body)[1], plan.field_positions, rid, location)
+    budget.pay_for_class(plan.prices)
+    budget.pay_for_stored_record(len(value))
+    budget.pay_for_document(body)
+    budget.pay_for_search(len(plan.indexes))
+    values = plan.read_fields(body)[1]
+    budget.pay_for_keys(ClassPrices(0, [index], (), plan.field_positions), values, location, stored_before=True)
+    return build_index_entries(index, values, plan.field_positions, rid, location)
 
 
 def publish_recovered(working: WorkingState, request: PublishRecoveredRequest, log_index: int) -> None:

@@ -189,6 +189,10 @@ class WorkingState:
         """Set the lowest record cluster id and index id that were never used in a database."""
         self.pending.put(META, keys.allocation_key(database_id), keys.ALLOCATION_VALUE.pack(next_cluster, next_index))
 
+    def list_filled_clusters(self, database_id: int, clusters: Iterable[int]) -> list[int]:
+        """Return those of `clusters` that have records. Seeks in the others could all step over the same tombstones."""
+        return [cluster for cluster in clusters if self.pending.get_counter(database_id, cluster)[1]]
+
     def get_definition_with_counters(self, schema: DatabaseSchema) -> Database:
         """Return the definition of a database, with the counters of its record clusters."""
         message = Database()

@@ -346,7 +346,9 @@ class _WriteApplier:
                 values = self._read_values(plan.read_fields, body)
                 old_values = self._read_values(plan.read_fields, old_body)
                 self._check_constraints(plan, values)
-                check_read_only_unchanged(plan.constraints, old_values, values, plan.field_positions)
+                check_read_only_unchanged(
+                    plan.constraints, old_values, values, plan.field_positions, self.budget.pay_for_respelling
+                )
                 if plan.indexes:
                     self._update_index_entries(
                         plan, cluster, position, old_values, values, location, stored_before=stored_before

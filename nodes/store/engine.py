@@ -58,6 +58,8 @@ _LEVEL_0_SLOWDOWN_TABLES, _LEVEL_0_STOP_TABLES = 20, 36
 # The minimum is a part of RESERVED_FILES.
 _MIN_OPEN_FILES, _MAX_OPEN_FILES = 512, 16_384
 _LINK_ATTEMPTS = 5
+# A table is compacted if so many of so many neighbouring entries are tombstones. A seek steps over them in about 20 ms.
+_DENSE_TOMBSTONES, _TOMBSTONE_WINDOW = 36_000, 40_000
 _READ_AHEAD_BYTES = 128 << 10
 # Between the number of a linked WAL and the length that belongs to the checkpoint, as in `000008.first-512.log`.
 _WAL_LENGTH_INFIX = ".first-"
@@ -171,6 +173,8 @@ class Engine:
     def _build_family_options(self, family: str) -> Options:
         large_memtable = family in (RECORDS, INDEXES, CHANGES)
         options = _build_options(self._cache, self._workspace_bytes, large_memtable=large_memtable)
+        # A seek holds the interpreter lock, and nothing can interrupt it.
+        options.add_compact_on_deletion_collector_factory(_TOMBSTONE_WINDOW, _DENSE_TOMBSTONES, 0)
         options.set_disable_auto_compactions(self.compactions_paused)
         return options
 
@@ -535,12 +539,18 @@ def scan_range(cursor: Cursor, begin: bytes, end: bytes, directory: Path) -> Ite
 
 
 def scan_ranges(
-    cursor: Cursor, ranges: Iterable[tuple[bytes, bytes]], directory: Path, *, descending: bool
+    cursor: Cursor,
+    ranges: Iterable[tuple[bytes, bytes]],
+    directory: Path,
+    *,
+    descending: bool = False,
+    first_only: bool = False,
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield the entries of several ranges, as `scan_range` does. The ranges must be in the order of the scan.
 
     Each seek steps over all deleted entries up to the next entry, also beyond its range. So a range that the cursor has
     already reached gets no seek: otherwise each range could step over the same entries again.
+    With `first_only`, each range gives one entry at most.
     """
     try:
         # Where the cursor is. It is empty before the first seek.
@@ -554,6 +564,8 @@ def scan_ranges(
                 cursor.rows.seek(begin)
             while cursor.rows.valid() and begin <= (key := cursor.rows.key()) < end:
                 yield key, cursor.rows.value()
+                if first_only:
+                    break
                 if descending:
                     cursor.rows.prev()
                 else:

@@ -11,7 +11,6 @@ DICTIONARY index: if another record had already taken over a key, the first reco
 from __future__ import annotations
 
 import contextlib
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from decimal import Decimal, InvalidOperation
@@ -31,6 +30,7 @@ from quiesce.indexing import (
     plan_index,
 )
 from quiesce.records.types import MAX_CLUSTER_ID
+from quiesce.unicode import to_lower_case
 from quiesce.v1.record_pb2 import RecordKind
 from quiesce_core._native import index_keys
 from quiesce_core.schema.bodies import make_field_reader
@@ -51,36 +51,30 @@ _decode_json_array = msgspec.json.Decoder(list, float_hook=Decimal).decode
 
 
 def plan_index_changes(
-    old_schema: DatabaseSchema, new_schema: DatabaseSchema, surviving_clusters: Iterable[int]
-) -> tuple[IndexClusters, IndexClusters]:
-    """Return the additions and the removals: which indexes get or lose the records of which record clusters.
+    old_schema: DatabaseSchema, new_schema: DatabaseSchema, filled_clusters: set[int], dropped_clusters: Iterable[int]
+) -> tuple[IndexClusters, IndexClusters, IndexClusters]:
+    """Return the record clusters that new indexes get, that existing indexes get, and that existing indexes lose.
 
-    `surviving_clusters` are the record clusters that exist before and after the change, with the same records. An index
-    whose build begins with this change needs no additions.
+    `filled_clusters` have records before the change. The entries of a dropped index are removed with its key range.
     """
-    updated_indexes = {index.id: index for index in new_schema.message.indexes if is_updated_by_writes(index)}
-    new_build_ids = {index.id for index in new_schema.building_indexes} - {
-        index.id for index in old_schema.building_indexes
-    }
-    additions: dict[int, list[int]] = {}
-    removals: dict[int, list[int]] = {}
-    survivors = set(surviving_clusters)
-    for cluster in sorted(old_schema.clusters):
-        old_ids = _get_index_ids(old_schema, cluster)
-        new_ids = _get_index_ids(new_schema, cluster) if cluster in survivors else set()
-        for index in new_ids - old_ids - new_build_ids:
-            additions.setdefault(index, []).append(cluster)
-        # The entries of a dropped index are removed with its key range.
-        for index in (old_ids - new_ids) & updated_indexes.keys():
-            removals.setdefault(index, []).append(cluster)
+    before = old_schema.group_clusters_by_indexed_class(filled_clusters)
+    after = new_schema.group_clusters_by_indexed_class(filled_clusters.difference(dropped_clusters))
+    old_ids = {index.id for index in old_schema.message.indexes}
+    indexes = sorted(filter(is_updated_by_writes, new_schema.message.indexes), key=lambda index: index.id)
 
-    def attach_plans(clusters_by_index: dict[int, list[int]]) -> IndexClusters:
+    def subtract(groups: dict[str, set[int]], excluded: dict[str, set[int]], *, existing: bool) -> IndexClusters:
+        differences = {name: sorted(group.difference(excluded.get(name, ()))) for name, group in groups.items()}
         return [
-            (plan_index(new_schema.id, updated_indexes[index]), clusters)
-            for index, clusters in sorted(clusters_by_index.items())
+            (plan_index(new_schema.id, index), clusters)
+            for index in indexes
+            if (index.id in old_ids) == existing and (clusters := differences.get(to_lower_case(index.class_name)))
         ]
 
-    return attach_plans(additions), attach_plans(removals)
+    return (
+        subtract(after, {}, existing=False),
+        subtract(after, before, existing=True),
+        subtract(before, after, existing=True),
+    )
 
 
 def fill_new_index(engine: Engine, database: int, index: IndexPlan, clusters: list[int]) -> None:
@@ -96,24 +90,6 @@ def fill_new_index(engine: Engine, database: int, index: IndexPlan, clusters: li
             batch = engine.create_batch()
             engine.add_changes(batch, {INDEXES: entries})
             engine.write(batch)
-
-
-def is_fill_larger(engine: Engine, database: int, indexes: IndexClusters, max_bytes: int) -> bool:
-    """Return whether the records and keys for some indexes have more than `max_bytes` bytes. Nothing is written."""
-
-    def count_bytes(size: int) -> None:
-        nonlocal max_bytes
-        max_bytes -= size
-        if max_bytes < 0:
-            raise OverflowError
-
-    try:
-        for index, clusters in indexes:
-            deque(compute_entries(engine, database, index, clusters, count_bytes), maxlen=0)
-    except (OverflowError, InvalidDocument):
-        # After an invalid record, the fill stops as well, and names it.
-        return max_bytes < 0
-    return False
 
 
 def add_clusters_to_index(engine: Engine, batch: Batch, database: int, index: IndexPlan, clusters: list[int]) -> None:
@@ -369,11 +345,6 @@ def build_key_extractor(index: IndexPlan) -> Callable[[bytes, bytes], list[bytes
         )
 
     return extract_keys
-
-
-def _get_index_ids(schema: DatabaseSchema, cluster: int) -> set[int]:
-    plan = schema.get_cluster_plan(cluster)
-    return set() if plan is None else {index.id for index in plan.indexes}
 
 
 def parse_lookup_key(index: IndexPlan, key_json: bytes) -> bytes:

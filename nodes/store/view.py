@@ -5,6 +5,8 @@ A scan packs records directly into the wire format of ScanResponse, without a Py
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from functools import partial
@@ -31,13 +33,13 @@ from quiesce.errors import (
     DamagedStore,
     DatabaseImporting,
     IndexNotBuilt,
-    QuiesceError,
+    ReadTooCostly,
     StoreClosed,
     UnknownDatabase,
     UnknownRecordCluster,
 )
 from quiesce.indexing import IndexPlan, plan_index
-from quiesce.limits import INDEX_PAGE_ENTRIES, READ_RESPONSE_BYTES
+from quiesce.limits import INDEX_PAGE_ENTRIES, READ_PROCESSOR_S, READ_RESPONSE_BYTES
 from quiesce.records.changes import ChangePosition
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1.audit_pb2 import AuditChainState, AuditEntry
@@ -65,6 +67,7 @@ _MATCH_BYTES = 24
 LOOKUP_LIMIT = 1000
 _RANGE_PAGE_BYTES = 1 << 20
 Step = TypeVar("Step")
+Item = TypeVar("Item")
 
 
 class StoreView:
@@ -89,6 +92,8 @@ class StoreView:
         self._state = state
         self._directory = directory
         self._release: Callable[[dict[str, RdictIter] | None], None] | None = release
+        self._thread_deadline_s = math.inf
+        self._is_cancelled = False
 
     def __enter__(self) -> StoreView:
         return self
@@ -113,6 +118,27 @@ class StoreView:
         if self._snapshots is None:
             raise StoreClosed
         return StoreView(self._snapshots, self._iterators, self._state, self._directory, lambda _: on_closed())
+
+    def limit_time(self, seconds: float) -> None:
+        """Let `get`, `lookup` and `read_ranges` end after the current thread has used this much more processor time.
+
+        No count could replace the clock: RocksDB does not tell how many tombstones or large neighbours it has read.
+        """
+        self._thread_deadline_s = time.thread_time() + seconds
+
+    def cancel(self) -> None:
+        """End the time of a read now, from any thread."""
+        self._is_cancelled = True
+
+    def is_out_of_time(self) -> bool:
+        """Return whether the read of the current thread must end."""
+        return self._is_cancelled or time.thread_time() >= self._thread_deadline_s
+
+    def _iterate_in_time(self, items: Sequence[Item]) -> Iterator[Item]:
+        for item in items:
+            if self.is_out_of_time():
+                raise ReadTooCostly(count=len(items), seconds=READ_PROCESSOR_S)
+            yield item
 
     @property
     def applied(self) -> tuple[int, int]:
@@ -197,6 +223,7 @@ class StoreView:
 
         Raises:
             AnswerTooLarge: the records exceed `max_bytes`. The default is the limit of one message.
+            ReadTooCostly: the time has ended.
         """
         schema = self._get_readable_schema(database)
         snapshot = self._get_family_snapshot(RECORDS)
@@ -204,7 +231,7 @@ class StoreView:
         remaining_bytes = limit_bytes = READ_RESPONSE_BYTES if max_bytes is None else max_bytes
         records: list[Record] = []
         missing: list[RecordId] = []
-        for rid in ids:
+        for rid in self._iterate_in_time(ids):
             value = None
             if rid.cluster <= MAX_CLUSTER_ID and not schema.is_cluster_importing(rid.cluster):
                 value = get_from_snapshot(
@@ -258,11 +285,12 @@ class StoreView:
         """Return the records for each key. A key is a JSON array with one value per field.
 
         A key gets at most `limit` records (0: 1,000), and all keys together get `max_bytes`, or one larger record. A
-        shortened match is marked as truncated.
+        shortened match is marked as truncated. The end of the time has the same effect as `max_bytes`.
 
         Raises:
             UnknownIndex, IndexNotBuilt, IndexNotMaintained: the index cannot be queried.
             InvalidRequest: a key is not such an array, or its values do not fit the index.
+            ReadTooCostly: the time has ended before the first record.
         """
         schema = self._get_readable_schema(database)
         plan = plan_index(schema.id, schema.get_queryable_index(index_name))
@@ -270,13 +298,18 @@ class StoreView:
         remaining_bytes = READ_RESPONSE_BYTES if max_bytes is None else max_bytes
         matches: list[LookupMatch] = []
         empty = True
-        for key_json in keys_json:
+        index_keys = [index_entries.parse_lookup_key(plan, key_json) for key_json in self._iterate_in_time(keys_json)]
+        # A repeated key needs no more record ids than at its first place, and must not step over tombstones again.
+        known_rids: dict[bytes, list[tuple[int, int]]] = {key: [] for key in self._find_absent_keys(plan, index_keys)}
+        for key in index_keys:
             match = LookupMatch()
             remaining_bytes -= _MATCH_BYTES
+            earlier_rids, known_rids[key] = known_rids.get(key), []
             for count, rid in enumerate(
-                self._look_up_rids(schema, plan, index_entries.parse_lookup_key(plan, key_json))
+                self._look_up_rids(schema, plan, key) if earlier_rids is None else earlier_rids
             ):
-                if count == limit or (remaining_bytes <= 0 and not empty):
+                known_rids[key].append(rid)
+                if count == limit or (not empty and (remaining_bytes <= 0 or self.is_out_of_time())):
                     match.truncated = True
                     break
                 value = self._read_indexed_record(schema, plan, rid)
@@ -289,12 +322,16 @@ class StoreView:
             matches.append(match)
         return matches
 
-    def has_unique_index(self, database: str, index_name: str) -> bool:
-        """Return whether an index can be queried, and has at most one record for each key."""
-        try:
-            return plan_index(0, self.get_schema(database).get_queryable_index(index_name)).unique
-        except QuiesceError:
-            return False
+    def _find_absent_keys(self, index: IndexPlan, index_keys: list[bytes]) -> set[bytes]:
+        """Return keys without entries, in one pass. A seek for each of them could step over the same tombstones."""
+        if index.unique or len(index_keys) == 1:
+            return set()
+        sought_keys = {key for key in index_keys if not self._needs_verification(index, key)}
+        ranges = ((key, keys.get_prefix_end(key)) for key in self._iterate_in_time(sorted(sought_keys)))
+        first_entries = self._scan_with_iterator(
+            INDEXES, lambda rows: scan_ranges(Cursor(rows), ranges, self._directory, first_only=True)
+        )
+        return sought_keys - {entry[: -keys.ENTRY_RID.size] for entry, _ in first_entries}
 
     def read_ranges(self, request: ReadRangesRequest, max_bytes: int) -> ReadRangesResponse:
         """Return one page of the entries in some ranges of an index.
@@ -316,7 +353,7 @@ class StoreView:
                 value = self._read_indexed_record(schema, plan, rid) if has_records and is_visible else b""
                 # The key may be in `continue_after` too.
                 size += 2 * len(key) + len(value) + 2 * _RECORD_BYTES
-                if count == limit or (count and size > min(max_bytes, _RANGE_PAGE_BYTES)):
+                if count == limit or (count and (size > min(max_bytes, _RANGE_PAGE_BYTES) or self.is_out_of_time())):
                     response.continue_after = last_key
                     break
                 if size > max_bytes:
@@ -363,8 +400,11 @@ class StoreView:
             raise DamagedStore(path=self._directory, detail=f"index `{index.name}` names {keys.format_rid(*rid)}")
         return value
 
+    def _needs_verification(self, index: IndexPlan, key: bytes) -> bool:
+        return has_unicode_16_letters(index, key) and needs_rebuild(index, self._state.level.level, self._read_meta)
+
     def _look_up_rids(self, schema: DatabaseSchema, index: IndexPlan, key: bytes) -> Iterator[tuple[int, int]]:
-        if has_unicode_16_letters(index, key) and needs_rebuild(index, self._state.level.level, self._read_meta):
+        if self._needs_verification(index, key):
             return self._look_up_verified_rids(schema, index, key)
         return self._read_stored_rids(index.unique, key)
 

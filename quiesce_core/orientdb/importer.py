@@ -23,6 +23,7 @@ from quiesce.errors import (
     DatabaseNotEmpty,
     DuplicateKey,
     DuplicateKeyInExport,
+    FailedAfterChange,
     ImportIncomplete,
     ImportLeftBehind,
     InvalidDocument,
@@ -292,10 +293,11 @@ class _Importer:
             try:
                 await request
                 self._progress.published = True
-            except QuiesceError:
+            except QuiesceError as error:
                 # Perhaps only the answer was lost.
                 self._progress.published = await is_published()
-                if not self._progress.published:
+                # A large merge builds its new indexes after the publication, and that can fail.
+                if not self._progress.published or isinstance(error, FailedAfterChange):
                     raise
 
         self._progress.published = None

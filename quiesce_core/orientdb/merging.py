@@ -48,7 +48,7 @@ from quiesce_core.schema.changes import change_schema, check_definition_size
 from quiesce_core.schema.constraints import Constraint, check_constraints, compile_constraints
 
 MAX_CONFLICTS_SHOWN = 5
-# One log entry adds all records to the indexes. For some million records, this takes about a minute.
+# Below cluster level 3, one log entry adds all records to the indexes. That takes a minute for some million records.
 PUBLISH_TIMEOUT_S = 600.0
 
 
@@ -314,10 +314,13 @@ class DatabaseMerge:
         """
         ids = {"next_cluster": self._max_cluster_id + 1, "next_index": 1}
         clusters = [SchemaChange(create_cluster=cluster) for cluster in self.plan_hidden_clusters({})]
-        simulated = change_schema(self._target, clusters, **ids).message
+        simulated = change_schema(self._target, clusters, budget=None, **ids).message
         check_definition_size(
             change_schema(
-                simulated, self._build_publish_changes(self._build_plan_with_assigned_ids(simulated)), **ids
+                simulated,
+                self._build_publish_changes(self._build_plan_with_assigned_ids(simulated)),
+                budget=None,
+                **ids,
             ).message
         )
 
@@ -375,6 +378,8 @@ class DatabaseMerge:
 
         Raises:
             DuplicateKey: a key was written to the database in the meantime. Nothing has changed.
+            InvalidSchemaChange: the records are too many for an existing index. Nothing has changed.
+            FailedAfterChange: the records are published, but a large new index could not be built.
         """
         await client.alter_schema(
             self._target.name, [*self._build_publish_changes(plan), *reserved], timeout_s=PUBLISH_TIMEOUT_S

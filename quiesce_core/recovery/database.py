@@ -10,13 +10,15 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from quiesce.client import AsyncClient
 from quiesce.errors import (
+    BatchTooLarge,
     DatabaseExists,
     DatabaseImporting,
     DatabaseIncomplete,
+    InvalidDocument,
     LevelTooLow,
     RecoveryTargetExists,
     UnknownDatabase,
@@ -56,7 +58,7 @@ from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.schema.changes import check_database_name
 from quiesce_core.snapshot.checksums import RecordTally, add_to_checksum
 from quiesce_core.snapshot.history import Lineage
-from quiesce_core.snapshot.pages import FULL_STATE_LEVEL, STORED_HEADER, replace_versions
+from quiesce_core.snapshot.pages import FULL_STATE_LEVEL, STORED_HEADER, KeyOwner, replace_versions
 
 # After `replace`, all records get one random version from this range: see docs/decisions/0115.
 _NEW_VERSIONS = range(1 << 28, 1 << 29)
@@ -121,7 +123,7 @@ class _DatabaseCopy:
         self._dictionaries = [index for index in self._definition.indexes if _is_dictionary(index)]
         self._new_version = secrets.choice(_NEW_VERSIONS) if request.replace else None
         # What the segments that were read so far contain, by record cluster.
-        self._tallies = {cluster.id: RecordTally() for cluster in self._clusters}
+        self._tallies: dict[int, RecordTally] = {}
         self._written_count = 0
         self.record_count = count_records(self._definition)
 
@@ -134,7 +136,10 @@ class _DatabaseCopy:
         hit_failpoint("recovery.hidden")
         for changes in filter(None, self._build_schema_changes()):
             await self._client.alter_schema(self._hidden_name, changes, timeout_s=WRITE_TIMEOUT_S)
-        await self._load_records()
+        try:
+            await self._load_records()
+        except InvalidDocument:
+            await self._load_records_before_indexes()
         for index in self._dictionaries:
             await self._set_key_owners(index)
         hit_failpoint("recovery.loaded")
@@ -183,10 +188,23 @@ class _DatabaseCopy:
             ],
         ]
 
+    async def _load_records_before_indexes(self) -> None:
+        """Load again, and build the indexes in steps. Late indexes may give a record more keys than a write adds."""
+        indexes = sorted(self._definition.indexes, key=lambda index: index.id)
+        for index in indexes:
+            await self._client.alter_schema(self._hidden_name, [SchemaChange(drop_index=index.name)])
+        await self._load_records()
+        for index in indexes:
+            await self._client.alter_schema(
+                self._hidden_name, [SchemaChange(create_index=index)], timeout_s=WRITE_TIMEOUT_S
+            )
+            self._attempt.report_progress("keys")
+
     async def _load_records(self) -> None:
         # The last record that is written gets a DICTIONARY key. The owner pages expect the one with the highest id.
         free_slots = asyncio.Semaphore(1 if self._dictionaries else BATCHES_IN_FLIGHT)
-        batches = split_into_batches(self._read_records())
+        self._tallies, self._written_count = {cluster.id: RecordTally() for cluster in self._clusters}, 0
+        batches = split_into_batches(self._read_records(self._tallies))
         self._attempt.report_progress("load", 0, self.record_count)
         try:
             async with asyncio.TaskGroup() as writes:
@@ -196,15 +214,15 @@ class _DatabaseCopy:
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
 
-    def _read_records(self) -> Iterator[ExportedRecord]:
+    def _read_records(self, tallies: dict[int, RecordTally]) -> Iterator[ExportedRecord]:
         """Yield the records in the order of their ids, and add up their checksums."""
-        rows = [row for row in self._point.list_rows(self._definition.name) if row.cluster in self._tallies]
+        rows = [row for row in self._point.list_rows(self._definition.name) if row.cluster in tallies]
         for segment in self._point.read_segments(rows):
             cluster, stored = segment.row.cluster, self._point.decode_records(segment)
             raw = segment.raw if self._new_version is None else replace_versions(segment.raw, self._new_version)
-            records, checksum = self._tallies[cluster]
+            records, checksum = tallies[cluster]
             checksum = add_to_checksum(checksum, int.from_bytes(segment_checksum(segment.row.page, raw)))
-            self._tallies[cluster] = RecordTally(records + len(stored), checksum)
+            tallies[cluster] = RecordTally(records + len(stored), checksum)
             for key, value in stored:
                 version, kind = STORED_HEADER.unpack_from(value)
                 body = value[STORED_HEADER.size :]
@@ -220,13 +238,22 @@ class _DatabaseCopy:
         pages = self._source.read_key_owners(index.id)
         while (page := await asyncio.to_thread(next, pages, None)) is not None:
             for start in range(0, len(page), BATCH_RECORDS):
-                request = SetKeyOwnersRequest(database=self._hidden_name, index_name=index.name)
-                for key, rid in page[start : start + BATCH_RECORDS]:
-                    owner = request.owners.add(key=key)
-                    if rid is not None:
-                        owner.cluster, owner.position = rid
-                await self._client.admin.set_key_owners(request)
-                self._attempt.report_progress("keys")
+                await self._send_key_owners(index.name, page[start : start + BATCH_RECORDS])
+
+    async def _send_key_owners(self, index_name: str, owners: Sequence[KeyOwner]) -> None:
+        request = SetKeyOwnersRequest(database=self._hidden_name, index_name=index_name)
+        for key, rid in owners:
+            owner = request.owners.add(key=key)
+            if rid is not None:
+                owner.cluster, owner.position = rid
+        try:
+            await self._client.admin.set_key_owners(request)
+        except BatchTooLarge:
+            if not (half := len(owners) // 2):
+                raise
+            await self._send_key_owners(index_name, owners[:half])
+            await self._send_key_owners(index_name, owners[half:])
+        self._attempt.report_progress("keys")
 
 
 def _is_dictionary(index: IndexDefinition) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Container, Sequence
 from decimal import Decimal, InvalidOperation
-from functools import cache
+from functools import cache, lru_cache
 from itertools import accumulate, repeat
 from typing import Any
 
@@ -14,7 +14,7 @@ from msgspec import UNSET, Raw
 
 from quiesce.errors import InvalidDocument
 from quiesce.unicode import split_at_spaces
-from quiesce_core._native import excessive_number, reserved_key_error
+from quiesce_core._native import doubtful_bodies, excessive_number, reserved_key_error
 
 # Far below the interpreter's recursion limit. Otherwise a replica with a deeper call stack could refuse a body that the
 # other replicas accept.
@@ -39,7 +39,8 @@ class _ClassHeader(msgspec.Struct):
 
 
 _decode_header = msgspec.json.Decoder(_ClassHeader).decode
-_decode_value = msgspec.json.Decoder(float_hook=Decimal).decode
+# A list can have millions of fractions only if they are short, and so repeat.
+_decode_value = msgspec.json.Decoder(float_hook=lru_cache(1_024)(Decimal)).decode
 _split_document = msgspec.json.Decoder(dict[str, Raw]).decode
 _split_container = msgspec.json.Decoder(list[Raw] | dict[str, Raw]).decode
 
@@ -167,7 +168,7 @@ def _describe_decode_error(error: Exception) -> str:
 
 
 def _check_nesting_depth(body: bytes, where: str) -> None:
-    if body.count(b"{") + body.count(b"[") > MAX_NESTING:
+    if body.count(b"{") + body.count(b"[") > MAX_NESTING and doubtful_bodies([body]):
         steps = _STRINGS.sub(b"", body).translate(_BRACKET_STEPS, _OTHER_BYTES)
         if max(accumulate(memoryview(steps).cast("b"), initial=0)) > MAX_NESTING:
             raise InvalidDocument(where=where, detail=f"it nests deeper than {MAX_NESTING} levels") from None

@@ -7,6 +7,7 @@ anything.
 from __future__ import annotations
 
 import re
+from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
@@ -34,6 +35,7 @@ from quiesce.v1.database_pb2 import (
 )
 from quiesce_core.schema.constraints import PROPERTY_TYPES, find_bound_problem
 from quiesce_core.schema.patterns import list_class_patterns
+from quiesce_core.schema.write_budget import WriteBudget
 
 # The parts of a property that determine the keys of an index.
 _KEY_ATTRIBUTES = ("type", "linked_type", "collate")
@@ -57,16 +59,22 @@ def check_definition_size(database: Database) -> None:
 
 
 def change_schema(
-    database: Database, changes: Iterable[SchemaChange], *, next_cluster: int, next_index: int
+    database: Database,
+    changes: Iterable[SchemaChange],
+    *,
+    next_cluster: int,
+    next_index: int,
+    budget: WriteBudget | None = None,
 ) -> SchemaResult:
     """Apply changes in order. `next_cluster` and `next_index` are the lowest ids that were never used.
 
     Raises:
         InvalidSchemaChange, UnknownClass: one of the changes is not possible. None is applied.
+        BatchTooLarge: their searches exceed the `budget`.
     """
     message = Database()
     message.CopyFrom(database)
-    editor = _SchemaEditor(SchemaResult(message, next_cluster, next_index))
+    editor = _SchemaEditor(SchemaResult(message, next_cluster, next_index), budget)
     for change in changes:
         editor.apply(change)
     editor.check_super_classes()
@@ -107,19 +115,21 @@ class SchemaResult:
     next_cluster: int
     next_index: int
     dropped_clusters: list[int] = field(default_factory=list)
-    created_clusters: list[int] = field(default_factory=list)
+    created_clusters: set[int] = field(default_factory=set)
     dropped_indexes: list[int] = field(default_factory=list)
-    created_indexes: list[int] = field(default_factory=list)
+    created_indexes: set[int] = field(default_factory=set)
     # The lowest position for new records, by record cluster id.
     reserved: dict[int, int] = field(default_factory=dict)
 
 
 class _SchemaEditor:
-    def __init__(self, result: SchemaResult) -> None:
+    def __init__(self, result: SchemaResult, budget: WriteBudget | None = None) -> None:
+        self.budget = budget or WriteBudget(enforced=False)
         self.result = result
         self.message = result.message
         self.clusters = {to_lower_case(cluster.name): cluster.id for cluster in self.message.clusters}
-        self.cluster_ids = set(self.clusters.values())
+        # The message gets these at the end, so that a removal needs no search.
+        self.clusters_by_id = {cluster.id: cluster for cluster in self.message.clusters}
         self.indexes = {index.name for index in self.message.indexes}
         # Record clusters that an import is filling.
         self.importing_clusters = {cluster.id for cluster in self.message.clusters if cluster.importing}
@@ -153,31 +163,29 @@ class _SchemaEditor:
         cluster_id = cluster.id if has_id and not is_id_used else self._find_free_cluster_id()
         if cluster_id > MAX_CLUSTER_ID:
             raise self.build_error(f"record cluster id {cluster_id} is over the limit of {MAX_CLUSTER_ID}")
-        if cluster_id in self.cluster_ids:
+        if cluster_id in self.clusters_by_id:
             raise self.build_error(f"there is already a record cluster with id {cluster_id}")
-        self.message.clusters.add(id=cluster_id, name=name, importing=cluster.importing)
+        self.clusters_by_id[cluster_id] = RecordCluster(id=cluster_id, name=name, importing=cluster.importing)
         if cluster.importing:
             self.importing_clusters.add(cluster_id)
         self.clusters[to_lower_case(name)] = cluster_id
-        self.cluster_ids.add(cluster_id)
-        self.result.created_clusters.append(cluster_id)
+        self.result.created_clusters.add(cluster_id)
         self.result.next_cluster = max(self.result.next_cluster, cluster_id + 1)
 
     def _find_free_cluster_id(self) -> int:
         if self.result.next_cluster <= MAX_CLUSTER_ID:
             return self.result.next_cluster
         for cluster_id in range(1, MAX_CLUSTER_ID + 1):
-            if cluster_id not in self.cluster_ids:
+            if cluster_id not in self.clusters_by_id:
+                self.budget.pay_for_search(cluster_id)
                 return cluster_id
         raise self.build_error(f"it already has {MAX_CLUSTER_ID + 1} record clusters, the maximum")
 
     def _get_cluster(self, name: str) -> RecordCluster:
-        record_cluster = next(
-            (cluster for cluster in self.message.clusters if to_lower_case(cluster.name) == to_lower_case(name)), None
-        )
-        if record_cluster is None:
+        cluster_id = self.clusters.get(to_lower_case(name))
+        if cluster_id is None:
             raise self.build_error(f"there is no record cluster `{name}`")
-        return record_cluster
+        return self.clusters_by_id[cluster_id]
 
     def publish_cluster(self, name: str) -> None:
         self._get_cluster(name).importing = False
@@ -206,7 +214,7 @@ class _SchemaEditor:
                 f"position {change.next_position} of cluster {change.cluster} cannot be reserved: "
                 f"the limit is {MAX_CHOSEN_POSITION + 1}"
             )
-        if change.cluster in self.cluster_ids:
+        if change.cluster in self.clusters_by_id:
             self.result.reserved[change.cluster] = max(
                 self.result.reserved.get(change.cluster, 0), change.next_position
             )
@@ -214,22 +222,20 @@ class _SchemaEditor:
 
     def drop_cluster(self, name: str) -> None:
         cluster_id = self._get_cluster(name).id
-        for definition in self.message.classes:
-            if cluster_id in definition.cluster_ids:
-                if len(definition.cluster_ids) == 1:
-                    raise self.build_error(
-                        f"record cluster `{name}` is the only one of class `{definition.name}`; drop the class"
-                    )
-                definition.cluster_ids.remove(cluster_id)
-                if definition.default_cluster_id == cluster_id:
-                    definition.default_cluster_id = definition.cluster_ids[0]
+        if cluster_id in self.owners:
+            definition = self._get_class(self.owners[cluster_id])
+            if len(definition.cluster_ids) == 1:
+                raise self.build_error(
+                    f"record cluster `{name}` is the only one of class `{definition.name}`; drop the class"
+                )
+            self.budget.pay_for_search(len(definition.cluster_ids))
+            definition.cluster_ids.remove(cluster_id)
+            if definition.default_cluster_id == cluster_id:
+                definition.default_cluster_id = definition.cluster_ids[0]
         self._remove_cluster(cluster_id)
 
     def _remove_cluster(self, cluster_id: int) -> None:
-        position = next(i for i, cluster in enumerate(self.message.clusters) if cluster.id == cluster_id)
-        del self.clusters[to_lower_case(self.message.clusters[position].name)]
-        del self.message.clusters[position]
-        self.cluster_ids.discard(cluster_id)
+        del self.clusters[to_lower_case(self.clusters_by_id.pop(cluster_id).name)]
         self.importing_clusters.discard(cluster_id)
         self.owners.pop(cluster_id, None)
         if cluster_id in self.result.created_clusters:
@@ -284,7 +290,7 @@ class _SchemaEditor:
             )
 
     def _check_cluster_unowned(self, class_name: str, cluster_id: int) -> None:
-        if cluster_id not in self.cluster_ids:
+        if cluster_id not in self.clusters_by_id:
             raise self.build_error(f"class `{class_name}` lists record cluster {cluster_id}, which does not exist")
         if cluster_id in self.owners:
             raise self.build_error(f"record cluster {cluster_id} already belongs to class `{self.owners[cluster_id]}`")
@@ -295,17 +301,13 @@ class _SchemaEditor:
 
     def drop_class(self, name: str) -> None:
         definition = self._get_class(name)
-        subclasses = [
-            c.name
-            for c in self.message.classes
-            if to_lower_case(definition.name) in map(to_lower_case, c.super_classes)
-        ]
+        lower_name = to_lower_case(name)
+        subclasses = [c.name for c in self.message.classes if lower_name in map(to_lower_case, c.super_classes)]
         if subclasses:
             raise self.build_error(
                 f"class `{definition.name}` has sub-classes: {', '.join(subclasses)}; drop those first"
             )
-        for index in [index.name for index in self.message.indexes if index.class_name == definition.name]:
-            self.drop_index(index)
+        self._remove_indexes({index.name for index in self.message.indexes if index.class_name == definition.name})
         for cluster_id in list(definition.cluster_ids):
             self._remove_cluster(cluster_id)
         self.properties.pop(definition.name, None)
@@ -362,6 +364,7 @@ class _SchemaEditor:
         if name in self.indexes:
             if not next(existing for existing in self.message.indexes if existing.name == name).build.failure:
                 raise self.build_error(f"index `{name}` already exists")
+            self.budget.pay_for_search(2 * len(self.indexes))
             self.drop_index(name)
         index = IndexDefinition()
         index.CopyFrom(requested)
@@ -375,7 +378,9 @@ class _SchemaEditor:
             index.class_name = self._get_class(index.class_name).name
         if index.maintained:
             for index_field in index.fields:
-                fill_index_field_defaults(index_field, self._find_property(index.class_name, index_field.name))
+                is_complete = index_field.by and index_field.key_type and index_field.collate
+                declared = None if is_complete else self._find_property(index.class_name, index_field.name)
+                fill_index_field_defaults(index_field, declared)
         elif not self.importing:
             raise self.build_error(
                 f"an index of type `{index.type}` without a class and fields cannot be kept up to date"
@@ -384,17 +389,18 @@ class _SchemaEditor:
         self.result.next_index += 1
         self.message.indexes.append(index)
         self.indexes.add(name)
-        self.result.created_indexes.append(index.id)
+        self.result.created_indexes.add(index.id)
 
     def _find_property(self, class_name: str, name: str) -> PropertyDefinition | None:
         visited: set[str] = set()
-        queue = [to_lower_case(class_name)]
+        queue = deque([to_lower_case(class_name)])
         while queue:
-            current = queue.pop(0)
+            current = queue.popleft()
             definition = self.classes.get(current)
             if definition is None or current in visited:
                 continue
             visited.add(current)
+            self.budget.pay_for_search(len(definition.properties) + sum(map(len, definition.super_classes)))
             for declared in definition.properties:
                 if declared.name == name:
                     return declared
@@ -402,16 +408,19 @@ class _SchemaEditor:
         return None
 
     def drop_index(self, name: str) -> None:
-        position = next((i for i, index in enumerate(self.message.indexes) if index.name == name), None)
-        if position is None:
+        if name not in self.indexes:
             raise self.build_error(f"there is no index `{name}`")
-        index_id = self.message.indexes[position].id
-        del self.message.indexes[position]
-        self.indexes.discard(name)
-        if index_id in self.result.created_indexes:
-            self.result.created_indexes.remove(index_id)
-        else:
-            self.result.dropped_indexes.append(index_id)
+        self._remove_indexes({name})
+
+    def _remove_indexes(self, names: set[str]) -> None:
+        ids_by_position = {i: index.id for i, index in enumerate(self.message.indexes) if index.name in names}
+        self.indexes -= names
+        for position, index_id in reversed(ids_by_position.items()):
+            del self.message.indexes[position]
+            if index_id in self.result.created_indexes:
+                self.result.created_indexes.remove(index_id)
+            else:
+                self.result.dropped_indexes.append(index_id)
 
     # --- changes of existing definitions
 
@@ -441,9 +450,7 @@ class _SchemaEditor:
         )
 
     def alter_cluster(self, change: AlterRecordCluster) -> None:
-        cluster_id = self.clusters.get(to_lower_case(change.name))
-        if cluster_id is None:
-            raise self.build_error(f"there is no record cluster `{change.name}`")
+        cluster_id = self._get_cluster(change.name).id
         name = self._validate_name("cluster", change.new_name)
         if not ENGINE_CLUSTERS.isdisjoint((to_lower_case(change.name), to_lower_case(name))):
             # Otherwise exports would miss records from now on, or OrientDB's engine would find records that are not its
@@ -455,7 +462,7 @@ class _SchemaEditor:
             raise self.build_error(f"record cluster `{name}` already exists")
         del self.clusters[to_lower_case(change.name)]
         self.clusters[to_lower_case(name)] = cluster_id
-        next(cluster for cluster in self.message.clusters if cluster.id == cluster_id).name = name
+        self.clusters_by_id[cluster_id].name = name
 
     # --- other changes
 
@@ -476,7 +483,8 @@ class _SchemaEditor:
 
         Sorting moves messages, and references to them become invalid. So this is the last step.
         """
-        self.message.clusters.sort(key=lambda cluster: cluster.id)
+        self.message.ClearField("clusters")
+        self.message.clusters.extend(cluster for _, cluster in sorted(self.clusters_by_id.items()))
         self.message.classes.sort(key=lambda definition: definition.name)
         self.message.indexes.sort(key=lambda index: index.name)
 
@@ -550,7 +558,7 @@ def _collect_class_and_subclasses(database: Database, name: str) -> set[str]:
     class_names = {to_lower_case(name)}
     stack = [to_lower_case(name)]
     while stack:
-        unvisited = [subclass for subclass in subclasses.get(stack.pop(), ()) if subclass not in class_names]
+        unvisited = set(subclasses.get(stack.pop(), ())) - class_names
         class_names.update(unvisited)
         stack += unvisited
     return class_names
@@ -578,6 +586,14 @@ def find_super_class_problem(classes: Mapping[str, ClassDefinition]) -> str:
     return ""
 
 
+def collect_ancestors(classes: Mapping[str, ClassDefinition], names: Iterable[str]) -> dict[str, set[str]]:
+    """Return all super-classes of some classes of a valid definition. All names are in lower case."""
+    ancestors_by_class: dict[str, set[str]] = {}
+    for name in names:
+        _find_inheritance_problem(classes, name, ancestors_by_class)
+    return ancestors_by_class
+
+
 def _find_inheritance_problem(
     classes: Mapping[str, ClassDefinition], name: str, ancestors_by_class: dict[str, set[str]]
 ) -> str:
@@ -598,7 +614,7 @@ def _find_inheritance_problem(
             continue
         open_classes.add(current)
         stack.append((current, True))
-        for parent in sorted(parents - ancestors_by_class.keys()):
+        for parent in sorted(parents.difference(ancestors_by_class)):
             if parent in open_classes:
                 return f"class `{classes[parent].name}` would be its own super-class"
             stack.append((parent, False))

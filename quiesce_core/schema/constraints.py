@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal, InvalidOperation
@@ -138,8 +138,11 @@ def check_read_only_unchanged(
     old_values: tuple[Any, ...],
     new_values: tuple[Any, ...],
     index_by_name: Mapping[str, int],
+    pay_for_respelling: Callable[[str, bytes], None] = lambda *_: None,
 ) -> None:
     """Check that an update does not change read-only properties.
+
+    `pay_for_respelling` gets the name of a property, and the texts of it that must be decoded.
 
     Raises:
         ConstraintViolated: it does.
@@ -148,15 +151,19 @@ def check_read_only_unchanged(
         if constraint.read_only:
             old, new = old_values[index_by_name[constraint.name]], new_values[index_by_name[constraint.name]]
             # Different texts can have equal values, such as `[1.0]` and `[ 1.00 ]`.
-            if old != new and decode_fully(old) != decode_fully(new):
-                raise constraint.build_violation_error("it is read-only")
+            if old != new:
+                pay_for_respelling(constraint.name, b"".join(value for value in (old, new) if type(value) is Raw))
+                if decode_fully(old) != decode_fully(new):
+                    raise constraint.build_violation_error("it is read-only")
 
 
 def _check_value(constraint: Constraint, value: Any) -> None:
     if type(value) is Raw:
-        # Only the text of an error needs the items.
+        # Only the text of an error needs the items, and only bounds need their number.
+        has_bounds = constraint.min is not None or constraint.max is not None
+        empty: object = [] if memoryview(value)[0] in b"[" else {}
         with suppress(ConstraintViolated):
-            _check_value(constraint, decode_outline(value))
+            _check_value(constraint, decode_outline(value) if has_bounds else empty)
             return
         value = decode_fully(value)
     problem = _find_type_problem(constraint.type, value)

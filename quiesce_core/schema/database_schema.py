@@ -7,6 +7,7 @@ case-sensitive.
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Set
 from dataclasses import dataclass, field
 from functools import cached_property
 
@@ -16,7 +17,7 @@ from quiesce.records.types import ENGINE_CLUSTERS
 from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import ClassDefinition, Database, DatabaseState, IndexDefinition, RecordCluster
 from quiesce_core.schema.bodies import FieldReader, make_field_reader
-from quiesce_core.schema.changes import measure_definition_bytes
+from quiesce_core.schema.changes import collect_ancestors, measure_definition_bytes
 from quiesce_core.schema.constraints import Constraint, compile_constraints
 from quiesce_core.schema.write_budget import ClassPrices
 
@@ -103,10 +104,10 @@ class DatabaseSchema:
         return [plan for plan in plans if plan.ignores_case]
 
     @cached_property
-    def dictionary_prefixes(self) -> tuple[bytes, ...]:
+    def dictionary_prefixes(self) -> frozenset[bytes]:
         """How the keys begin of the DICTIONARY indexes that writes update."""
         plans = (plan_index(self.id, index) for index in self.message.indexes if is_updated_by_writes(index))
-        return tuple(plan.prefix for plan in plans if plan.replaces_duplicates)
+        return frozenset(plan.prefix for plan in plans if plan.replaces_duplicates)
 
     @cached_property
     def _updated_indexes(self) -> dict[str, list[IndexDefinition]]:
@@ -161,12 +162,11 @@ class DatabaseSchema:
             UnknownClass: there is no class with that name.
         """
         names: set[str] = set()
-        frontier = [to_lower_case(self.get_class(class_name).name)]
+        # A set, because with multiple inheritance the number of paths to a class can double at each level.
+        frontier = {to_lower_case(self.get_class(class_name).name)}
         while frontier:
             names.update(frontier)
-            frontier = [
-                subclass for name in frontier for subclass in self.subclasses.get(name, ()) if subclass not in names
-            ]
+            frontier = {subclass for name in frontier for subclass in self.subclasses.get(name, ())} - names
         return names
 
     def list_class_clusters(self, class_name: str) -> list[int]:
@@ -182,6 +182,16 @@ class DatabaseSchema:
                 for cluster in self.classes[name].cluster_ids
             }
         )
+
+    def group_clusters_by_indexed_class(self, clusters: Set[int]) -> dict[str, set[int]]:
+        """Return which of `clusters` the indexes of each class cover, by the lower-case name of the class."""
+        owners = {cluster: to_lower_case(self.owners[cluster].name) for cluster in clusters & self.owners.keys()}
+        ancestors = collect_ancestors(self.classes, owners.values())
+        groups: dict[str, set[int]] = {name: set() for name in self._updated_indexes}
+        for cluster, owner in owners.items():
+            for name in groups.keys() & {owner, *ancestors[owner]}:
+                groups[name].add(cluster)
+        return groups
 
     def get_cluster(self, cluster: int) -> RecordCluster:
         """Return a record cluster.

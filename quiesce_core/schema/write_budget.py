@@ -1,4 +1,4 @@
-"""The budget of work for one write, and the prices of what a write does. See docs/decisions/0127.
+"""The budget of work for one write or schema change, and the prices of what it does. See docs/decisions/0127.
 
 A price follows from the request, the schema and the stored records alone. It never depends on a cache, a code path or a
 clock, so all replicas refuse the same writes. The prices are rules of cluster level 3: a change needs a new level.
@@ -17,12 +17,13 @@ from typing import Any
 from quiesce.errors import BatchTooLarge, InvalidDocument
 from quiesce.indexing import MAX_ENTRIES, IndexPlan, InvalidKeyValue, KeyField, list_key_columns
 from quiesce.limits import RECORD_KEYS_WORK, STORED_KEYS_WORK, WRITE_WORK
+from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, SchemaChange
 from quiesce_core.schema.constraints import Constraint
 
 _OPERATION = 15_000
 _REQUEST_BYTE = 10
 _STORED_BYTE = 8
-_TEMPORARY_LINK = 800
+_TEMPORARY_LINK = 1_500
 # This price bounds memory, not time: the leader holds each outcome until it has sent the answer.
 _REPEATED_RECORD = 2_000
 # A class is prepared once for each version of the schema. Each write pays, because a replica may have restarted.
@@ -39,15 +40,30 @@ _CONTAINER = 200
 _FRACTION = 300
 _COMPARED_VALUE = 500
 _LONG_NUMBER, _LONG_NUMBER_PART = b"0" * 64, 4_000
+_RESPELLING_FACTOR = 3
 _KEY = 3_500
 _KEY_FIELD = 1_000
 _KEY_CHARACTER = 8
-_FOLDED_CHARACTER = 100
-_KEY_DIGIT = 200
+_FOLDED_CHARACTER = 200
+_BASE64_CHARACTER = 30
+_KEY_DIGIT = 400
 # These key types are encoded digit by digit.
 _DECIMAL_KEY_FIELD, _DECIMAL_KEY_TYPES = 3_000, ("DECIMAL", "ANY")
-_LIST_ITEM = 300
+_LIST_ITEM, _MAP_ITEM = 300, 900
 _EXPECTED_KEY_FIELD = 15_000
+# The parts of a definition. Each schema change checks, copies and stores all of them.
+_DEFINED_NAME = 18_000
+_DEFINED_PROPERTY = 7_000
+_DEFINED_CLASS = 40_000
+_DEFINED_BYTE = 60
+_DEFINED_FOLDED_CHARACTER = 2_000
+# A search through a definition costs this part of its price.
+_SEARCH_DIVISOR = 8
+_SEARCHING_CHANGES = ("drop_class", "drop_property", "drop_index", "alter_class", "alter_property")
+_SEARCHED_NAME = 500
+# Stored records that a schema change adds to an index or removes from it, and each of their record clusters.
+_INDEXED_RECORD = 4_000
+_INDEXED_CLUSTER = 100_000
 # After this translation, `0.` begins a fraction or an exponent, and `[` begins a list or a map.
 _VALUE_MARKS = bytes.maketrans(b"123456789eE{", b"000000000..[")
 
@@ -55,15 +71,16 @@ _VALUE_MARKS = bytes.maketrans(b"123456789eE{", b"000000000..[")
 class WriteBudget:
     """Adds up the work of one write. The caller pays before it does the work, except for the read of a record.
 
-    If it is not `enforced`, it only counts.
+    If it is not `enforced`, it only counts. The default `limit` is that of a write.
 
     Raises:
         BatchTooLarge: from each method, as soon as a write with several operations has passed the budget.
     """
 
-    __slots__ = ("_enforced", "_operations", "_paid_classes", "_preparation", "spent")
+    __slots__ = ("_enforced", "_limit", "_operations", "_paid_classes", "_preparation", "spent")
 
-    def __init__(self, *, enforced: bool) -> None:
+    def __init__(self, *, enforced: bool, limit: int | None = None) -> None:
+        self._limit = WRITE_WORK if limit is None else limit
         self._enforced = enforced
         self._operations = 0
         self._paid_classes: set[ClassPrices] = set()
@@ -101,13 +118,19 @@ class WriteBudget:
     def pay_for_document(self, body: bytes) -> None:
         """Pay for the decoding of a document. Characters in strings count as well, because that is much faster."""
         if len(body) > _SMALL_DOCUMENT_BYTES:
-            count = body.translate(_VALUE_MARKS).count
-            self._pay(
-                count(b",") * _VALUE
-                + count(b"[") * _CONTAINER
-                + count(b"0.") * _FRACTION
-                + count(_LONG_NUMBER) * _LONG_NUMBER_PART
-            )
+            self._pay(_price_values(body))
+
+    def pay_for_respelling(self, name: str, texts: bytes) -> None:
+        """Pay for the comparison of two spellings of a read-only list or map.
+
+        Raises:
+            InvalidDocument: this alone exceeds the budget.
+        """
+        price = _price_values(texts) * _RESPELLING_FACTOR
+        if price > self._limit and self._enforced:
+            detail = "it is read-only, and too large to compare item by item. Send its stored text unchanged"
+            raise InvalidDocument(where=f"property `{name}`", detail=detail)
+        self._pay(price)
 
     def pay_for_comparison(self, values: int) -> None:
         """Pay for naming the changed fields. That has its own limit, so the change log never causes a refusal here."""
@@ -138,10 +161,26 @@ class WriteBudget:
         """Pay for the expectation that a key is free."""
         self._pay(len(index.fields) * _EXPECTED_KEY_FIELD + len(key_json) * _KEY_DIGIT)
 
+    def pay_for_schema_changes(self, database: Database, changes: Sequence[SchemaChange]) -> None:
+        """Pay for the changes of a definition, each of which counts as an operation."""
+        self._operations += len(changes)
+        for change in changes:
+            self._pay(_price_schema_change(change))
+        if searches := sum(change.WhichOneof("change") in _SEARCHING_CHANGES for change in changes):
+            self._pay(searches * (price_definition(database) + self.spent) // _SEARCH_DIVISOR)
+
+    def pay_for_search(self, names: int) -> None:
+        """Pay for a search among names or ids of a definition."""
+        self._pay(names * _SEARCHED_NAME)
+
+    def pay_for_indexing(self, index: IndexPlan, clusters: int, records: int) -> None:
+        """Pay for a pass of an index over stored records, without their bytes and keys."""
+        self._pay(clusters * (_INDEXED_CLUSTER + _price_key(index)) + records * _INDEXED_RECORD)
+
     def _pay(self, price: int) -> None:
         self.spent += price
-        if self.spent > WRITE_WORK and self._operations > 1 and self._enforced:
-            raise BatchTooLarge(size=self.spent, unit="units of work", limit=WRITE_WORK)
+        if self.spent > self._limit and self._operations > 1 and self._enforced:
+            raise BatchTooLarge(size=self.spent, unit="units of work", limit=self._limit)
 
 
 class ClassPrices:
@@ -167,7 +206,7 @@ class ClassPrices:
         single_indexes = [index for index in indexes if not index.list_fields]
         self._single_keys_price = sum(map(_price_key, single_indexes))
         self._single_fields = Counter(
-            (field_positions[name], field.case_insensitive)
+            (field_positions[name], field)
             for index in single_indexes
             for name, field in zip(index.names, index.fields, strict=True)
         ).items()
@@ -183,8 +222,8 @@ class ClassPrices:
     def price_keys(self, values: tuple[Any, ...], limit: int) -> int:
         """Return the price of a record's keys in all indexes. Stop as soon as it is above `limit`."""
         price = self._single_keys_price
-        for (position, ignores_case), count in self._single_fields:
-            price += count * _price_key_value(values[position], ignores_case)
+        for (position, field), count in self._single_fields:
+            price += count * _price_key_value(values[position], field)
         for index in self._list_indexes:
             if price > limit:
                 break
@@ -196,7 +235,7 @@ class ClassPrices:
         price = _price_key(index)
         for name in index.names:
             if isinstance(value := values[self._field_positions[name]], list | dict):
-                price += len(value) * _LIST_ITEM
+                price += len(value) * (_LIST_ITEM if type(value) is list else _MAP_ITEM)
         try:
             columns = list_key_columns(index, values, self._field_positions)
         except InvalidKeyValue:
@@ -206,13 +245,59 @@ class ClassPrices:
             # No key is made.
             return price
         for column, field in zip(columns, index.fields, strict=True):
-            price += key_count // len(column) * sum(_price_key_value(item, field.case_insensitive) for item in column)
+            price += key_count // len(column) * sum(_price_key_value(item, field) for item in column)
         return price + key_count * _price_key(index)
 
 
 def price_repeated_outcome(records: int) -> int:
     """Return the price of the outcome that a session has kept. Twenty bytes can ask for one with 10,000 records."""
     return records * _REPEATED_RECORD
+
+
+def price_definition(database: Database) -> int:
+    """Return the work that the size of a definition adds to each of its changes."""
+    return (
+        sum(_price_name(cluster.name) for cluster in database.clusters)
+        + sum(map(_price_class, database.classes))
+        + sum(map(_price_index, database.indexes))
+        + len(database.preserved) * _DEFINED_NAME
+    )
+
+
+def _price_schema_change(change: SchemaChange) -> int:
+    """A new part costs as much as in the definition, so that one request of a recovery can create all of its kind."""
+    if change.HasField("create_index"):
+        return _price_index(change.create_index)
+    if change.HasField("create_class") or change.HasField("alter_class"):
+        definition = change.create_class if change.HasField("create_class") else change.alter_class.definition
+        needs_cluster = not (definition.abstract or definition.cluster_ids)
+        return _price_class(definition) + needs_cluster * _price_name(definition.name)
+    return _DEFINED_PROPERTY * 2 if change.HasField("create_property") else _price_name(change.create_cluster.name)
+
+
+def _price_class(definition: ClassDefinition) -> int:
+    names_price = _DEFINED_CLASS + _price_name(definition.name) + sum(map(_price_name, definition.super_classes))
+    return names_price + len(definition.properties) * _DEFINED_PROPERTY + definition.ByteSize() * _DEFINED_BYTE
+
+
+def _price_index(index: IndexDefinition) -> int:
+    # The square keeps an index below 500 fields, because a build compares each of them with each name in a record.
+    fields_price = len(index.fields) * _DEFINED_NAME + len(index.fields) ** 2 * _KEY
+    return _price_name(index.class_name) + fields_price + index.ByteSize() * _DEFINED_BYTE
+
+
+def _price_name(name: str) -> int:
+    return _DEFINED_NAME + (0 if name.isascii() else len(name) * _DEFINED_FOLDED_CHARACTER)
+
+
+def _price_values(text: bytes) -> int:
+    count = text.translate(_VALUE_MARKS).count
+    return (
+        count(b",") * _VALUE
+        + count(b"[") * _CONTAINER
+        + count(b"0.") * _FRACTION
+        + count(_LONG_NUMBER) * _LONG_NUMBER_PART
+    )
 
 
 def _price_key(index: IndexPlan) -> int:
@@ -223,11 +308,13 @@ def _price_key_field(field: KeyField) -> int:
     return _DECIMAL_KEY_FIELD if field.key_type in _DECIMAL_KEY_TYPES else _KEY_FIELD
 
 
-def _price_key_value(value: Any, ignores_case: bool) -> int:
+def _price_key_value(value: Any, field: KeyField) -> int:
     """Return the price of a value's length. The key does not show it: a long number may have a short key."""
     kind = type(value)
+    if kind is str and field.key_type == "BINARY":
+        return len(value) * _BASE64_CHARACTER
     if kind is str:
-        return len(value) * (_FOLDED_CHARACTER if ignores_case and not value.isascii() else _KEY_CHARACTER)
+        return len(value) * (_FOLDED_CHARACTER if field.case_insensitive and not value.isascii() else _KEY_CHARACTER)
     if kind is int:
         return 0 if (bits := value.bit_length()) <= 64 else bits // 3 * _KEY_DIGIT
     return len(str(value)) * _KEY_DIGIT if kind is Decimal else 0

@@ -1,4 +1,4 @@
-"""A case is a schema, stored records and one command. It has few parameters, so that a search can vary them."""
+"""A case is a schema, stored records and one request. It has few parameters, so that a search can vary them."""
 
 from __future__ import annotations
 
@@ -7,8 +7,19 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, fields, replace
 from typing import Any
 
-from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, RECORD_BYTES
+from google.protobuf.message import Message
+
+from quiesce.indexing import KeyField, encode_key
+from quiesce.limits import (
+    BATCH_BYTES,
+    BATCH_OPERATIONS,
+    INDEX_BUILD_BATCH_RECORDS,
+    INDEX_RANGES,
+    MESSAGE_BYTES,
+    RECORD_BYTES,
+)
 from quiesce.v1 import database_pb2 as db
+from quiesce.v1 import record_pb2
 from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.record_pb2 import Expect, Operation
 from tests.unit.nodes.state import entries
@@ -17,6 +28,7 @@ _FIRST_CLUSTER = 6
 # The search must not spend its time on what is only slow to prepare.
 _MAX_STORED_BYTES = 48 << 20
 _MAX_DEFINITIONS = 20_000
+_MAX_LOOKUP_BYTES = 4_000_000
 
 # The items of a list, by their number.
 _ITEMS: dict[str, Callable[[int], str]] = {
@@ -44,22 +56,31 @@ _VALUES: dict[str, Callable[[int, int], str]] = {
     "reserved map": lambda size, _: "{" + ",".join(f'"@{number}":1' for number in range(size // 11)) + "}",
 }
 WRITES = ("create", "update", "delete", "expect", "free key", "put", "fill")
-SCHEMA_CHANGES = ("add indexes", "add super-class", "add property", "drop class")
+SCHEMA_CHANGES = (
+    "add indexes", "build step", "add super-class", "remove super-class", "add classes", "add property",
+    "alter properties", "drop properties", "drop indexes", "drop class", "drop database",
+)  # fmt: skip
+IMPORTS = ("fill", "merge", "discard merge", "key owners", "publish")
+READS = ("get", "lookup", "equal lookup", "ranges", "scan", "index scan")
+GROUPS = {"writes": WRITES[:-1], "schema changes": SCHEMA_CHANGES, "imports": IMPORTS, "reads": READS}
 _CHOICES: dict[str, tuple[Any, ...]] = {
     "value": (*_ITEMS, *_VALUES),
     "size": (1, 10, 100, 980, 4_000, 16_000, 100_000, 600_000, 2 << 20, RECORD_BYTES - 200),
     "field": ("k", "k", "other", "repeated"),
     "operations": (1, 2, 4, 16, 100, 500, 2_000, 5_000, BATCH_OPERATIONS),
-    "records": (1, 10, 1_000, BATCH_OPERATIONS),
-    "classes": (1, 1, 1, 30, 2_000),
+    "records": (1, 5, 10, 1_000, BATCH_OPERATIONS, 50_000),
+    "classes": (1, 1, 1, 30, 2_000, 9_000),
+    "levels": (0, 0, 3, 90),
+    "deleted": (False, False, True),
+    "large_neighbour": (False, False, True),
     "indexes": (0, 1, 2, 3, 10, 100, 2_000),
     "index_type": ("NOTUNIQUE", "UNIQUE", "DICTIONARY"),
-    "index_fields": (1, 1, 2, 30),
+    "index_fields": (1, 1, 2, 30, 450),
     "key_type": ("ANY", "STRING", "LONG", "DECIMAL", "DOUBLE", "BINARY", "LINK"),
     "by_item": (False, True),
     "ignores_case": (False, True),
     "ignores_nulls": (False, True),
-    "properties": (0, 1, 20, 5_000),
+    "properties": (0, 1, 20, 5_000, 80_000),
     "constraint": ("none", "type", "pattern", "bounds", "read only", "respelled", "escaped name"),
     "late_indexes": (False, False, True),
 }
@@ -89,6 +110,17 @@ class Case:
     constraint: str = "none"
     # The indexes are created after the records, which may then have more keys than a write accepts.
     late_indexes: bool = False
+    # Levels of two abstract classes below the super-class, each of which inherits from both above it.
+    levels: int = 0
+    # The stored records are deleted again, and leave tombstones.
+    deleted: bool = False
+    # A record of the largest size follows the stored ones, in the same block of RocksDB.
+    large_neighbour: bool = False
+
+    @property
+    def group(self) -> str:
+        """The name of its kind of request."""
+        return next(name for name, commands in GROUPS.items() if self.command in commands)
 
     def __str__(self) -> str:
         changed = (field.name for field in fields(self) if getattr(self, field.name) != field.default)
@@ -96,7 +128,7 @@ class Case:
 
     def mutate(self, rng: random.Random, count: int) -> Case:
         """Return the case with other values for `count` parameters, and within the limits of a request."""
-        choices = _CHOICES | {"command": WRITES if self.command in WRITES else SCHEMA_CHANGES}
+        choices = _CHOICES | {"command": GROUPS[self.group]}
         return replace(self, **{name: rng.choice(choices[name]) for name in rng.sample(sorted(choices), count)}).fit()
 
     def fit(self) -> Case:
@@ -112,7 +144,13 @@ class Case:
         elif self.command in WRITES:
             records = max(min(records, operations), 1)
         indexes = min(self.indexes, _MAX_DEFINITIONS // self.index_fields)
-        fitted = replace(self, operations=operations, records=records, indexes=indexes)
+        fitted = replace(
+            self,
+            operations=operations,
+            records=records,
+            indexes=indexes,
+            deleted=self.deleted and self.command not in WRITES,
+        )
         return fitted if indexes else replace(fitted, **{name: getattr(Case, name) for name in _INDEX_PARAMETERS})
 
     def build_value(self, record: int) -> str:
@@ -134,16 +172,33 @@ class Case:
 
     def prepare(self) -> Iterator[Command]:
         """Yield the commands before the measured one. Like an import, they avoid the constraints."""
+        is_merge = self.command in ("merge", "discard merge")
         yield entries.new_database(importing=True)
-        clusters = range(_FIRST_CLUSTER, _FIRST_CLUSTER + self.classes)
-        parents = [] if self.command == "add super-class" else ["Base"]
+        yield entries.alter(entries.new_class("Base", abstract=True, properties=self._build_properties()))
         yield entries.alter(
-            entries.new_class("Base", abstract=True, properties=self._build_properties()),
-            *(db.SchemaChange(create_cluster=db.RecordCluster(id=cluster, name=f"c{cluster}")) for cluster in clusters),
-            *(db.SchemaChange(create_class=self._build_class(number, parents)) for number in range(self.classes)),
+            *(
+                entries.new_class(
+                    f"{side}{level}",
+                    abstract=True,
+                    super_classes=[f"A{level - 1}", f"B{level - 1}"] if level else ["Base"],
+                )
+                for level in range(self.levels)
+                for side in "AB"
+            )
         )
+        clusters = [
+            db.RecordCluster(id=_FIRST_CLUSTER + number, name=f"c{number}", importing=is_merge)
+            for number in range(self.classes)
+        ]
+        yield entries.alter(*(db.SchemaChange(create_cluster=cluster) for cluster in clusters))
+        if not is_merge and self.command != "add classes":
+            parents = [] if self.command == "add super-class" else ["Base"]
+            yield entries.alter(
+                *(db.SchemaChange(create_class=definition) for definition in self._build_classes(parents))
+            )
+        has_indexes = self.indexes and self.command not in ("add indexes", "build step")
         are_late = self.late_indexes and self.records
-        if self.indexes and self.command != "add indexes" and not are_late:
+        if has_indexes and not are_late:
             yield entries.alter(*self._build_indexes())
         # Large records need a write each.
         count = 1 if self.size > 1_000 or self.indexes > 3 or self.by_item or self.classes > 1 else 200
@@ -153,35 +208,98 @@ class Case:
                 (self._locate(record)[1], 1, self.build_body(record, record % self.classes)) for record in records
             ]
             yield entries.write(entries.fill(self._locate(start)[0], *bodies))
-        if self.indexes and self.command != "add indexes" and are_late:
+        if self.large_neighbour and self.records:
+            body = entries.body("C0", padding="x" * (RECORD_BYTES - 100))
+            yield entries.write(entries.fill(_FIRST_CLUSTER, (self.records, 1, body)))
+        if has_indexes and are_late:
             yield entries.alter(*self._build_indexes())
-        if self.command != "fill":
+        if self.command not in ("fill", "key owners", "publish"):
             yield entries.command(publish_database=db.PublishDatabaseRequest(name="people"))
-        if self.command == "put":
-            for record in range(self.records):
-                yield entries.write(entries.delete(*self._locate(record)))
+        if self.command == "put" or (self.deleted and self.command not in IMPORTS):
+            for start in range(0, self.records, count):
+                records = range(start, min(start + count, self.records))
+                yield entries.write(*(entries.delete(*self._locate(record)) for record in records))
+        if self.command == "build step":
+            yield entries.alter_in_steps(*self._build_indexes())
+
+    def build_read(self) -> tuple[str, Message]:
+        """Return the method and the request of the measured read."""
+        target: dict[str, Any] = {"database": "people", "max_response_bytes": MESSAGE_BYTES}
+        if self.command == "get":
+            rids = (self._locate(number % max(self.records, 1)) for number in range(self.operations))
+            ids = [record_pb2.RecordId(cluster=cluster, position=position) for cluster, position in rids]
+            return "Get", record_pb2.GetRequest(ids=ids, **target)
+        if self.command == "scan":
+            return "Scan", record_pb2.ScanRequest(class_name="Base", **target)
+        if self.command == "index scan":
+            return "ScanIndex", record_pb2.ScanIndexRequest(database="people", index_name="i0")
+        if self.command == "ranges":
+            starts = sorted(map(self._encode_key, range(min(self.operations, INDEX_RANGES))))
+            ranges: list[Any] = [{"begin": start, "end": start + b"\xff"} for start in starts]
+            return "ReadRanges", record_pb2.ReadRangesRequest(index_name="i0", ranges=ranges, **target)
+        count = max(min(self.operations, _MAX_LOOKUP_BYTES // len(self._build_key(0))), 1)
+        keys = map(self._build_key, range(count) if self.command == "lookup" else [0] * count)
+        return "Lookup", record_pb2.LookupRequest(index_name="i0", keys=keys, limit=self.records, **target)
 
     def build_command(self) -> Command:
         """Return the measured command."""
         if self.command in WRITES:
             return entries.write(*map(self._build_operation, range(self.operations)))
-        new_property = db.CreateProperty(class_name="Base", property=db.PropertyDefinition(name="new", type="STRING"))
-        changes = {
-            "add indexes": self._build_indexes(),
-            "add super-class": [
-                db.SchemaChange(alter_class=db.AlterClass(definition=self._build_class(number, ["Base"])))
-                for number in range(self.classes)
-            ],
-            "add property": [db.SchemaChange(create_property=new_property)],
-            "drop class": [db.SchemaChange(drop_class=f"C{number}") for number in range(self.classes)],
-        }
-        return entries.alter(*changes[self.command])
+        if self.command == "build step":
+            return entries.build_index_step(records=INDEX_BUILD_BATCH_RECORDS, size=4 << 20)
+        if self.command == "drop database":
+            return entries.command(drop_database={"name": "people"})
+        if self.command == "publish":
+            return entries.command(publish_database={"name": "people"})
+        if self.command == "key owners":
+            request = db.SetKeyOwnersRequest(database="people", index_name="i0")
+            for record in (number % max(self.records, 1) for number in range(self.operations)):
+                cluster, position = self._locate(record)
+                request.owners.add(key=self._encode_key(record), cluster=cluster, position=position)
+            return entries.command(set_key_owners=request)
+        return entries.alter(*(db.SchemaChange(**change) for change in self._list_schema_changes()))
 
-    def _build_class(self, number: int, super_classes: list[str]) -> db.ClassDefinition:
-        cluster = _FIRST_CLUSTER + number
-        return db.ClassDefinition(
-            name=f"C{number}", super_classes=super_classes, cluster_ids=[cluster], default_cluster_id=cluster
-        )
+    def _list_schema_changes(self) -> list[dict[str, Any]]:
+        classes = self._build_classes([] if self.command == "remove super-class" else ["Base"])
+        creations = [{"create_class": definition} for definition in classes]
+        alterations = [{"alter_class": {"definition": definition}} for definition in classes[-self.operations :]]
+        # The last ones take the longest search.
+        properties = self._build_properties()[::-1][: self.operations]
+        changes: dict[str, list[Any]] = {
+            "add indexes": [{"create_index": change.create_index} for change in self._build_indexes()],
+            "add super-class": alterations,
+            "remove super-class": alterations,
+            "add classes": creations,
+            "add property": [
+                {"create_property": {"class_name": "Base", "property": {"name": "new", "type": "STRING"}}}
+            ],
+            "alter properties": [
+                {"alter_property": {"class_name": "Base", "property": declared}} for declared in properties
+            ],
+            "drop properties": [
+                {"drop_property": {"class_name": "Base", "name": declared.name}} for declared in properties
+            ],
+            "drop indexes": [{"drop_index": f"i{number}"} for number in range(self.indexes)[::-1][: self.operations]],
+            "drop class": [{"drop_class": definition.name} for definition in classes[-self.operations :]],
+            "merge": [*({"publish_cluster": f"c{number}"} for number in range(self.classes)), *creations],
+            "discard merge": [{"discard_cluster": f"c{number}"} for number in reversed(range(self.classes))],
+        }
+        return changes[self.command]
+
+    def _build_classes(self, super_classes: list[str]) -> list[db.ClassDefinition]:
+        if super_classes and self.levels:
+            super_classes = [f"A{self.levels - 1}"]
+        return [
+            db.ClassDefinition(name=f"C{number}", super_classes=super_classes, cluster_ids=[_FIRST_CLUSTER + number])
+            for number in range(self.classes)
+        ]
+
+    def _build_key(self, number: int) -> bytes:
+        value = str(number) if self.by_item and self.command in READS else self.build_value(number)
+        return f"[{','.join([value] + ['null'] * (self.index_fields - 1))}]".encode()
+
+    def _encode_key(self, number: int) -> bytes:
+        return encode_key([KeyField("ANY" if self.key_type in ("BINARY", "LINK") else self.key_type)], [number])
 
     def _locate(self, record: int) -> tuple[int, int]:
         return _FIRST_CLUSTER + record % self.classes, record // self.classes
@@ -200,8 +318,7 @@ class Case:
         if self.command == "expect":
             return Operation(expect=Expect(record={"cluster": cluster, "position": position}))
         if self.command == "free key":
-            key = f"[{','.join([self.build_value(number)] + ['null'] * (self.index_fields - 1))}]"
-            return Operation(expect=Expect(free_key={"index_name": "i0", "key": key.encode()}))
+            return Operation(expect=Expect(free_key={"index_name": "i0", "key": self._build_key(number)}))
         # An update changes the keys, unless it must not.
         content = record if self.constraint in ("read only", "respelled") else BATCH_OPERATIONS - number
         body = self.build_body(content, record % self.classes)
@@ -281,4 +398,20 @@ KNOWN_CASES = (
     Case("free key", "text", 100, indexes=1, index_type="UNIQUE", index_fields=30),
     Case("add indexes", "texts", 100_000, records=1, indexes=10, by_item=True),
     Case("add super-class", indexes=3),
+    Case("add super-class", "integers", 100_000, records=5, indexes=10, by_item=True),
+    Case("add property", records=1, classes=2_000, properties=5_000),
+    Case("add classes", records=1, classes=9_000, levels=90),
+    Case("drop class", records=1, classes=2_000),
+    Case("alter properties", records=1, properties=80_000, operations=2),
+    Case("build step", "ones", 100_000, records=100, indexes=1, by_item=True),
+    Case("fill", "integers", 600_000, operations=1, indexes=10, by_item=True),
+    Case("merge", records=50_000, indexes=10),
+    Case("merge", records=1, classes=9_000),
+    Case("key owners", "integers", 100_000, records=1, indexes=1, by_item=True, index_type="DICTIONARY"),
+    Case("equal lookup", indexes=1, deleted=True),
+    Case("lookup", indexes=1, deleted=True),
+    Case("ranges", indexes=1, deleted=True),
+    Case("get", records=10, large_neighbour=True),
+    Case("scan", classes=2_000, deleted=True),
+    Case("scan", records=1, levels=24),
 )

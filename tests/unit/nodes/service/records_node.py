@@ -10,6 +10,7 @@ from typing import Any
 from nodes.service.records import RecordsService
 from nodes.service.requests import ClientCalls
 from nodes.service.serving import CaughtUp, ServingGate
+from nodes.service.views import ReadScheduler
 from nodes.store import StoreView
 from quiesce.v1 import record_pb2
 from quiesce.v1.record_pb2 import RecordId
@@ -48,6 +49,12 @@ class FakeCallContext:
         await self.reading.wait()
 
 
+def new_scheduler(threads: ThreadPoolExecutor) -> ReadScheduler:
+    """Return a scheduler that belongs to no node."""
+    pools: Any = AdmissionController("a:2")
+    return ReadScheduler(pools, threads)
+
+
 class FakeRecordsNode:
     """A node that serves. `open_view` stands for a read barrier."""
 
@@ -69,7 +76,10 @@ class FakeRecordsNode:
         reads: Any = self
         proposals: Any = None
         latencies = ClientLatencies()
-        self.service: Any = RecordsService(self.calls, reads, proposals, threads, latencies, scan_stall_s=stall_s)
+        self.scheduler = ReadScheduler(self.calls, threads)
+        self.service: Any = RecordsService(
+            self.calls, reads, proposals, self.scheduler, latencies, scan_stall_s=stall_s
+        )
 
     async def open_view(self, *_: object) -> StoreView:
         return self.replica.state.store.open_view()

@@ -39,7 +39,7 @@ from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Authorizer, Caller
 from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.server.shares import Pool
-from tests.unit.nodes.service.records_node import FakeCallContext, FakeRecordsNode
+from tests.unit.nodes.service.records_node import FakeCallContext, FakeRecordsNode, new_scheduler
 from tests.unit.nodes.state.entries import (
     Replica,
     alter,
@@ -68,7 +68,7 @@ class StubRecordsService(RecordsService):
         nothing: Any = self
         with ThreadPoolExecutor(1) as threads:
             self.latencies = ClientLatencies()
-            super().__init__(nothing, nothing, nothing, threads, self.latencies, scan_stall_s=1.0)
+            super().__init__(nothing, nothing, nothing, new_scheduler(threads), self.latencies, scan_stall_s=1.0)
         self.may_end = asyncio.Event()
         self.limits: list[int] = []
         self.cancelled = 0
@@ -234,7 +234,7 @@ async def execute_batch(log: FakeLog, *parts: Part, limit: int = 0) -> list[Comb
         node = FakeRecordsNode(log.replica, threads)
         both: Any = log
         service = RecordsService(
-            node.calls, both, both, threads, ClientLatencies(), scan_stall_s=1.0, authorizer=log.authorizer
+            node.calls, both, both, node.scheduler, ClientLatencies(), scan_stall_s=1.0, authorizer=log.authorizer
         )
         call: Any = FakeCallContext()
         found = service.Combine(CombineRequest(parts=parts, max_response_bytes=limit), call)

@@ -13,6 +13,7 @@ from nodes.service import changes
 from nodes.service.changes import ChangeLogTrimmer, ChangesService, plan_trim
 from nodes.service.requests import ClientCalls
 from nodes.service.serving import CaughtUp, LeaseGranted, ServingGate, Stopping
+from nodes.service.views import ReadScheduler
 from quiesce.client import AsyncClient, WatchEvent
 from quiesce.errors import (
     ChangeLogOff,
@@ -74,7 +75,13 @@ class WatchedNode(node_pb2_grpc.NodeServicer):
         )
         stand_in: Any = self
         self.service: Any = ChangesService(
-            calls, stand_in, replica.state, stand_in, threads, get_limit_bytes=lambda: 1, stall_s=60
+            calls,
+            stand_in,
+            replica.state,
+            stand_in,
+            ReadScheduler(calls, threads),
+            get_limit_bytes=lambda: 1,
+            stall_s=60,
         )
         self.leader = replica
         self.members = node_pb2.MemberList(cluster_id=CLUSTER_ID)

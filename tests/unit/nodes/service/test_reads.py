@@ -4,28 +4,40 @@ import asyncio
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
-from nodes.service import records
+from nodes.service import records, views
 from nodes.service.records import RecordsService, stream_messages
 from nodes.service.requests import AppliedIndexWaiter
+from nodes.store import StoreView
 from quiesce.errors import AnswerTooLarge, DeadlineExceeded, MaxResponseBytesExceeded, Overloaded, ScanStalled
 from quiesce.limits import LARGE_RESPONSES, MESSAGE_BYTES, READ_RESPONSE_BYTES, RESPONSE_BYTES
 from quiesce.v1.record_pb2 import GetRequest
 from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.server.shares import Pool
+from tests.unit.nodes.service.records_node import new_scheduler
 
 MAIN = threading.get_ident()
 EVERYTHING = GetRequest(max_response_bytes=MESSAGE_BYTES)
 
 
-class FakeView:
+class FakeView(StoreView):
     closed = 0
+
+    def __init__(self) -> None:
+        super().__init__({}, {}, mock.Mock(), Path(), mock.Mock())
 
     def close(self) -> None:
         self.closed += 1
+
+
+@pytest.fixture(autouse=True)
+def _unlimited_inline_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(views, "_INLINE_S", 60)
 
 
 class FakeClientCalls:
@@ -70,7 +82,9 @@ def make_reader(size: int, seen: list[bool]) -> Callable[[Any, Any, int], int]:
 async def test_read_runs_inline_or_in_thread_by_size(size: int, inline: bool, where: list[bool]) -> None:
     view, seen = FakeView(), []  # type: ignore[var-annotated]
     with ThreadPoolExecutor(1) as threads:
-        service = RecordsService(FakeClientCalls(), None, None, threads, ClientLatencies(), scan_stall_s=1.0)  # type: ignore[arg-type]
+        service = RecordsService(
+            FakeClientCalls(), None, None, new_scheduler(threads), ClientLatencies(), scan_stall_s=1.0
+        )  # type: ignore[arg-type]
         assert await service._run_read(FakeContext(), view, make_reader(size, seen), EVERYTHING, inline=inline) == size  # type: ignore[arg-type]
     assert seen == where
     assert view.closed == 1
@@ -79,7 +93,9 @@ async def test_read_runs_inline_or_in_thread_by_size(size: int, inline: bool, wh
 async def test_oversized_response_is_an_error() -> None:
     view = FakeView()
     with ThreadPoolExecutor(1) as threads:
-        service = RecordsService(FakeClientCalls(), None, None, threads, ClientLatencies(), scan_stall_s=1.0)  # type: ignore[arg-type]
+        service = RecordsService(
+            FakeClientCalls(), None, None, new_scheduler(threads), ClientLatencies(), scan_stall_s=1.0
+        )  # type: ignore[arg-type]
         with pytest.raises(AnswerTooLarge) as caught:
             await service._run_read(
                 FakeContext(), view, make_reader(READ_RESPONSE_BYTES + 1, []), EVERYTHING, inline=True
@@ -90,7 +106,9 @@ async def test_oversized_response_is_an_error() -> None:
 
 async def test_a_read_is_no_larger_than_its_request_allows() -> None:
     with ThreadPoolExecutor(1) as threads:
-        service = RecordsService(FakeClientCalls(), None, None, threads, ClientLatencies(), scan_stall_s=1.0)  # type: ignore[arg-type]
+        service = RecordsService(
+            FakeClientCalls(), None, None, new_scheduler(threads), ClientLatencies(), scan_stall_s=1.0
+        )  # type: ignore[arg-type]
         for request, limit in ((GetRequest(), RESPONSE_BYTES), (GetRequest(max_response_bytes=99), 99)):
             with pytest.raises(MaxResponseBytesExceeded) as caught:
                 await service._run_read(FakeContext(), FakeView(), make_reader(limit + 1, []), request, inline=True)  # type: ignore[arg-type]
@@ -105,7 +123,9 @@ async def test_read_cancelled_before_start_closes_its_view() -> None:
     view, free = FakeView(), threading.Event()
     with ThreadPoolExecutor(1) as threads:
         threads.submit(free.wait, 10)
-        service = RecordsService(FakeClientCalls(), None, None, threads, ClientLatencies(), scan_stall_s=1.0)  # type: ignore[arg-type]
+        service = RecordsService(
+            FakeClientCalls(), None, None, new_scheduler(threads), ClientLatencies(), scan_stall_s=1.0
+        )  # type: ignore[arg-type]
         reading = asyncio.ensure_future(
             service._run_read(FakeContext(), view, make_reader(1, []), EVERYTHING, inline=False)
         )  # type: ignore[arg-type]
@@ -121,7 +141,9 @@ async def test_concurrent_large_responses_are_limited(monkeypatch: pytest.Monkey
     monkeypatch.setattr(records, "SLOT_TIMEOUT_S", 0.05)
     contexts = [FakeContext() for _ in range(LARGE_RESPONSES)]
     with ThreadPoolExecutor(1) as threads:
-        service = RecordsService(FakeClientCalls(), None, None, threads, ClientLatencies(), scan_stall_s=1.0)  # type: ignore[arg-type]
+        service = RecordsService(
+            FakeClientCalls(), None, None, new_scheduler(threads), ClientLatencies(), scan_stall_s=1.0
+        )  # type: ignore[arg-type]
 
         async def read(context: FakeContext) -> int:
             view = FakeView()
@@ -142,7 +164,7 @@ async def test_concurrent_large_responses_are_limited(monkeypatch: pytest.Monkey
 async def test_stalled_scan_is_aborted() -> None:
     view = FakeView()
     with ThreadPoolExecutor(2) as threads, pytest.raises(ScanStalled):
-        await stream_messages(FakeContext(), view, (number for number in range(5)), threads, 0.02)  # type: ignore[arg-type]
+        await stream_messages(FakeContext(), view, (number for number in range(5)), new_scheduler(threads), 0.02)  # type: ignore[arg-type]
     assert view.closed == 1
 
 

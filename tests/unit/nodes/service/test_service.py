@@ -41,6 +41,7 @@ from quiesce.v1 import access_pb2, access_pb2_grpc, database_pb2, node_pb2, node
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, AdmissionController, CallerClass, Principal
 from tests.simulation.engine import SimulatedIterator, Table
+from tests.unit.nodes.service.records_node import new_scheduler
 from tests.waiting import until
 
 REQUEST = record_pb2.OpenSessionRequest()
@@ -203,7 +204,9 @@ class FakeView:
 
 
 def scan(clusters, **request):
-    database = database_pb2.Database(name="d", clusters=[database_pb2.RecordCluster(id=key) for key in clusters])
+    database = database_pb2.Database(
+        name="d", clusters=[database_pb2.RecordCluster(id=key, records=len(clusters[key])) for key in clusters]
+    )
     asked = record_pb2.ScanRequest(**{"database": "d", "whole_database": True, **request})
     return list(map(record_pb2.ScanResponse.FromString, generate_scan_responses(FakeView(clusters), asked, database)))
 
@@ -276,7 +279,7 @@ async def test_a_stream_waits_for_its_caller_and_closes_the_view():
             yield number
 
     with ThreadPoolExecutor(2) as threads:
-        streaming = asyncio.create_task(stream_messages(context, view, messages(), threads, 5.0))
+        streaming = asyncio.create_task(stream_messages(context, view, messages(), new_scheduler(threads), 5.0))
         await asyncio.sleep(0.05)
         assert len(made) <= 2, "made no more than one message ahead"
         context.hold.set()
@@ -297,7 +300,7 @@ async def test_a_cancelled_stream_closes_the_view_only_when_no_thread_is_in_it()
         yield 0
 
     with ThreadPoolExecutor(2) as threads:
-        streaming = asyncio.create_task(stream_messages(context, view, messages(), threads, 5.0))
+        streaming = asyncio.create_task(stream_messages(context, view, messages(), new_scheduler(threads), 5.0))
         await until(entered.is_set)
         streaming.cancel()
         # The task handles its cancellation while the thread is still in the view.

@@ -1,6 +1,7 @@
 """The checks of a request before it is executed."""
 
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -178,7 +179,7 @@ class FakeLeader:
 async def test_only_a_large_index_needs_nodes_that_build_in_steps(records: int, level: int) -> None:
     leader: Any = FakeLeader(make_schema(0), records=records)
     request = db.AlterSchemaRequest(database="people", changes=[new_index("A", "k")])
-    await DatabasesService(leader, leader, leader).AlterSchema(request, FakeContext())
+    await DatabasesService(leader, leader, leader, mock.MagicMock()).AlterSchema(request, FakeContext())
     assert leader.proposed == {"alter_schema": request, "level": level, "frees_space": False}
 
 
@@ -207,7 +208,7 @@ def test_full_disk_accepts_drops_that_write_no_index_entries(change: dict[str, A
 async def test_drop_of_a_class_may_use_the_reserve() -> None:
     leader: Any = FakeLeader(make_schema(0))
     request = db.AlterSchemaRequest(database="people", changes=[db.SchemaChange(drop_class="A")])
-    await DatabasesService(leader, leader, leader).AlterSchema(request, FakeContext())
+    await DatabasesService(leader, leader, leader, mock.MagicMock()).AlterSchema(request, FakeContext())
     assert leader.proposed["frees_space"]
 
 

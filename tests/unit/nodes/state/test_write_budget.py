@@ -171,9 +171,9 @@ def test_new_index_must_leave_each_record_writable(
     monkeypatch.setattr(write_budget, "RECORD_KEYS_WORK", 1_000_000)
     replica.apply_ok(new_database(), alter(new_class("A")), write(*records), alter(first))
     if in_steps:
-        # The checks of a step end at the budget, and so does the step.
-        monkeypatch.setattr(databases, "WRITE_WORK", 0)
         replica.apply_ok(entries.alter_in_steps(second))
+        # The checks of a step end at the budget, and so does the step.
+        monkeypatch.setattr(databases, "SCHEMA_CHANGE_WORK", 0)
         for _ in range(4):
             assert replica.state.store.state.databases["people"].building_indexes
             replica.apply_ok(entries.build_index_step(2, records=100))
@@ -205,7 +205,7 @@ def test_lower_levels_have_no_budget(tmp_path: Path, monkeypatch: pytest.MonkeyP
 def test_indexes_over_few_but_costly_records_are_built_in_steps(
     replica: Replica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(databases, "_MAX_FILL_BYTES", 50_000)
+    monkeypatch.setattr(databases, "SCHEMA_CHANGE_WORK", 10_000_000)
     case = Case("add indexes", "integers", 2_000, records=1, indexes=1, by_item=True)
     replica.apply_ok(*case.prepare())
     [index] = replica.apply_ok(case.build_command())[0].database.indexes

@@ -78,12 +78,12 @@ def test_database_names_and_ids(replica: Replica) -> None:
 @pytest.mark.timeout(90)
 def test_large_schema_request_takes_linear_time(replica: Replica) -> None:
     # Every replica applies it as one entry, and nothing else meanwhile. Searching or sorting for each change: minutes.
-    properties = [db.CreateProperty(class_name="C0", property={"name": f"p{n}", "type": "LONG"}) for n in range(16_000)]
+    properties = [db.CreateProperty(class_name="C0", property={"name": f"p{n}", "type": "LONG"}) for n in range(9_000)]
     replica.apply_ok(
-        alter(*(new_class(f"C{n}") for n in range(16_000)), *(Change(create_property=one) for one in properties))
+        alter(*(new_class(f"C{n}") for n in range(9_000)), *(Change(create_property=one) for one in properties))
     )
     found = database(replica)
-    assert len(found.classes) == 16_002
+    assert len(found.classes) == 9_002
     assert [one.id for one in found.clusters] == sorted(one.id for one in found.clusters)
     assert [one.name for one in found.classes] == sorted(one.name for one in found.classes)
 

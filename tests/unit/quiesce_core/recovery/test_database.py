@@ -131,6 +131,15 @@ TestRecoveredHistories.settings = settings(
 )
 
 
+def test_record_with_more_keys_than_a_write_adds_is_recovered(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    site.replica.apply_ok(alter(entries.new_index("Person", "city", kind="NOTUNIQUE")))
+    site.manifest = back_up(site.replica, site.repository, "s2")
+    # Enough for one key.
+    monkeypatch.setattr(write_budget, "STORED_KEYS_WORK", 6_000)
+    site.run(target="copy")
+    assert describe_database(site.replica, "copy") == describe_database(site.replica, "people")
+
+
 def test_dropped_database_continues_after_its_last_ids(site: Site) -> None:
     """dolthub/dolt#8272: a table came back with its counter at 1."""
     records = site.replica.read_bodies(PEOPLE)

@@ -189,7 +189,7 @@ async def test_costly_patterns_do_not_reach_the_log() -> None:
     node = mock.Mock(create_pool=AdmissionController("").create_pool, **{"admit_change.return_value": 10.0})
     request = db.AlterSchemaRequest(database="d", changes=[declare(ABOVE_THE_LIMIT)])
     with pytest.raises(InvalidSchemaChange, match="steps to compile"):
-        await DatabasesService(node, node, node).AlterSchema(request, node)
+        await DatabasesService(node, node, node, node).AlterSchema(request, node)
     node.propose.assert_not_called()
 
 
