@@ -161,6 +161,9 @@ class RecordTrace:
             # A creation and a deletion do not cancel each other if that loses a write of others between them.
             self.existence.pending = _PendingRevert(self.existence.pending.original, writer, _EXISTS)
         self.existence.add_change(None if previous is None else _EXISTS, None if version is None else _EXISTS, author)
+        if self.is_created and previous is None and self.existence.pending is None:
+            # The creation was undone, and all its updates with it. What others recover is later work.
+            self.fields.clear()
 
     def _trace_fields(self, old: Record, new: Record, author: VersionAuthor, graph: GraphSchema) -> None:
         is_covered = self.existence.pending is not None

@@ -63,6 +63,8 @@ class Plan:
     omitted: set[Key] = field(default_factory=set)
     # The result may list these, and `fail` may stop for them. The data is the same either way.
     may_be_listed: set[Key] = field(default_factory=set)
+    # Edges that may come back, and then go again with a created vertex.
+    passing: Records = field(default_factory=dict)
 
 
 def list_ends(key: Key, fields: Fields) -> set[RID]:
@@ -269,7 +271,9 @@ class Undo:
             if self.on_conflict == "overwrite":
                 reverted = without_missing(reverted | dict.fromkeys(added))
             else:
-                conflicts |= added
+                # Others may also have recovered a version that lacks a field.
+                lacking = reverted.keys() - live.keys() if live else set()
+                reverted, conflicts = without_missing(reverted | dict.fromkeys(lacking)), conflicts | added | lacking
         if reverted.get(CLASS) == "Note" and not model.has_notes:
             plan.left[rid] = "dropped class"
             return
@@ -303,6 +307,8 @@ class Undo:
                 if model.records[end] and not plan.target[end]:
                     if self.on_conflict == "overwrite":
                         plan.target[key] = {}
+                        if not model.records[key]:
+                            plan.passing[key] = fields
                     else:
                         self._plan_record(model, plan, end, "later edge")
                     return True

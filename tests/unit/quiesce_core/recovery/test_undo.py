@@ -417,3 +417,11 @@ def test_all_attempts_of_a_recovery_name_one_statement(site: ArchivedSite) -> No
         ).statement_id
 
     assert run_attempt(1) == run_attempt(2) != 0
+
+
+def test_rerun_leaves_a_created_record_that_was_recovered_after_its_undo(site: ArchivedSite) -> None:
+    ids = [site.run("CREATE VERTEX Person SET age = 5"), site.run("UPDATE Person SET age = 6 WHERE age = 5")]
+    point = site.back_up()
+    site.undo(ids)
+    site.recover(point, "Person")
+    assert not site.undo(ids, "overwrite").records
