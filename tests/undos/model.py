@@ -63,7 +63,7 @@ class Plan:
     omitted: set[Key] = field(default_factory=set)
     # The result may list these, and `fail` may stop for them. The data is the same either way.
     may_be_listed: set[Key] = field(default_factory=set)
-    # Edges that may come back, and then go again with a created vertex.
+    # Edges that may be reverted first, and then go with a created vertex.
     passing: Records = field(default_factory=dict)
 
 
@@ -307,7 +307,7 @@ class Undo:
                 if model.records[end] and not plan.target[end]:
                     if self.on_conflict == "overwrite":
                         plan.target[key] = {}
-                        if not model.records[key]:
+                        if fields != model.records[key]:
                             plan.passing[key] = fields
                     else:
                         self._plan_record(model, plan, end, "later edge")
