@@ -280,7 +280,7 @@ class _WritePlanner:
     def _undo_record(self, task: RecordTask, reversal: Reversal) -> None:
         old, current = task.record, self._records.get(task.record.rid)
         if current is None and not reversal.puts_back:
-            if reversal.existed is not None or any(compare_fields(reversal.latest, old, reversal.field_writers)):
+            if reversal.existed is not None or reversal.field_writers:
                 dropped_class = self._rules.obstacles.get((old.rid, RECORD_ACTION_PUT_BACK))
                 self._add_conflict(old.rid, dropped_class or f"{_name_writer(reversal.record_writer)} has deleted it")
         elif task.deletes and self._may_delete(current, reversal):
@@ -303,8 +303,10 @@ class _WritePlanner:
         names = [name for name in writers if vertex is None or name not in vertex.bags]
         target = old if reversal.with_later_values is None else reversal.with_later_values
         # The archive may lack the latest writes, so the live values count, too.
-        target = copy_fields(target, current, list_different(current, reversal.latest))
-        if conflicts := list_different(target, old):
+        changed_names = list_different(current, reversal.latest)
+        target = copy_fields(target, current, changed_names)
+        # Even a write of the old value is a conflict: an account may have passed on the money that it got by mistake.
+        if conflicts := [name for name in names if writers[name] or name in changed_names]:
             detail = f"{_name_writer(writers[conflicts[0]])} has changed {_list_names(conflicts)}"
             target = old if self._resolve_conflict(current.rid, detail) else target
         reverted_names = []

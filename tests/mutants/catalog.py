@@ -1493,7 +1493,7 @@ self._working.sessions._sessions = sessions._sessions
         breaks="an undo loses a later write that has set the wrong value again on purpose",
         kill="pytest tests/unit/quiesce_core/recovery/test_undo.py -k same_value",
         where="quiesce_core.recovery.planning:_WritePlanner._revert_fields",
-        changes={"reversal.with_later_values is None": "True"},
+        changes={"writers[name] or name in changed_names": "name in changed_names"},
     ),
     Mutant(
         "undo-trusts-the-archive-alone",

@@ -253,3 +253,14 @@ def test_a_takeover_does_not_repeat_an_atomic_overwrite(site: ArchivedSite) -> N
         site.sql(f"UPDATE Person SET age = {age}")
         site.recover(point, "Person", on_conflict="overwrite", continues=True)
     assert read_ages(site) == [31, 31, 31]
+
+
+def test_a_later_write_of_the_old_value_is_a_conflict(site: ArchivedSite) -> None:
+    def transfer(source: RID, target: RID) -> None:
+        amounts = {source: site.read(source)["age"] - 5, target: site.read(target)["age"] + 5}
+        site.write([update(rid, {**site.read(rid), "age": amount}) for rid, amount in amounts.items()])
+
+    wrong = site.run(partial(transfer, ADA, BOB))
+    transfer(BOB, CY)
+    with pytest.raises(UndoConflict, match=str(BOB)):
+        site.undo(wrong)
