@@ -11,7 +11,7 @@ from itertools import islice
 
 from quiesce.errors import ConstraintViolated, InvalidDocument, RecoveryTooLarge
 from quiesce.indexing import build_index_entries, decode_key, plan_index
-from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, RECORD_BYTES, RECOVERY_KEY_HANDOVERS
+from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, RECORD_BYTES, RECOVERY_KEY_HANDOVERS, STORED_KEYS_WORK
 from quiesce.records import RID, RecordKind
 from quiesce.unicode import to_lower_case
 from quiesce.v1.recovery_pb2 import RECORD_ACTION_RELINK, RECORD_ACTION_REVERT
@@ -177,6 +177,10 @@ class DraftChecker:
         except ConstraintViolated as error:
             detail = "it violates a constraint of property `{property}` of class `{class_name}`"
             self._add_obstacle(rid, detail.format_map(error.fields), [error.fields["property"]])
+            return
+        states = (state for state in (old_values, values) if state is not None)
+        if any(plan.prices.price_keys(state, STORED_KEYS_WORK) > STORED_KEYS_WORK for state in states):
+            self._add_obstacle(rid, "it has too many index keys for one write; drop some indexes of its class first")
             return
         for index in plan.indexes:
             try:

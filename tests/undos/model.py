@@ -240,6 +240,13 @@ class Undo:
                     conflicts.add(name)
             if net_changes and current.value == net_changes[0].old.value:
                 conflicts.discard(name)
+            if net_changes and current != net_changes[0].old and self.on_conflict != "overwrite":
+                # Others have written the old value. That is a conflict, but an undo or a recovery may also finish work.
+                plan.may_be_listed.add(rid)
+                last = changes[-1]
+                is_plain_update = not last.statement.undoes and last.commit > model.changes[rid][CLASS][-1].commit
+                if is_plain_update and last.statement not in self.statements:
+                    conflicts.add(name)
             reverted[name], plan.stamps[rid, name] = current
         return without_missing(reverted), conflicts
 

@@ -21,7 +21,7 @@ from quiesce.errors import (
 from quiesce.records import RID, create, update
 from quiesce.records.changes import format_statement_id
 from quiesce.v1.recovery_pb2 import PartReport, Recovery
-from quiesce_core.recovery import undo_selection, worksheet, writer
+from quiesce_core.recovery import checks, undo_selection, worksheet, writer
 from quiesce_tools.cli.commands.recover import describe_result, recovery_to_json
 from quiesce_tools.cli.part_recovery import format_planned_record
 from tests.unit.quiesce_core.recovery.archived_site import ArchivedSite
@@ -263,4 +263,11 @@ def test_a_later_write_of_the_old_value_is_a_conflict(site: ArchivedSite) -> Non
     wrong = site.run(partial(transfer, ADA, BOB))
     transfer(BOB, CY)
     with pytest.raises(UndoConflict, match=str(BOB)):
+        site.undo(wrong)
+
+
+def test_a_record_with_too_many_keys_is_a_conflict(site: ArchivedSite, monkeypatch: pytest.MonkeyPatch) -> None:
+    wrong = site.run(f"DELETE VERTEX {CY}")
+    monkeypatch.setattr(checks, "STORED_KEYS_WORK", 1)
+    with pytest.raises(UndoConflict, match="drop some indexes"):
         site.undo(wrong)
