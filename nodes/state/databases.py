@@ -148,7 +148,7 @@ def alter_schema(working: WorkingState, request: AlterSchemaRequest, log_index: 
     )
     new_schema = DatabaseSchema(result.message)
     if has_budget:
-        budget.spent += _check_definition_work(old_schema, new_schema) // 2
+        budget.spent += _check_definition_work(old_schema, new_schema)
     filled_clusters = set(working.list_filled_clusters(old_schema.id, old_schema.clusters))
     fills, additions, removals = index_entries.plan_index_changes(
         old_schema, new_schema, filled_clusters, result.dropped_clusters

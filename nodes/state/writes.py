@@ -52,7 +52,7 @@ from quiesce.v1.record_pb2 import (
     WriteResponse,
 )
 from quiesce_core._native import created_records, doubtful_bodies, stored_records
-from quiesce_core.schema.bodies import FieldReader, validate_and_read_class, validate_strictly_and_read_class
+from quiesce_core.schema.bodies import validate_and_read_class, validate_strictly_and_read_class
 from quiesce_core.schema.constraints import check_constraints, check_read_only_unchanged
 from quiesce_core.schema.database_schema import ClassPlan, DatabaseSchema
 from quiesce_core.schema.write_budget import WriteBudget
@@ -261,7 +261,7 @@ class _WriteApplier:
         self.response.written.add(cluster=cluster, position=position, version=version, kind=kind)
         if plan is not None and plan.read_fields is not None and kind == _DOCUMENT:
             location = f"a new record in class `{plan.name}`"
-            values = self._read_values(plan.read_fields, body)
+            values = self.budget.read_values(plan.read_fields, body)
             self._check_constraints(plan, values)
             if plan.indexes:
                 self._update_index_entries(plan, cluster, position, None, values, location, stored_before=stored_before)
@@ -298,7 +298,7 @@ class _WriteApplier:
         read, location = plan.read_fields, f"a new record in class `{plan.name}`"
         if read is None:
             return
-        rows = [(ENTRY_RID.pack(cluster, position), self._read_values(read, body)) for position, body in records]
+        rows = [(ENTRY_RID.pack(cluster, position), self.budget.read_values(read, body)) for position, body in records]
         for _, values in rows:
             # A record may have got further indexes after it was written. A recovery must still bring it back.
             self.budget.pay_for_keys(plan.prices, values, location, stored_before=True)
@@ -343,8 +343,8 @@ class _WriteApplier:
                 if class_name != validate_and_read_class(old_body, location):
                     raise self._build_class_mismatch_error(class_name, plan, cluster, location)
             if plan is not None and plan.read_fields is not None:
-                values = self._read_values(plan.read_fields, body)
-                old_values = self._read_values(plan.read_fields, old_body)
+                values = self.budget.read_values(plan.read_fields, body)
+                old_values = self.budget.read_values(plan.read_fields, old_body)
                 self._check_constraints(plan, values)
                 check_read_only_unchanged(
                     plan.constraints, old_values, values, plan.field_positions, self.budget.pay_for_respelling
@@ -368,7 +368,7 @@ class _WriteApplier:
         key, version, kind, old_body = self._read_existing_record(cluster, position, expected_version)
         plan = self._get_cluster_plan(cluster)
         if kind == _DOCUMENT and plan is not None and plan.indexes and plan.read_fields is not None:
-            values = self._read_values(plan.read_fields, old_body)
+            values = self.budget.read_values(plan.read_fields, old_body)
             self._update_index_entries(plan, cluster, position, values, None, format_rid(cluster, position))
         self.write_set.records[key] = None
         next_position, count = self.write_set.get_counter(self.schema.id, cluster)
@@ -474,10 +474,6 @@ class _WriteApplier:
         if plan is not None:
             self.budget.pay_for_class(plan.prices)
         return plan
-
-    def _read_values(self, read_fields: FieldReader, body: bytes) -> tuple[Any, ...]:
-        self.budget.pay_for_document(body)
-        return read_fields(body)[1]
 
     def _check_constraints(self, plan: ClassPlan, values: tuple[Any, ...]) -> None:
         if plan.constraints:

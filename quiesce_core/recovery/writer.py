@@ -286,8 +286,7 @@ def _check_budget(plan: WritePlan, schema: DatabaseSchema) -> None:
         budget.pay_for_class(class_plan.prices)
         for record in filter(None, (before, after)):
             if record.kind is RecordKind.DOCUMENT and class_plan.read_fields is not None:
-                budget.pay_for_document(record.body)
-                values = class_plan.read_fields(record.body)[1]
+                values = budget.read_values(class_plan.read_fields, record.body)
                 if record is after:
                     budget.pay_for_constraints(class_plan.prices, values)
                 budget.pay_for_keys(class_plan.prices, values, str(rid), stored_before=True)

@@ -14,10 +14,13 @@ from collections.abc import Mapping, Sequence
 from decimal import Decimal
 from typing import Any
 
+from msgspec import Raw
+
 from quiesce.errors import BatchTooLarge, InvalidDocument
 from quiesce.indexing import MAX_ENTRIES, IndexPlan, InvalidKeyValue, KeyField, list_key_columns
 from quiesce.limits import RECORD_KEYS_WORK, STORED_KEYS_WORK, WRITE_WORK
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, SchemaChange
+from quiesce_core.schema.bodies import FieldReader
 from quiesce_core.schema.constraints import Constraint
 
 _OPERATION = 15_000
@@ -33,8 +36,9 @@ _ORDINARY_PREPARATION = 10_000_000
 _CONSTRAINT = 500
 _DATE_BOUNDS = 6_000
 _MATCHED_CHARACTER = 20
-# The values of a document that is decoded. Smaller documents are covered by the price of their operation.
+# The values of a document that is decoded. The price of an operation covers the scalars of a smaller document.
 _SMALL_DOCUMENT_BYTES = 1_024
+_COLLECTION_TYPES = frozenset((list, dict, Raw))
 _VALUE = 40
 _CONTAINER = 200
 _FRACTION = 300
@@ -43,6 +47,8 @@ _LONG_NUMBER, _LONG_NUMBER_PART = b"0" * 64, 4_000
 _RESPELLING_FACTOR = 3
 _KEY = 3_500
 _KEY_FIELD = 1_000
+# In addition, because a key with several fields has no prepared encoder.
+_COMPOSITE_KEY_FIELD = 3_500
 _KEY_CHARACTER = 8
 _FOLDED_CHARACTER = 200
 _BASE64_CHARACTER = 30
@@ -53,7 +59,7 @@ _LIST_ITEM, _MAP_ITEM = 300, 900
 _EXPECTED_KEY_FIELD = 15_000
 # The parts of a definition. Each schema change checks, copies and stores all of them.
 _DEFINED_NAME = 18_000
-_DEFINED_PROPERTY = 7_000
+_DEFINED_PROPERTY = 14_000
 _DEFINED_CLASS = 40_000
 _DEFINED_BYTE = 60
 _DEFINED_FOLDED_CHARACTER = 2_000
@@ -119,6 +125,14 @@ class WriteBudget:
         """Pay for the decoding of a document. Characters in strings count as well, because that is much faster."""
         if len(body) > _SMALL_DOCUMENT_BYTES:
             self._pay(_price_values(body))
+
+    def read_values(self, read_fields: FieldReader, body: bytes) -> tuple[Any, ...]:
+        """Decode the fields that a class needs, and pay for that. A small document pays only if they have items."""
+        self.pay_for_document(body)
+        values = read_fields(body)[1]
+        if len(body) <= _SMALL_DOCUMENT_BYTES and not _COLLECTION_TYPES.isdisjoint(map(type, values)):
+            self._pay(_price_values(body))
+        return values
 
     def pay_for_respelling(self, name: str, texts: bytes) -> None:
         """Pay for the comparison of two spellings of a read-only list or map.
@@ -204,7 +218,8 @@ class ClassPrices:
         self._list_indexes = [index for index in indexes if index.list_fields]
         # The other indexes have at most one key for each record, so only the length of their values is unknown.
         single_indexes = [index for index in indexes if not index.list_fields]
-        self._single_keys_price = sum(map(_price_key, single_indexes))
+        composite_fields = sum(len(index.fields) for index in single_indexes if len(index.fields) > 1)
+        self._single_keys_price = sum(map(_price_key, single_indexes)) + composite_fields * _COMPOSITE_KEY_FIELD
         self._single_fields = Counter(
             (field_positions[name], field)
             for index in single_indexes
@@ -272,7 +287,7 @@ def _price_schema_change(change: SchemaChange) -> int:
         definition = change.create_class if change.HasField("create_class") else change.alter_class.definition
         needs_cluster = not (definition.abstract or definition.cluster_ids)
         return _price_class(definition) + needs_cluster * _price_name(definition.name)
-    return _DEFINED_PROPERTY * 2 if change.HasField("create_property") else _price_name(change.create_cluster.name)
+    return _DEFINED_PROPERTY if change.HasField("create_property") else _price_name(change.create_cluster.name)
 
 
 def _price_class(definition: ClassDefinition) -> int:

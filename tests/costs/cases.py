@@ -80,7 +80,7 @@ _CHOICES: dict[str, tuple[Any, ...]] = {
     "by_item": (False, True),
     "ignores_case": (False, True),
     "ignores_nulls": (False, True),
-    "properties": (0, 1, 20, 5_000, 80_000),
+    "properties": (0, 1, 20, 5_000, 50_000),
     "constraint": ("none", "type", "pattern", "bounds", "read only", "respelled", "escaped name"),
     "late_indexes": (False, False, True),
 }
@@ -402,7 +402,7 @@ KNOWN_CASES = (
     Case("add property", records=1, classes=2_000, properties=5_000),
     Case("add classes", records=1, classes=9_000, levels=90),
     Case("drop class", records=1, classes=2_000),
-    Case("alter properties", records=1, properties=80_000, operations=2),
+    Case("alter properties", records=1, properties=50_000, operations=2),
     Case("build step", "ones", 100_000, records=100, indexes=1, by_item=True),
     Case("fill", "integers", 600_000, operations=1, indexes=10, by_item=True),
     Case("merge", records=50_000, indexes=10),
