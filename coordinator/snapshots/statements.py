@@ -60,7 +60,7 @@ class StatementSearch:
         self._histories = histories
 
     async def resolve_target(self, location: str, target: RecoveryTarget, **options: Any) -> ResolvedTarget:
-        """Return what `targets.resolve_target` does, also for a time that the archive has not reached yet."""
+        """Return what `targets.resolve_target` does, also for a target that the archive has not reached yet."""
 
         async def resolve(live_log: tuple[str, ChangeLogStatus] | None) -> ResolvedTarget:
             return await self._threads.run_with_repository(
@@ -70,7 +70,7 @@ class StatementSearch:
         try:
             return await resolve(None)
         except OutsideRecoveryWindow:
-            if 0 < target.time_ms <= clock_ms() + CLOCK_TOLERANCE_MS:
+            if target.before_statement or 0 < target.time_ms <= clock_ms() + CLOCK_TOLERANCE_MS:
                 with contextlib.suppress(ChangeLogOff, NoArchive, ArchiveBehind, ArchiveDiverged):
                     timeline_id = await self._histories.check_archive(location, self._threads)
                     await self._wait_for_log_time(target.time_ms)

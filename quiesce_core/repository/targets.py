@@ -154,8 +154,8 @@ def resolve_target(
         if not is_decided and (point := _resolve_in_timeline(timeline, target, database)) is not None:
             matches[timeline] = point
     if not matches and kind == "before_statement":
-        place = f" in database `{database}`" if database else ""
-        detail = f"the archive has no statement with this id{place}. A new statement needs a few seconds to get there"
+        scope = f" in database `{database}`" if database else ""
+        detail = f"the archive has no statement with this id{scope}. A new statement needs a few seconds to get there"
         raise _build_window_error(repository, target, detail)
     if not matches:
         raise _build_window_error(repository, target, _describe_nearest(timelines, target))

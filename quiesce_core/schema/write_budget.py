@@ -49,6 +49,8 @@ _KEY = 3_500
 _KEY_FIELD = 1_000
 # In addition, because a key with several fields has no prepared encoder.
 _COMPOSITE_KEY_FIELD = 3_500
+# A unique key is looked up in the store. The price of an operation covers the first lookups.
+_UNIQUE_LOOKUP, _FREE_LOOKUPS = 8_000, 3
 _KEY_CHARACTER = 8
 _FOLDED_CHARACTER = 200
 _BASE64_CHARACTER = 30
@@ -220,6 +222,8 @@ class ClassPrices:
         single_indexes = [index for index in indexes if not index.list_fields]
         composite_fields = sum(len(index.fields) for index in single_indexes if len(index.fields) > 1)
         self._single_keys_price = sum(map(_price_key, single_indexes)) + composite_fields * _COMPOSITE_KEY_FIELD
+        lookups = sum(index.unique for index in single_indexes)
+        self._single_keys_price += max(lookups - _FREE_LOOKUPS, 0) * _UNIQUE_LOOKUP
         self._single_fields = Counter(
             (field_positions[name], field)
             for index in single_indexes

@@ -13,6 +13,7 @@ from quiesce import Client, create
 from quiesce.errors import (
     ChangeLogOff,
     ConfirmationRequired,
+    InvalidRequest,
     NotAllowed,
     SchemaChangeNotUndone,
     UndoConflict,
@@ -45,6 +46,7 @@ def test_statements_are_found_and_undone_while_others_serve(production: Producti
         writers = hammer(client, 1)
         client.write(DATABASE, [create(person(number), class_name="Person") for number in range(20, PEOPLE)])
         check_wrong_update(site, client)
+        check_script(site, client)
         check_takeover(site, client)
         check_dropped_class(site, client)
         advanced(writers)
@@ -97,6 +99,17 @@ def check_wrong_update(site: Production, client: Client) -> None:
         return [(entry["user"], entry["subject"]["undo"]) for entry in entries]
 
     until(lambda: list_audited_jobs() == [("olga", wrong["id"])], 30, "the audit log has the undo")
+
+
+def check_script(site: Production, client: Client) -> None:
+    """The application also writes to another database meanwhile."""
+    old = read_documents(client, "Person")
+    client.command(DATABASE, "UPDATE Person SET name = 'wrong' WHERE number < 5")
+    undo = ("undo", "--user", "application", "--since", find_last_statement(site)["first"]["time"], "--yes")
+    client.command(DATABASE, "DELETE FROM Person WHERE number < 3")
+    refused(site.try_run(*undo), InvalidRequest, "--database")
+    assert len(site.run_json(*undo, "--database", DATABASE)["statements"]) == 2
+    assert read_documents(client, "Person") == old
 
 
 def check_takeover(site: Production, client: Client) -> None:

@@ -14,9 +14,11 @@ from coordinator.snapshots import statements
 from coordinator.snapshots.statements import StatementSearch
 from quiesce.errors import ArchiveBehind, ChangeLogOff, HistoryTimeout, NoArchive, NoLeader, StatementRunning
 from quiesce.records import create
+from quiesce.records.changes import ChangePosition
 from quiesce.v1.history_pb2 import GetHistoryRequest
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.recovery_pb2 import RecoverRequest
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.repository import Repository
 from tests.unit.nodes.state.changes import read_changes
 from tests.unit.quiesce_core.recovery.archived_site import ArchivedSite
@@ -73,6 +75,14 @@ def test_an_undo_waits_until_the_archive_has_its_statement(world: World) -> None
     statement_id, world.requests_until_flush = world.site.run("INSERT INTO Note SET n = 1"), 4
     request = world.resolve_undo(statement_id)
     assert (request.database, request.undo.resolved.total.created) == (NAME, 1)
+
+
+def test_a_recovery_waits_until_the_archive_has_its_statement(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    statement_id, world.requests_until_flush = world.site.run("INSERT INTO Note SET n = 1"), 2
+    # The change log of this world has no time to wait for.
+    monkeypatch.setattr(statements, "ARCHIVE_WAIT_S", -1)
+    point = asyncio.run(world.search.resolve_target("here", RecoveryTarget(before_statement=statement_id)))
+    assert ChangePosition.from_message(point.position) < world.site.position
 
 
 def test_a_statement_that_still_writes_is_not_undone(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
