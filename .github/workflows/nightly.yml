@@ -27,7 +27,7 @@ jobs:
           - upgrade
           - simulate SEEDS=10000
           - histories
-          - undos SEED=0
+          - undos
           - nemesis MINUTES=30
           - interop LARGE=1
           - package

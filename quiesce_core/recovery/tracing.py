@@ -149,7 +149,7 @@ class RecordTrace:
             self._trace_fields(self.latest, version, author, graph)
             self.latest = version
         if author.is_selected or self.links:
-            old_links, new_links = _count_links(previous, graph), _count_links(version, graph)
+            old_links, new_links = count_links(previous, graph), count_links(version, graph)
             for link in {link for link, _ in old_links.items() ^ new_links.items()}:
                 if author.is_selected or link in self.links:
                     trace = self.links.setdefault(link, _LinkTrace(old_links[link]))
@@ -210,7 +210,8 @@ class RecordTrace:
         ]
 
 
-def _count_links(record: Record | None, graph: GraphSchema) -> Counter[BagLink]:
+def count_links(record: Record | None, graph: GraphSchema) -> Counter[BagLink]:
+    """Return how often the bags of a vertex have each link. Other records have none."""
     if record is None or not graph.is_vertex(record):
         return Counter()
     bags = MutableVertex(record, graph).bags

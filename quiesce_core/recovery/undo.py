@@ -32,7 +32,7 @@ from quiesce_core.recovery.history import read_version
 from quiesce_core.recovery.part import PartRecovery
 from quiesce_core.recovery.planning import PlanNote, PlanRules, RecordTask, Stage
 from quiesce_core.recovery.selection import iterate_in_thread
-from quiesce_core.recovery.tracing import RecordTrace, VersionAuthor
+from quiesce_core.recovery.tracing import RecordTrace, VersionAuthor, count_links
 from quiesce_core.recovery.undo_ids import UndoChain, derive_undo_id
 from quiesce_core.recovery.undo_selection import is_of_user
 from quiesce_core.recovery.vertices import GraphSchema
@@ -231,8 +231,11 @@ def _choose_stage(task: RecordTask, trace: RecordTrace, sheet: Worksheet, graph:
 
     if graph.is_edge(task.record.rid):
         return Stage.EDGE_DELETIONS if task.deletes and is_deleted_first(task.record.rid) else Stage.EDGES
-    if task.deletes and trace.current is not None and not all(is_deleted_first(target) for _, target in trace.links):
-        return Stage.VERTEX_DELETIONS
+    if task.deletes and trace.current is not None:
+        # The statements may also have changed an edge that others have added. Its task must still find it.
+        traced_edges = [link for link in count_links(trace.current, graph) if sheet.find_trace(link[1])]
+        if not all(is_deleted_first(target) for _, target in {*trace.links, *traced_edges}):
+            return Stage.VERTEX_DELETIONS
     return Stage.RECORDS
 
 

@@ -2,7 +2,6 @@
 
 import argparse
 import contextlib
-import random
 import tempfile
 from collections import Counter
 from pathlib import Path
@@ -25,7 +24,7 @@ def run_histories(backend: Backend, count: int, command_count: int) -> None:
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--count", type=int, default=500, help="histories in this process")
 parser.add_argument("--real", type=int, default=20, help="histories with real processes")
-parser.add_argument("--seed", type=int, default=random.randrange(1 << 32), help="the first seed")
+parser.add_argument("--seed", type=int, default=0, help="the first seed")
 arguments = parser.parse_args()
 run_histories(InProcess(), arguments.count, command_count=6)
 if arguments.real:

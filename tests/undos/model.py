@@ -49,6 +49,8 @@ class Change(NamedTuple):
     old: Stamped
     new: Stamped
     is_link: bool
+    # Only if the field went with its record: the creations and deletions of that record.
+    lives: list[Change] | None
 
 
 @dataclass
@@ -112,11 +114,17 @@ class Model:
             for name in {*self.records.get(key, {}), *fields}:
                 if (old := self.get_field(key, name)).value != fields.get(name):
                     changes, stamp = self.changes[key][name], commit
-                    if changes and name != CLASS and not self.records[key] and changes[-1].old.value == fields[name]:
+                    if (
+                        changes
+                        and changes[-1].lives
+                        and not self.records[key]
+                        and changes[-1].old.value == fields[name]
+                    ):
                         # A record that comes back with its last value has no change in this field.
                         stamp = changes[-1].old.stamp
                     new = Stamped(fields.get(name), plan.stamps.get((key, name), stamp))
-                    changes.append(Change(statement, commit, old, new, isinstance(key, Link)))
+                    lives = self.changes[key][CLASS] if isinstance(key, RID) and not fields and name != CLASS else None
+                    changes.append(Change(statement, commit, old, new, isinstance(key, Link), lives))
             self.records[key] = fields
 
     def find_written_after(self, statements: Collection[Statement], users: Collection[str]) -> set[RID]:
@@ -183,6 +191,8 @@ class Undo:
         ]
 
     def _is_undone(self, changes: list[Change], index: int) -> bool:
+        if lives := changes[index].lives:
+            return self._is_undone(lives, [life.commit for life in lives].index(changes[index].commit))
         # An undo that has gone further back than this one would is a later change: its id cannot name its statements.
         old_values = [
             changes[index].old,
@@ -198,6 +208,10 @@ class Undo:
         """Return the open changes of a field. Consecutive ones become one."""
         merged: list[Change] = []
         for change in self._list_open_changes(changes):
+            is_back = changes[-1].new == change.old and changes[-1].statement not in self.statements
+            if merged and is_back and change.lives and self._list_net_changes(change.lives):
+                # Others have recovered the record, so only the earlier changes of this field are left.
+                continue
             if change.new in (old_values := [earlier.old for earlier in merged]):
                 # A selected undo of selected statements.
                 del merged[old_values.index(change.new) :]

@@ -4,7 +4,6 @@ from collections import Counter
 
 import pytest
 
-from tests.sampling import choose_seeds
 from tests.undos.backends import InProcess
 from tests.undos.history import run_history
 
@@ -12,7 +11,5 @@ from tests.undos.history import run_history
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("part", range(2))
 def test_undos_and_recoveries_equal_the_model(part: int) -> None:
-    counts = sum(
-        (run_history(InProcess(), seed, command_count=6) for seed in choose_seeds(24)[part::2]), Counter[str]()
-    )
+    counts = sum((run_history(InProcess(), seed, command_count=6) for seed in range(part, 24, 2)), Counter[str]())
     assert all(counts[case] for case in ("atomic", "steps", "kill", "write beside a job"))

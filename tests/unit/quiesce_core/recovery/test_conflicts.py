@@ -271,3 +271,10 @@ def test_a_record_with_too_many_keys_is_a_conflict(site: ArchivedSite, monkeypat
     monkeypatch.setattr(checks, "STORED_KEYS_WORK", 1)
     with pytest.raises(UndoConflict, match="drop some indexes"):
         site.undo(wrong)
+
+
+def test_a_changed_edge_that_goes_with_its_vertex_is_not_listed(site: ArchivedSite) -> None:
+    creation = site.run("CREATE VERTEX Person")
+    edge = site.sql(f"CREATE EDGE Knows FROM {ADA} TO #6:3")
+    report = site.undo([creation, site.run(f"UPDATE {edge} SET n = 1")], "overwrite").part
+    assert (report.deleted, report.skipped) == (2, 0)
