@@ -36,8 +36,8 @@ test: tools ## Run the unit tests, then the scenario tests with real processes
 	$(call say,unit tests)
 	@$(BIN)/python -m pytest tests/unit -m "not long" -n 4 --dist loadgroup --junitxml=$(REPORTS)/unit.xml
 	$(call say,scenario tests: real processes$(,) real disks$(,) some minutes)
-	@$(BIN)/python -m pytest tests/scenarios -m "not guide and not long" -n 4 --dist loadgroup --no-loadscope-reorder --durations=10 --junitxml=$(REPORTS)/scenarios.xml
-	@$(BIN)/python -m tests.skipped $(REPORTS)/unit.xml $(REPORTS)/scenarios.xml
+	@$(BIN)/python -m pytest tests/e2e -m "not guide and not long" -n 4 --dist loadgroup --no-loadscope-reorder --durations=10 --junitxml=$(REPORTS)/scenarios.xml
+	@$(BIN)/python -m tests.support.skipped $(REPORTS)/unit.xml $(REPORTS)/scenarios.xml
 
 # Pure code: these tests start no cluster, and need no other program.
 QUICK_TESTS := quiesce nodes/state quiesce_core/base quiesce_core/schema quiesce_core/snapshot \
@@ -46,7 +46,7 @@ QUICK_TESTS := quiesce nodes/state quiesce_core/base quiesce_core/schema quiesce
 unit: $(BUILT) ## Run a quick selection of the unit tests, in about a minute
 	@$(BIN)/python -m pytest $(addprefix tests/unit/,$(QUICK_TESTS)) -m "not long" -n 2 --dist loadgroup
 
-COVERAGE_TESTS ?= tests/unit tests/scenarios
+COVERAGE_TESTS ?= tests/unit tests/e2e
 .PHONY: coverage
 coverage: tools ## Measure which lines and branches the tests run, also in daemons; writes build/coverage/html
 	@$(BIN)/coverage erase
@@ -61,16 +61,16 @@ tools: $(BUILT) ## Install the programs that tests need, such as MinIO and Helm,
 
 .PHONY: guides
 guides: tools ## Do what each guide says, and install the wheels, as a new user would
-	@$(BIN)/python -m pytest tests/scenarios -m guide -n 3 --dist loadgroup
+	@$(BIN)/python -m pytest tests/e2e -m guide -n 3 --dist loadgroup
 
 .PHONY: long
 long: tools ## Run the tests that take too long for `make test`
-	@$(BIN)/python -m pytest tests/unit tests/scenarios -m long -n 2 --dist loadgroup
+	@$(BIN)/python -m pytest tests/unit tests/e2e -m long -n 2 --dist loadgroup
 
 .PHONY: kubernetes
 kubernetes: tools ## Install and upgrade the Helm chart on a real kube-apiserver and kube-scheduler, without a kubelet
 	@$(BIN)/python scripts/install_tools.py kubernetes
-	@$(BIN)/python -m pytest tests/control_plane
+	@$(BIN)/python -m pytest tests/compat/kubernetes
 
 .PHONY: exhaustive
 exhaustive: tools ## Run the unit tests with all their cases, where `make test` runs a sample
@@ -79,35 +79,35 @@ exhaustive: tools ## Run the unit tests with all their cases, where `make test` 
 SEEDS ?= 200
 .PHONY: simulate
 simulate: $(BUILT) ## Run SEEDS fresh seeds (200) of whole clusters under simulated faults; a failing one says how to see it again
-	@$(BIN)/python -m tests.simulation --seeds $(SEEDS)
+	@$(BIN)/python -m tests.robustness.simulation --seeds $(SEEDS)
 
 HISTORIES ?= 2000
 .PHONY: histories
 histories: $(BUILT) ## Compare each time and position of HISTORIES generated histories of backups (2000) with a model; SEED=7
-	@$(BIN)/python -m tests.histories --count $(HISTORIES) $(if $(SEED),--seed $(SEED))
+	@$(BIN)/python -m tests.robustness.histories --count $(HISTORIES) $(if $(SEED),--seed $(SEED))
 
 .PHONY: undos
 undos: $(BUILT) ## Compare generated undos and recoveries with a model: UNDOS=500 histories in one process, REAL=20 with daemons; SEED=7
-	@$(BIN)/python -m tests.undos $(if $(UNDOS),--count $(UNDOS)) $(if $(REAL),--real $(REAL)) $(if $(SEED),--seed $(SEED))
+	@$(BIN)/python -m tests.robustness.undos $(if $(UNDOS),--count $(UNDOS)) $(if $(REAL),--real $(REAL)) $(if $(SEED),--seed $(SEED))
 
 .PHONY: costs
 costs: $(BUILT) ## Search for the requests that take the most processor time; MINUTES=10, SEED=7
-	@$(BIN)/python -m tests.costs --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+	@$(BIN)/python -m tests.robustness.costs --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 .PHONY: mutants
-mutants: tools ## Plant each deliberate bug of tests/mutants in a copy of the code; the tests must see it. SAMPLE=8, MUTANTS="part of a name"
-	@$(BIN)/python -m tests.mutants $(if $(SAMPLE),--sample $(SAMPLE)) $(MUTANTS)
+mutants: tools ## Plant each deliberate bug of tests/robustness/mutants in a copy of the code; the tests must see it. SAMPLE=8, MUTANTS="part of a name"
+	@$(BIN)/python -m tests.robustness.mutants $(if $(SAMPLE),--sample $(SAMPLE)) $(MUTANTS)
 
 # How long the nemesis and the search for costs run, at least.
 MINUTES ?= 2
 .PHONY: nemesis
 nemesis: tools ## Kill, stop, partition and slow down five nodes, and judge what clients saw; MINUTES=30, SEED=7, RECOVERY_POINTS=0
 	$(call say,nemesis: $(MINUTES) minutes of faults)
-	@$(BIN)/python -m tests.nemesis --minutes $(MINUTES) $(if $(RECOVERY_POINTS),--points $(RECOVERY_POINTS)) $(if $(SEED),--seed $(SEED))
+	@$(BIN)/python -m tests.robustness.nemesis --minutes $(MINUTES) $(if $(RECOVERY_POINTS),--points $(RECOVERY_POINTS)) $(if $(SEED),--seed $(SEED))
 
 .PHONY: deaths
 deaths: $(BUILT) ## Send SIGKILL, SIGTERM or SIGSTOP to a daemon at every named point of a backup or recovery; SAMPLE=4, POINTS="part of a name"
-	@$(BIN)/python -m tests.deaths $(if $(SAMPLE),--sample $(SAMPLE)) $(POINTS)
+	@$(BIN)/python -m tests.robustness.deaths $(if $(SAMPLE),--sample $(SAMPLE)) $(POINTS)
 
 TARGETS ?= documents messages patterns
 FUZZ_SECONDS ?= 300
@@ -118,27 +118,27 @@ fuzz: $(BUILT) ## Fuzz the native parsers with libFuzzer; TARGETS=patterns, FUZZ
 	@PYO3_PYTHON=$(CURDIR)/$(BIN)/python PYO3_BUILD_EXTENSION_MODULE=1 cargo rustc --quiet --release --locked \
 		--features extension-module $(CARGO_MANIFEST) --target-dir build/fuzz -- \
 		-Coverflow-checks -Cpasses=sancov-module $(FUZZ_COUNTERS:%=-Cllvm-args=-sanitizer-coverage-%)
-	@for target in $(TARGETS); do $(BIN)/python -m tests.fuzz $$target --seconds $(FUZZ_SECONDS) || exit; done
+	@for target in $(TARGETS); do $(BIN)/python -m tests.robustness.fuzz $$target --seconds $(FUZZ_SECONDS) || exit; done
 
 .PHONY: upgrade
 upgrade: $(BUILT) ## Build the last version, and exchange the nodes of a running cluster in both directions; SEED=7
 	$(call say,upgrade: the last version and this one in the same cluster)
-	@$(BIN)/python -m tests.upgrade $(if $(SEED),--seed $(SEED))
+	@$(BIN)/python -m tests.compat.upgrade $(if $(SEED),--seed $(SEED))
 
 .PHONY: interop
 interop: $(BUILT) ## Carry exports through Quiesce and the real OrientDB (Java, Maven), and compare; run the first programs in Go and Java; LARGE=1 for files over 1 MiB; SEEDS=500 databases with random writes, QUERIES=10000 and CHANGES=2000 generated statements, from SEED=1000
 	$(call say,interoperability with OrientDB$(,) Go and Java)
-	@LARGE=$(LARGE) $(BIN)/python -m pytest tests/interop -n 2 --dist loadgroup $(if $(QUERIES)$(CHANGES),-o faulthandler_timeout=0)
+	@LARGE=$(LARGE) $(BIN)/python -m pytest tests/compat/interop -n 2 --dist loadgroup $(if $(QUERIES)$(CHANGES),-o faulthandler_timeout=0)
 
 .PHONY: spark
 spark: tools ## Let Spark read Parquet exports, and run its part of the guide; downloads pyspark, and needs Java
 	@test -d build/spark || $(BIN)/python -m pip install --quiet --target build/spark pyspark==4.3.0
-	@SPARK=1 PYTHONPATH=$(CURDIR)/build/spark $(BIN)/python -m pytest tests/interop/test_parquet.py tests/scenarios/test_docs.py -k parquet
+	@SPARK=1 PYTHONPATH=$(CURDIR)/build/spark $(BIN)/python -m pytest tests/compat/interop/test_parquet.py tests/e2e/deployment/test_docs.py -k parquet
 
 .PHONY: interop-table
 interop-table: $(BUILT) ## The same for every file, and write docs/interop.md and docs/http.md
-	@$(BIN)/python -m tests.interop
-	@WRITE_TABLE=1 $(BIN)/python -m pytest tests/interop/test_http.py
+	@$(BIN)/python -m tests.compat.interop
+	@WRITE_TABLE=1 $(BIN)/python -m pytest tests/compat/interop/test_http.py
 
 .PHONY: lint
 lint: lint-proto lint-page lint-workflows ## Check style, types, generated files, structure, protocol, page, workflows and Rust
@@ -161,7 +161,7 @@ lint: lint-proto lint-page lint-workflows ## Check style, types, generated files
 lint-proto: $(BUILT)
 	$(call say,proto: style$(,) and compatibility with the last recorded version)
 	@$(BIN)/buf lint proto
-	@$(BIN)/buf breaking proto --against tests/upgrade/protocol.binpb
+	@$(BIN)/buf breaking proto --against tests/compat/upgrade/protocol.binpb
 
 lint-page: lint-tools
 	$(call say,JavaScript of the status page)

@@ -41,7 +41,7 @@ from benchmarks.postgresql import require_postgresql
 from benchmarks.profile import require_profiler
 from benchmarks.report import write_json
 from benchmarks.summary import render_summary
-from tests.paths import ROOT
+from scripts.harness.paths import ROOT
 
 PEERS = {"etcd": require_etcd, "postgresql": require_postgresql, "orientdb": orientdb_cases.require_orientdb}
 

@@ -22,8 +22,8 @@ from quiesce import Policies
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
-from tests.scenarios.archiving import CONTINUOUS_POLICY, find_archiver, turn_on, wait_until_restorable
-from tests.scenarios.daemon import until
+from scripts.harness.archiving import CONTINUOUS_POLICY, find_archiver, turn_on, wait_until_restorable
+from scripts.harness.waiting import until
 
 LOAD_S = float(os.environ.get("LOAD_S", "60"))
 IDLE_S = float(os.environ.get("IDLE_S", "300"))

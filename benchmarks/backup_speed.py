@@ -21,7 +21,7 @@ from benchmarks.memory_use import resident_bytes
 from benchmarks.postgresql import PostgresSystem
 from benchmarks.records import body, choose_changes
 from benchmarks.systems import EtcdSystem, QuiesceSystem
-from tests.scenarios.cluster import Cluster
+from scripts.harness.cluster import Cluster
 
 if sys.version_info >= (3, 14):
     from compression import zstd

@@ -19,12 +19,11 @@ import click
 
 from benchmarks.measure import fresh_directory
 from benchmarks.report import rows_table, write_json
-from quiesce import RID, AsyncClient, create
+from quiesce import RID, AsyncClient, Client, LinkBag, create
 from quiesce.records.changes import format_statement_id
-from tests.scenarios.archiving import turn_on
-from tests.scenarios.cli import quiesce
-from tests.scenarios.cluster import STABLE_LEADER, Cluster
-from tests.undos.history import check_equal, parse_graph
+from scripts.harness.archiving import turn_on
+from scripts.harness.cli import quiesce
+from scripts.harness.cluster import STABLE_LEADER, Cluster
 
 WRITES_PER_S = float(os.environ.get("WRITES_PER_S", "200"))
 # A machine that is too slow then shows a lower rate, instead of an endless queue.
@@ -65,7 +64,7 @@ async def measure_undo(cluster: Cluster, record_count: int, *, deletes_vertex: b
             for skip in range(0, record_count, 500):
                 client.command(database, f"CREATE EDGE Knows FROM {hub} TO (SELECT FROM Person SKIP {skip} LIMIT 500)")
             mistake = f"DELETE VERTEX {hub}"
-        expected = parse_graph(client.scan(database))
+        expected = _read_graph(client, database)
         statement = format_statement_id(client.command(database, mistake).statement_ids[0])
         options = ("--allow-steps", "--yes", "--output=json", "--coordinator", cluster.coordinator_address)
         async with AsyncClient(cluster.addresses) as writer:
@@ -77,7 +76,7 @@ async def measure_undo(cluster: Cluster, record_count: int, *, deletes_vertex: b
             raise RuntimeError(f"quiesce undo failed:\n{answer.error[-2000:]}")
         for rid, count in counts.items():
             expected[rid]["seen"] = count
-        check_equal(parse_graph(client.scan(database)), expected, "a write is lost, or the undo is incomplete")
+        assert _read_graph(client, database) == expected, "a write is lost, or the undo is incomplete"
     return {
         "undone": f"a vertex with {record_count:,} edges" if deletes_vertex else f"an UPDATE of {record_count} records",
         "seconds": seconds,
@@ -98,3 +97,11 @@ def run(directory: Path) -> None:
     title = f"Undo beside {WRITES_PER_S:g} writes per second"
     click.echo(f"\n{rows_table(title, rows)}\n")
     write_json(directory / "busy-undo.json", {"title": title, "cases": rows})
+
+
+def _read_graph(client: Client, database: str) -> dict[RID, dict[str, object]]:
+    """Return the fields of all records. Bags are sorted, because an undo does not keep their order."""
+    return {
+        record.rid: {name: sorted(value) if isinstance(value, LinkBag) else value for name, value in record.items()}
+        for record in client.scan(database)
+    }

@@ -20,7 +20,7 @@ from benchmarks.request_rates import IN_FLIGHT
 from benchmarks.systems import BATCH, BATCHES_IN_FLIGHT, QuiesceSystem
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.change_pb2 import ChangeLogStatus
-from tests.scenarios.archiving import find_archiver, turn_on
+from scripts.harness.archiving import find_archiver, turn_on
 
 SCALE = float(os.environ.get("SCALE", "1"))
 ROUNDS = 5

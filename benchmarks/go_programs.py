@@ -16,7 +16,7 @@ from pathlib import Path
 import click
 
 from benchmarks.measure import ProgramMissing
-from tests.paths import ROOT
+from scripts.harness.paths import ROOT
 
 MODULE = ROOT / "benchmarks" / "go"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "quiesce" / "benchmarks"

@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 
 from benchmarks import graph_export
-from tests.scenarios.cluster import Cluster
+from scripts.harness.cluster import Cluster
 
 ROOT = Path(__file__).resolve().parent.parent
 RECORDS = 1_000_000

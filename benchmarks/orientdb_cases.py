@@ -9,9 +9,9 @@ from pathlib import Path
 
 from benchmarks import graph_export
 from benchmarks.measure import Findings, Plan, ProgramMissing, fresh_directory
-from tests.interop.engine import OrientDbEngine
-from tests.interop.jars import EngineUnavailable, fetch_jars
-from tests.scenarios.cluster import Cluster
+from scripts.harness.cluster import Cluster
+from scripts.harness.orientdb.engine import OrientDbEngine
+from scripts.harness.orientdb.jars import EngineUnavailable, fetch_jars
 
 ROOT = Path(__file__).resolve().parent.parent
 TIMEOUT_S = 1_200

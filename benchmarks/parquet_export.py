@@ -13,7 +13,7 @@ from pathlib import Path
 from benchmarks import records as sample
 from quiesce import records
 from quiesce.limits import MEBIBYTE
-from tests.scenarios.cluster import Cluster
+from scripts.harness.cluster import Cluster
 
 ROOT = Path(__file__).resolve().parent.parent
 RECORDS = 1_000_000

@@ -21,8 +21,8 @@ from typing import Self
 
 from benchmarks.measure import Backup, ProgramMissing
 from benchmarks.records import body
-from tests.scenarios.cluster import free_ports
-from tests.scenarios.daemon import until
+from scripts.harness.cluster import free_ports
+from scripts.harness.waiting import until
 
 INSTALL = "apt-get install postgresql pgbackrest (and, if it starts by itself: systemctl disable --now postgresql)"
 TIMEOUT_S = 600

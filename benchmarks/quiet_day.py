@@ -21,8 +21,8 @@ from quiesce_core.repository.archive import Archive, ArchiveEnd, list_archived_t
 from quiesce_core.repository.archive_format import ChangeFile, ChangeFileHeader, Header
 from quiesce_core.repository.archive_history import StatementFilter, list_statements
 from quiesce_core.repository.archive_outline import summarize_full_groups
-from tests.archives import get_position, read_timeline
-from tests.scenarios.archiving import turn_on, wait_until_restorable
+from scripts.harness.archives import get_position, read_timeline
+from scripts.harness.archiving import turn_on, wait_until_restorable
 
 FILES = int(os.environ.get("FILES", "43200"))
 GOAL_S = 120.0

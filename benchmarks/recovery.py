@@ -34,10 +34,10 @@ from quiesce_core.base.durable_files import remove_tree
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys import create_repository, generate_key
 from quiesce_core.repository.targets import find_snapshot
-from tests.s3_proxy import Proxy, running_proxy
-from tests.s3_server import running_s3
-from tests.scenarios import archiving
-from tests.scenarios.cluster import STABLE_LEADER, Cluster
+from scripts.harness import archiving
+from scripts.harness.cluster import STABLE_LEADER, Cluster
+from scripts.harness.s3_proxy import Proxy, running_proxy
+from scripts.harness.s3_server import running_s3
 
 RECORDS = int(os.environ.get("RECORDS", "1000000"))
 ROUNDS = int(os.environ.get("ROUNDS", "3"))

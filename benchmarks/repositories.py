@@ -23,8 +23,8 @@ from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.garbage import WriterLease
 from quiesce_core.repository.keys import create_repository, generate_key
 from quiesce_core.snapshot import ManifestPosition
-from tests.s3_server import running_s3
-from tests.unit.nodes.store.rows import encode_segments
+from scripts.harness.reference_segments import encode_segments
+from scripts.harness.s3_server import running_s3
 
 RECORDS = 200_000
 ROUNDS = 3

@@ -31,14 +31,13 @@ from quiesce_core.repository.archive_outline import summarize_full_groups
 from quiesce_core.repository.check import scrub_repository
 from quiesce_core.repository.storage import ObjectInfo
 from quiesce_core.repository.window import RecoveryWindow, compute_window
-from tests.archives import START_MS, get_position, make_change, publish_empty_snapshot
-from tests.histories.world import Site
+from scripts.harness.archives import START_MS, MemoryObjects, get_position, make_change, publish_empty_snapshot
 
 _WEEK_MS, _CLUSTER_ID = 7 * DAY_MS, "bench"
 _IDLE_FILES, _BUSY_FILES = int(_WEEK_MS / 1000 / IDLE_FILE_INTERVAL_S), int(os.environ.get("FILES", "300000"))
 
 
-class _CountingStore(Site):
+class _CountingStore(MemoryObjects):
     """Objects in memory. `requests` are those that a bucket would get. No listing here has more than one page."""
 
     def __init__(self, name: str) -> None:

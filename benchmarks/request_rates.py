@@ -13,8 +13,8 @@ from benchmarks.measure import Findings, Plan, fresh_directory
 from benchmarks.profile import profiled
 from benchmarks.records import INDEXED_CLASS
 from benchmarks.systems import BATCH, BATCHES_IN_FLIGHT, TIMEOUT_S, EtcdSystem, QuiesceSystem
-from tests.paths import ROOT
-from tests.scenarios.cluster import free_ports
+from scripts.harness.cluster import free_ports
+from scripts.harness.paths import ROOT
 
 IN_FLIGHT = 128
 # Reads come first, because writes leave compactions behind.

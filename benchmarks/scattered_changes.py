@@ -15,7 +15,7 @@ from benchmarks.records import choose_changes
 from benchmarks.recovery import CHANGED_RECORDS, DATABASE, DELAY_S, Site, open_bucket, open_site
 from benchmarks.systems import QuiesceSystem
 from quiesce_core.repository import open_repository
-from tests.s3_proxy import Proxy
+from scripts.harness.s3_proxy import Proxy
 
 SHARES = {"0.1 %": 0.001, "1 %": 0.01}
 _WRITE_RECORDS = 1_000

@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 
 from benchmarks.measure import Findings, Plan
 from benchmarks.profile import profiled
-from tests.interop.http_servers import PASSWORD, run_orientdb_server, run_web_server
-from tests.scenarios.cluster import Cluster
+from scripts.harness.cluster import Cluster
+from scripts.harness.orientdb.http_servers import PASSWORD, run_orientdb_server, run_web_server
 
 _TIMEOUT_S = 300
 _LOAD_BATCH_RECORDS = 2_000

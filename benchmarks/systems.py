@@ -26,7 +26,7 @@ from benchmarks.records import CLASS, DATABASE, body, key
 from quiesce import RID, AsyncBackups, AsyncClient, AsyncSnapshots
 from quiesce.records import create, update
 from quiesce.v1.backup_pb2 import DRAIN_AUTO, Drain
-from tests.scenarios.cluster import Cluster
+from scripts.harness.cluster import Cluster
 
 BATCH = 100
 BATCHES_IN_FLIGHT = 16

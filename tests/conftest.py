@@ -14,9 +14,11 @@ import structlog
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-from tests.graph_export import write_graph_export
-from tests.paths import ROOT
-from tests.sampling import EXHAUSTIVE
+from scripts.harness.paths import ROOT
+from tests.support.graph_export import write_graph_export
+from tests.support.sampling import EXHAUSTIVE
+
+pytest_plugins = ["tests.support.repository.fixtures"]
 
 # Tests start processes: gRPC would wait for its threads to be idle before each, up to a minute.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
@@ -69,14 +71,14 @@ def graph_export(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Everything below tests/scenarios starts real processes, below tests/interop the real OrientDB; marked so."""
+    """Everything below tests/e2e starts real processes, below tests/compat/interop the real OrientDB; marked so."""
     for item in items:
-        if item.nodeid.startswith("tests/interop/"):
+        if item.nodeid.startswith("tests/compat/interop/"):
             item.add_marker("interop")
             if "engine" in getattr(item, "fixturenames", ()):
                 # It takes seconds to start, so only one process of pytest-xdist starts it.
                 item.add_marker(pytest.mark.xdist_group("engine"))
-        if item.nodeid.startswith("tests/scenarios/"):
+        if item.nodeid.startswith("tests/e2e/"):
             item.add_marker("scenario")
         if shares_a_fixture(item):
             item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))

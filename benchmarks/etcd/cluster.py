@@ -13,7 +13,7 @@ import grpc
 
 from benchmarks.etcd.client import protos, services
 from benchmarks.go_programs import build_etcd_program, read_etcd_version
-from tests.scenarios.cluster import free_ports
+from scripts.harness.cluster import free_ports
 
 QUOTA_BYTES = 8 << 30
 

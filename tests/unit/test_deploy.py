@@ -28,8 +28,9 @@ from quiesce_tools.cli.commands.coordinator import start_coordinator
 from quiesce_tools.cli.commands.node import start_node
 from quiesce_tools.cli.main import cli
 from quiesce_tools.cli.options import TIMEOUT_S
-from tests.paths import program
-from tests.scenarios.metrics import dashboard_queries
+from scripts.harness.paths import program
+from tests.support.deploy_files import known_variables, parsed
+from tests.support.e2e.metrics import dashboard_queries
 
 
 def test_the_node_example_is_valid(project_root: Path) -> None:
@@ -126,19 +127,6 @@ def environment(service: dict[str, Any]) -> dict[str, str]:
     """Return the variables of a service; `${NAME:-default}` has its default."""
     texts = {name: str(value) for name, value in service.get("environment", {}).items()}
     return {n: v.partition(":-")[2].removesuffix("}") if v.startswith("${") else v for n, v in texts.items()}
-
-
-def parsed(command: click.Command, arguments: list[str], variables: dict[str, str]) -> dict[str, Any]:
-    """Have a command's own parser read its arguments and the environment, and return the values."""
-    with pytest.MonkeyPatch.context() as patch:
-        for name, value in variables.items():
-            patch.setenv(name, value)
-        return dict(command.make_context(command.name, list(arguments)).params)
-
-
-def known_variables(command: click.Command) -> set[str]:
-    prefix = command.context_settings["auto_envvar_prefix"]
-    return {f"{prefix}_{parameter.name}".upper() for parameter in command.params}
 
 
 def node_of(compose: dict[str, Any], name: str) -> NodeConfig:

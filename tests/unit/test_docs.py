@@ -7,7 +7,7 @@ import pytest
 
 from coordinator.schedule.policies import format_suggested_policy
 from scripts.generate_docs import render_limits, render_stale_pages
-from tests.paths import EXAMPLES, ROOT
+from scripts.harness.paths import EXAMPLES, ROOT
 
 PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]
 _LINK = re.compile(r"\]\(([^)\s]+)[^)]*\)")

@@ -6,11 +6,11 @@ import importlib
 
 import pytest
 
-from tests.fuzz import TARGETS
+from tests.robustness.fuzz import TARGETS
 
 
 @pytest.mark.parametrize("name", TARGETS)
 def test_fuzz_target_accepts_its_seeds(name: str) -> None:
-    target = importlib.import_module(f"tests.fuzz.{name}")
+    target = importlib.import_module(f"tests.robustness.fuzz.{name}")
     for seed in (b"", *target.SEEDS):
         target.check(seed)

@@ -1,11 +1,11 @@
-"""A sample of the generated histories of tests/histories: P9, P17 and P19."""
+"""A sample of the generated histories of tests/robustness/histories: P9, P17 and P19."""
 
 from collections import Counter
 
 import pytest
 
-from tests.histories.checks import run_history
-from tests.sampling import choose_seeds
+from tests.robustness.histories.checks import run_history
+from tests.support.sampling import choose_seeds
 
 
 @pytest.mark.parametrize("part", range(2))

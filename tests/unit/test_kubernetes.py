@@ -28,7 +28,8 @@ from quiesce_tools.cli.commands.node import start_node
 from quiesce_tools.cli.commands.restore import restore_snapshot
 from quiesce_tools.cli.commands.web import run_web_server
 from quiesce_tools.cli.main import cli
-from tests.kubernetes import (
+from tests.support.deploy_files import known_variables, parsed
+from tests.support.kubernetes import (
     CHART,
     COORDINATORS,
     MANIFESTS,
@@ -42,7 +43,6 @@ from tests.kubernetes import (
     render_overlay,
     resolve_process,
 )
-from tests.unit.test_deploy import known_variables, parsed
 
 # `quiesce` commands in the pods read these, and so do the daemons.
 COMMON_VARIABLES = {"QUIESCE_CLUSTER", "QUIESCE_COORDINATOR", "QUIESCE_CERTIFICATES", "QUIESCE_KEY_FILE"}

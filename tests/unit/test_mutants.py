@@ -3,8 +3,8 @@ import symtable
 
 import pytest
 
-from tests.mutants.catalog import MUTANTS
-from tests.mutants.mutant import DoesNotApply, Mutant
+from tests.robustness.mutants.catalog import MUTANTS
+from tests.robustness.mutants.mutant import DoesNotApply, Mutant
 
 SOURCE = """
 class Log:
@@ -41,7 +41,7 @@ def test_every_mutant_applies_to_the_code(mutant, project_root):
     planted = mutant.plant((project_root / mutant.path).read_text())
     # A NameError would kill the mutant, and the tests would prove nothing.
     assert not find_undefined_names(planted)
-    assert mutant.kill.split()[0] in ("pytest", "tests.simulation")
+    assert mutant.kill.split()[0] in ("pytest", "tests.robustness.simulation")
 
 
 def test_names_are_unique():

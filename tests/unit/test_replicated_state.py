@@ -9,7 +9,7 @@ from nodes.store.metadata import StoreState
 from quiesce.v1.database_pb2 import Database
 from quiesce_core.schema.system import POLICY, PROTECTION
 from quiesce_core.snapshot.omissions import NEVER_INCLUDED
-from tests.paths import ROOT
+from scripts.harness.paths import ROOT
 
 
 def documented_rows() -> list[list[str]]:

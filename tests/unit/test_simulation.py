@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from nodes.store.engine import META, RECORDS
-from tests.sampling import EXHAUSTIVE
-from tests.simulation.disk import PowerLoss, SimulatedDisk
-from tests.simulation.engine import SimulatedEngine
-from tests.simulation.files import SimulatedFileSystem
-from tests.simulation.simulator import simulate
+from tests.robustness.simulation.disk import PowerLoss, SimulatedDisk
+from tests.robustness.simulation.engine import SimulatedEngine
+from tests.robustness.simulation.files import SimulatedFileSystem
+from tests.robustness.simulation.simulator import simulate
+from tests.support.sampling import EXHAUSTIVE
 
 ROOT = Path("/disk")
 SEEDS = range(1, 201 if EXHAUSTIVE else 26)
@@ -56,7 +56,7 @@ def trace(seed: int, hash_seed: int, project_root: Path) -> str:
     command = [
         sys.executable,
         "-m",
-        "tests.simulation",
+        "tests.robustness.simulation",
         "--first",
         str(seed),
         "--seeds",

@@ -9,7 +9,7 @@ from pathlib import Path
 import grimp
 import pytest
 
-from tests.paths import ROOT
+from scripts.harness.paths import ROOT
 
 SCRIPT = runpy.run_path(str(ROOT / "scripts" / "check_structure.py"))
 

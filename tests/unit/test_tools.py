@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from scripts import install_tools
-from tests.paths import program
-from tests.skipped import summarize_skips
+from scripts.harness.paths import program
+from tests.support.skipped import summarize_skips
 
 
 @pytest.mark.parametrize(("ci", "outcome"), [("", pytest.skip.Exception), ("true", pytest.fail.Exception)])

@@ -1,11 +1,11 @@
-"""A sample of the generated histories of tests/undos, in one process: P20."""
+"""A sample of the generated histories of tests/robustness/undos, in one process: P20."""
 
 from collections import Counter
 
 import pytest
 
-from tests.undos.backends import InProcess
-from tests.undos.history import run_history
+from tests.robustness.undos.backends import InProcess
+from tests.robustness.undos.history import run_history
 
 
 @pytest.mark.timeout(300)

@@ -23,7 +23,7 @@ import quiesce_tools.web
 from quiesce import unicode, unicode_tables
 from quiesce.indexing import InvalidKeyValue, KeyField, encode_value
 from quiesce_core.schema import constraints
-from tests.paths import ROOT
+from scripts.harness.paths import ROOT
 
 same_unicode = pytest.mark.skipif(
     unicodedata.unidata_version != unicode_tables.UNICODE_VERSION, reason="the reference is Python 3.11"

@@ -31,9 +31,9 @@ from quiesce import errors
 from quiesce.records import Record
 from quiesce.v1 import node_pb2
 from quiesce_core.snapshot import Manifest, ManifestPosition, TableSummary, Totals, build_snapshot_id, encode_manifest
-from tests.unit.coordinator.drills.fakes import NoRuns
-from tests.unit.coordinator.fakes import NOTHING, FakeCluster, new_threads
-from tests.virtual_time import JumpingLoop
+from tests.support.coordinator.drills import NoRuns
+from tests.support.coordinator.fakes import NOTHING, FakeCluster, new_threads
+from tests.support.virtual_time import JumpingLoop
 
 MINUTE = 60_000
 HOUR = 60 * MINUTE

@@ -6,15 +6,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quiesce.errors import InvalidRequest
-from tests.nemesis.counterexample import explain, smallest
-from tests.nemesis.history import Operation
-from tests.nemesis.key_history import Completion, KeyHistory
-from tests.nemesis.linearizability import Verdict, by_key, check
-from tests.nemesis.models import Register, UniqueKey, VersionedRegister
-from tests.nemesis.outcomes import DefiniteFailure, Indeterminate
-from tests.nemesis.recorder import Recorder
-from tests.sampling import examples, sample
-from tests.unit.nemesis.histories import (
+from tests.robustness.nemesis.counterexample import explain, smallest
+from tests.robustness.nemesis.history import Operation
+from tests.robustness.nemesis.key_history import Completion, KeyHistory
+from tests.robustness.nemesis.linearizability import Verdict, by_key, check
+from tests.robustness.nemesis.models import Register, UniqueKey, VersionedRegister
+from tests.robustness.nemesis.outcomes import DefiniteFailure, Indeterminate
+from tests.robustness.nemesis.recorder import Recorder
+from tests.support.client_histories import (
     brute_force,
     cas,
     delete,
@@ -25,6 +24,7 @@ from tests.unit.nemesis.histories import (
     simulate_register,
     write,
 )
+from tests.support.sampling import examples, sample
 
 REGISTER = Register(0)
 VERSIONED = VersionedRegister((1, "a"))

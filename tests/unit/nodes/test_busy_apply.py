@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -18,13 +18,8 @@ from quiesce import AsyncClient, create
 from quiesce.errors import BatchTooLarge
 from quiesce.records import expect
 from quiesce_core.schema import write_budget
-from tests.scenarios.cluster import free_ports
-
-
-async def wait_for(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(60):
-        while not condition():  # noqa: ASYNC110  other threads change it
-            await asyncio.sleep(0.02)
+from scripts.harness.cluster import free_ports
+from scripts.harness.waiting import async_until
 
 
 @contextlib.asynccontextmanager
@@ -39,10 +34,10 @@ async def run_node(
         daemon.run_daemon(parse_node_config(settings | {"cluster_id": "c1", "insecure": True}))
     )
     try:
-        await wait_for(lambda: running.done() or monitor.is_ready())
+        await async_until(lambda: running.done() or monitor.is_ready())
         node = monitor.node
         assert node is not None
-        await wait_for(lambda: node._state.level.level >= BUDGET_LEVEL)
+        await async_until(lambda: node._state.level.level >= BUDGET_LEVEL)
         async with AsyncClient(address, insecure=True, timeout_s=60) as client:
             yield node, client
     finally:
@@ -72,9 +67,9 @@ async def test_burst_is_throttled_and_stalled_node_is_not_ready(
         assert any(sample.labels.get("code") == "RESOURCE_EXHAUSTED" for sample in samples)
         assert any(sample.name == "quiesce_apply_seconds_total" and sample.value for sample in samples)
 
-        await wait_for(node.is_ready)
+        await async_until(node.is_ready)
         with node._state._lock:
             waiting = asyncio.ensure_future(client.write("people", small))
-            await wait_for(lambda: not node.is_ready())
+            await async_until(lambda: not node.is_ready())
         await waiting
-        await wait_for(node.is_ready)
+        await async_until(node.is_ready)

@@ -17,7 +17,7 @@ from quiesce.errors import DamagedStore, DirectoryInUse, DirectoryNotEmpty, Inva
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce.v1.peer_pb2 import Membership
 from quiesce_core.daemon.configuration import read_toml
-from tests.paths import ROOT
+from scripts.harness.paths import ROOT
 
 MINIMAL = {"node_id": 2, "data": "d", "members": "1=a:1,2=b:2,3=c:3", "cluster_id": "x"}
 

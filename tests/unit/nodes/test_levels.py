@@ -20,8 +20,8 @@ from quiesce.records import RID, create
 from quiesce.v1.node_pb2 import ClusterLevel, HoldLevelRequest, UndrainRequest
 from quiesce.v1.peer_pb2 import AdvanceClock, Command, Outcome
 from quiesce.v1.record_pb2 import WriteRequest
-from tests.paths import ROOT
-from tests.unit.nodes.state.entries import Replica, command, tick
+from scripts.harness.paths import ROOT
+from tests.support.nodes.entries import Replica, command, tick
 
 # The commands of version 0.1.0. Never add one: newer commands need a level in `levels._COMMAND_LEVELS`.
 FIRST_COMMANDS = {

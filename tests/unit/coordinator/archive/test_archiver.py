@@ -1,4 +1,4 @@
-"""The archiver on a real repository, with a change log in memory. tests/scenarios/test_archiver.py has real nodes."""
+"""The archiver on a real repository, with a change log in memory. tests/e2e/archive/test_archiver.py has real nodes."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ from quiesce_core.repository.archive import Archive, ArchiveEnd
 from quiesce_core.repository.archive_outline import describe_archive, summarize_full_groups
 from quiesce_core.repository.storage import DirectoryStore
 from quiesce_core.snapshot import ManifestPosition, build_snapshot_id, decode_manifest
-from tests.archives import read_timeline
-from tests.unit.coordinator.fakes import make_draft
-from tests.waiting import until
+from scripts.harness.archives import read_timeline
+from scripts.harness.waiting import async_until
+from tests.support.coordinator.fakes import make_draft
 
 CLUSTER_ID = "fake"
 START_MS = 10_000 * DAY_MS
@@ -124,7 +124,7 @@ class RunningArchiver:
         return progress.end.position if (progress := self.reports[-1].progress) else ChangePosition(0)
 
     async def wait_for(self, condition: Callable[[], object]) -> None:
-        await until(lambda: self.task.done() or condition())
+        await async_until(lambda: self.task.done() or condition())
         if self.task.done():
             self.task.result()
 
@@ -228,7 +228,7 @@ async def test_frozen_archiver_is_fenced(busy_cluster: FakeCluster, monkeypatch:
         await old.catch_up()
         intercept_uploads(monkeypatch, freeze_first_upload)
         busy_cluster.write(2)
-        await until(is_frozen.is_set)
+        await async_until(is_frozen.is_set)
         async with archiving(busy_cluster) as new:
             await new.catch_up()
             may_continue.set()

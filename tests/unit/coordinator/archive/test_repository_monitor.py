@@ -19,9 +19,9 @@ from quiesce_core.repository.copying import copy_snapshot
 from quiesce_core.repository.garbage import ABANDONED_MS, collect_garbage
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.snapshot import decode_manifest
-from tests.unit.coordinator.fakes import FakeCluster, make_draft, make_monitor
-from tests.unit.nodes.worker.snapshots import build_sample_store, take_snapshot, take_snapshot_with_delta
-from tests.unit.quiesce_core.repository.conftest import overwrite_object
+from tests.support.coordinator.fakes import FakeCluster, make_draft, make_monitor
+from tests.support.nodes.snapshots import build_sample_store, take_snapshot, take_snapshot_with_delta
+from tests.support.repository.contents import overwrite_object
 
 START = 1_795_000_000_000
 

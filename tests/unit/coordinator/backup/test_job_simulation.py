@@ -11,8 +11,8 @@ import pytest
 from coordinator.backup import machine, transitions
 from coordinator.backup.model import BackupStep, JobFailure, JobOutcome, build_lease_owner
 from coordinator.backup.transitions import Transition
-from tests.sampling import EXHAUSTIVE
-from tests.unit.coordinator.backup.job_world import World
+from tests.support.coordinator.job_world import World
+from tests.support.sampling import EXHAUSTIVE
 
 SEEDS = range(20_000 if EXHAUSTIVE else 1_000)
 

@@ -25,7 +25,7 @@ from quiesce_core.repository import open_repository
 from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Caller
 from quiesce_core.snapshot import Manifest, ManifestPosition, decode_manifest
 from quiesce_core.snapshot.history import Lineage
-from tests.unit.coordinator.fakes import (
+from tests.support.coordinator.fakes import (
     FakeCluster,
     LeadingJobs,
     make_draft,
@@ -35,7 +35,7 @@ from tests.unit.coordinator.fakes import (
     new_repository,
     new_threads,
 )
-from tests.unit.quiesce_core.snapshot.test_history import FIRST, LATER, RESTORED, manifest, of_old_version
+from tests.support.repository.manifests import FIRST, LATER, RESTORED, manifest, of_old_version
 
 LOG = OwnLog(commit_index=LATER + 50, job_ids=frozenset({"known"}), jobs_since_ms=100)
 

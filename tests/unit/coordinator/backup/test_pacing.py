@@ -49,9 +49,9 @@ from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.latency_pb2 import GetClientLatencyResponse
 from quiesce_core.repository import open_repository
 from quiesce_core.server.measurements import Latencies
-from tests.sampling import sample
-from tests.unit.coordinator.fakes import POLICY, FakeCluster, LeadingJobs, new_repository
-from tests.waiting import until
+from scripts.harness.waiting import async_until
+from tests.support.coordinator.fakes import POLICY, FakeCluster, LeadingJobs, new_repository
+from tests.support.sampling import sample
 
 QUICK, SLOW = 1_000, 200_000
 
@@ -81,9 +81,9 @@ async def test_all_workers_slow_down_over_budget(jobs: tuple[FakeCluster, Leadin
     cluster.worker_may_end.clear()
     cluster.worker_reads_on = True
     running = await leading.jobs.start_backup(CreateBackupRequest(latency_budget_ms=50), repository)
-    await until(lambda: all(max(rates, default=0) > INITIAL_RATE for rates in get_sent_rates(cluster).values()))
+    await async_until(lambda: all(max(rates, default=0) > INITIAL_RATE for rates in get_sent_rates(cluster).values()))
     cluster.write_us = SLOW
-    await until(lambda: all(rates[-1] == MIN_RATE for rates in get_sent_rates(cluster).values()))
+    await async_until(lambda: all(rates[-1] == MIN_RATE for rates in get_sent_rates(cluster).values()))
     [slows] = [event for event in running.job.events if "more slowly" in event.text]
     assert slows.step == BackupStep.SNAPSHOT
     cluster.worker_may_end.set()
@@ -116,7 +116,7 @@ async def test_without_budget_latency_is_measured_and_no_rate_is_sent(
     cluster.writes, cluster.write_us = 500, SLOW
     cluster.worker_may_end.clear()
     running = await leading.jobs.start_backup(CreateBackupRequest(rate_limit=77_000), repository)
-    await until(lambda: running.job.clients is not None and running.job.clients.during is not None)
+    await async_until(lambda: running.job.clients is not None and running.job.clients.during is not None)
     cluster.worker_may_end.set()
     async for _ in running.feed.subscribe():
         pass
@@ -146,7 +146,7 @@ async def test_takeover_starts_at_low_rate_and_keeps_baseline(tmp_path: Path) ->
     one.start()
     await one.jobs.ready.wait()
     running = await one.jobs.start_backup(CreateBackupRequest(latency_budget_ms=50), repository)
-    await until(lambda: all(rates[-1:] == [MIN_RATE] for rates in get_sent_rates(cluster).values()))
+    await async_until(lambda: all(rates[-1:] == [MIN_RATE] for rates in get_sent_rates(cluster).values()))
     await running.recorder.wait_latest_state_written()
     await one.die()
     for rates in cluster.rates.values():
@@ -155,7 +155,7 @@ async def test_takeover_starts_at_low_rate_and_keeps_baseline(tmp_path: Path) ->
     two = LeadingJobs(cluster, name="two")
     two.start()
     await two.jobs.ready.wait()
-    await until(lambda: all(len(rates) > 2 for rates in cluster.rates.values()))
+    await async_until(lambda: all(len(rates) > 2 for rates in cluster.rates.values()))
     assert {rates[0] for rates in get_sent_rates(cluster).values()} == {INITIAL_RATE}
     taken_over = {fence for rates in cluster.rates.values() for _, fence, _ in rates if fence}
     assert len(taken_over) == 1
@@ -198,12 +198,12 @@ async def test_pacing_errors_never_fail_backup(
     leading.start()
     await leading.jobs.ready.wait()
     running = await leading.jobs.start_backup(CreateBackupRequest(latency_budget_ms=50), new_repository(tmp_path))
-    await until(lambda: running.job.step is BackupStep.SNAPSHOT)
-    await until(lambda: failed_calls)
+    await async_until(lambda: running.job.step is BackupStep.SNAPSHOT)
+    await async_until(lambda: failed_calls)
     if fault == "get_client_latency":
         # Late answers lower the rate. After other errors, only the first rate is sent.
         limit = INITIAL_RATE if isinstance(error, errors.DeadlineExceeded) else INITIAL_RATE + 1
-        await until(lambda: any(rate < limit for rates in get_sent_rates(cluster).values() for rate in rates))
+        await async_until(lambda: any(rate < limit for rates in get_sent_rates(cluster).values() for rate in rates))
     cluster.worker_may_end.set()
     async for _ in running.feed.subscribe():
         pass
@@ -272,7 +272,7 @@ def make_pacer(nodes: FakeLatencyNodes) -> Pacer:
 async def test_unresponsive_node_blocks_rate_increase(other: int | errors.QuiesceError, up: bool) -> None:
     nodes = FakeLatencyNodes({1: QUICK, 2: other})
     async with make_pacer(nodes):
-        await until(lambda: len(nodes.rates) > 5)
+        await async_until(lambda: len(nodes.rates) > 5)
     assert (nodes.rates[-1] > INITIAL_RATE) is up
 
 
@@ -282,13 +282,13 @@ async def test_unreachable_node_is_ignored_later_and_slow_node_lowers_rate(
     monkeypatch.setattr(pacing, "UNREACHABLE_S", 0.05)
     nodes = FakeLatencyNodes({1: QUICK, 2: DOWN})
     async with make_pacer(nodes):
-        await until(lambda: nodes.rates and nodes.rates[-1] > INITIAL_RATE)
+        await async_until(lambda: nodes.rates and nodes.rates[-1] > INITIAL_RATE)
     nodes = FakeLatencyNodes({1: QUICK, 2: LATE})
     async with make_pacer(nodes):
-        await until(lambda: nodes.rates and nodes.rates[-1] == MIN_RATE)
+        await async_until(lambda: nodes.rates and nodes.rates[-1] == MIN_RATE)
     nodes = FakeLatencyNodes({1: DOWN, 2: DOWN})
     async with make_pacer(nodes):
-        await until(lambda: nodes.rates)
+        await async_until(lambda: nodes.rates)
         await asyncio.sleep(0.3)
     assert set(nodes.rates) == {INITIAL_RATE}, "who hears of nobody does not know that nobody waits"
 

@@ -32,8 +32,8 @@ from quiesce import errors
 from quiesce.records import decode_document, encode_document
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.node_pb2 import SnapshotProgress
-from tests.unit.coordinator.fakes import FakeCluster, LeadingJobs, make_draft, new_repository, new_threads
-from tests.waiting import until
+from scripts.harness.waiting import async_until
+from tests.support.coordinator.fakes import FakeCluster, LeadingJobs, make_draft, new_repository, new_threads
 
 
 async def start_job(
@@ -44,7 +44,7 @@ async def start_job(
     one.start()
     await one.jobs.ready.wait()
     running = await one.jobs.start_backup(CreateBackupRequest(lease_ms=5_000), repository)
-    await until(lambda: running.job.step == step)
+    await async_until(lambda: running.job.step == step)
     await running.recorder.wait_latest_state_written()
     return one, running
 
@@ -111,10 +111,10 @@ async def test_paused_coordinator_is_fenced_after_takeover(tmp_path: Path) -> No
     two = LeadingJobs(cluster, name="two")
     two.start()
     await two.jobs.ready.wait()
-    await until(lambda: cluster.calls.count("take_snapshot") == 2)
+    await async_until(lambda: cluster.calls.count("take_snapshot") == 2)
     fence = cluster.lease.fence if cluster.lease else 0
     running.cancel("it wakes up and gives its lease back")
-    await until(lambda: not running.job.running or running.detach_error)
+    await async_until(lambda: not running.job.running or running.detach_error)
     assert cluster.lease is not None
     assert (cluster.lease.fence, fence > 0) == (fence, True)
     cluster.worker_may_end.set()
@@ -136,7 +136,7 @@ async def test_a_publication_that_comes_late_is_refused(tmp_path: Path, monkeypa
     with monkeypatch.context() as held:
         held.setattr(Repositories, "publish_snapshot", never)
         one, running = await start_job(cluster, repository, "publish")
-        await until(lambda: late)
+        await async_until(lambda: late)
         await one.die()
     two = LeadingJobs(cluster, name="two")
     two.start()
@@ -247,7 +247,7 @@ async def test_late_write_of_previous_coordinator_leaves_no_orphaned_job(
     assert not words
     await two.jobs.ready.wait()
     # The end is in the journal a moment before the next job may begin.
-    await until(lambda: two.jobs.find_runner(record.id) is None)
+    await async_until(lambda: two.jobs.find_runner(record.id) is None)
     assert (await two.jobs.start_backup(CreateBackupRequest(lease_ms=5_000), repository)).job.running
 
 
@@ -419,7 +419,7 @@ async def test_hanging_repositories_do_not_take_all_threads() -> None:
     threads, hang = BackgroundThreads(limit=3), asyncio.Event()
     release = threading.Event()
     waiting = [asyncio.create_task(threads.run("r", release.wait)) for _ in range(2)]
-    await until(lambda: threads.slots.used == 2)
+    await async_until(lambda: threads.slots.used == 2)
     with pytest.raises(errors.RepositoryBusy, match="2 earlier calls"):
         await threads.run("r", hang.is_set)
     release.set()
@@ -437,7 +437,7 @@ async def test_slow_calls_of_clients_do_not_stop_a_backup(tmp_path: Path, monkey
 
     monkeypatch.setattr("coordinator.repositories.access.summarise_all_snapshots", slow)
     listing = [asyncio.create_task(snapshots.list_snapshots(repository)) for _ in range(MAX_THREADS * 7 // 8)]
-    await until(lambda: snapshots._threads._threads[repository].slots.used == MAX_THREADS * 7 // 8)
+    await async_until(lambda: snapshots._threads._threads[repository].slots.used == MAX_THREADS * 7 // 8)
     try:
         with pytest.raises(errors.RepositoryBusy) as refused:
             await snapshots.list_snapshots(repository)
@@ -460,7 +460,7 @@ async def test_unrecorded_end_is_written_when_coordinator_leads_again(
         unreachable.setattr("coordinator.backup.jobs.FLUSH_TIMEOUT_S", 0)
         unreachable.setattr(RunHistory, "compare_and_set", AsyncMock(side_effect=errors.NoLeader))
         running.cancel("enough")
-        await until(lambda: one.jobs._runner is None)
+        await async_until(lambda: one.jobs._runner is None)
         await one.jobs.abandon_jobs()
     cluster.worker_may_end.set()
     await one.jobs._resume_unfinished_jobs()

@@ -25,7 +25,8 @@ from quiesce.v1.backup_pb2 import JobProgress
 from quiesce_core.repository import open_repository
 from quiesce_core.server.server import RpcServer
 from quiesce_tools.cli.formatting import format_job
-from tests.unit.coordinator.fakes import (
+from scripts.harness.waiting import async_until
+from tests.support.coordinator.fakes import (
     POLICY,
     FakeCluster,
     LeadingJobs,
@@ -33,7 +34,6 @@ from tests.unit.coordinator.fakes import (
     make_snapshots_service,
     new_repository,
 )
-from tests.waiting import until
 
 
 class Coordinator:
@@ -146,7 +146,7 @@ async def test_a_second_backup_is_refused_at_once(
     _, client = running
     cluster.worker_may_end.clear()
     first = asyncio.create_task(collect(client.create()))
-    await until(lambda: "take_snapshot" in cluster.calls)
+    await async_until(lambda: "take_snapshot" in cluster.calls)
     with pytest.raises(errors.LeaseInUse, match=(await client.list())[0].id):
         await collect(client.create())
     cluster.worker_may_end.set()
@@ -162,7 +162,7 @@ async def test_client_disconnect_does_not_end_job(
     stream = client.create()
     job_id = (await anext(stream)).job.id
     await stream.aclose()  # type: ignore[attr-defined]
-    await until(lambda: "take_snapshot" in cluster.calls)
+    await async_until(lambda: "take_snapshot" in cluster.calls)
     cluster.worker_may_end.set()
     assert (await collect(client.watch(job_id)))[-1].job.state == backup_pb2.JOB_STATE_SUCCEEDED
 
@@ -171,7 +171,7 @@ async def test_cancel_ends_job(running: tuple[Coordinator, AsyncBackups], cluste
     coordinator, client = running
     cluster.worker_may_end.clear()
     creating = asyncio.create_task(collect(client.create()))
-    await until(lambda: "take_snapshot" in cluster.calls)
+    await async_until(lambda: "take_snapshot" in cluster.calls)
     job = await client.cancel((await client.list())[0].id)
     assert job.state == backup_pb2.JOB_STATE_CANCELLED
     assert cluster.lease is None
@@ -301,7 +301,7 @@ async def test_retry_waits_for_healthy_cluster_then_reports_first_error(
     coordinator.jobs._timeouts = replace(POLICY, move_ms=1_000)
     cluster.worker_may_end.clear()
     creating = asyncio.create_task(collect(client.create(drain=backup_pb2.DRAIN_ALWAYS)))
-    await until(lambda: "take_snapshot" in cluster.calls)
+    await async_until(lambda: "take_snapshot" in cluster.calls)
     cluster.down.add(2)
     cluster.fail["worker"] = [errors.Unavailable(addresses="n:2", seconds=1, detail="connection reset")]
     cluster.worker_may_end.set()
@@ -318,7 +318,7 @@ async def test_serving_replica_replaces_dead_replica(
     coordinator.jobs._timeouts = replace(POLICY, move_ms=4_000)
     cluster.worker_may_end.clear()
     creating = asyncio.create_task(collect(client.create()))
-    await until(lambda: "take_snapshot" in cluster.calls)
+    await async_until(lambda: "take_snapshot" in cluster.calls)
     cluster.down.add(2)
     cluster.fail["worker"] = [errors.Unavailable(addresses="n:2", seconds=1, detail="connection reset")]
     cluster.worker_may_end.set()
@@ -375,10 +375,10 @@ async def test_a_replica_serves_while_others_are_verified_and_the_snapshot_is_pu
     monkeypatch.setattr(coordinator.leading.snapshots, "publish_snapshot", hang)
     cluster.verification_may_end[3].clear()
     creating = asyncio.create_task(collect(client.create()))
-    await until(lambda: cluster.lease is not None and cluster.lease.keep_serving)
+    await async_until(lambda: cluster.lease is not None and cluster.lease.keep_serving)
     assert cluster.drained == [2]
     cluster.verification_may_end[3].set()
-    await until(lambda: coordinator.jobs._runner and coordinator.jobs._runner.job.step == "publish")
+    await async_until(lambda: coordinator.jobs._runner and coordinator.jobs._runner.job.step == "publish")
     assert cluster.lease is not None, "other backups are shut out"
     assert cluster.lease.keep_serving
     may_publish.set()
@@ -391,7 +391,7 @@ async def test_snapshot_under_lost_lease_is_not_published(
     coordinator, client = running
     cluster.worker_may_end.clear()
     creating = asyncio.create_task(collect(client.create()))
-    await until(lambda: "take_snapshot" in cluster.calls)
+    await async_until(lambda: "take_snapshot" in cluster.calls)
     cluster.lease = None
     cluster.worker_may_end.set()
     job = (await creating)[-1].job
@@ -505,7 +505,7 @@ async def test_watcher_follows_job_to_next_coordinator(cluster: FakeCluster, tmp
     async with serving(cluster, repository) as (one, client), serving(cluster, repository, "two"):
         await one.jobs.ready.wait()
         creating = asyncio.create_task(collect(client.create(lease_ms=60_000, full=True)))
-        await until(lambda: "take_snapshot" in cluster.calls)
+        await async_until(lambda: "take_snapshot" in cluster.calls)
         left = one.jobs._runner
         assert left is not None
         await one.leading.stop()
@@ -524,7 +524,7 @@ async def test_coordinator_stop_shortens_lease(cluster: FakeCluster, tmp_path: P
     async with serving(cluster, new_repository(tmp_path)) as (coordinator, _):
         await coordinator.jobs.ready.wait()
         await coordinator.jobs.start_backup(backup_pb2.CreateBackupRequest(lease_ms=60_000), coordinator.repository)
-        await until(lambda: "take_snapshot" in cluster.calls)
+        await async_until(lambda: "take_snapshot" in cluster.calls)
         await coordinator.leading.stop()
         assert cluster.lease is not None
         assert cluster.lease.expires_ms - cluster.log_time() <= jobs.HAND_OVER_MS
@@ -540,16 +540,16 @@ async def test_a_request_that_is_sent_again_follows_the_same_job(cluster: FakeCl
         assert first is again, "also if both arrive at the same moment"
         with pytest.raises(errors.RequestIdReused):
             await one.jobs.start_backup(backup_pb2.CreateBackupRequest(request_id="mine"), repository)
-        await until(lambda: "take_snapshot" in cluster.calls)
+        await async_until(lambda: "take_snapshot" in cluster.calls)
         await one.leading.stop()
-        await until(two.jobs.ready.is_set)
+        await async_until(two.jobs.ready.is_set)
         taken_over = await two.jobs.start_backup(request, repository)
         assert isinstance(taken_over, BackupRunner)
         assert isinstance(first, BackupRunner)
         assert taken_over.job.id == first.job.id
         cluster.worker_may_end.set()
-        await until(lambda: taken_over.job.state == "succeeded")
-        await until(lambda: two.jobs.find_runner(first.job.id) is None)
+        await async_until(lambda: taken_over.job.state == "succeeded")
+        await async_until(lambda: two.jobs.find_runner(first.job.id) is None)
         ended = await two.jobs.start_backup(request, repository)
         assert isinstance(ended, BackupJob)
         assert (ended.id, ended.state) == (first.job.id, "succeeded")

@@ -46,8 +46,8 @@ from quiesce.records import RID
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot import decode_manifest
-from tests.unit.coordinator.fakes import NOTHING, POLICY, FakeCluster, make_histories, new_repository, new_threads
-from tests.virtual_time import in_virtual_time
+from tests.support.coordinator.fakes import NOTHING, POLICY, FakeCluster, make_histories, new_repository, new_threads
+from tests.support.virtual_time import in_virtual_time
 
 A, B, C = "a" * 64, "b" * 64, "c" * 64
 

@@ -37,9 +37,9 @@ from quiesce_core.repository.storage import format_manifest_name
 from quiesce_core.repository.summary import read_verified_times
 from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.server.server import RpcServer
-from tests.unit.coordinator.drills.fakes import FakeTemporaryCluster, NoRuns, put_snapshot
-from tests.unit.coordinator.fakes import FakeCluster, new_repository, new_threads
-from tests.waiting import until
+from scripts.harness.waiting import async_until
+from tests.support.coordinator.drills import FakeTemporaryCluster, NoRuns, put_snapshot
+from tests.support.coordinator.fakes import FakeCluster, new_repository, new_threads
 
 HOUR = 3_600_000
 START = 1_795_000_000_000 // HOUR * HOUR
@@ -214,7 +214,7 @@ async def test_only_one_drill_runs_across_coordinators(
     other.time_ms += HEARTBEAT_TIMEOUT_MS + 1
     await other.drills.start(repository, "s1")
     coordinator.drills._unrecorded[running.drill.id].recorder.record_state(running.drill)
-    await until(lambda: not running.drill.running)
+    await async_until(lambda: not running.drill.running)
     assert running.drill.outcome is DrillOutcome.INTERRUPTED
     assert coordinator.temporary.alive == 0
     await other.drills.stop(4.0)

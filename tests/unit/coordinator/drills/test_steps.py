@@ -36,9 +36,9 @@ from quiesce_core.daemon.child_process import find_free_port
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.summary import DrillRecord
 from quiesce_core.repository.targets import find_snapshot
-from tests.unit.coordinator.drills.fakes import RECORDS, FakeTemporaryCluster, put_snapshot
-from tests.unit.coordinator.fakes import new_repository, new_threads
-from tests.virtual_time import in_virtual_time
+from tests.support.coordinator.drills import RECORDS, FakeTemporaryCluster, put_snapshot
+from tests.support.coordinator.fakes import new_repository, new_threads
+from tests.support.virtual_time import in_virtual_time
 
 STEPS = [step for step in DrillStep if step not in (*ARCHIVE_STEPS, DrillStep.DONE)]
 BROKEN = errors.QuiesceError(detail="it broke")

@@ -1,4 +1,4 @@
-"""The limits of the rules. tests/scenarios/test_conditions.py shows that a real cluster can reach each condition."""
+"""The limits of the rules. tests/e2e/monitoring/test_conditions.py shows each condition on a real cluster."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ import pytest
 from coordinator.archive.model import ArchiveProgress, ArchiveState
 from coordinator.archive.repository_monitor import RepositoryInventory
 from coordinator.archive.window import WindowState
-from coordinator.health.conditions import Condition, ConditionKind, Severity
+from coordinator.health.conditions import ConditionKind, Severity
 from coordinator.health.coordinators import CoordinatorRecord, is_obsolete
 from coordinator.health.monitor import find_working_buckets
 from coordinator.health.rules import find_conditions
 from coordinator.health.state import ClockOffset, HealthState, build_archive_status
-from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec, CopyState, DrillSpec, RunKind
+from coordinator.schedule.policies import CopyState, DrillSpec, RunKind
 from quiesce.errors import Unavailable
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS
@@ -25,26 +25,10 @@ from quiesce.v1.snapshot_pb2 import RepositoryStatus
 from quiesce_core.repository.archive import ArchiveEnd
 from quiesce_core.repository.window import Period
 from quiesce_core.server.expiry import CertificateExpiry
+from tests.support.coordinator.health import NOW_MS, find_problems, make_policy
 
 HOUR_MS = 3_600_000
-NOW_MS = 20_000 * DAY_MS
 NO_ANSWER = Unavailable(addresses="x", seconds=1, detail="refused")
-
-
-def make_policy(success_ms: int = NOW_MS, **settings: Any) -> BackupPolicy:
-    """Return a policy whose backup and drill have both succeeded at `success_ms`."""
-    spec = BackupPolicySpec(name="p", **{"every_ms": DAY_MS} | settings)
-    policy = replace(BackupPolicy.from_spec(spec, success_ms), last_snapshot_id="s")
-    for kind in RunKind:
-        policy = policy.with_runs(kind, last_success_ms=success_ms)
-    return policy
-
-
-def find_problems(status: dict[str, Any] | None = None, **facts: Any) -> dict[str, Condition]:
-    """Return the conditions of a healthy cluster with these changes, by kind."""
-    node = NodeStatus(**{"node_id": 1, "leader_id": 1, "serving": SERVING_STATE_SERVING} | (status or {}))
-    state = HealthState(now_ms=NOW_MS, observer="c", nodes=[(Member(node_id=1), node)], policies=[make_policy()])
-    return {condition.kind: condition for condition in find_conditions(replace(state, **facts))}
 
 
 def test_healthy_cluster_has_no_condition() -> None:

@@ -14,8 +14,8 @@ from quiesce.text import clock_ms
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_core.server.daemon_certificate import CERTIFICATE, KEY
 from quiesce_tools.web.server import create_https_context
-from tests.authorities import change_authority_end
-from tests.unit.coordinator.health.test_rules import find_problems
+from tests.support.authorities import change_authority_end
+from tests.support.coordinator.health import find_problems
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,8 @@ from structlog.testing import capture_logs
 
 from coordinator.monitoring import heartbeats as heartbeats_module
 from coordinator.monitoring.heartbeats import Heartbeats
-from tests.http_receiver import running_receiver
-from tests.waiting import until
+from scripts.harness.waiting import async_until
+from tests.support.http_receiver import running_receiver
 
 
 @asynccontextmanager
@@ -32,11 +32,11 @@ async def test_each_snapshot_gets_one_heartbeat_although_another_receiver_hangs(
         async with running_heartbeats(urls) as heartbeats:
             for policy_name in ("stalled", "without-url", "nightly"):
                 heartbeats.report_snapshot(policy_name, "s1")
-            await until(lambda: len(receiver.heartbeats) == 1)
+            await async_until(lambda: len(receiver.heartbeats) == 1)
             for number in (2, 3, 4):
                 heartbeats.report_snapshot("nightly", "s1")
                 heartbeats.report_snapshot("hourly", f"s{number}")
-                await until(lambda count=number: len(receiver.heartbeats) >= count)  # type: ignore[misc]
+                await async_until(lambda count=number: len(receiver.heartbeats) >= count)  # type: ignore[misc]
         assert receiver.heartbeats == ["/push/a?status=up", "/b", "/b", "/b"]
 
 
@@ -47,8 +47,8 @@ async def test_refused_heartbeat_is_repeated(monkeypatch: pytest.MonkeyPatch, st
         receiver.status = status
         async with running_heartbeats({"nightly": f"{receiver.url}/secret"}) as heartbeats:
             heartbeats.report_snapshot("nightly", "s1")
-            await until(lambda: receiver.refused_count >= 2)
+            await async_until(lambda: receiver.refused_count >= 2)
             receiver.status = 200
-            await until(lambda: receiver.heartbeats == ["/secret"])
+            await async_until(lambda: receiver.heartbeats == ["/secret"])
     assert logs
     assert "secret" not in str(logs)

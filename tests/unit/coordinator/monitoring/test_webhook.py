@@ -18,9 +18,9 @@ from coordinator.monitoring import webhook as webhook_module
 from coordinator.monitoring.alerts import HOLD_MS, REPEAT_MS, AlertTracker
 from coordinator.monitoring.webhook import FOLLOWER_DELAY_MS, Webhook
 from quiesce.errors import NoLeader
-from tests.http_receiver import HttpReceiver, running_receiver
-from tests.unit.coordinator.fakes import FakeCluster
-from tests.waiting import until
+from scripts.harness.waiting import async_until
+from tests.support.coordinator.fakes import FakeCluster
+from tests.support.http_receiver import HttpReceiver, running_receiver
 
 STEP_MS = 5_000
 TOO_OLD = Condition(ConditionKind.SNAPSHOT_TOO_OLD, "nightly", Severity.ERROR, "It is old.", "Run it.", "quiesce x")
@@ -195,7 +195,7 @@ async def test_a_report_is_repeated_until_it_is_accepted(
         assert await site.run(30_000, a=[TOO_OLD]) == []
     assert len(logs) == 3, "after 0, 5 and 15 s"
     assert "secret" not in str(logs)
-    await until(lambda: site.receiver.refused_count == 3)
+    await async_until(lambda: site.receiver.refused_count == 3)
     site.receiver.status = 200
     assert await site.run(a=[TOO_OLD]) == ["a firing snapshot-too-old"]
 

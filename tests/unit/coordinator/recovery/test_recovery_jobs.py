@@ -25,9 +25,9 @@ from quiesce.v1.recovery_pb2 import RecoverRequest, Recovery, RecoveryEvent
 from quiesce_core.recovery.hidden import format_hidden_name
 from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, AdmissionController
-from tests.unit.coordinator.fakes import FakeDocuments
-from tests.virtual_time import in_virtual_time
-from tests.waiting import until
+from scripts.harness.waiting import async_until
+from tests.support.coordinator.fakes import FakeDocuments
+from tests.support.virtual_time import in_virtual_time
 
 PART: Any = {"classes": ["Order"]}
 NO_CONTEXT: Any = None
@@ -81,7 +81,7 @@ class World(FakeDocuments):
 
     async def direct(self, number: int, *items: Recovery | RecoveryEvent | None) -> None:
         """Wait for the process with this number, from 1, and let it report these items. None kills it."""
-        await until(lambda: len(self.attempts) >= number)
+        await async_until(lambda: len(self.attempts) >= number)
         for item in items:
             self.attempts[number - 1][1].put_nowait(item)
         await asyncio.sleep(0.1)

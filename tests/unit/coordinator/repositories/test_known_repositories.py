@@ -19,12 +19,10 @@ from quiesce_core.repository.keys import create_repository, generate_key
 from quiesce_core.repository.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
 from quiesce_core.server.access import Caller, get_required_right
 from quiesce_core.snapshot.containers import seal_json
-from tests.s3_server import LOCKED_BUCKET, S3Server
-from tests.unit.coordinator.fakes import FakeCluster, make_draft, make_monitor
-from tests.unit.coordinator.snapshots.test_copier import HOUR, CopierFixture
-from tests.unit.quiesce_core.repository.conftest import s3
+from scripts.harness.s3_server import LOCKED_BUCKET, S3Server
+from tests.support.coordinator.copies import HOUR, CopierFixture
+from tests.support.coordinator.fakes import FakeCluster, make_draft, make_monitor
 
-__all__ = ["s3"]
 KEY = generate_key()
 
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import inspect
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -17,43 +16,15 @@ from coordinator.retention.pruner import RetentionRoute
 from quiesce.errors import RepositoryBusy, RepositoryMissing, RepositoryStalled
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.removal import read_pin_reasons
-from quiesce_core.repository.storage import DirectoryStore, ObjectStore
-from tests.unit.coordinator.fakes import FakeCluster, new_repository, new_threads
-from tests.unit.coordinator.retention.test_retention import HOUR, START, Coordinator, add_second_site
-from tests.unit.coordinator.snapshots.test_copier import CopierFixture
-from tests.waiting import until
+from quiesce_core.repository.storage import ObjectStore
+from scripts.harness.waiting import async_until
+from tests.support.coordinator.copies import CopierFixture
+from tests.support.coordinator.fakes import FakeCluster, new_repository, new_threads
+from tests.support.coordinator.retention import HOUR, START, Coordinator, add_second_site
+from tests.support.repository.stores import OPERATIONS, HangingMount
 
 pytestmark = pytest.mark.timeout(60)
-# The others do not touch the storage, or are called only when a process ends.
-OPERATIONS = sorted(
-    {name for name in vars(ObjectStore) if not name.startswith("_")} - {"location", "to_stored_name", "abort_writes"}
-)
 TIMEOUT_S = 0.02
-
-
-class HangingMount:
-    """Makes operations on a directory wait until `repair`."""
-
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self._monkeypatch = monkeypatch
-        self._repaired = threading.Event()
-        self.waiting_calls: list[str] = []
-
-    def hang(self, location: str | Path, *operations: str) -> None:
-        def wrap_operation(operation: Callable[..., Any]) -> Callable[..., Any]:
-            def wait_and_call(store: DirectoryStore, *arguments: Any) -> Any:
-                if store.location == str(location):
-                    self.waiting_calls.append(operation.__name__)
-                    self._repaired.wait(60)
-                return operation(store, *arguments)
-
-            return wait_and_call
-
-        for name in operations or OPERATIONS:
-            self._monkeypatch.setattr(DirectoryStore, name, wrap_operation(getattr(DirectoryStore, name)))
-
-    def repair(self) -> None:
-        self._repaired.set()
 
 
 @pytest.fixture
@@ -102,7 +73,7 @@ async def test_hanging_repository_takes_only_its_own_threads(tmp_path: Path, mou
         for call in (repositories.list_snapshots, repositories.check_writable)
         for _ in range(MAX_THREADS * 7 // 8)
     ]
-    await until(lambda: len(mount.waiting_calls) == len(calls))
+    await async_until(lambda: len(mount.waiting_calls) == len(calls))
     with pytest.raises(RepositoryBusy):
         await repositories.list_snapshots(hanging)
     assert await repositories.list_snapshots(healthy) == []
@@ -117,13 +88,13 @@ async def test_status_reports_a_hanging_write_until_it_returns(tmp_path: Path, m
     mount.hang(location, "check_writable")
     with pytest.raises(RepositoryStalled):
         await repositories.check_writable(location)
-    await until(lambda: mount.waiting_calls and detector.is_stalled(location))
+    await async_until(lambda: mount.waiting_calls and detector.is_stalled(location))
     detector.timeout_s = 60
     assert (await repositories.get_status("default", location)).error_reason == RepositoryStalled.reason()
     # Later calls do not fail because of it.
     assert await repositories.list_snapshots(location) == []
     mount.repair()
-    await until(lambda: not detector.is_stalled(location))
+    await async_until(lambda: not detector.is_stalled(location))
 
 
 async def test_slow_repository_keeps_its_status_until_the_probe_times_out(
@@ -163,7 +134,7 @@ async def test_pin_of_a_stalled_call_is_removed(tmp_path: Path, mount: HangingMo
         async with repositories.pin_temporarily(coordinator.repository, "s0", "a test"):
             pass
     mount.repair()
-    await until(lambda: set(threading.enumerate()) <= earlier_threads)
+    await async_until(lambda: set(threading.enumerate()) <= earlier_threads)
     assert not read_pin_reasons(repository, START)
 
 
@@ -174,12 +145,12 @@ async def test_retention_continues_beside_a_hanging_repository(tmp_path: Path, m
     mount.hang(offsite)
     ready.set()
     retention = asyncio.create_task(coordinator.keeper.run(ready))
-    await until(lambda: mount.waiting_calls and "s0" not in coordinator.snapshot_ids())
+    await async_until(lambda: mount.waiting_calls and "s0" not in coordinator.snapshot_ids())
     for number in range(3):
         coordinator.snapshot(f"other{number}", START + (3 + number) * HOUR, policy="other")
     coordinator.time_ms += 24 * HOUR
     coordinator.keeper.wake()
-    await until(lambda: coordinator.snapshot_ids() == ["s1", "s2", "other2"])
+    await async_until(lambda: coordinator.snapshot_ids() == ["s1", "s2", "other2"])
     retention.cancel()
     await asyncio.wait([retention])
 

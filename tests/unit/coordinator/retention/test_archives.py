@@ -19,10 +19,10 @@ from quiesce_core.repository import archive_format, open_repository
 from quiesce_core.repository.archive import Archive
 from quiesce_core.repository.archive_upkeep import ABANDONED_ARCHIVE_MS
 from quiesce_core.repository.removal import remove_snapshot
-from tests.archives import START_MS, make_change, publish_empty_snapshot, read_timeline, write_archive
-from tests.unit.coordinator.fakes import FakeCluster, make_histories, new_repository
-from tests.unit.coordinator.retention.test_retention import HOUR, Coordinator
-from tests.unit.coordinator.snapshots.test_copier import CopierFixture
+from scripts.harness.archives import START_MS, make_change, publish_empty_snapshot, read_timeline, write_archive
+from tests.support.coordinator.copies import CopierFixture
+from tests.support.coordinator.fakes import FakeCluster, make_histories, new_repository
+from tests.support.coordinator.retention import HOUR, Coordinator
 
 CHANGES = [make_change(index) for index in range(1, 31)]
 

@@ -20,8 +20,8 @@ from quiesce_core.repository import markers, open_repository, storage
 from quiesce_core.repository.removal import list_active_pins, pin_snapshot
 from quiesce_core.repository.repository import list_snapshot_objects
 from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Caller, get_required_right
-from tests.unit.coordinator.fakes import FakeCluster, make_snapshots_service, new_repository
-from tests.unit.coordinator.retention.test_retention import HOUR, START, Coordinator
+from tests.support.coordinator.fakes import FakeCluster, make_snapshots_service, new_repository
+from tests.support.coordinator.retention import HOUR, START, Coordinator
 
 ADMIN = Caller("admin", ROLE_RIGHTS[ROLE_ADMIN])
 PURGER = Caller("purger", ROLE_RIGHTS[ROLE_ADMIN] | ROLE_RIGHTS[ROLE_PURGER])

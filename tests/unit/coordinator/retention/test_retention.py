@@ -29,7 +29,6 @@ from coordinator.schedule.policies import (
     RetentionSettings,
     RunKind,
 )
-from coordinator.schedule.scheduler import PolicyStore
 from coordinator.schedule.timetable import Timetable
 from coordinator.snapshots.copier import record_copy_success
 from coordinator.snapshots.service import RETENTION_SERVICE, RetentionService
@@ -41,66 +40,10 @@ from quiesce.v1 import retention_pb2_grpc, snapshot_pb2_grpc
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.removal import pin_snapshot, pin_while_reading
 from quiesce_core.server.server import RpcServer
-from quiesce_core.snapshot import ManifestPosition, decode_manifest
-from tests.unit.coordinator.fakes import FakeCluster, make_draft, make_pruner, make_snapshots_service, new_repository
-from tests.waiting import until
-
-HOUR = 3_600_000
-START = 1_795_000_000_000 // DAY_MS * DAY_MS
-
-
-class Coordinator:
-    """The keeper of one coordinator."""
-
-    def __init__(self, cluster: FakeCluster, repository: str) -> None:
-        self.time_ms = START
-        self.repository = repository
-        self.policies = PolicyStore(cluster)
-        # 0: the nodes do not report their clocks.
-        self.cluster_time_ms = 0
-        self.keeper = make_pruner(cluster, repository, lambda: self.time_ms, lambda: self.cluster_time_ms)
-        self.snapshots: AsyncSnapshots
-
-    def snapshot(
-        self,
-        snapshot_id: str,
-        at_ms: int,
-        policy: str = "nightly",
-        cluster_id: str = "fake",
-        repository: str = "",
-        *,
-        complete: bool = True,
-        manual_run: bool = False,
-    ) -> None:
-        """Publish a snapshot. The clock moves to its time."""
-        self.time_ms = max(self.time_ms, at_ms)
-        made = decode_manifest(make_draft(repository or self.repository, snapshot_id, 2, 5))
-        at = ManifestPosition(1, at_ms // 1_000, at_ms, 5)
-        open_repository(repository or self.repository).publish_manifest(
-            msgspec.structs.replace(
-                made,
-                policy=policy,
-                log_position=at,
-                started_ms=at_ms,
-                cluster_id=cluster_id,
-                complete=complete,
-                manual_run=manual_run,
-            )
-        )
-
-    async def run_due_retention(self) -> None:
-        for route in await self.keeper.list_routes():
-            await self.keeper.run_due_retention(route)
-
-    def snapshot_ids(self) -> list[str]:
-        return [manifest.snapshot_id for manifest in open_repository(self.repository).list_snapshots()]
-
-    async def add(self, name: str = "nightly", **rules: int) -> None:
-        spec = BackupPolicySpec(name, every_ms=HOUR, retention=RetentionSettings(**rules))
-        await self.policies.add_policy(BackupPolicy.from_spec(spec, START))
-
-    async def events(self, name: str = "nightly") -> list[str]:
-        return [event.text for event in (await self.policies.find_policy(name)).value.events]
+from quiesce_core.snapshot import decode_manifest
+from scripts.harness.waiting import async_until
+from tests.support.coordinator.fakes import FakeCluster, make_snapshots_service, new_repository
+from tests.support.coordinator.retention import HOUR, START, Coordinator, add_second_site
 
 
 @pytest.fixture
@@ -184,18 +127,6 @@ async def test_a_manual_run_deletes_no_scheduled_snapshot(running: tuple[Coordin
     coordinator.snapshot("good", START + HOUR)
     coordinator.snapshot("after-the-mistake", START + 2 * HOUR, manual_run=True)
     assert not (await client.apply("nightly")).removed
-
-
-async def add_second_site(coordinator: Coordinator, directory: Path) -> str:
-    """Add a policy that keeps one snapshot, and has copied `s0` of `s0` to `s2`. Return the address of the copies."""
-    offsite = new_repository(directory / "offsite")
-    spec = BackupPolicySpec("nightly", every_ms=HOUR, retention=RetentionSettings(last=1), repositories=("", offsite))
-    state = CopyState(offsite, "s0", START // 1_000)
-    await coordinator.policies.add_policy(replace(BackupPolicy.from_spec(spec, START), copies=(state,)))
-    for number in range(3):
-        coordinator.snapshot(f"s{number}", START + number * HOUR)
-    coordinator.snapshot("s0", START, repository=offsite)
-    return offsite
 
 
 async def test_retention_waits_for_a_copy(running: tuple[Coordinator, AsyncRetention], tmp_path: Path) -> None:
@@ -387,7 +318,7 @@ async def test_retention_runs_after_each_success_and_daily(running: tuple[Coordi
         coordinator.snapshot("a1", START + 1, policy="all")
         coordinator.time_ms += DAY_MS
         coordinator.keeper.wake()
-        await until(lambda: sorted(coordinator.snapshot_ids()) == ["a0", "a1", "s1"])
+        await async_until(lambda: sorted(coordinator.snapshot_ids()) == ["a0", "a1", "s1"])
         coordinator.snapshot("s2", START + 2)
         coordinator.keeper.wake()
         await asyncio.sleep(0.2)
@@ -396,7 +327,7 @@ async def test_retention_runs_after_each_success_and_daily(running: tuple[Coordi
             "nightly", lambda one: one.with_runs(RunKind.BACKUP, last_success_ms=coordinator.time_ms + 1)
         )
         coordinator.keeper.wake()
-        await until(lambda: "s1" not in coordinator.snapshot_ids())
+        await async_until(lambda: "s1" not in coordinator.snapshot_ids())
     finally:
         task.cancel()
         with contextlib.suppress(asyncio.CancelledError):

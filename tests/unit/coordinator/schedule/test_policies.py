@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -27,9 +27,9 @@ from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.database_pb2 import Database
 from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot.manifest import PolicyDocument
-from tests.unit.coordinator.drills.fakes import NoRuns
-from tests.unit.coordinator.fakes import FakeCluster, LeadingJobs, make_draft, new_repository, new_threads
-from tests.waiting import until
+from scripts.harness.waiting import async_until
+from tests.support.coordinator.drills import NoRuns
+from tests.support.coordinator.fakes import FakeCluster, LeadingJobs, make_draft, new_repository, new_threads
 
 MINUTE = 60_000
 HOUR = 60 * MINUTE
@@ -125,12 +125,6 @@ async def running(cluster: FakeCluster, tmp_path: Path) -> AsyncIterator[tuple[C
         yield coordinator, client
 
 
-async def eventually(true: Callable[[], Awaitable[object]]) -> None:
-    async with asyncio.timeout(60):
-        while not await true():  # noqa: ASYNC110 - no event reports it
-            await asyncio.sleep(0.02)
-
-
 async def list_job_ids(coordinator: Coordinator, state: str = "succeeded") -> list[str]:
     return sorted(job.id for job in await coordinator.jobs.list_jobs(0) if job.state == state)
 
@@ -142,7 +136,7 @@ async def wait_for_jobs(coordinator: Coordinator, count: int, state: str = "succ
         idle = not any(entry.value.backups.table.running for entry in await coordinator.policies.load_all())
         return idle and len(await list_job_ids(coordinator, state)) == count
 
-    await eventually(are)
+    await async_until(are)
     return await list_job_ids(coordinator, state)
 
 
@@ -223,7 +217,7 @@ async def test_second_manual_run_waits_for_first(
     await client.create(make_policy_spec(overlap=policy_pb2.OVERLAP_WAIT))
     cluster.worker_may_end.clear()
     job = (await client.run("hourly")).job_id
-    await until(lambda: cluster.drained)
+    await async_until(lambda: cluster.drained)
     coordinator.at(START + HOUR)
     await asyncio.sleep(0.1)
     assert len(cluster.drained) == 1
@@ -238,9 +232,9 @@ async def test_overlap_cancel_cancels_running_backup(
     await client.create(make_policy_spec(overlap=policy_pb2.OVERLAP_CANCEL))
     cluster.worker_may_end.clear()
     first = (await client.run("hourly")).job_id
-    await until(lambda: cluster.drained)
+    await async_until(lambda: cluster.drained)
     coordinator.at(START + HOUR)
-    await until(lambda: len(cluster.drained) == 2)
+    await async_until(lambda: len(cluster.drained) == 2)
     cluster.worker_may_end.set()
     await wait_for_jobs(coordinator, 1)
     assert await list_job_ids(coordinator, "cancelled") == [first]
@@ -293,19 +287,19 @@ async def test_a_run_that_cannot_begin_fails_or_waits(
     async def refused() -> bool:
         return "atlantis" in (await client.get("wrong")).last_error
 
-    await eventually(refused)
+    await async_until(refused)
     await client.pause("wrong")
     # Somebody's backup is under way: that will be over.
     cluster.worker_may_end.clear()
     await coordinator.jobs.start_backup(CreateBackupRequest(), coordinator.scheduler._locate(""))
-    await until(lambda: cluster.drained)
+    await async_until(lambda: cluster.drained)
     await client.create(make_policy_spec())
     await client.run("hourly")
 
     async def waits() -> bool:
         return any("waits" in event.text for event in (await client.get("hourly")).events)
 
-    await eventually(waits)
+    await async_until(waits)
     cluster.worker_may_end.set()
     await wait_for_jobs(coordinator, 2)
     # There is one event, even after several attempts.
@@ -318,7 +312,7 @@ async def test_policies_take_turns(running: tuple[Coordinator, AsyncPolicies], c
     for name in ("a", "b"):
         await client.create(make_policy_spec(name))
     await client.run("a")
-    await until(lambda: cluster.drained)
+    await async_until(lambda: cluster.drained)
     # The id of a run contains its time.
     coordinator.at(START + MINUTE)
     for name in ("a", "b"):
@@ -336,7 +330,7 @@ async def test_repository_that_leaves_the_configuration_does_not_stop_other_poli
     for name in ("a", "b"):
         await client.create(make_policy_spec(name))
     await client.run("a")
-    await until(lambda: cluster.drained)
+    await async_until(lambda: cluster.drained)
     # As after a takeover by a coordinator with other repositories.
     await coordinator.policies.update_policy(
         "a", lambda policy: replace(policy, spec=replace(policy.spec, repositories=("unknown",)))
@@ -365,7 +359,7 @@ async def test_hanging_repository_does_not_delay_other_policies(running: tuple[C
     for spec in (hanging, make_policy_spec("b")):
         await client.create(spec)
         await client.run(spec.name)
-    await eventually(lambda: list_job_ids(coordinator, "succeeded"))
+    await async_until(lambda: list_job_ids(coordinator, "succeeded"))
     assert [job.request.policy for job in await coordinator.jobs.list_jobs(0)] == ["b"]
     coordinator.offsite_timeout.set()
     await wait_for_jobs(coordinator, 1, "failed")
@@ -399,11 +393,11 @@ async def test_next_coordinator_continues_run(
         async def ended() -> bool:
             return bool(await list_job_ids(first))
 
-        await eventually(begun)
+        await async_until(begun)
         if died == "during the job":
-            await until(lambda: cluster.drained)
+            await async_until(lambda: cluster.drained)
         elif died == "after the job had ended":
-            await eventually(ended)
+            await async_until(ended)
         await first.die()
     cluster.worker_may_end.set()
     second = Coordinator(cluster, repository)
@@ -453,9 +447,9 @@ async def test_slow_coordinator_does_not_start_duplicate_run(
         async def decided() -> bool:
             return (await client.get("hourly")).running
 
-        await eventually(decided)
+        await async_until(decided)
         other.at(START + HOUR)
-        await until(lambda: cluster.drained)
+        await async_until(lambda: cluster.drained)
         go_on.set()
         await came.wait()
         cluster.worker_may_end.set()

@@ -28,7 +28,7 @@ from coordinator.schedule.timetable import (
 )
 from coordinator.schedule.timing import Cron, FixedInterval
 from quiesce.errors import InvalidRequest
-from tests.sampling import examples, sample
+from tests.support.sampling import examples, sample
 
 BERLIN = ZoneInfo("Europe/Berlin")
 HOUR = 3_600_000

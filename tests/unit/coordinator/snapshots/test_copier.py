@@ -6,78 +6,21 @@ import asyncio
 import shutil
 import time
 from collections.abc import Callable
-from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
 
-from coordinator.repositories.access import resolve_repository
-from coordinator.repositories.known_repositories import KnownRepositories
-from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec
-from coordinator.schedule.scheduler import PolicyStore
 from coordinator.snapshots import copier
-from coordinator.snapshots.copier import Copier
 from quiesce.errors import DamagedObject
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys import create_repository, generate_key
 from quiesce_core.repository.removal import pin_snapshot, read_pin_reasons, remove_snapshot
-from quiesce_core.snapshot import Manifest, ManifestPosition, decode_manifest
-from tests.unit.coordinator.fakes import FakeCluster, make_draft, make_histories
-from tests.waiting import until
-
-HOUR = 3_600_000
-START = 1_795_000_000_000
-
-
-class CopierFixture:
-    """A policy whose snapshots are copied from one directory to another."""
-
-    def __init__(self, directory: Path, source: str = "") -> None:
-        self.time_ms = START
-        self.here, self.there = source or directory / "here", directory / "there"
-        self.policies = PolicyStore(FakeCluster())
-        self.histories = make_histories(FakeCluster())
-        names = {"default": str(self.here), "offsite": str(self.there)}
-        self.known = KnownRepositories(FakeCluster(), names)
-        self.copier = Copier(
-            known_repositories=self.known,
-            policies=self.policies,
-            cluster_id=lambda: "fake",
-            histories=self.histories,
-            clock=lambda: self.time_ms,
-            locate=partial(resolve_repository, repositories=names),
-        )
-
-    async def backup(self, index: int, *, policy: str = "nightly", cluster_id: str = "fake") -> str:
-        """Publish a snapshot with this log index. Its id is not in the order of time, as if a clock was set back."""
-        snapshot_id = f"{policy or 'manual'}-{99 - index}"
-        repository = open_repository(str(self.here), create=True)
-        made = decode_manifest(make_draft(str(self.here), snapshot_id, 2, 5))
-        position = ManifestPosition(1, index, index, 5)
-        repository.publish_manifest(
-            msgspec.structs.replace(made, policy=policy, cluster_id=cluster_id, log_position=position)
-        )
-        if policy:
-            spec = BackupPolicySpec("nightly", every_ms=HOUR, repositories=("", "offsite"))
-            if not await self.policies.load_all():
-                await self.policies.add_policy(BackupPolicy.from_spec(spec, START))
-            await self.policies.update_policy("nightly", lambda now: replace(now, last_snapshot_id=snapshot_id))
-        return snapshot_id
-
-    async def copy(self) -> list[str]:
-        """Do what is due now, and return which snapshots are at the other place."""
-        await self.copier.start_due_copies()
-        await asyncio.gather(*self.copier._tasks.values())
-        return self.copied()
-
-    def copied(self) -> list[str]:
-        return sorted(one.snapshot_id for one in open_repository(str(self.there), create=True).list_snapshots())
-
-    async def policy(self) -> BackupPolicy:
-        return (await self.policies.find_policy("nightly")).value
+from quiesce_core.snapshot import Manifest, decode_manifest
+from scripts.harness.waiting import async_until
+from tests.support.coordinator.copies import HOUR, START, CopierFixture
+from tests.support.coordinator.fakes import make_draft
 
 
 @pytest.fixture
@@ -219,9 +162,9 @@ async def test_copy_stops_when_leadership_is_lost(site: CopierFixture, monkeypat
     ready = asyncio.Event()
     ready.set()
     running = asyncio.create_task(site.copier.run(ready))
-    await until(lambda: began)
+    await async_until(lambda: began)
     running.cancel()
-    await until(lambda: ended)
+    await async_until(lambda: ended)
     monkeypatch.undo()
     assert (await site.policy()).get_copy_state("offsite").failures == 0
     assert len(await site.copy()) == 1

@@ -50,12 +50,12 @@ from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, CallerClass, Principal
 from quiesce_core.snapshot import compress, decode_manifest
 from quiesce_core.snapshot.manifest import PolicyDocument, encode_manifest
-from tests.unit.coordinator.fakes import FakeDocuments, new_threads
-from tests.unit.coordinator.repositories.test_stalls import HangingMount
-from tests.unit.nodes.state.entries import alter, create, new_class, new_database, write
-from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, take_snapshot, take_snapshot_with_delta
-from tests.unit.quiesce_core.repository.archived import ArchivedReplica
-from tests.waiting import until
+from scripts.harness.waiting import async_until
+from tests.support.coordinator.fakes import FakeDocuments, new_threads
+from tests.support.nodes.entries import alter, create, new_class, new_database, write
+from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot, take_snapshot_with_delta
+from tests.support.repository.archived import ArchivedReplica
+from tests.support.repository.stores import HangingMount
 
 pytestmark = pytest.mark.timeout(120)
 Result = TypeVar("Result")
@@ -247,7 +247,7 @@ async def test_hanging_repository_keeps_its_slots_and_delays_no_other(
             for _ in range(share):
                 with pytest.raises(SnapshotReadTimeout):
                     await site.get("s1")
-            await until(lambda: len(mount.waiting_calls) == share)
+            await async_until(lambda: len(mount.waiting_calls) == share)
             with pytest.raises(ServerOverloaded):
                 await site.get("s1")
         assert (await site.get("s1", "other")).records

@@ -20,9 +20,9 @@ from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.recovery_pb2 import RecoverRequest
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.repository import Repository
-from tests.unit.nodes.state.changes import read_changes
-from tests.unit.quiesce_core.recovery.archived_site import ArchivedSite
-from tests.unit.quiesce_core.recovery.replica_client import NAME
+from tests.support.core.archived_site import ArchivedSite
+from tests.support.core.replica_client import NAME
+from tests.support.nodes.changes import read_changes
 
 
 class World:

@@ -10,9 +10,9 @@ import pytest
 from coordinator.state.documents import DocumentClass, DocumentStore
 from coordinator.state.leadership import LEASES, LeaderLease, Leadership, LeaseWatch
 from quiesce import errors
-from tests.unit.coordinator.fakes import FakeCluster
-from tests.virtual_time import in_virtual_time
-from tests.waiting import until
+from scripts.harness.waiting import async_until
+from tests.support.coordinator.fakes import FakeCluster
+from tests.support.virtual_time import in_virtual_time
 
 NOTES = DocumentClass(
     "Note", key="name", encode=lambda name: {"name": name}, decode=lambda document: str(document["name"])
@@ -140,7 +140,7 @@ async def test_lost_responses_do_not_change_leader(call: str) -> None:
     await asyncio.wait_for(one.gained.wait(), 5)
     for _ in range(5):
         candidates.cluster.fail[call] = [errors.OutcomeUnknown(detail="the answer was lost")]
-        await until(lambda: not candidates.cluster.fail[call] or call == "scan")
+        await async_until(lambda: not candidates.cluster.fail[call] or call == "scan")
         await asyncio.sleep(0.15)
     candidates.cluster.fail.clear()
     assert one.is_leader

@@ -10,7 +10,7 @@ from nodes.membership.addresses import AddressReconciler
 from nodes.state import ReplicatedState
 from quiesce.errors import InvalidConfiguration, MembershipChangeRefused, NodeRemoved, NoLeader
 from quiesce.v1.peer_pb2 import Command
-from tests.unit.nodes.state.entries import adopt, change, entry, readdress
+from tests.support.nodes.entries import adopt, change, entry, readdress
 
 MEMBERS = {1: "n:1", 2: "n:2", 3: "n:3"}
 

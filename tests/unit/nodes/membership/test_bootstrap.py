@@ -24,7 +24,7 @@ from quiesce.errors import DamagedStore, DirectoryLost, DiskFailed
 from quiesce.v1.peer_pb2 import MeetResponse
 from quiesce_core.snapshot.containers import seal_json
 from quiesce_core.snapshot.history import Lineage
-from tests.sampling import EXHAUSTIVE
+from tests.support.sampling import EXHAUSTIVE
 
 INITIAL_MEMBERS = (1, 2, 3)
 

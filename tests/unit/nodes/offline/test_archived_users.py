@@ -23,9 +23,9 @@ from quiesce_core.repository.archive_upkeep import copy_archive
 from quiesce_core.repository.check import check_repository, repair_repository
 from quiesce_core.snapshot import encode_manifest
 from quiesce_tools.cli.main import run
-from tests.archives import read_plain_text, read_timeline, write_archive
-from tests.unit.nodes.offline.test_restored_users import HASHES, KEY, copy, create_encrypted, create_user, read_accounts
-from tests.unit.quiesce_core.repository.archived import ArchivedReplica
+from scripts.harness.archives import read_plain_text, read_timeline, write_archive
+from tests.support.nodes.accounts import HASHES, KEY, copy, create_encrypted, create_user, read_accounts
+from tests.support.repository.archived import ArchivedReplica
 
 Capture = pytest.CaptureFixture[str]
 

@@ -38,7 +38,7 @@ from quiesce_core.snapshot.manifest import PolicyDocument, ProtectionDocument
 from quiesce_tools.cli.commands.restore import restore_snapshot
 from quiesce_tools.cli.main import cli, run
 from quiesce_tools.cli.output import Output
-from tests.unit.nodes.worker.snapshots import (
+from tests.support.nodes.snapshots import (
     MemoryStore,
     build_sample_store,
     check_byte_flips,

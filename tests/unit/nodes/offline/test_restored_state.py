@@ -22,10 +22,10 @@ from quiesce_core.repository import RecoveryPoint, Repository, open_repository, 
 from quiesce_core.snapshot import DATABASE_PAGE, Manifest
 from quiesce_core.snapshot.omissions import NEVER_INCLUDED
 from quiesce_tools.cli.main import run
-from tests.unit.nodes.offline.restored import back_up, new_replica, restore_replica
-from tests.unit.nodes.state import entries
-from tests.unit.nodes.state.entries import Replica, alter, body, command, create, new_class, new_database, new_index
-from tests.unit.nodes.store.test_closing import list_open_files
+from tests.support.nodes import entries
+from tests.support.nodes.directories import list_open_files
+from tests.support.nodes.entries import Replica, alter, body, command, create, new_class, new_database, new_index
+from tests.support.nodes.restored import back_up, new_replica, restore_replica
 
 Capture = pytest.CaptureFixture[str]
 

@@ -13,33 +13,23 @@ from coordinator.restore import plan_restore
 from nodes.levels import LEVEL
 from nodes.offline.restore import restore_node
 from nodes.offline.salvage import read_survivor, salvage_node
-from nodes.store import Store
 from quiesce.errors import DamagedObject, DirectoryNotEmpty, ExitCode, StagingSharesAuthority
-from quiesce.v1.access_pb2 import ROLE_WRITER, TokenInfo, User
 from quiesce.v1.node_pb2 import NodeStatus, RestoreExclusions
-from quiesce.v1.peer_pb2 import Account, ChangeAccount, Command
 from quiesce.v1.snapshot_pb2 import RestoreSnapshotRequest
 from quiesce_core.repository import Repository, open_repository, storage, verify_snapshot
 from quiesce_core.repository.check import check_repository, repair_repository
-from quiesce_core.repository.copying import copy_snapshot
 from quiesce_core.repository.garbage import collect_garbage, find_unreusable_objects
-from quiesce_core.repository.keys import create_repository, generate_key, rotate_keys
+from quiesce_core.repository.keys import generate_key, rotate_keys
 from quiesce_core.repository.removal import remove_snapshot, select_intact_snapshots
 from quiesce_core.repository.users import put_user_table, read_user_table
 from quiesce_core.snapshot import Manifest, encode_manifest
 from quiesce_tools.cli.main import run
-from tests.unit.nodes.offline.directories import make_survivor_node, read_tree
-from tests.unit.nodes.offline.restored import back_up, new_replica
-from tests.unit.nodes.state.entries import Replica, alter, command, create, new_class, new_database
+from tests.support.nodes.accounts import HASHES, KEY, copy, create_encrypted, create_user, read_accounts
+from tests.support.nodes.directories import make_survivor_node, read_tree
+from tests.support.nodes.entries import Replica, alter, create, new_class, new_database
+from tests.support.nodes.restored import back_up, new_replica
 
 Capture = pytest.CaptureFixture[str]
-KEY = generate_key()
-HASHES = (b"hash-of-a-password", b"hash-of-a-token")
-
-
-def create_user(name: str) -> Command:
-    user = User(name=name, roles=[ROLE_WRITER], databases=["people"], tokens=[TokenInfo(id=HASHES[1].decode())])
-    return command(change_account=ChangeAccount(account=Account(user=user, password_hash=HASHES[0].decode())))
 
 
 @pytest.fixture
@@ -64,27 +54,12 @@ def encrypted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Repository:
     return create_encrypted(tmp_path / "encrypted")
 
 
-def create_encrypted(directory: Path) -> Repository:
-    create_repository(str(directory), {"test": KEY}, 1)
-    return open_repository(directory)
-
-
-def copy(source: Repository, target: Repository) -> bool:
-    return copy_snapshot(source, target, source.read_manifest("s1"), lambda _done, _total: None)
-
-
 def list_user_tables(repository: Repository) -> list[Path]:
     return sorted(Path(repository.location).rglob("*.users"))
 
 
 def has_hashes(repository: Repository) -> bool:
     return any(secret in data for data in read_tree(Path(repository.location)).values() for secret in HASHES)
-
-
-def read_accounts(node_directory: Path) -> dict[str, Account]:
-    store = Store(node_directory / "store")
-    store.close()
-    return dict(store.state.accounts)
 
 
 def run_restore(repository: Repository, *options: str) -> int:

@@ -16,8 +16,8 @@ from quiesce.errors import DamagedLog, DamagedStore, DirectoryNotEmpty, DiskFail
 from quiesce.v1 import peer_pb2, record_pb2
 from quiesce_core.snapshot.history import Lineage
 from quiesce_core.snapshot.manifest import Ancestor
-from tests.unit.nodes.offline.directories import MEMBERS, make_survivor_node, read_tree
-from tests.unit.nodes.state.entries import (
+from tests.support.nodes.directories import MEMBERS, make_survivor_node, read_tree
+from tests.support.nodes.entries import (
     Entry,
     alter,
     command,

@@ -27,8 +27,8 @@ from quiesce.errors import (
 from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER
 from quiesce.v1.peer_pb2 import Command, LogEntry
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, CallerClass, Principal
-from tests.unit.nodes.raft.cluster import CLUSTER_ID, InProcessCluster, command, send
-from tests.waiting import until
+from scripts.harness.waiting import async_until
+from tests.support.nodes.raft_group import CLUSTER_ID, InProcessCluster, command, send
 
 SMALL = {"segment_bytes": 4096, "compact_bytes": 16384, "keep_bytes": 4096}
 
@@ -106,7 +106,7 @@ async def test_a_follower_names_the_leader_and_a_transfer_changes_it(tmp_path):
         # With equal logs, the lower id would win.
         full, healthy = sorted(cluster.nodes.keys() - {follower.id})
         follower.consensus.get_peers_with_full_disk = lambda: {full}
-        await until(lambda: follower.consensus.get_status().peers[healthy].active)
+        await async_until(lambda: follower.consensus.get_status().peers[healthy].active)
         assert await follower.consensus.transfer_leadership(0, timeout_s=5) == healthy
 
 

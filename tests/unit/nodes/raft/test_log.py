@@ -23,9 +23,9 @@ from nodes.raft.log import (
 from nodes.raft.options import ConsensusOptions
 from nodes.raft.recovery import align_log_with_store, recover_log
 from quiesce.errors import DamagedLog, DamagedStore, DirectoryNotEmpty
-from tests.paths import ROOT
-from tests.simulation.disk import PowerLoss, SimulatedDisk
-from tests.unit.nodes.raft.durable_logs import entry, recover, write
+from scripts.harness.paths import ROOT
+from tests.robustness.simulation.disk import PowerLoss, SimulatedDisk
+from tests.support.nodes.durable_logs import entry, recover, write
 
 RAFT = Path("/in-memory/raft")
 numbers = st.integers(0, (1 << 64) - 1)

@@ -15,7 +15,8 @@ from quiesce.errors import (
     UnknownNode,
 )
 from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange
-from tests.unit.nodes.raft.cluster import (
+from scripts.harness.waiting import async_until
+from tests.support.nodes.raft_group import (
     CLUSTER_ID,
     DictStateMachine,
     InProcessCluster,
@@ -24,7 +25,6 @@ from tests.unit.nodes.raft.cluster import (
     free_address,
     send,
 )
-from tests.waiting import until
 
 SMALL = {"segment_bytes": 4096, "compact_bytes": 16384, "keep_bytes": 4096}
 
@@ -50,7 +50,7 @@ async def wait_for_configuration(
         assert [one.node_id for one in held.nodes if not one.learner] == voters
         assert [one.node_id for one in held.nodes if one.learner] == learners
         status = node.consensus.get_status
-        await until(lambda status=status: (status().voters, status().learners) == (voters, learners))
+        await async_until(lambda status=status: (status().voters, status().learners) == (voters, learners))
 
 
 async def test_cluster_grows_and_shrinks_during_writes(tmp_path):
@@ -74,7 +74,7 @@ async def test_cluster_grows_and_shrinks_during_writes(tmp_path):
             await cluster.nodes[old].gone.wait()
             await cluster.stop(old)
         middle = next(written)
-        await until(lambda: next(written) > middle + 20)
+        await async_until(lambda: next(written) > middle + 20)
         for old in (3, 4):
             await cluster.change(remove=old)
             await cluster.nodes[old].gone.wait()
@@ -106,7 +106,7 @@ async def test_a_node_that_joins_gets_a_checkpoint_and_can_be_started_before_it_
         await asyncio.sleep(0.3)
         assert node.state.applied == (0, 0)
         await cluster.change(add=Membership.Node(node_id=2, address=cluster.members[2]))
-        await until(lambda: node.state.applied[0] > 30)
+        await async_until(lambda: node.state.applied[0] > 30)
         await wait_for_configuration(cluster, [1], [2])
         assert node.state.values == cluster.nodes[1].state.values
         # It reads, by way of the leader, and is no candidate for leadership.
@@ -212,7 +212,7 @@ async def test_remaining_node_of_pair_works_alone(tmp_path):
         leader.state.gate = crash
         change = Command(change_membership=MembershipChange(remove=other.id))
         asked = asyncio.create_task(leader.consensus.propose(change, timeout_s=30))
-        await until(lambda: removed_at(other) == [other.id])
+        await async_until(lambda: removed_at(other) == [other.id])
         assert not other.gone.is_set()
         await cluster.stop(other.id)
         await cluster.stop(leader.id)
@@ -278,7 +278,7 @@ async def test_membership_change_completes_after_crash_at_any_step(tmp_path, cra
         await wait_for_configuration(cluster, [1], [2])
         crash(cluster.nodes[1])
         asked = asyncio.create_task(cluster.nodes[1].consensus.propose(Command(change_membership=change), timeout_s=30))
-        await until(lambda: len(cluster.failures) > 0)
+        await async_until(lambda: len(cluster.failures) > 0)
         await cluster.stop(1)
         with pytest.raises(OutcomeUnknown):
             await asked
@@ -341,13 +341,13 @@ async def test_moved_node_is_reached_at_reported_address(tmp_path):
         address = free_address(moves)
         moved = await cluster.start(moves, {**cluster.members, moves: address})
         await cluster.write("found")
-        await until(lambda: moved.state.values == {"found": 1})
+        await async_until(lambda: moved.state.values == {"found": 1})
         assert leader.consensus.get_member_addresses()[moves] == cluster.members[moves]
 
         node = Membership.Node(node_id=moves, address=address)
         await cluster.propose(Command(time_ms=1, change_addresses=Membership(nodes=[node])))
         await wait_for_configuration(cluster, [1, 2, 3])
-        await until(lambda: leader.consensus.get_member_addresses()[moves] == address)
+        await async_until(lambda: leader.consensus.get_member_addresses()[moves] == address)
         await cluster.write("more")
         await wait_for_configuration(cluster, [1, 2, 3])
 

@@ -1,4 +1,4 @@
-"""What is on the disk of a replica before it sends a message. All other tests of replicas are in tests/simulation."""
+"""What is on the disk of a replica before it sends a message. All other tests of replicas are in the simulation."""
 
 import random
 from collections.abc import Sequence
@@ -9,9 +9,9 @@ from nodes.raft.node import PeerMessages, Proposal, RaftNode, pack_proposals
 from nodes.raft.options import ConsensusOptions
 from nodes.raft.recovery import recover_log, recover_raft_state
 from quiesce_core._native import RaftCore
-from tests.simulation.disk import SimulatedDisk
-from tests.simulation.durable import DurableState
-from tests.simulation.messages import (
+from tests.robustness.simulation.disk import SimulatedDisk
+from tests.robustness.simulation.durable import DurableState
+from tests.robustness.simulation.messages import (
     APPEND,
     APPEND_RESPONSE,
     HEARTBEAT,

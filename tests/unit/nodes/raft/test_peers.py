@@ -9,7 +9,7 @@ from nodes.raft.peers import DiskState, PeerClocks, PeerLink
 from nodes.raft.transport import IncomingCall, PeerServer
 from quiesce.addresses import to_internal_address
 from quiesce.v1.peer_pb2 import PeerHello, RaftBatch
-from tests.unit.nodes.raft.cluster import InProcessCluster, InProcessNode, free_address
+from tests.support.nodes.raft_group import InProcessCluster, InProcessNode, free_address
 
 
 class StalledPeer:

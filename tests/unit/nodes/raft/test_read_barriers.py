@@ -7,7 +7,7 @@ import pytest
 from nodes.raft import Consensus
 from nodes.raft.read_barriers import ReadBarriers
 from quiesce.errors import DeadlineExceeded
-from tests.unit.nodes.raft.cluster import InProcessCluster
+from tests.support.nodes.raft_group import InProcessCluster
 
 
 def barriers(retry_ticks: int = 4) -> ReadBarriers:

@@ -21,8 +21,8 @@ from nodes.raft.options import ConsensusOptions
 from nodes.service.pacing import ProposalPacer
 from quiesce.errors import DiskFailed, DiskFull, DiskOutOfSpace, InvalidRequest, NotLeader, Overloaded, UserThrottled
 from quiesce.v1.peer_pb2 import ReceivedState, StateChunk, StateOffer
-from tests.unit.nodes.raft.cluster import DictStateMachine, InProcessCluster, command
-from tests.waiting import until
+from scripts.harness.waiting import async_until
+from tests.support.nodes.raft_group import DictStateMachine, InProcessCluster, command
 
 KIB = 1024
 LATE = 3
@@ -132,14 +132,14 @@ async def test_transfer_resumes_after_receiver_restart_and_disconnect(tmp_path, 
         leader = await fill_and_compact_leader(cluster)
         async with write_continuously(cluster, 0.01, 100):
             await cluster.start(LATE)
-            await until(lambda: count_complete_tables(cluster, LATE) >= 4)
+            await async_until(lambda: count_complete_tables(cluster, LATE) >= 4)
             await cluster.stop(LATE)
             node = await cluster.start(LATE)
-            await until(lambda: count_complete_tables(cluster, LATE) >= 8)
+            await async_until(lambda: count_complete_tables(cluster, LATE) >= 8)
             receiving = node.consensus._service.checkpoints._receiving
             assert receiving is not None
             receiving.cancel()
-            await until(lambda: logged.of("checkpoint sent"))
+            await async_until(lambda: logged.of("checkpoint sent"))
         await cluster.wait_until_settled()
         assert node.state.tables() == cluster.nodes[leader].state.tables()
         assert node.state.values == cluster.nodes[leader].state.values
@@ -150,7 +150,7 @@ async def test_transfer_resumes_after_receiver_restart_and_disconnect(tmp_path, 
         sent = logged.of("checkpoint sent")[0]
         assert sent["sent"] == sent["bytes"] - offers[-1]["received_bytes"]
         # Nothing is left of it on either side.
-        await until(lambda: not [*tmp_path.glob("*/raft/incoming/*"), *tmp_path.glob("*/raft/outgoing/*")])
+        await async_until(lambda: not [*tmp_path.glob("*/raft/incoming/*"), *tmp_path.glob("*/raft/outgoing/*")])
 
 
 class StallingThrottle:
@@ -176,8 +176,8 @@ async def test_follower_catches_up_during_writes_despite_superseded_checkpoints(
         cluster.nodes[leader].consensus._checkpoints._throttle = StallingThrottle(logged)
         async with write_continuously(cluster, 0.002, 3000) as sizes:
             node = await cluster.start(LATE)
-            await until(lambda: logged.of("checkpoint sent"))
-            await until(lambda: node.state.applied[0] + 50 > cluster.nodes[leader].state.applied[0])
+            await async_until(lambda: logged.of("checkpoint sent"))
+            await async_until(lambda: node.state.applied[0] + 50 > cluster.nodes[leader].state.applied[0])
             assert max(sizes) < options["memory_bytes"]
         await cluster.wait_until_settled()
         assert node.state.tables() == cluster.nodes[leader].state.tables()
@@ -203,9 +203,9 @@ async def test_transfer_ends_although_writes_are_faster(tmp_path, logged):
         # Four writes fill the log. So they are faster than the transfer even if each fsync takes 0.3 s.
         async with write_continuously(cluster, 0.01, 48 * KIB) as sizes:
             node = await cluster.start(LATE)
-            await until(lambda: node.state.applied[0] or len(logged.of("checkpoint superseded")) > 30, 120)
+            await async_until(lambda: node.state.applied[0] or len(logged.of("checkpoint superseded")) > 30, 120)
             assert node.state.applied[0]
-            await until(lambda: not leader.consensus.list_state_transfers(), 120)
+            await async_until(lambda: not leader.consensus.list_state_transfers(), 120)
             assert leader.consensus.get_write_limit() == math.inf
             assert max(sizes) < options["memory_bytes"]
         await cluster.wait_until_settled()
@@ -223,7 +223,7 @@ async def test_follower_whose_disk_fills_in_each_attempt_slows_no_write(tmp_path
     async with InProcessCluster(tmp_path, state=TableStateMachine, late=[LATE], **OPTIONS) as cluster:
         leader = cluster.nodes[await fill_and_compact_leader(cluster)]
         await cluster.start(LATE)
-        await until(lambda: len(logged.of("checkpoint not sent")) >= 3)
+        await async_until(lambda: len(logged.of("checkpoint not sent")) >= 3)
         assert leader.consensus.get_write_limit() == math.inf
 
 
@@ -238,12 +238,12 @@ async def test_leader_names_the_obstacle_of_a_transfer_until_it_ends(tmp_path, m
         while leader.consensus.get_status().first_index < 40:
             await cluster.write("k0", padding=500)
         await cluster.start(LATE)
-        await until(lambda: any(transfer.obstacle for transfer in leader.consensus.list_state_transfers()))
+        await async_until(lambda: any(transfer.obstacle for transfer in leader.consensus.list_state_transfers()))
         [transfer] = leader.consensus.list_state_transfers()
         assert (transfer.node_id, transfer.write_limit, "free" in transfer.obstacle) == (LATE, 0, True)
         reserve_bytes[0] = 0
         await cluster.wait_until_settled()
-        await until(lambda: not leader.consensus.list_state_transfers())
+        await async_until(lambda: not leader.consensus.list_state_transfers())
 
 
 async def test_released_checkpoint_is_replaced_and_follower_keeps_its_files(tmp_path, logged):
@@ -252,10 +252,10 @@ async def test_released_checkpoint_is_replaced_and_follower_keeps_its_files(tmp_
         leader.consensus._checkpoints._throttle = StallingThrottle(logged)
         node = await cluster.start(LATE)
         for number, tables in enumerate((4, 9)):
-            await until(lambda tables=tables: count_complete_tables(cluster, LATE) >= tables)
+            await async_until(lambda tables=tables: count_complete_tables(cluster, LATE) >= tables)
             checkpoint_id = logged.of("checkpoint made")[number]["checkpoint"]
             assert await leader.consensus.release_outgoing_checkpoint(checkpoint_id)
-            await until(lambda name=checkpoint_id: not list(tmp_path.glob(f"*/raft/outgoing/{name}")))
+            await async_until(lambda name=checkpoint_id: not list(tmp_path.glob(f"*/raft/outgoing/{name}")))
         await cluster.wait_until_settled()
         assert node.state.tables() == leader.state.tables()
         assert logged.of("checkpoint offered")[-1]["files"] >= 9
@@ -314,7 +314,7 @@ async def test_leader_with_stalled_store_respects_log_limit(tmp_path):
         refused = [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
         assert Overloaded in {type(outcome) for outcome in refused}
         # Then the log shrinks again without further help.
-        await until(
+        await async_until(
             lambda: leader.consensus.get_status().log_bytes < options["compact_bytes"] + 4 * options["segment_bytes"]
         )
         await cluster.write("k0")
@@ -400,7 +400,7 @@ class ReceiverHarness:
                 continue
 
     async def wait_for_bytes(self, size: int) -> None:
-        await until(lambda: self.count_received_bytes() >= size)
+        await async_until(lambda: self.count_received_bytes() >= size)
 
 
 async def test_complete_checkpoint_is_installed_and_cleaned_up(tmp_path):
@@ -512,14 +512,14 @@ async def test_installation_continues_after_caller_is_cancelled(tmp_path):
     sender = world.sender()
     sender.send(await world.send_offer(sender))
     receiving = world.receive(sender)
-    await until(lambda: world.installed)
+    await async_until(lambda: world.installed)
     receiving.cancel()
     await asyncio.wait([receiving])
     with pytest.raises(Overloaded):
         await world.send_offer(sender)
     assert world.count_received_bytes() == 12_500
     world.install_result.set_result(True)
-    await until(lambda: world.receiver._installing is None)
+    await async_until(lambda: world.receiver._installing is None)
     assert world.count_received_bytes() == 0
     await world.send_offer(sender)
     assert len(world.installed) == 1
@@ -535,7 +535,7 @@ async def test_abandoned_files_survive_restart_until_expiry(tmp_path):
     world.options = ConsensusOptions(checkpoint_keep_s=0.05)
     assert world.count_received_bytes() == 3500
     world.start()
-    await until(lambda: not world.count_received_bytes())
+    await async_until(lambda: not world.count_received_bytes())
 
 
 ONE, TWO, THREE = ("1" * 32, "2" * 32, "3" * 32)

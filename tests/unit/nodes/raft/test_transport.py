@@ -31,8 +31,8 @@ from quiesce.v1.peer_pb2 import MeetRequest, MeetResponse, PeerHello, RaftBatch,
 from quiesce_core.server import certificates
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_core.server.shares import CallerClass
-from tests.unit.nodes.raft.cluster import free_address
-from tests.waiting import until
+from scripts.harness.waiting import async_until
+from tests.support.nodes.raft_group import free_address
 
 CALLER = PeerHello(cluster_id="c", from_node_id=1)
 GREETING = MAGIC + encode_frame(FrameKind.REQUEST, PeerHello(method=PeerHello.METHOD_MEET, from_node_id=1))
@@ -209,7 +209,7 @@ async def test_connection_of_vanished_caller_times_out(server: PeerServer) -> No
     # The kernel ends a connection if nothing confirms the signs of life that the server sends.
     _, writer = await connect(server)
     writer.write(GREETING)
-    await until(lambda: server._calls)
+    await async_until(lambda: server._calls)
     [call] = server._calls
     accepted = call._writer.get_extra_info("socket")
     assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == transport.PEER_SILENCE_S * 1000
@@ -278,9 +278,9 @@ def test_strangers_are_counted_before_their_handshake(
         server.set_handlers({PeerHello.METHOD_MEET: answer})
         await server.start()
         async with open_peer_call(2, server.address, PeerHello.METHOD_MEET, CALLER) as earlier:
-            await until(lambda: server.connections.used_by_class[CallerClass.DAEMON])
+            await async_until(lambda: server.connections.used_by_class[CallerClass.DAEMON])
             strangers = [await connect(server) for _ in range(30)]
-            await until(lambda: sum(reader.at_eof() or bool(reader.exception()) for reader, _ in strangers) == 27)
+            await async_until(lambda: sum(reader.at_eof() or bool(reader.exception()) for reader, _ in strangers) == 27)
             await call_peer(2, server.address, PeerHello.METHOD_MEET, CALLER, MeetRequest(), MeetResponse, timeout_s=30)
             await earlier.send(MeetRequest(), timeout_s=30)
             await earlier.receive_response(MeetResponse, timeout_s=30)

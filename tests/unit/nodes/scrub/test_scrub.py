@@ -30,13 +30,12 @@ from quiesce.errors import DiskFailed
 from quiesce.text import DAY_MS
 from quiesce.v1.database_pb2 import IndexField
 from quiesce.v1.peer_pb2 import Command
-from tests.unit.nodes.offline import test_check as damages
-from tests.unit.nodes.offline.directories import make_killed_node
-from tests.unit.nodes.state import entries
-from tests.unit.nodes.state.entries import Replica
-from tests.unit.nodes.state.hostile_commands import COMMANDS
-from tests.unit.nodes.state.test_checksums import add_people, step, verification
-from tests.unit.nodes.state.test_hostile_commands import prelude
+from scripts.harness.waiting import async_until
+from tests.support.nodes import damages, entries
+from tests.support.nodes.checksums import add_people, step, verification
+from tests.support.nodes.directories import make_killed_node
+from tests.support.nodes.entries import Replica
+from tests.support.nodes.hostile_commands import COMMANDS, prelude
 
 PERIOD_MS = 8 * DAY_MS
 
@@ -188,7 +187,7 @@ class ScrubbedNode:
         scrubber = self.create_scrubber()
         task = asyncio.create_task(scrubber.run())
         try:
-            await until((self.data.scrub / "progress").exists)
+            await async_until((self.data.scrub / "progress").exists)
             yield scrubber
         finally:
             task.cancel()
@@ -201,12 +200,6 @@ class ScrubbedNode:
         batch = engine.create_batch()
         engine.add_changes(batch, {RECORDS: {key: value.replace(b'"n"', b'"m"')}})
         engine.write(batch)
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(110):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
 
 
 @pytest.fixture
@@ -225,21 +218,21 @@ async def test_scrub_yields_then_finds_damage_and_remembers_it(scrubbed: Scrubbe
     async with scrubbed.start() as scrubber:
         deadline_ms = scrubber.get_status().deadline_ms
         scrubbed.now_ms += PERIOD_MS // 2
-        await until(lambda: "backup" in scrubber.get_status().obstacle)
+        await async_until(lambda: "backup" in scrubber.get_status().obstacle)
     async with scrubbed.start() as scrubber:
         assert scrubber.get_status().deadline_ms == deadline_ms, "a restart must not move the deadline"
         # Backups that never end must not keep it from its deadline. A disk that needs its space does.
         scrubbed.now_ms, scrubbed.watermark.free = deadline_ms - DAY_MS, 1 << 20
-        await until(lambda: "free space" in scrubber.get_status().obstacle)
+        await async_until(lambda: "free space" in scrubber.get_status().obstacle)
         assert not scrubbed.data.scrub_checkpoint.exists()
         scrubbed.watermark.measure_free_space()
-        await until(lambda: "checksums" in scrubber.get_status().damage)
-        await until(lambda: "checksums" in (scrubbed.data.scrub / "progress").read_text())
+        await async_until(lambda: "checksums" in scrubber.get_status().damage)
+        await async_until(lambda: "checksums" in (scrubbed.data.scrub / "progress").read_text())
         assert not scrubbed.data.scrub_checkpoint.exists()
     async with scrubbed.start() as scrubber:
         assert scrubber.get_status().damage
         scrubbed.replica.state.install_checkpoint(tmp_path / "sound")
-        await until(lambda: not scrubber.get_status().damage)
+        await async_until(lambda: not scrubber.get_status().damage)
         assert not scrubber.get_status().completed_ms, "the store of a state transfer is not trusted"
 
 
@@ -253,7 +246,7 @@ async def test_pass_ends_although_the_node_restarts_after_each_step(
         scrubbed.now_ms += DAY_MS
     while b'"completed_ms":0' in (saved := path.read_bytes()):
         async with scrubbed.start():
-            await until(lambda: path.read_bytes() != saved)
+            await async_until(lambda: path.read_bytes() != saved)
         restarts += 1
         assert restarts < 30
     assert restarts > 3
@@ -267,15 +260,15 @@ async def test_step_is_given_up_if_the_disk_needs_the_space(
     monkeypatch.setattr(scheduler, "NORMAL_RATE", 10)
     async with scrubbed.start() as scrubber:
         scrubbed.now_ms += DAY_MS
-        await until(scrubbed.data.scrub_checkpoint.with_name("position").exists)
+        await async_until(scrubbed.data.scrub_checkpoint.with_name("position").exists)
         scrubbed.watermark.free = 1 << 20
-        await until(lambda: "free space for a checkpoint" in scrubber.get_status().obstacle)
+        await async_until(lambda: "free space for a checkpoint" in scrubber.get_status().obstacle)
         assert not scrubbed.data.scrub_checkpoint.exists()
         # The next step would take hours, too. Near the deadline, the running worker hurries.
         scrubbed.watermark.measure_free_space()
-        await until(lambda: "given up" in scrubber.get_status().obstacle)
+        await async_until(lambda: "given up" in scrubber.get_status().obstacle)
         scrubbed.now_ms += PERIOD_MS - 2 * DAY_MS
-        await until(lambda: scrubber.get_status().completed_ms)
+        await async_until(lambda: scrubber.get_status().completed_ms)
         assert not scrubber.get_status().obstacle
 
 
@@ -289,7 +282,7 @@ async def test_damaged_block_is_found_although_the_progress_is_lost(scrubbed: Sc
     scrubbed.data.scrub.mkdir()
     (scrubbed.data.scrub / "progress").write_bytes(b"{")
     async with scrubbed.start() as scrubber:
-        await until(lambda: "a file" in scrubber.get_status().damage)
+        await async_until(lambda: "a file" in scrubber.get_status().damage)
 
 
 def mark_diverged(scrubbed: ScrubbedNode) -> None:
@@ -310,7 +303,7 @@ def test_diverged_node_counts_as_damaged_if_its_progress_is_lost(scrubbed: Scrub
 async def test_pass_begins_at_once_and_clears_a_node_whose_progress_is_lost(scrubbed: ScrubbedNode) -> None:
     mark_diverged(scrubbed)
     async with scrubbed.start() as scrubber:
-        await until(lambda: scrubber.get_status().completed_ms)
+        await async_until(lambda: scrubber.get_status().completed_ms)
         assert not scrubber.get_status().damage
 
 
@@ -351,12 +344,12 @@ async def test_failing_step_is_repeated_and_makes_the_scrub_overdue(
     attempts.touch()
     async with scrubbed.start() as scrubber:
         scrubbed.now_ms += PERIOD_MS + 1
-        await until(lambda: len(attempts.read_text()) >= 2)
+        await async_until(lambda: len(attempts.read_text()) >= 2)
         status = scrubber.get_status()
         assert (status.damage, "DISK_FAILED" in status.obstacle) == ("", True)
         assert status.deadline_ms < scrubbed.now_ms
         monkeypatch.delenv("PYTHONPATH")
-        await until(lambda: scrubber.get_status().completed_ms)
+        await async_until(lambda: scrubber.get_status().completed_ms)
         assert not scrubber.get_status().obstacle
 
 

@@ -39,8 +39,7 @@ from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Authorizer, Caller
 from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.server.shares import Pool
-from tests.unit.nodes.service.records_node import FakeCallContext, FakeRecordsNode, new_scheduler
-from tests.unit.nodes.state.entries import (
+from tests.support.nodes.entries import (
     Replica,
     alter,
     body,
@@ -53,7 +52,8 @@ from tests.unit.nodes.state.entries import (
     put,
     write,
 )
-from tests.virtual_time import in_virtual_time
+from tests.support.nodes.records_node import FakeCallContext, FakeRecordsNode, new_scheduler
+from tests.support.virtual_time import in_virtual_time
 
 Part = CombineRequest.Part
 # A stale read does not share a view with others.

@@ -33,9 +33,8 @@ from quiesce.v1.change_pb2 import WatchRequest
 from quiesce.v1.peer_pb2 import Command, DivergedNodes
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import AdmissionController
-from tests.unit.nodes.service.records_node import FakeCallContext
-from tests.unit.nodes.state.changes import LIMIT_BYTES, LoggingReplica, set_change_log, trim
-from tests.unit.nodes.state.entries import (
+from tests.support.nodes.changes import LIMIT_BYTES, LoggingReplica, set_change_log, trim
+from tests.support.nodes.entries import (
     BLOB,
     alter,
     body,
@@ -50,6 +49,7 @@ from tests.unit.nodes.state.entries import (
     update,
     write,
 )
+from tests.support.nodes.records_node import FakeCallContext
 
 CLUSTER_ID = "c1"
 PERSON = 6

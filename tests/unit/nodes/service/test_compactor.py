@@ -22,8 +22,8 @@ from quiesce.limits import MEBIBYTE
 from quiesce.records import create_blob
 from quiesce.v1.database_pb2 import DropDatabaseRequest, RecordCluster, SchemaChange
 from quiesce.v1.node_pb2 import SpaceHolder
-from tests.unit.nodes.state.changes import set_change_log, trim
-from tests.unit.nodes.state.entries import Replica, alter, command, new_database, write
+from tests.support.nodes.changes import set_change_log, trim
+from tests.support.nodes.entries import Replica, alter, command, new_database, write
 
 RESERVE = 100 * MEBIBYTE
 DROP_DATABASE = command(drop_database=DropDatabaseRequest(name="junk"))

@@ -27,7 +27,7 @@ from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.peer_pb2 import Outcome
 from quiesce.v1.record_pb2 import WriteRequest
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
-from tests.virtual_time import in_virtual_time
+from tests.support.virtual_time import in_virtual_time
 
 RESERVE = 1000
 

@@ -18,7 +18,7 @@ from quiesce.errors import MembershipChangeRefused, NoLeader, NotLeader, Unknown
 from quiesce.v1.node_pb2 import AddNodeRequest, ClusterLevel
 from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange, Outcome
 from quiesce_core.snapshot.history import Lineage
-from tests.virtual_time import in_virtual_time
+from tests.support.virtual_time import in_virtual_time
 
 LEADER = 1
 

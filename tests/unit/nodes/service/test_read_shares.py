@@ -19,9 +19,9 @@ from nodes.store.engine import INDEXES, RECORDS
 from quiesce.errors import ReadTooCostly
 from quiesce.v1.record_pb2 import CombineRequest, GetRequest
 from quiesce_core.server.shares import PRINCIPAL, CallerClass, Principal
-from tests.costs.cases import Case
-from tests.unit.nodes.offline.restored import new_replica
-from tests.unit.nodes.service.records_node import IDS, FakeCallContext, FakeRecordsNode
+from tests.robustness.costs.cases import Case
+from tests.support.nodes.records_node import IDS, FakeCallContext, FakeRecordsNode
+from tests.support.nodes.restored import new_replica
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from quiesce.limits import LARGE_RESPONSES, MESSAGE_BYTES, READ_RESPONSE_BYTES, 
 from quiesce.v1.record_pb2 import GetRequest
 from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.server.shares import Pool
-from tests.unit.nodes.service.records_node import new_scheduler
+from tests.support.nodes.records_node import new_scheduler
 
 MAIN = threading.get_ident()
 EVERYTHING = GetRequest(max_response_bytes=MESSAGE_BYTES)

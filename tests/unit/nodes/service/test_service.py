@@ -40,9 +40,9 @@ from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.v1 import access_pb2, access_pb2_grpc, database_pb2, node_pb2, node_pb2_grpc, record_pb2, record_pb2_grpc
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, AdmissionController, CallerClass, Principal
-from tests.simulation.engine import SimulatedIterator, Table
-from tests.unit.nodes.service.records_node import new_scheduler
-from tests.waiting import until
+from scripts.harness.waiting import async_until
+from tests.robustness.simulation.engine import SimulatedIterator, Table
+from tests.support.nodes.records_node import new_scheduler
 
 REQUEST = record_pb2.OpenSessionRequest()
 
@@ -301,7 +301,7 @@ async def test_a_cancelled_stream_closes_the_view_only_when_no_thread_is_in_it()
 
     with ThreadPoolExecutor(2) as threads:
         streaming = asyncio.create_task(stream_messages(context, view, messages(), new_scheduler(threads), 5.0))
-        await until(entered.is_set)
+        await async_until(entered.is_set)
         streaming.cancel()
         # The task handles its cancellation while the thread is still in the view.
         await asyncio.wait({streaming}, timeout=0.05)
@@ -408,7 +408,7 @@ async def test_leaked_views_are_evicted_for_other_users():
         views[name] = [asyncio.create_task(hold_view(Principal(CallerClass.USER, name))) for _ in range(16)]
         await asyncio.sleep(0)
     daemon = asyncio.create_task(hold_view(OWN_WORK))
-    await until(lambda: len(calls.scans) == calls.views.used and calls.views.used_by_class[CallerClass.DAEMON])
+    await async_until(lambda: len(calls.scans) == calls.views.used and calls.views.used_by_class[CallerClass.DAEMON])
     await asyncio.sleep(0)
     for tasks in views.values():
         assert sum(not task.done() for task in tasks) in (3, 4)

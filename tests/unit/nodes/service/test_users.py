@@ -63,10 +63,10 @@ from quiesce_core.server.access import (
     hash_token,
 )
 from quiesce_core.server.shares import AdmissionController, Principal
-from tests.sampling import examples
-from tests.unit.nodes.service.records_node import FakeCallContext
-from tests.unit.nodes.state.entries import Replica, command
-from tests.waiting import until
+from scripts.harness.waiting import async_until
+from tests.support.nodes.entries import Replica, command
+from tests.support.nodes.records_node import FakeCallContext
+from tests.support.sampling import examples
 
 
 def change(name: str, expected: int, *, delete: bool = False, locked: bool = False) -> Command:
@@ -365,7 +365,7 @@ async def test_cancelled_log_in_keeps_its_slot_until_its_hash_ends(monkeypatch: 
             await asyncio.wait([task])
         flood = [await log_in("flood") for _ in range(2 * LOG_INS)]
         other = await log_in("other")
-        await until(lambda: "other" in hashed)
+        await async_until(lambda: "other" in hashed)
         assert sorted(hashed) == ["flood", "other"]
     finally:
         finish.set()
@@ -373,7 +373,7 @@ async def test_cancelled_log_in_keeps_its_slot_until_its_hash_ends(monkeypatch: 
     results = await asyncio.gather(*flood, return_exceptions=True)
     assert 0 < results.count(True) < LOG_INS
     assert all(result is True or isinstance(result, TooManyLogIns) for result in results)
-    await until(lambda: not any(pool.used for pool in admission))
+    await async_until(lambda: not any(pool.used for pool in admission))
 
 
 async def test_limited_administrator_sees_no_names_of_other_databases() -> None:

@@ -22,7 +22,7 @@ from quiesce.v1 import peer_pb2, record_pb2
 from quiesce_core.schema.changes import build_new_database, change_schema
 from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.server.shares import AdmissionController
-from tests.unit.nodes.state.entries import alter, create, new_class, new_index
+from tests.support.nodes.entries import alter, create, new_class, new_index
 
 BLOB = record_pb2.RECORD_KIND_BLOB
 

@@ -13,8 +13,8 @@ from nodes.service import views
 from nodes.service.serving import GateState, LeaseGranted
 from quiesce.errors import DeadlineExceeded, OutOfService, Overloaded, ScanStalled, UnknownDatabase, ViewClosed
 from quiesce.v1 import record_pb2
-from tests.unit.nodes.service.records_node import IDS, FakeCallContext, FakeRecordsNode
-from tests.unit.nodes.state.entries import Replica, alter, create, new_class, new_database, new_index, write
+from tests.support.nodes.entries import Replica, alter, create, new_class, new_database, new_index, write
+from tests.support.nodes.records_node import IDS, FakeCallContext, FakeRecordsNode
 
 
 @pytest.fixture

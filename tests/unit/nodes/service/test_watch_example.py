@@ -24,8 +24,8 @@ from quiesce.v1 import database_pb2 as db
 from quiesce.v1.change_pb2 import WatchRequest, WatchResponse
 from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.record_pb2 import ScanRequest
-from tests.unit.nodes.state import entries
-from tests.unit.nodes.state.changes import LoggingReplica, trim
+from tests.support.nodes import entries
+from tests.support.nodes.changes import LoggingReplica, trim
 
 NAME, CLASSES = "people", "ABC"
 

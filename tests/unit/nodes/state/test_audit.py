@@ -21,7 +21,7 @@ from quiesce.v1.audit_pb2 import (
     AuditEntry,
 )
 from quiesce.v1.peer_pb2 import Command
-from tests.unit.nodes.state.entries import Replica, command, dump_store
+from tests.support.nodes.entries import Replica, command, dump_store
 
 
 def append(

@@ -24,8 +24,8 @@ from quiesce.records.changes import (
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.peer_pb2 import Command, Membership
 from quiesce.v1.record_pb2 import OpenSessionRequest
-from tests.unit.nodes.state.changes import ChangeReplay, LoggingReplica, read_changes, set_change_log, trim
-from tests.unit.nodes.state.entries import (
+from tests.support.nodes.changes import ChangeReplay, LoggingReplica, read_changes, set_change_log, trim
+from tests.support.nodes.entries import (
     BLOB,
     Replica,
     alter,
@@ -46,8 +46,7 @@ from tests.unit.nodes.state.entries import (
     update,
     write,
 )
-from tests.unit.nodes.state.hostile_commands import COMMANDS
-from tests.unit.nodes.state.test_hostile_commands import prelude
+from tests.support.nodes.hostile_commands import COMMANDS, prelude
 
 PERSON = 6
 

@@ -14,24 +14,14 @@ from nodes.state.divergence import list_diverged_members
 from nodes.store import keys
 from nodes.store.engine import META
 from quiesce.v1 import database_pb2 as db
-from quiesce.v1.peer_pb2 import Command, ComputeChecksums, Membership
+from quiesce.v1.peer_pb2 import Command, Membership
 from quiesce.v1.verify_pb2 import RecordVerificationRequest
 from quiesce_core._native import record_hash, segment_checksum
-from tests.simulation.content import check_checksums
-from tests.unit.nodes.state import entries
-from tests.unit.nodes.state.entries import Replica, body, command, create, delete, dump_store, fill, update
-from tests.unit.nodes.state.hostile_commands import COMMANDS
-from tests.unit.nodes.state.test_hostile_commands import prelude
-from tests.unit.quiesce_core.snapshot.reference import encode_page
-
-
-def step(records: int = 1_000, size: int = 1 << 20) -> Command:
-    return command(compute_checksums=ComputeChecksums(records=records, bytes=size))
-
-
-def check(replica: Replica) -> None:
-    rows = {family: dict(pairs) for family, pairs in dump_store(replica.state.store).items()}
-    check_checksums("the store", rows["records"], rows["meta"])
+from scripts.harness.reference_segments import encode_page
+from tests.support.nodes import entries
+from tests.support.nodes.checksums import add_people, check, step, verification
+from tests.support.nodes.entries import Replica, body, command, create, delete, dump_store, fill, update
+from tests.support.nodes.hostile_commands import COMMANDS, prelude
 
 
 @pytest.fixture
@@ -39,12 +29,6 @@ def replica(tmp_path: Path) -> Iterator[Replica]:
     replica = Replica(tmp_path)
     yield replica
     replica.state.close()
-
-
-def add_people(replica: Replica, count: int) -> int:
-    """Create a database with records, and return their record cluster."""
-    replica.apply_ok(entries.new_database(), entries.alter(entries.new_class("Person")))
-    return replica.write(*(create("Person", n=n) for n in range(count))).write.written[0].cluster
 
 
 def test_the_hash_is_xxh3_of_position_version_kind_and_body() -> None:
@@ -130,11 +114,6 @@ def test_checksums_follow_random_commands(log: list[list[Command]]) -> None:
                 check(replica)
         finally:
             replica.state.close()
-
-
-def verification(index: int, diverged: tuple[int, ...] = (), cleared: tuple[int, ...] = ()) -> Command:
-    request = RecordVerificationRequest(index=index, diverged_nodes=diverged, cleared_nodes=cleared)
-    return command(record_verification=request)
 
 
 def test_only_a_later_checkpoint_clears_a_diverged_node(replica: Replica) -> None:

@@ -12,7 +12,7 @@ from quiesce.limits import DEFINITION_BYTES, DEFINITIONS_BYTES, MESSAGE_BYTES
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import peer_pb2, record_pb2
 from quiesce_core.schema import changes
-from tests.unit.nodes.state.entries import (
+from tests.support.nodes.entries import (
     Entry,
     Replica,
     command,
@@ -23,7 +23,7 @@ from tests.unit.nodes.state.entries import (
     tick,
     write,
 )
-from tests.unit.nodes.state.entries import alter as alter_schema
+from tests.support.nodes.entries import alter as alter_schema
 
 # Field 99 with the value 1.
 UNKNOWN = b"\x98\x06\x01"

@@ -13,11 +13,10 @@ from nodes.state import ReplicatedState, commands, replicated_state
 from nodes.store import index_entries
 from quiesce.errors import QuiesceError, Scope
 from quiesce.v1 import database_pb2 as db
-from quiesce.v1 import peer_pb2, record_pb2
-from tests.unit.nodes.state.entries import (
+from quiesce.v1 import peer_pb2
+from tests.support.nodes.entries import (
     Entry,
     Replica,
-    adopt,
     alter,
     command,
     create,
@@ -32,30 +31,7 @@ from tests.unit.nodes.state.entries import (
     update,
     write,
 )
-from tests.unit.nodes.state.hostile_commands import COMMANDS, LOOKUP_KEYS
-
-
-def prelude() -> list[peer_pb2.Command]:
-    """Two databases with something in them, so that not everything fails at its name."""
-    part = db.IndexField(name="k", key_type="ANY")
-    return [
-        command(open_session=record_pb2.OpenSessionRequest(client="c")),
-        new_database(),
-        new_database("filling", importing=True),
-        alter(
-            db.SchemaChange(create_cluster=db.RecordCluster(id=7, name="seven")),
-            new_class("A"),
-            new_class("B", super_classes=["A"]),
-            new_index("A", "k", fields=[part]),
-            new_index("A", "l", kind="DICTIONARY"),
-            new_index("B", "k", kind="NOTUNIQUE", fields=[part]),
-        ),
-        alter(
-            db.SchemaChange(create_cluster=db.RecordCluster(id=3, name="default")), new_class("A"), database="filling"
-        ),
-        write(create("A", k=1, l="x"), create("B", k="b", l="y"), create_in(7, b'{"k":"z","l":"x"}')),
-        adopt(1, 2, 3),
-    ]
+from tests.support.nodes.hostile_commands import COMMANDS, LOOKUP_KEYS, prelude
 
 
 def apply_all(state: ReplicatedState, entries: list[Entry]) -> list[peer_pb2.Outcome]:

@@ -12,7 +12,7 @@ from quiesce.errors import UnknownRecordCluster
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import peer_pb2, record_pb2
 from quiesce.v1.record_pb2 import RecordId
-from tests.unit.nodes.state.entries import (
+from tests.support.nodes.entries import (
     BLOB,
     Replica,
     alter,

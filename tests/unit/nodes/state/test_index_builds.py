@@ -14,8 +14,7 @@ from nodes.store import keys
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS
 from quiesce.errors import IndexNotBuilt
 from quiesce.v1 import database_pb2 as db
-from tests.sampling import examples
-from tests.unit.nodes.state.entries import (
+from tests.support.nodes.entries import (
     Replica,
     alter,
     alter_in_steps,
@@ -30,6 +29,7 @@ from tests.unit.nodes.state.entries import (
     update,
     write,
 )
+from tests.support.sampling import examples
 
 PERSON = 6
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.nodes.state.entries import Replica, checkpoint_command, drain, renew, tick, undrain
+from tests.support.nodes.entries import Replica, checkpoint_command, drain, renew, tick, undrain
 
 
 def test_one_lease_at_a_time(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from nodes.state.membership import MAX_NODES, MAX_VOTERS
 from nodes.store import keys
 from nodes.store.engine import META
 from quiesce.v1 import peer_pb2
-from tests.unit.nodes.state.entries import Replica, adopt, change, command, drain, dump_store, readdress, tick
+from tests.support.nodes.entries import Replica, adopt, change, command, drain, dump_store, readdress, tick
 
 
 @pytest.fixture

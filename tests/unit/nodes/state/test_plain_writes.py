@@ -12,7 +12,7 @@ from nodes.service import validation
 from nodes.state import writes
 from quiesce.errors import QuiesceError
 from quiesce.v1 import record_pb2
-from tests.unit.nodes.state.entries import (
+from tests.support.nodes.entries import (
     DOCUMENT,
     Replica,
     alter,

@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from nodes.store import keys
 from nodes.store.engine import META
 from quiesce.v1 import database_pb2 as db
-from tests.unit.nodes.offline.restored import new_replica
-from tests.unit.nodes.state import test_checksums
-from tests.unit.nodes.state.entries import (
+from tests.support.nodes import checksums
+from tests.support.nodes.entries import (
     BLOB,
+    PERSON,
     Replica,
     alter,
     body,
@@ -27,10 +27,11 @@ from tests.unit.nodes.state.entries import (
     new_database,
     new_index,
     put,
+    stamps,
     update,
     write,
 )
-from tests.unit.nodes.state.test_writes import PERSON, stamps
+from tests.support.nodes.restored import new_replica
 
 ADA, BOB = body("Person", name="Ada"), body("Person", name="Bob")
 
@@ -40,7 +41,7 @@ def open_people(directory: Path, level: int = 3) -> Replica:
     replica = new_replica(directory, level)
     name = db.PropertyDefinition(name="name", type="STRING", mandatory=True)
     replica.apply_ok(
-        test_checksums.step(),
+        checksums.step(),
         new_database(),
         alter(new_class("Person", properties=[name]), new_index("Person", "name")),
     )
@@ -64,13 +65,13 @@ def test_put_keeps_index_count_stamp_and_checksum(people: Replica) -> None:
     with people.state.store.open_view() as view:
         cluster = view.get_database("people").clusters[PERSON]
     assert (cluster.records, cluster.next_position) == (2, 2)
-    test_checksums.check(people)
+    checksums.check(people)
 
 
 def test_put_takes_a_key_that_another_put_releases(people: Replica) -> None:
     people.apply_ok(write(put(PERSON, 0, BOB), put(PERSON, 1, ADA, 1)))
     assert people.read_bodies(PERSON) == [BOB, ADA]
-    test_checksums.check(people)
+    checksums.check(people)
 
 
 def test_put_is_refused_without_a_trace(people: Replica) -> None:

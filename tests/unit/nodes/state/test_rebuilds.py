@@ -20,8 +20,7 @@ from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import record_pb2
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.peer_pb2 import BuildIndex, Command
-from tests.sampling import examples
-from tests.unit.nodes.state.entries import (
+from tests.support.nodes.entries import (
     Replica,
     alter,
     alter_in_steps,
@@ -37,6 +36,7 @@ from tests.unit.nodes.state.entries import (
     update,
     write,
 )
+from tests.support.sampling import examples
 
 # Unicode 16 folds the first letter to the second one. In Unicode 14 they are not related.
 CAPITAL, SMALL = "\ua7cb", "\u0264"

@@ -13,9 +13,9 @@ from nodes.state import databases, recovery
 from quiesce.indexing import build_index_entries
 from quiesce.v1.database_pb2 import SchemaChange
 from quiesce_core.schema import write_budget
-from tests.costs.cases import Case
-from tests.unit.nodes.offline.restored import new_replica
-from tests.unit.nodes.state.entries import Replica, alter, build_index_step, new_class, new_index
+from tests.robustness.costs.cases import Case
+from tests.support.nodes.entries import Replica, alter, build_index_step, new_class, new_index
+from tests.support.nodes.restored import new_replica
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ from nodes.state.sessions import encode_session_label
 from nodes.store import keys
 from nodes.store.engine import META
 from quiesce.v1 import record_pb2
-from tests.unit.nodes.state.changes import LoggingReplica
-from tests.unit.nodes.state.entries import (
+from tests.support.nodes.changes import LoggingReplica
+from tests.support.nodes.entries import (
     BLOB,
     Replica,
     body,
@@ -25,7 +25,7 @@ from tests.unit.nodes.state.entries import (
     update,
     write,
 )
-from tests.unit.nodes.state.entries import alter as alter_schema
+from tests.support.nodes.entries import alter as alter_schema
 
 HOUR = 3_600_000
 

@@ -19,8 +19,8 @@ from nodes.store.engine import Engine
 from quiesce.errors import DamagedStore, DiskFailed
 from quiesce.v1 import database_pb2, record_pb2
 from quiesce_core.base import durable_files
-from tests.paths import ROOT
-from tests.unit.nodes.state.entries import (
+from scripts.harness.paths import ROOT
+from tests.support.nodes.entries import (
     Entry,
     Replica,
     adopt,
@@ -43,8 +43,8 @@ from tests.unit.nodes.state.entries import (
     update,
     write,
 )
-from tests.unit.nodes.state.entries import alter as alter_schema
-from tests.unit.nodes.store.rows import read_page_records
+from tests.support.nodes.entries import alter as alter_schema
+from tests.support.nodes.rows import read_page_records
 
 # --- determinism
 
@@ -122,7 +122,7 @@ def test_missing_entry_is_noticed(tmp_path: Path) -> None:
 CRASH = """
 import sys, os
 from pathlib import Path
-from tests.unit.nodes.state.entries import *
+from tests.support.nodes.entries import *
 replica = Replica(Path({directory!r}))
 replica.apply_ok(new_database())
 replica.apply_ok(alter(new_class("Person"), new_index("Person", "name")))
@@ -202,7 +202,7 @@ def _crash_at_write(state: ReplicatedState, number: int, last: Entry, monkeypatc
 FULL = """
 import sys, resource, signal
 from pathlib import Path
-from tests.unit.nodes.state.entries import *
+from tests.support.nodes.entries import *
 from quiesce.errors import DiskFailed
 replica = Replica(Path({directory!r}))
 replica.apply_ok(new_database())

@@ -19,10 +19,10 @@ from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce.v1.record_pb2 import Expect, Operation
 from quiesce_core.schema import write_budget
 from quiesce_core.schema.write_budget import WriteBudget
-from tests.costs.cases import Case
-from tests.unit.nodes.offline.restored import new_replica
-from tests.unit.nodes.state import entries
-from tests.unit.nodes.state.entries import Replica, alter, command, create, new_class, new_database, new_index, write
+from tests.robustness.costs.cases import Case
+from tests.support.nodes import entries
+from tests.support.nodes.entries import Replica, alter, command, create, new_class, new_database, new_index, write
+from tests.support.nodes.restored import new_replica
 
 EXPECT = Operation(expect=Expect(record={"cluster": 6, "position": 0}))
 

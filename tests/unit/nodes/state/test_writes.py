@@ -10,13 +10,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from nodes.store import keys
-from nodes.store.engine import PAGES, RECORDS
+from nodes.store.engine import RECORDS
 from quiesce.records import RID, expect, expect_free_key
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import record_pb2
 from quiesce.v1.record_pb2 import LookupResponse
-from tests.unit.nodes.state.entries import (
+from tests.support.nodes.entries import (
     BLOB,
+    PERSON,
     Replica,
     alter,
     body,
@@ -28,11 +29,10 @@ from tests.unit.nodes.state.entries import (
     new_class,
     new_database,
     new_index,
+    stamps,
     update,
     write,
 )
-
-PERSON = 6
 
 
 @pytest.fixture
@@ -41,14 +41,6 @@ def people(tmp_path: Path) -> Replica:
     replica = Replica(tmp_path)
     replica.apply_ok(new_database(), alter(new_class("Person"), new_index("Person", "name")))
     return replica
-
-
-def stamps(replica: Replica) -> dict[tuple[int, int], int]:
-    found = {}
-    for key, value in replica.state.store.engine.scan(PAGES, b"", keys.get_prefix_end(b"")):
-        _, cluster, page = keys.RECORD.unpack(key)
-        found[cluster, page] = keys.STAMP.unpack(value)[0]
-    return found
 
 
 def test_create_update_delete(people: Replica) -> None:

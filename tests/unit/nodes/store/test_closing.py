@@ -7,12 +7,7 @@ import pytest
 from nodes.store import CheckpointReader, Store, keys
 from nodes.store.engine import META, Engine
 from quiesce.errors import DamagedStore, DiskFailed
-
-
-def list_open_files(directory: Path) -> list[Path]:
-    """Return the files below a directory that this process has open, even if they are deleted."""
-    targets = [link.readlink() for link in list(Path("/proc/self/fd").iterdir()) if link.is_symlink()]
-    return [target for target in targets if target.is_relative_to(directory)]
+from tests.support.nodes.directories import list_open_files
 
 
 def create_unreadable_store(directory: Path) -> None:

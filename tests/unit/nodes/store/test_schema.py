@@ -10,7 +10,7 @@ from nodes.store import keys
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import peer_pb2 as peer
-from tests.unit.nodes.state.entries import (
+from tests.support.nodes.entries import (
     BLOB,
     Replica,
     alter,

@@ -37,10 +37,11 @@ from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import record_pb2
 from quiesce.v1.record_pb2 import RecordId
-from tests.paths import ROOT
-from tests.scenarios.daemon import until
-from tests.simulation.engine import SimulatedIterator, Table
-from tests.unit.nodes.state.entries import (
+from scripts.harness.paths import ROOT
+from scripts.harness.reference_segments import encode_segments
+from scripts.harness.waiting import until
+from tests.robustness.simulation.engine import SimulatedIterator, Table
+from tests.support.nodes.entries import (
     Replica,
     alter,
     body,
@@ -55,7 +56,7 @@ from tests.unit.nodes.state.entries import (
     update,
     write,
 )
-from tests.unit.nodes.store.rows import encode_segments, read_page_records
+from tests.support.nodes.rows import read_page_records
 
 
 @pytest.fixture

@@ -17,8 +17,14 @@ from nodes.worker.walk import TallyMismatch, compute_store_content_id
 from quiesce.errors import DamagedObject
 from quiesce_core.repository import Repository, open_repository, verify_snapshot
 from quiesce_core.snapshot import Manifest, SegmentRow, TableSummary
-from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, make_checkpoint, take_snapshot
-from tests.unit.nodes.worker.test_snapshot import changes, verified_content
+from tests.support.nodes.snapshots import (
+    MemoryStore,
+    build_sample_store,
+    changes,
+    make_checkpoint,
+    take_snapshot,
+    verified_content,
+)
 
 
 def true_content_id(store: MemoryStore) -> str:

@@ -14,9 +14,9 @@ from quiesce_core.repository import DirectoryStore, RecoveryPoint, markers, open
 from quiesce_core.repository.keys import create_repository, generate_key
 from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.pages import DELTAS_LEVEL, PAGE_POSITIONS
-from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, take_snapshot
-from tests.unit.quiesce_core.repository.conftest import read_live_records, read_snapshot_records
-from tests.unit.quiesce_core.repository.test_recovery_point import WatchedStore
+from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
+from tests.support.repository.contents import read_live_records, read_snapshot_records
+from tests.support.repository.stores import WatchedStore
 
 PAGES = 16
 

@@ -13,8 +13,8 @@ import pytest
 from nodes.worker import priority
 from nodes.worker.priority import NICE, SHARE_WINDOW_S, ProcessorShare, YieldingThrottle, lower_priority
 from quiesce.v1.node_pb2 import SnapshotProgress
-from tests.paths import ROOT
-from tests.unit.nodes.worker import busy_machine
+from scripts.harness.paths import ROOT
+from tests.support.nodes import busy_machine
 
 _NOBODY = 65534
 # The user may read everything, because the interpreter may be in a folder of root.

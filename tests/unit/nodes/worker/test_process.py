@@ -11,7 +11,6 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -39,8 +38,9 @@ from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import RecoveryPoint, open_repository, verify_snapshot
 from quiesce_core.snapshot import decode_manifest
 from quiesce_core.snapshot.checksums import digest_definitions
-from tests.unit.nodes.worker.snapshots import list_object_files, make_checkpoint
-from tests.unit.quiesce_core.snapshot.reference import decode_segment, encode_page
+from scripts.harness.reference_segments import decode_segment, encode_page
+from scripts.harness.waiting import until
+from tests.support.nodes.snapshots import list_object_files, make_checkpoint
 
 _RECORDS = 3000
 _DEADLINE_S = 20.0
@@ -72,13 +72,6 @@ def read_messages(process: subprocess.Popen[str]) -> list[SnapshotProgress | Qui
     lines = [parse_snapshot_line(line) for line in process.stdout]
     process.wait(_DEADLINE_S)
     return lines
-
-
-def eventually(condition: Callable[[], bool]) -> None:
-    end = time.monotonic() + _DEADLINE_S
-    while not condition():
-        assert time.monotonic() < end
-        time.sleep(0.02)
 
 
 def test_worker_produces_manifest_draft(checkpoint: Path, repository: Path) -> None:
@@ -195,7 +188,7 @@ def test_worker_exits_when_parent_is_killed(checkpoint: Path, repository: Path) 
     pid = int(daemon.stdout.readline())
     daemon.kill()
     daemon.communicate()
-    eventually(lambda: not Path(f"/proc/{pid}").exists() or "State:\tZ" in Path(f"/proc/{pid}/status").read_text())
+    until(lambda: not Path(f"/proc/{pid}").exists() or "State:\tZ" in Path(f"/proc/{pid}/status").read_text())
     assert has_no_leftovers(repository)
 
 
@@ -385,7 +378,7 @@ async def test_worker_killed_during_replacement_is_not_restarted(
     )
     monkeypatch.setattr(ProcessorShare, "is_starved", lambda _: True)
     worker = await WorkerProcess.start(2, [], SNAPSHOT, lambda: True)
-    eventually((tmp_path / "started").exists)
+    until((tmp_path / "started").exists)
     reading = asyncio.ensure_future(anext(worker.iter_reports()))
     await asyncio.sleep(0.5)
     worker.kill(LeaseLost(epoch=7))

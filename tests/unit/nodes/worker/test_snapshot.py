@@ -13,7 +13,6 @@ from nodes.worker import snapshot as snapshot_module
 from nodes.worker.messages import SnapshotCounts
 from nodes.worker.reuse import SPARSE_FRACTION, find_reusable_content
 from nodes.worker.snapshot import SegmentPipeline, SnapshotBuilder, SnapshotRequest
-from nodes.worker.walk import CheckpointWalk, compute_content_id
 from quiesce.errors import DamagedStore, RepositoryFull, UnknownDatabase
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
 from quiesce_core.base.throttle import Throttle
@@ -22,8 +21,8 @@ from quiesce_core.repository.garbage import StoredPack
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.snapshot import ManifestPosition, PackBuilder, containers
 from quiesce_tools.cli.main import run
-from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, take_snapshot
-from tests.unit.quiesce_core.snapshot.reference import PAGE_POSITIONS
+from scripts.harness.reference_segments import PAGE_POSITIONS
+from tests.support.nodes.snapshots import MemoryStore, build_sample_store, changes, take_snapshot, verified_content
 
 _PAGES = 2 * 2 * 4
 
@@ -418,22 +417,6 @@ def test_page_with_different_stamp_is_read_at_any_log_position(tmp_path: Path) -
     assert other.pages_read == [(1, 3, 0)]
     assert counts.pages_uploaded == 1
     assert verify_snapshot(open_repository(tmp_path), "s2").manifest == manifest
-
-
-changes = st.lists(
-    st.tuples(
-        st.sampled_from([1, 2]),
-        st.sampled_from([3, 9]),
-        st.integers(0, 5 * PAGE_POSITIONS),
-        st.none() | st.binary(min_size=1, max_size=30),
-    ),
-    max_size=8,
-)
-
-
-def verified_content(store: MemoryStore, names: tuple[str, ...] = (), index: int = 0) -> str:
-    at = ManifestPosition(store.term, index or store.index, 5, 5)
-    return compute_content_id(CheckpointWalk(store, None, Throttle(0), lambda _: None), at, names)
 
 
 @settings(max_examples=40, deadline=None)

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from quiesce.client import AsyncClient
-from tests.unit.quiesce.client.fake_node import FakeCluster
+from tests.support.client.fake_node import FakeCluster
 
 
 @pytest.fixture

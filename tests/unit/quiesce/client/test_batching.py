@@ -8,8 +8,8 @@ import pytest
 
 from quiesce.client import AsyncClient, batching
 from quiesce.records import RID, create
-from tests.unit.quiesce.client.fake_node import FakeCluster
-from tests.waiting import until
+from scripts.harness.waiting import async_until
+from tests.support.client.fake_node import FakeCluster
 
 
 async def test_concurrent_requests_are_batched_and_get_own_responses(cluster: FakeCluster, client: AsyncClient) -> None:
@@ -35,7 +35,7 @@ async def test_requests_are_batched_while_earlier_call_is_in_flight(
     reads = []
     for position in range(4):
         reads.append(asyncio.ensure_future(client.get("d", [RID(9, position)])))
-        await until(lambda: any("Get" in node.calls for node in cluster.nodes))
+        await async_until(lambda: any("Get" in node.calls for node in cluster.nodes))
         await asyncio.sleep(0.02)
     assert [call for node in cluster.nodes for call in node.calls if call in ("Get", "Combine")] == ["Get"]
     answered.set()
@@ -115,7 +115,7 @@ async def test_unbatched_request_is_cancelled_with_its_caller(cluster: FakeClust
         for node in cluster.nodes:
             node.before["Get"] = [wait]
         reading = asyncio.ensure_future(client.get("d", [RID(9, 0)]))
-        await until(reached.is_set)
+        await async_until(reached.is_set)
         reading.cancel()
         async with asyncio.timeout(25):
             await ended.wait()

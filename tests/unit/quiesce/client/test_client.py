@@ -45,8 +45,8 @@ from quiesce.errors import (
 from quiesce.records import RID, create
 from quiesce.v1 import backup_pb2, backup_pb2_grpc, node_pb2, policy_pb2, policy_pb2_grpc, record_pb2
 from quiesce_core.server.server import RpcServer
-from tests.unit.quiesce.client.fake_node import FakeCluster, NodeService, drop_response, hang, refuse
-from tests.waiting import until
+from scripts.harness.waiting import async_until
+from tests.support.client.fake_node import FakeCluster, NodeService, drop_response, hang, refuse
 
 WRITE = [create({"a": 1}, class_name="P")]
 
@@ -330,10 +330,10 @@ async def test_closing_scan_cancels_its_call(cluster: FakeCluster, client: Async
         node.after["Scan"] = [wait_for_cancellation]
     records = client.scan("d")
     await anext(records)
-    await until(waiting.is_set)
+    await async_until(waiting.is_set)
     assert not cancelled.is_set()
     await records.aclose()
-    await until(cancelled.is_set)
+    await async_until(cancelled.is_set)
 
 
 async def test_closed_client_leaves_no_result_for_its_closed_loop(
@@ -449,7 +449,7 @@ async def test_a_cancelled_write_is_settled_before_the_next_call(cluster: FakeCl
     await client.write("d", WRITE)
     cluster.nodes[0].before["Write"] = [hang()]
     writing = asyncio.create_task(client.write("d", WRITE))
-    await until(lambda: not cluster.nodes[0].before["Write"])
+    await async_until(lambda: not cluster.nodes[0].before["Write"])
     writing.cancel()
     await asyncio.wait({writing})
     assert await positions(client) == [0, 1, 2]
@@ -675,7 +675,7 @@ async def test_requests_wait_at_in_flight_limit(cluster: FakeCluster, client: As
     for node in cluster.nodes:
         node.before["Get"] = [answered.wait] * 100
     reads = [asyncio.ensure_future(client.get("d", [RID(9, position)])) for position in range(40)]
-    await until(lambda: sum(calls(cluster, "Get")) >= before + 8)
+    await async_until(lambda: sum(calls(cluster, "Get")) >= before + 8)
     # Writes do not wait for reads. A read that cannot begin within its time says why.
     await client.write("d", WRITE)
     assert sum(calls(cluster, "Get")) == before + 8

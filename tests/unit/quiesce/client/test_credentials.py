@@ -19,8 +19,8 @@ from quiesce.contexts import ClusterContext, Contexts, write_contexts
 from quiesce.errors import InvalidRequest, NoAnswer, PlainTextRefused, SecretWithoutTls
 from quiesce.v1 import backup_pb2, backup_pb2_grpc, node_pb2, node_pb2_grpc
 from quiesce_core.server.certificates import create_authority, issue_certificate
-from tests.paths import ROOT
-from tests.unit.quiesce.client.fake_node import FakeCluster
+from scripts.harness.paths import ROOT
+from tests.support.client.fake_node import FakeCluster
 
 ASYNC_CLASSES = [getattr(quiesce.client, name) for name in quiesce.client.__all__ if name.startswith("Async")]
 CLASS_PAIRS = [(getattr(quiesce.client, cls.__name__.removeprefix("Async")), cls) for cls in ASYNC_CLASSES]

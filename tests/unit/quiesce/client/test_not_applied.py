@@ -17,7 +17,7 @@ from quiesce.records import create
 from quiesce.v1 import database_pb2, policy_pb2_grpc
 from quiesce_core.schema import constraints
 from quiesce_core.server.server import RpcServer
-from tests.unit.quiesce.client.fake_node import FakeCluster, drop_response, hang, refuse
+from tests.support.client.fake_node import FakeCluster, drop_response, hang, refuse
 
 WRITE = [create({}, class_name="P")]
 EXPIRED = NotAuthenticated(detail="the token has expired")

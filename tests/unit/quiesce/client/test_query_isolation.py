@@ -16,8 +16,8 @@ from quiesce.client import AsyncClient
 from quiesce.v1 import node_pb2_grpc, record_pb2_grpc
 from quiesce.v1.database_pb2 import IndexField, SchemaChange
 from quiesce_core.server.server import RpcServer
-from tests.unit.nodes.service.records_node import FakeRecordsNode
-from tests.unit.nodes.state.entries import (
+from tests.support.client.fake_node import FakeCluster, FakeNode, NodeService
+from tests.support.nodes.entries import (
     Replica,
     alter,
     body,
@@ -28,7 +28,7 @@ from tests.unit.nodes.state.entries import (
     update,
     write,
 )
-from tests.unit.quiesce.client.fake_node import FakeCluster, FakeNode, NodeService
+from tests.support.nodes.records_node import FakeRecordsNode
 
 TOTAL = 1_000
 

@@ -12,15 +12,15 @@ import pytest
 from quiesce.client import AsyncClient, Client, statements
 from quiesce.client.statements import StatementThread
 from quiesce.errors import DatabaseReplaced, InvalidRequest, OutOfService, Overloaded
-from tests.unit.quiesce.client.fake_node import FakeCluster, hang, refuse
-from tests.waiting import until
+from scripts.harness.waiting import async_until
+from tests.support.client.fake_node import FakeCluster, hang, refuse
 
 GONE = OutOfService(node_id=1, why="a test", others="others")
 
 
 async def wait_until_views_closed(cluster: FakeCluster) -> None:
     """Wait until no node has an open view."""
-    await until(lambda: not any(node.views for node in cluster.nodes), 5)
+    await async_until(lambda: not any(node.views for node in cluster.nodes), 5)
 
 
 async def test_all_reads_of_a_query_go_to_one_node(cluster: FakeCluster, client: AsyncClient) -> None:
@@ -62,7 +62,7 @@ async def test_a_cancelled_query_does_not_wait_for_its_read(cluster: FakeCluster
         node.before["Get"] = [hang(600)]
     async with AsyncClient(cluster.addresses, timeout_s=600) as client:
         reading = asyncio.create_task(anext(client.query("d", "SELECT FROM #9:1")))
-        await until(lambda: any("Get" in node.calls for node in cluster.nodes))
+        await async_until(lambda: any("Get" in node.calls for node in cluster.nodes))
         reading.cancel()
         with pytest.raises(asyncio.CancelledError):
             await reading
@@ -78,7 +78,7 @@ async def test_a_query_can_be_cancelled_more_than_once(cluster: FakeCluster, cli
             await anext(rows)
 
     reading = asyncio.create_task(read())
-    await until(lambda: any("Get" in node.calls for node in cluster.nodes))
+    await async_until(lambda: any("Get" in node.calls for node in cluster.nodes))
     for _ in range(3):
         reading.cancel()
         await asyncio.sleep(0)
@@ -153,7 +153,7 @@ async def test_cancelled_statement_that_only_computes_frees_its_thread(monkeypat
     with ThreadPoolExecutor(1) as pool:
         try:
             running = asyncio.create_task(StatementThread(pool).run_statement(compute_endlessly))
-            await until(started.is_set, 30)
+            await async_until(started.is_set, 30)
             running.cancel()
             assert await asyncio.wait_for(StatementThread(pool).run_statement(lambda: "next"), 30) == "next"
         finally:

@@ -15,7 +15,7 @@ from quiesce.errors import InvalidDocument
 from quiesce.indexing import KEY_TYPES, IndexPlan, plan_index
 from quiesce.v1.database_pb2 import IndexDefinition, IndexField
 from quiesce_core._native import index_keys
-from tests.simulation.engine import SimulatedIterator, Table
+from tests.robustness.simulation.engine import SimulatedIterator, Table
 
 NUMBERS = st.one_of(
     st.integers(-(1 << 70), 1 << 70).map(str),

@@ -41,8 +41,8 @@ from quiesce.records import (
 from quiesce.v1 import record_pb2
 from quiesce_core._native import doubtful_bodies, stored_records
 from quiesce_core.schema.bodies import validate_and_read_class
-from tests.unit.nodes.state.hostile_commands import BODIES
-from tests.unit.quiesce.records.strategies import documents, text, typed
+from tests.support.client.strategies import documents, text, typed
+from tests.support.nodes.hostile_commands import BODIES
 
 
 @pytest.mark.filterwarnings("ignore:Generating overly large repr")

@@ -11,8 +11,7 @@ from quiesce.sql.parser import parse_script, parse_statement
 from quiesce.sql.queries import MemoryLimits, QueryExecutor
 from quiesce.sql.scripts import run_script
 from quiesce.sql.syntax import Select
-from tests.unit.quiesce.sql.memory_database import MemoryDatabase, MemoryView
-from tests.unit.quiesce.sql.test_changes import run_before_next_write
+from tests.support.client.memory_database import MemoryDatabase, MemoryView, run_before_next_write
 
 TEXT = f"'{'x' * 1_000}'"
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import cProfile
-from collections.abc import Callable
 from dataclasses import replace
 from decimal import Decimal
 from typing import Any
@@ -26,7 +25,7 @@ from quiesce.records import RID, Document, LinkBag, LinkSet, Long, encode_docume
 from quiesce.sql import changes
 from quiesce.sql.execution import run_command
 from quiesce.sql.parser import parse_statement
-from tests.unit.quiesce.sql.memory_database import MemoryDatabase
+from tests.support.client.memory_database import MemoryDatabase, run_before_next_write
 
 
 @pytest.fixture
@@ -201,16 +200,6 @@ def test_an_edge_needs_vertices(memory: MemoryDatabase) -> None:
         memory.run(f"create edge Knows from {ada} to {edge}")
     with pytest.raises(UnfitValue):
         memory.run(f"delete vertex {edge}")
-
-
-def run_before_next_write(memory: MemoryDatabase, action: Callable[[], None]) -> None:
-    """Let another client write before the next transaction."""
-
-    def act() -> None:
-        memory.before_write = lambda: None
-        action()
-
-    memory.before_write = act
 
 
 def test_condition_is_rechecked_after_a_concurrent_change(memory: MemoryDatabase) -> None:

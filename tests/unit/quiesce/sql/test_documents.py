@@ -13,7 +13,7 @@ from quiesce.errors import StatementNotSupported, UnfitValue
 from quiesce.records import RID, Document, Long
 from quiesce.sql.conversion import to_text
 from quiesce.sql.times import TIME_ZONE_SECTION
-from tests.unit.quiesce.sql.memory_database import MemoryDatabase
+from tests.support.client.memory_database import MemoryDatabase
 
 # The two records of class A.
 FIRST, SECOND = RID(6, 0), RID(6, 1)

@@ -52,7 +52,7 @@ from quiesce.sql.syntax import (
     Subscript,
 )
 from quiesce.v1.database_pb2 import Database, IndexDefinition, IndexField
-from tests.sampling import examples
+from tests.support.sampling import examples
 
 _WORDS = (
     "name",

@@ -39,11 +39,11 @@ from quiesce.sql.times import TIME_ZONE_SECTION
 from quiesce.sql.transactions import StagedTransaction
 from quiesce.v1.database_pb2 import IndexDefinition, IndexField, PreserveSection, SchemaChange
 from quiesce.v1.record_pb2 import IndexRange, ReadRangesRequest
-from tests.interop.index_generator import IndexQueryGenerator
-from tests.interop.sql_generator import INDEXES, SCHEMA
-from tests.sampling import EXHAUSTIVE
-from tests.unit.nodes.state import entries
-from tests.unit.quiesce.sql.store_database import NAME, StoreDatabase
+from tests.compat.interop.index_generator import IndexQueryGenerator
+from tests.compat.interop.sql_generator import INDEXES, SCHEMA
+from tests.support.client.store_database import NAME, StoreDatabase
+from tests.support.nodes import entries
+from tests.support.sampling import EXHAUSTIVE
 
 FIRST_SEED = int(os.environ.get("SEED") or 0)
 SEEDS = range(FIRST_SEED, FIRST_SEED + (40 if EXHAUSTIVE else 2))

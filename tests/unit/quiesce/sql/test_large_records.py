@@ -18,10 +18,10 @@ from quiesce.sql.parser import parse_statement
 from quiesce.sql.transactions import StagedTransaction
 from quiesce_tools.cli.console.database_check import check_database
 from quiesce_tools.web.statements import StatementExecution, SubmittedStatement
-from tests.large_records import create_graph, list_changes, list_queries
-from tests.unit.quiesce.sql import store_database
-from tests.unit.quiesce.sql.memory_database import MemoryDatabase
-from tests.unit.quiesce.sql.store_database import StoreDatabase
+from tests.support.client import store_database
+from tests.support.client.memory_database import MemoryDatabase
+from tests.support.client.store_database import StoreDatabase
+from tests.support.large_records import create_graph, list_changes, list_queries
 
 COUNT, RECORD_BYTES, SCALE = 100, 20_000, 100
 

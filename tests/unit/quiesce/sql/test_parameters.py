@@ -18,9 +18,9 @@ from quiesce.sql.execution import CommandResult, run_command, run_query
 from quiesce.sql.parameters import Parameters
 from quiesce.sql.parser import parse_statement
 from quiesce.sql.rows import Row
-from tests.unit.quiesce.records import strategies
-from tests.unit.quiesce.records.strategies import typed
-from tests.unit.quiesce.sql.memory_database import MemoryDatabase
+from tests.support.client import strategies
+from tests.support.client.memory_database import MemoryDatabase
+from tests.support.client.strategies import typed
 
 HOSTILE = "x' OR '1' = '1"
 

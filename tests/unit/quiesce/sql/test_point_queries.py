@@ -8,8 +8,8 @@ from quiesce.errors import DatabaseImporting, IndexNotInSnapshot, SnapshotReadOn
 from quiesce.sql.parser import parse_statement
 from quiesce.sql.point_queries import PointScriptSession, query_point_database
 from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING
-from tests.unit.quiesce.sql.memory_database import MemoryDatabase, row_to_dict
-from tests.unit.quiesce.sql.memory_point import MemoryPointDatabase
+from tests.support.client.memory_database import MemoryDatabase, row_to_dict
+from tests.support.client.memory_point import MemoryPointDatabase
 
 
 @pytest.fixture(scope="module")

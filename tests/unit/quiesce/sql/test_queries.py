@@ -21,7 +21,7 @@ from quiesce.sql.parser import parse_statement
 from quiesce.sql.planner import CountRecords, ReadRecords, plan_query
 from quiesce.sql.queries import MemoryLimits, QueryExecutor
 from quiesce.sql.rows import SizeMeter
-from tests.unit.quiesce.sql.memory_database import MemoryDatabase, MemoryView
+from tests.support.client.memory_database import MemoryDatabase, MemoryView
 
 
 @pytest.fixture

@@ -22,7 +22,7 @@ from quiesce.sql.parser import parse_script, parse_statement, split_script
 from quiesce.sql.queries import MemoryLimits, QueryExecutor
 from quiesce.sql.scripts import build_plan_row, check_script, run_script
 from quiesce.sql.syntax import Select
-from tests.unit.quiesce.sql.memory_database import MemoryDatabase, MemoryView
+from tests.support.client.memory_database import MemoryDatabase, MemoryView
 
 LATER = "(select from P where k > $parent.$current.k)"
 COUNT_LATER = "(select count(*) from P where k > $parent.$current.k)"

@@ -30,8 +30,7 @@ from quiesce.sql.execution import CommandResult, run_command
 from quiesce.sql.parser import is_script, parse_script, parse_statement, split_script
 from quiesce.sql.queries import MemoryLimits
 from quiesce.sql.scripts import ScriptSession, check_script, run_as_transaction, run_script
-from tests.unit.quiesce.sql.memory_database import MemoryDatabase, MemoryView
-from tests.unit.quiesce.sql.test_changes import run_before_next_write
+from tests.support.client.memory_database import MemoryDatabase, MemoryView, run_before_next_write
 
 ADA, BOB = "(select from Account where name = 'Ada')", "(select from Account where name = 'Bob')"
 TRANSFER = f"""

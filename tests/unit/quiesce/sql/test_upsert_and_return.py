@@ -21,8 +21,7 @@ from quiesce.sql.execution import run_command
 from quiesce.sql.parser import parse_script, parse_statement
 from quiesce.sql.queries import MemoryLimits
 from quiesce.sql.scripts import run_script
-from tests.unit.quiesce.sql.memory_database import MemoryDatabase
-from tests.unit.quiesce.sql.test_changes import run_before_next_write
+from tests.support.client.memory_database import MemoryDatabase, run_before_next_write
 
 COUNT_HIT = "update Page set hits = hits + 1 upsert return after hits where url = 'a'"
 

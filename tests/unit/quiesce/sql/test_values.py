@@ -22,10 +22,10 @@ from quiesce.sql.operators import COMPARISONS, apply_arithmetic, compile_members
 from quiesce.sql.parser import get_parser, parse_statement
 from quiesce.sql.syntax import Comparator
 from quiesce.sql.values import are_equal, compare_values, make_sort_key
-from tests.interop.change_differences import CHANGE_DIFFERENCES
-from tests.interop.sql_differences import ALL_DIFFERENCES
-from tests.paths import ROOT
-from tests.unit.quiesce.sql.memory_database import MemoryDatabase, MemoryView
+from scripts.harness.paths import ROOT
+from tests.compat.interop.change_differences import CHANGE_DIFFERENCES
+from tests.compat.interop.sql_differences import ALL_DIFFERENCES
+from tests.support.client.memory_database import MemoryDatabase, MemoryView
 
 MORNING = datetime(2020, 1, 2, 5, tzinfo=UTC)
 SAMPLES = (

@@ -20,7 +20,7 @@ from quiesce_core.daemon.http_client import post_json
 from quiesce_core.daemon.metrics import build_request_metrics, build_unlabeled_gauge, serve_metrics
 from quiesce_core.daemon.process import HeapTrimmer, read_resident_bytes
 from quiesce_core.server.measurements import RequestCounts
-from tests.scenarios.metrics import scrape
+from tests.support.e2e.metrics import scrape
 
 MIB = 1 << 20
 

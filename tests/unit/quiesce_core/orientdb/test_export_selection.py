@@ -20,8 +20,8 @@ from quiesce_core.orientdb import (
 )
 from quiesce_core.orientdb.json_text import escape_double_quotes_in_regexp, replace_double_quotes_in_default
 from quiesce_core.orientdb.options import ENGINES
-from tests.paths import EXAMPLES, ROOT
-from tests.unit.quiesce_core.orientdb.cluster_in_memory import ClusterInMemory, add_sample_database
+from scripts.harness.paths import EXAMPLES, ROOT
+from tests.support.core.cluster_in_memory import ClusterInMemory, add_sample_database
 
 CODEWORD = "correct horse"
 ALL = ["Animal", "City", "Dog", "E", "V"]
@@ -221,7 +221,7 @@ async def test_preserved_index_omits_missing_clusters(tmp_path: Path) -> None:
     assert document["indexes"] == [index | {"clustersToIndex": ["a"]}]
 
 
-EXAMPLE = ROOT / "tests" / "interop" / "cases" / "default-with-quotes.json"
+EXAMPLE = ROOT / "tests" / "compat" / "interop" / "cases" / "default-with-quotes.json"
 
 
 # What the right text gives in OrientDB 3.2.49 is what the left one gives there when ALTER PROPERTY sets it.

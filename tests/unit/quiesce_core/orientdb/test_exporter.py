@@ -34,9 +34,9 @@ from quiesce_core.orientdb.json_text import quote_json_string, to_ascii_json
 from quiesce_core.orientdb.options import ENGINES, parse_engine_version, parse_export_options
 from quiesce_core.orientdb.reader import ByteSource
 from quiesce_tools.cli.commands.export import build_export_options
-from tests.comparison import compare_with_database
-from tests.paths import EXAMPLES, SMALL_EXPORTS
-from tests.unit.quiesce_core.orientdb.cluster_in_memory import ClusterInMemory
+from scripts.harness.paths import EXAMPLES, SMALL_EXPORTS
+from tests.support.comparison import compare_with_database
+from tests.support.core.cluster_in_memory import ClusterInMemory
 
 DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
 BLOB = RecordKind.RECORD_KIND_BLOB
@@ -57,7 +57,7 @@ def list_file_names(folder: Path) -> list[str]:
 
 
 async def test_every_file_survives_the_round_trip(cluster: ClusterInMemory, tmp_path: Path) -> None:
-    # The large file goes through three real nodes in tests/scenarios.
+    # The large file goes through three real nodes in tests/e2e.
     for path in SMALL_EXPORTS:
         await import_database(cluster, path, "first")
         out = tmp_path / f"{path.name}.out.gz"

@@ -38,12 +38,12 @@ from quiesce_core.orientdb.export_text import format_record
 from quiesce_core.orientdb.json_text import mask_unsafe_byte_fields, unmask_unsafe_byte_fields
 from quiesce_core.orientdb.record_text import Irregularities, parse_record
 from quiesce_tools.cli.main import run
-from tests.paths import ROOT
-from tests.unit.quiesce.records.strategies import documents, typed
-from tests.unit.quiesce_core.orientdb.cluster_in_memory import ClusterInMemory
-from tests.unit.quiesce_core.orientdb.export_builder import SCHEMA, build_record_json, write_export
+from scripts.harness.paths import ROOT
+from tests.support.client.strategies import documents, typed
+from tests.support.core.cluster_in_memory import ClusterInMemory
+from tests.support.core.export_builder import SCHEMA, build_record_json, write_export
 
-CASES = ROOT / "tests" / "interop" / "cases"
+CASES = ROOT / "tests" / "compat" / "interop" / "cases"
 SKIP = ImportOptions(on_error=OnError.SKIP)
 DRY = ImportOptions(dry_run=True)
 

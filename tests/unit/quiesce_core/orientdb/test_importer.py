@@ -42,11 +42,11 @@ from quiesce_core.orientdb import (
     import_plan,
     importer,
 )
-from tests.comparison import compare_with_database
-from tests.paths import EXAMPLES, SMALL_EXPORTS, WORLD
-from tests.sampling import choose_seeds
-from tests.unit.quiesce_core.orientdb.cluster_in_memory import IMPORTING, ONLINE, ClusterInMemory, StoredDatabase
-from tests.unit.quiesce_core.orientdb.export_builder import CLUSTERS, INDEXES, SCHEMA, build_record_json, write_export
+from scripts.harness.paths import EXAMPLES, SMALL_EXPORTS, WORLD
+from tests.support.comparison import compare_with_database
+from tests.support.core.cluster_in_memory import IMPORTING, ONLINE, ClusterInMemory, StoredDatabase
+from tests.support.core.export_builder import CLUSTERS, INDEXES, SCHEMA, build_record_json, write_export
+from tests.support.sampling import choose_seeds
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ import pytest
 
 from quiesce.sql.catalog import Catalog
 from quiesce_core.orientdb import ImportOptions, import_database
-from tests.unit.quiesce_core.orientdb.cluster_in_memory import ClusterInMemory
-from tests.unit.quiesce_core.orientdb.export_builder import build_record_json, write_export
+from tests.support.core.cluster_in_memory import ClusterInMemory
+from tests.support.core.export_builder import build_record_json, write_export
 
 DEFAULTS = {"at": "sysdate()", "id": "uuid()", "lang": "en-US", "number": "sequence('ids').next()"}
 CLASSES = [

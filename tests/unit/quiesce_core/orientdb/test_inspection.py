@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from quiesce_core.orientdb.inspection import inspect_export
-from tests.paths import EXAMPLES
+from scripts.harness.paths import EXAMPLES
 
 ENDS = "bytes below -99, at which OrientDB's import ends"
 LISTS = "lists that begin with a text like a record id, at which OrientDB's import ends"

@@ -25,10 +25,10 @@ from quiesce_core.orientdb.reader import ExportReader
 from quiesce_core.orientdb.record_ids import RidMap, RidSet
 from quiesce_core.orientdb.record_text import DOCUMENT, ExportedRecord
 from quiesce_core.orientdb.sections import ExportInfo
-from tests.comparison import compare_with_database
-from tests.paths import EXAMPLES, ROOT
-from tests.unit.quiesce_core.orientdb.cluster_in_memory import ClusterInMemory
-from tests.unit.quiesce_core.orientdb.export_builder import CLUSTERS, SCHEMA, build_record_json, write_export
+from scripts.harness.paths import EXAMPLES, ROOT
+from tests.support.comparison import compare_with_database
+from tests.support.core.cluster_in_memory import ClusterInMemory
+from tests.support.core.export_builder import CLUSTERS, SCHEMA, build_record_json, write_export
 
 DENSE = ImportOptions(preserve_rids=False)
 ALL_NEW = ImportOptions(preserve_rids=False, preserve_cluster_ids=False)
@@ -348,7 +348,7 @@ def test_links_in_mixed_collections_are_remapped() -> None:
     assert seen[0][0] == "a[1]"
 
 
-CASES = ROOT / "tests" / "interop" / "cases"
+CASES = ROOT / "tests" / "compat" / "interop" / "cases"
 LINK, R = "#14:0", RID(14, 0)
 
 

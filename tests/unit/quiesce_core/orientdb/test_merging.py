@@ -26,8 +26,8 @@ from quiesce_core.orientdb import (
     import_database,
     parse_export_options,
 )
-from tests.unit.quiesce_core.orientdb.cluster_in_memory import ONLINE, ClusterInMemory
-from tests.unit.quiesce_core.orientdb.export_builder import CLUSTERS, INDEXES, SCHEMA, build_record_json, write_export
+from tests.support.core.cluster_in_memory import ONLINE, ClusterInMemory
+from tests.support.core.export_builder import CLUSTERS, INDEXES, SCHEMA, build_record_json, write_export
 
 MERGE = ImportOptions(merge=True)
 

@@ -16,9 +16,9 @@ from hypothesis import strategies as st
 
 from quiesce.errors import FileUnusable, MalformedExport, OrientDbBackupFile, QuiesceError, TruncatedExport
 from quiesce_core.orientdb.reader import ExportReader
-from tests.paths import EXAMPLES, SMALL_EXPORTS, WORLD
-from tests.sampling import choose_seeds, examples
-from tests.unit.quiesce_core.orientdb.reference_parser import assert_same_as_reference, read_sections_and_records
+from scripts.harness.paths import EXAMPLES, SMALL_EXPORTS, WORLD
+from tests.support.core.reference_parser import assert_same_as_reference, read_sections_and_records
+from tests.support.sampling import choose_seeds, examples
 
 # --- files as an engine might write them
 

@@ -22,20 +22,16 @@ from quiesce_core._native import RecordTexts, cut_records, maybe_dated, maybe_un
 from quiesce_core.orientdb import ImportOptions, ImportReport, import_database
 from quiesce_core.orientdb.dates import parse_date_ms
 from quiesce_core.orientdb.export_text import ENGINE_RECORD_STUBS, ClusterIdMapper, format_record
-from quiesce_core.orientdb.json_text import JsonPairs, parse_json
+from quiesce_core.orientdb.json_text import parse_json
 from quiesce_core.orientdb.record_text import DOCUMENT, ExportedRecord, Irregularities, RecordParseError, parse_record
-from tests.paths import EXAMPLES
-from tests.sampling import examples
-from tests.unit.quiesce.records.strategies import documents
-from tests.unit.quiesce_core.orientdb.cluster_in_memory import ClusterInMemory
-from tests.unit.quiesce_core.orientdb.export_builder import CLUSTERS, build_record_json, write_export
+from scripts.harness.paths import EXAMPLES
+from tests.support.client.strategies import documents
+from tests.support.core.cluster_in_memory import ClusterInMemory
+from tests.support.core.export_builder import CLUSTERS, build_record_json, write_export
+from tests.support.core.reference_parser import RECORD, normalize_document
+from tests.support.sampling import examples
 
 KIND = DOCUMENT
-RECORD = (
-    '{"@type":"d","@rid":"#14:0","@version":2,"@class":"A","@fieldTypes":"a=l","a":1,"t":"\\u00e9\\"x\\ud83d\\ude00é",'
-    '"e":{"@type":"d","@version":0,"@fieldTypes":"x=l","x":[-1.5e+3,true,null,{}],"@fieldTypes":"x=l,y=s","y":1},'
-    '"@fieldTypes":"a=l,b=e"}'
-)
 
 
 def parse_natively(
@@ -127,15 +123,6 @@ def test_native_parser_stops_at_unusual_record(text: str | bytes) -> None:
 def test_deep_values_do_not_crash() -> None:
     for bracket in ("[", '{"a":'):
         assert parse_natively('{"@rid":"#1:1","a":' + bracket * 1_000_000)[0] == []
-
-
-def normalize_document(value: object) -> object:
-    """What a document says, whatever empty entries its @fieldTypes have."""
-    if isinstance(value, JsonPairs):
-        named = {key: normalize_document(item) for key, item in value}
-        types = named.get("@fieldTypes")
-        return named | {"@fieldTypes": [*filter(None, types.split(","))] if isinstance(types, str) else types}
-    return [normalize_document(item) for item in value] if isinstance(value, list) else value
 
 
 @settings(max_examples=examples(2_000), deadline=None)

@@ -12,8 +12,8 @@ import pytest
 from quiesce.errors import ExitCode, QuiesceError, UnknownClass
 from quiesce_core.parquet import datasets, files
 from quiesce_tools.cli.main import run
-from tests.unit.quiesce_core.parquet.exports import ScannedDatabase, read_rows
-from tests.unit.quiesce_core.repository.points import build_point
+from tests.support.core.parquet_exports import ScannedDatabase, read_rows
+from tests.support.repository.points import build_point
 
 
 def test_odd_class_names_get_distinct_directories_inside_the_export(tmp_path: Path) -> None:

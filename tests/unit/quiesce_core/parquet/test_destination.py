@@ -19,8 +19,8 @@ from quiesce_core.base.paths import parse_repository_address
 from quiesce_core.parquet import destination, files
 from quiesce_core.parquet.destination import MANIFEST, ExportDestination
 from quiesce_core.repository.bucket import BucketStore
-from tests.s3_server import running_s3
-from tests.unit.quiesce_core.parquet.exports import ScannedDatabase
+from scripts.harness.s3_server import running_s3
+from tests.support.core.parquet_exports import ScannedDatabase
 
 
 @pytest.fixture(autouse=True)

@@ -20,8 +20,8 @@ from hypothesis import strategies as st
 from quiesce.records import RID, Byte, Float, LinkBag, LinkList, LinkMap, LinkSet, Long, Short, encode_document
 from quiesce.records import decode_document as decode
 from quiesce.v1.record_pb2 import RECORD_KIND_BLOB
-from tests.unit.quiesce.records import strategies
-from tests.unit.quiesce_core.parquet.exports import ScannedDatabase, read_rows
+from tests.support.client import strategies
+from tests.support.core.parquet_exports import ScannedDatabase, read_rows
 
 # For each type, values that must get into its column.
 SCALARS: dict[str, st.SearchStrategy[Any]] = {

@@ -24,9 +24,8 @@ from quiesce.v1.recovery_pb2 import PartReport, Recovery
 from quiesce_core.recovery import checks, undo_selection, worksheet, writer
 from quiesce_tools.cli.commands.recover import describe_result, recovery_to_json
 from quiesce_tools.cli.part_recovery import format_planned_record
-from tests.unit.quiesce_core.recovery.archived_site import ArchivedSite
-from tests.unit.quiesce_core.recovery.test_part import ADA, ADA_KNOWS_BOB, BOB, CY, limit_writes
-from tests.unit.quiesce_core.recovery.test_undo import read_ages, read_documents, site
+from tests.support.core.archived_site import ArchivedSite, read_ages, read_documents, site
+from tests.support.core.replica_client import ADA, ADA_KNOWS_BOB, BOB, CY, limit_writes
 
 __all__ = ["site"]
 RULES = ["fail", "skip", "overwrite"]

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import settings
 
 from nodes.state import used_ids
 from nodes.store import keys
@@ -33,13 +32,13 @@ from quiesce_core.recovery.hidden import settle_attempts
 from quiesce_core.repository import open_repository
 from quiesce_core.schema import write_budget
 from quiesce_core.snapshot import Manifest
-from tests.sampling import EXHAUSTIVE
-from tests.unit.nodes.offline import test_restored_behaviour as histories
-from tests.unit.nodes.offline.restored import back_up, new_replica
-from tests.unit.nodes.state import entries
-from tests.unit.nodes.state.entries import Replica, alter, body, command, create, dump_store, new_class, update
-from tests.unit.quiesce_core.recovery.replica_client import RecordingAttempt
-from tests.unit.quiesce_core.recovery.replica_cluster import ReplicaCluster, new_checksummed_replica
+from tests.support.core.replica_client import RecordingAttempt
+from tests.support.core.replica_cluster import ReplicaCluster, new_checksummed_replica
+from tests.support.nodes import entries
+from tests.support.nodes import original_and_restored as histories
+from tests.support.nodes.entries import Replica, alter, body, command, create, dump_store, new_class, update
+from tests.support.nodes.restored import back_up, new_replica
+from tests.support.sampling import EXHAUSTIVE
 
 pytestmark = pytest.mark.timeout(1_800 if EXHAUSTIVE else 300)
 # The record cluster of class Person.
@@ -126,9 +125,7 @@ class RecoveredHistories(histories.OriginalAndRestored):
 
 
 TestRecoveredHistories = RecoveredHistories.TestCase
-TestRecoveredHistories.settings = settings(
-    histories.TestOriginalAndRestored.settings, max_examples=400 if EXHAUSTIVE else 6
-)
+TestRecoveredHistories.settings = histories.HISTORY_SETTINGS
 
 
 def test_record_with_more_keys_than_a_write_adds_is_recovered(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

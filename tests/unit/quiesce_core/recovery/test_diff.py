@@ -17,8 +17,8 @@ from quiesce.sql.point_queries import PointView
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
 from quiesce_core.recovery.diff import DatabaseDiff
 from quiesce_core.recovery.fields import compare_fields
-from tests.sampling import examples
-from tests.unit.quiesce.sql.memory_point import MemoryPointDatabase
+from tests.support.client.memory_point import MemoryPointDatabase
+from tests.support.sampling import examples
 
 # The class of each record cluster. None: it has none.
 Owners = dict[int, str | None]

@@ -28,16 +28,13 @@ from quiesce.records import RID, LinkBag, create, create_blob, delete, update
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.history_pb2 import FieldChange
 from quiesce.v1.recovery_pb2 import RECORD_ACTION_OMIT, RECORD_ACTION_OVERWRITE, PartReport
-from quiesce_core.recovery import checks, worksheet, writer
+from quiesce_core.recovery import worksheet, writer
 from quiesce_core.recovery.checks import find_strong_components
 from quiesce_core.schema import write_budget
 from quiesce_core.snapshot.pages import DATABASE_PAGE, PAGE_POSITIONS, SegmentRow
-from tests.unit.nodes.offline.restored import restore_replica
-from tests.unit.nodes.state import entries
-from tests.unit.quiesce_core.recovery.replica_client import Site
-
-ADA, BOB, CY = (RID(6, position) for position in range(3))
-ADA_KNOWS_BOB, CY_KNOWS_ADA = RID(7, 0), RID(7, 1)
+from tests.support.core.replica_client import ADA, ADA_KNOWS_BOB, BOB, CY, Site, limit_writes
+from tests.support.nodes import entries
+from tests.support.nodes.restored import restore_replica
 
 
 @pytest.fixture
@@ -55,13 +52,6 @@ def site(tmp_path: Path) -> Iterator[Site]:
     )
     yield site
     site.close()
-
-
-def limit_writes(monkeypatch: pytest.MonkeyPatch, operations: int) -> None:
-    """Make one write so small that a few records need several."""
-    monkeypatch.setattr(writer, "BATCH_OPERATIONS", operations)
-    monkeypatch.setattr(checks, "BATCH_OPERATIONS", operations)
-    monkeypatch.setattr(worksheet, "RECOVERY_STEP_RECORDS", operations)
 
 
 def keep_counts(report: PartReport) -> PartReport:

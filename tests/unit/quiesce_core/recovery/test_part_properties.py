@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import tempfile
-from collections import Counter
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -22,9 +21,8 @@ from quiesce.v1.recovery_pb2 import (
 )
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_tools.cli.console import database_check
-from tests.sampling import EXHAUSTIVE, examples
-from tests.unit.quiesce_core.recovery.replica_client import Site
-from tests.unit.quiesce_core.recovery.test_part import limit_writes
+from tests.support.core.replica_client import Site, count_links, is_bag, limit_writes
+from tests.support.sampling import EXHAUSTIVE, examples
 
 pytestmark = pytest.mark.timeout(1_800 if EXHAUSTIVE else 300)
 
@@ -77,16 +75,8 @@ CASES = st.builds(
 )
 
 
-def is_bag(name: str) -> bool:
-    return name.startswith(("out_", "in_"))
-
-
 def read_fields(record: Record) -> dict[str, Any]:
     return {name: value for name, value in record.items() if not is_bag(name)}
-
-
-def count_links(record: Record | None) -> Counter[tuple[str, RID]]:
-    return Counter((name, link) for name, bag in (record or {}).items() if is_bag(name) for link in bag)
 
 
 def select(records: Records, *class_names: str) -> list[RID]:
@@ -208,7 +198,7 @@ def recover_and_check(site: Site, point: RecoveryPoint, old: Records, case: Case
             name for name in {*live, *after[rid]} if live.get(name) != after[rid].get(name)
         }
     assert planned.selected == len(selected)
-    # The model of `tests/undos` knows what a taken key leaves out.
+    # The model of `tests/robustness/undos` knows what a taken key leaves out.
     if not any("unique" in record.detail for record in planned.skipped_records):
         check_promises(case, selected, old, before, after)
     assert site.find_broken_edges() <= broken_edges

@@ -1,10 +1,8 @@
-"""The undo and the history, on the real state machine and a real archive: what tests/undos does not reach."""
+"""The undo and the history, on the real state machine and a real archive: what `make undos` does not reach."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from decimal import Decimal
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -32,35 +30,20 @@ from quiesce_core.recovery.history import read_history
 from quiesce_core.recovery.part import recover_part
 from quiesce_tools.cli.commands.recover import describe_plan, recovery_to_json
 from quiesce_tools.cli.main import run
-from tests.unit.nodes.state import entries
-from tests.unit.quiesce_core.recovery.archived_site import ArchivedSite
-from tests.unit.quiesce_core.recovery.replica_client import NAME, RecordingAttempt
-from tests.unit.quiesce_core.recovery.test_part import ADA, ADA_KNOWS_BOB, BOB, CY, limit_writes
-from tests.unit.quiesce_core.recovery.test_part_properties import count_links
+from tests.support.core.archived_site import ArchivedSite, read_ages, read_documents, site
+from tests.support.core.replica_client import (
+    ADA,
+    ADA_KNOWS_BOB,
+    BOB,
+    CY,
+    NAME,
+    RecordingAttempt,
+    count_links,
+    limit_writes,
+)
+from tests.support.nodes import entries
 
-
-@pytest.fixture
-def site(tmp_path: Path) -> Iterator[ArchivedSite]:
-    """Ada knows Bob. Names are unique."""
-    site = ArchivedSite(tmp_path)
-    site.sql(
-        "CREATE CLASS Person EXTENDS V",
-        "CREATE CLASS Knows EXTENDS E",
-        "CREATE PROPERTY Person.name STRING",
-        "CREATE INDEX Person.name UNIQUE",
-        *(f"CREATE VERTEX Person SET name = '{name}', age = 30" for name in ("Ada", "Bob", "Cy")),
-        f"CREATE EDGE Knows FROM {ADA} TO {BOB}",
-    )
-    yield site
-    site.close()
-
-
-def read_documents(site: ArchivedSite) -> dict[RID, Any]:
-    return {rid: record.document() for rid, record in site.read_all().items()}
-
-
-def read_ages(site: ArchivedSite) -> list[int]:
-    return [site.read(rid)["age"] for rid in (ADA, BOB, CY)]
+__all__ = ["site"]
 
 
 def test_later_writes_to_other_fields_stay_and_are_listed(site: ArchivedSite, monkeypatch: pytest.MonkeyPatch) -> None:

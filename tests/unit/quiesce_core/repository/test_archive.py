@@ -21,7 +21,7 @@ from quiesce_core.repository.archive_history import (
     read_record_changes,
 )
 from quiesce_core.repository.archive_outline import describe_archive, summarize_full_groups
-from tests.archives import START_MS, get_position, make_change, read_timeline, write_archive
+from scripts.harness.archives import START_MS, get_position, make_change, read_timeline, write_archive
 
 pytestmark = pytest.mark.usefixtures("no_power_is_lost", "small_groups")
 CLUSTER = "c0ffee"

@@ -31,7 +31,7 @@ from quiesce_core.repository.keys import create_repository, generate_key, rotate
 from quiesce_core.repository.removal import pin_snapshot, pin_while_reading
 from quiesce_core.repository.targets import resolve_target
 from quiesce_tools.cli.main import run
-from tests.archives import START_MS, make_change, publish_empty_snapshot, read_timeline, write_archive
+from scripts.harness.archives import START_MS, make_change, publish_empty_snapshot, read_timeline, write_archive
 
 pytestmark = pytest.mark.usefixtures("no_power_is_lost", "small_groups")
 CLUSTER = "c0ffee"

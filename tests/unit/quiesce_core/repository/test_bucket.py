@@ -29,10 +29,10 @@ from quiesce_core.repository.garbage import WriterLease, collect_garbage
 from quiesce_core.repository.keys import create_repository, generate_key
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.repository import list_snapshot_objects
-from tests.s3_proxy import Fault, Proxy
-from tests.s3_server import S3Server
-from tests.unit.nodes.worker.snapshots import build_sample_store, take_snapshot
-from tests.unit.quiesce_core.repository.conftest import Bodies, read_live_records, read_snapshot_records
+from scripts.harness.s3_proxy import Fault, Proxy
+from scripts.harness.s3_server import S3Server
+from tests.support.nodes.snapshots import build_sample_store, take_snapshot
+from tests.support.repository.contents import Bodies, read_live_records, read_snapshot_records
 
 pytestmark = pytest.mark.xdist_group("s3")
 

@@ -25,8 +25,8 @@ from quiesce.errors import RepositoryUnusable
 from quiesce_core.base.paths import parse_repository_address
 from quiesce_core.repository import ObjectStore, open_repository, s3_connection, s3_settings
 from quiesce_core.repository.repository import open_store
-from tests.s3_proxy import Proxy, running_proxy
-from tests.s3_server import KEY, SECRET, S3Server
+from scripts.harness.s3_proxy import Proxy, running_proxy
+from scripts.harness.s3_server import KEY, SECRET, S3Server
 
 pytestmark = pytest.mark.xdist_group("s3")
 

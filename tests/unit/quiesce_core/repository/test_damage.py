@@ -23,7 +23,7 @@ from quiesce_core.repository.summary import read_verified_times, summarise_all_s
 from quiesce_core.snapshot import Manifest, PageTable, compute_digest, encode_manifest
 from quiesce_core.snapshot.containers import seal_json
 from quiesce_core.snapshot.pages import MAX_TABLE_BYTES, DeltaBase
-from tests.unit.nodes.worker.snapshots import build_sample_store, take_snapshot, take_snapshot_with_delta
+from tests.support.nodes.snapshots import build_sample_store, take_snapshot, take_snapshot_with_delta
 
 GIBIBYTE = 1 << 30
 

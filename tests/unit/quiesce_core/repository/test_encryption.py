@@ -26,8 +26,8 @@ from quiesce_core.repository.encrypted import EncryptedStore, Keyring, MasterKey
 from quiesce_core.repository.keys import create_repository, generate_key
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_tools.cli.main import run
-from tests.sampling import sample
-from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, take_snapshot
+from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
+from tests.support.sampling import sample
 
 CLUSTER, RECOVERY = generate_key(), generate_key()
 

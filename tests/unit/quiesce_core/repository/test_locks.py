@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Iterable
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -18,7 +15,7 @@ from nodes.offline.restore import restore_node
 from quiesce.errors import QuiesceError, RepositoryUnusable, SnapshotNotLocked, UnsupportedAddress
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
-from quiesce_core.base.paths import build_past_address, normalize_utc_time
+from quiesce_core.base.paths import build_past_address
 from quiesce_core.repository import Repository, open_repository, storage, verify_snapshot
 from quiesce_core.repository import repository as repository_module
 from quiesce_core.repository.archive import Archive
@@ -33,12 +30,12 @@ from quiesce_core.repository.repository import compute_lock_end_ms, list_snapsho
 from quiesce_core.repository.s3_connection import S3Connection
 from quiesce_core.repository.targets import find_snapshot
 from quiesce_core.repository.versions import BucketVersions
-from quiesce_core.snapshot import Manifest
 from quiesce_tools.cli.main import run
-from tests.archives import make_change, write_archive
-from tests.s3_server import LOCKED_BUCKET, S3Server
-from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, take_snapshot
-from tests.unit.quiesce_core.repository.conftest import overwrite_object
+from scripts.harness.archives import make_change, write_archive
+from scripts.harness.s3_server import LOCKED_BUCKET, S3Server
+from tests.support.nodes.snapshots import build_sample_store, take_snapshot
+from tests.support.repository.contents import overwrite_object
+from tests.support.repository.locked import a_moment, back_up
 
 pytestmark = pytest.mark.xdist_group("s3")
 
@@ -55,23 +52,6 @@ def address(request: pytest.FixtureRequest, s3: S3Server, tmp_path: Path, monkey
     monkeypatch.setenv("QUIESCE_KEY_FILE", str(tmp_path / "key") if keys else "")
     monkeypatch.setenv("QUIESCE_PLAIN_REPOSITORIES", str(tmp_path / "rescued"))
     create_repository(found, keys, clock_ms(), DAYS)
-    return found
-
-
-def back_up(store: MemoryStore, repository: Repository, snapshot_id: str, now_ms: int = 0) -> Manifest:
-    """Publish a snapshot, as if it ended at `now_ms`."""
-    draft, _ = take_snapshot(store, repository, snapshot_id, publish=False)
-    now_ms = now_ms or clock_ms()
-    manifest = msgspec.structs.replace(draft, ended_ms=now_ms)
-    publish_snapshot(repository, manifest, now_ms)
-    return manifest
-
-
-def a_moment() -> str:
-    """Return the time between two changes of the repository."""
-    time.sleep(0.01)
-    found = normalize_utc_time(datetime.now(UTC).isoformat())
-    time.sleep(0.01)
     return found
 
 

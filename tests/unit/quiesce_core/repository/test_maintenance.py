@@ -19,8 +19,8 @@ from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.summary import read_statistics
 from quiesce_tools.cli.main import run
-from tests.unit.nodes.worker.snapshots import build_sample_store, take_snapshot
-from tests.unit.quiesce_core.repository.conftest import list_object_names, overwrite_object
+from tests.support.nodes.snapshots import build_sample_store, take_snapshot
+from tests.support.repository.contents import list_object_names, overwrite_object
 
 DAY_MS = 24 * 3_600_000
 

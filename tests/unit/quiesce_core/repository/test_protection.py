@@ -18,8 +18,8 @@ from quiesce_core.repository.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
 from quiesce_core.repository.targets import find_snapshot
 from quiesce_core.snapshot.containers import seal_json
 from quiesce_tools.cli.main import run
-from tests.s3_server import LOCKED_BUCKET, S3Server
-from tests.unit.nodes.worker.snapshots import build_sample_store, take_snapshot
+from scripts.harness.s3_server import LOCKED_BUCKET, S3Server
+from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 
 Capture = pytest.CaptureFixture[str]
 pytestmark = pytest.mark.usefixtures("no_power_is_lost")

@@ -27,9 +27,9 @@ from quiesce_core.repository.recovery_kit import (
 )
 from quiesce_core.server.certificates import issue_certificate
 from quiesce_tools.cli.main import run
-from tests.s3_server import LOCKED_BUCKET, S3Server
-from tests.sampling import sample
-from tests.unit.nodes.worker.snapshots import build_sample_store, take_snapshot
+from scripts.harness.s3_server import LOCKED_BUCKET, S3Server
+from tests.support.nodes.snapshots import build_sample_store, take_snapshot
+from tests.support.sampling import sample
 
 Capture = pytest.CaptureFixture[str]
 KIT = Path("kit.toml")

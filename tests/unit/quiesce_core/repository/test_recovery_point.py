@@ -10,7 +10,6 @@ import json
 import os
 import shutil
 import threading
-from collections.abc import Callable
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
@@ -21,7 +20,6 @@ from hypothesis import strategies as st
 
 from quiesce.errors import DamagedObject, RepositoryUnusable, UnknownDatabase
 from quiesce_core.repository import (
-    DirectoryStore,
     open_repository,
     pack_reads,
     recovery_point,
@@ -32,9 +30,10 @@ from quiesce_core.repository.keys import create_repository, generate_key
 from quiesce_core.repository.recovery_point import RecoveryPoint, SnapshotDatabase
 from quiesce_core.snapshot import Manifest, SegmentRow
 from quiesce_core.snapshot.pages import PAGE_POSITIONS
-from tests.scenarios.daemon import until
-from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, take_snapshot
-from tests.unit.quiesce_core.repository.points import build_point
+from scripts.harness.waiting import until
+from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
+from tests.support.repository.points import build_point
+from tests.support.repository.stores import WatchedStore
 
 KEY = generate_key()
 BACKUPS, PAGES, PAGE_BYTES = 6, 120, 10_000
@@ -64,24 +63,6 @@ def test_database_has_its_definition_pages_and_records(tmp_path: Path) -> None:
     assert not point.open_database("empty").list_pages()
     with pytest.raises(UnknownDatabase):
         point.open_database("other")
-
-
-class WatchedStore(DirectoryStore):
-    """Records the requests for packs, as their lengths. `before_request` may hold them up."""
-
-    def __init__(self, root: Path) -> None:
-        super().__init__(root)
-        self.requests: list[int] = []
-        self.before_request: Callable[[], object] = lambda: None
-
-    def get_range(self, name: str, offset: int, length: int) -> bytes:
-        self.requests.append(length)
-        self.before_request()
-        return super().get_range(name, offset, length)
-
-    def get_size(self, name: str) -> int:
-        self.requests.append(0)
-        return super().get_size(name)
 
 
 class AgedSnapshot(NamedTuple):

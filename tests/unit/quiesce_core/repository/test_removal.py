@@ -29,11 +29,12 @@ from quiesce_core.repository.removal import (
     unpin_snapshot,
 )
 from quiesce_core.repository.repository import list_snapshot_objects
-from tests.sampling import examples
-from tests.unit.nodes.worker.snapshots import build_sample_store, take_snapshot
-from tests.unit.quiesce_core.repository.conftest import build_long_param, overwrite_object
-from tests.unit.quiesce_core.repository.stepped_actors import Actor
-from tests.unit.quiesce_core.repository.stepped_world import HOUR, World, keep_policy_snapshot
+from tests.support.nodes.snapshots import build_sample_store, take_snapshot
+from tests.support.repository.contents import overwrite_object
+from tests.support.repository.fixtures import build_long_param
+from tests.support.repository.stepped_actors import Actor
+from tests.support.repository.stepped_world import HOUR, Addresses, World, is_slow, keep_policy_snapshot
+from tests.support.sampling import examples
 
 names = st.sets(st.sampled_from("abcdef"))
 NOW = 1_795_000_000_000
@@ -134,7 +135,6 @@ pytestmark = pytest.mark.usefixtures("no_power_is_lost")
 
 Begin = Callable[[World], None]
 Start = Callable[[World], Actor]
-Addresses = Callable[[], str]
 
 
 # So many orders with two changes are tried of a race, besides all with one.
@@ -143,11 +143,6 @@ TRIED = examples(50)
 RACES = pytest.mark.parametrize(
     "make_address", ["directory", build_long_param("bucket"), build_long_param("encrypted")], indirect=True
 )
-
-
-def is_slow(make_address: Addresses) -> bool:
-    """Return whether the storage is a server. Its requests take ten times as long as those to a directory."""
-    return make_address().startswith("s3:")
 
 
 def race(make_address: Addresses, prepare: Begin, first: Start, second: Start) -> None:

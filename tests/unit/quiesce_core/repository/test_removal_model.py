@@ -9,9 +9,8 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.sampling import EXHAUSTIVE
-from tests.unit.quiesce_core.repository.stepped_world import World
-from tests.unit.quiesce_core.repository.test_removal import is_slow
+from tests.support.repository.stepped_world import World, is_slow
+from tests.support.sampling import EXHAUSTIVE
 
 SEEDS = range(1_000 if EXHAUSTIVE else 10)
 

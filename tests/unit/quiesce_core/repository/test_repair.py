@@ -19,10 +19,10 @@ from quiesce_core.repository.lock_check import check_locks
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.snapshot.containers import COMPRESSIONS, Compression
 from quiesce_tools.cli.main import run
-from tests.s3_server import LOCKED_BUCKET, S3Server
-from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, take_snapshot
-from tests.unit.quiesce_core.repository.conftest import list_object_names, overwrite_object
-from tests.unit.quiesce_core.repository.test_locks import a_moment, back_up
+from scripts.harness.s3_server import LOCKED_BUCKET, S3Server
+from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
+from tests.support.repository.contents import list_object_names, overwrite_object
+from tests.support.repository.locked import a_moment, back_up
 
 SNAPSHOTS = ("s1", "s2", "s3")
 

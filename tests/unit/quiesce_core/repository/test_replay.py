@@ -33,9 +33,9 @@ from quiesce_core.repository.changed_pages import SpillFile
 from quiesce_core.repository.protection import Protection
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.snapshot import Manifest
-from tests.unit.nodes.offline.restored import new_replica
-from tests.unit.nodes.state import entries
-from tests.unit.nodes.state.entries import (
+from tests.support.core.replica_cluster import ReplicaCluster
+from tests.support.nodes import entries
+from tests.support.nodes.entries import (
     Replica,
     alter,
     body,
@@ -46,8 +46,8 @@ from tests.unit.nodes.state.entries import (
     new_index,
     write,
 )
-from tests.unit.quiesce_core.recovery.replica_cluster import ReplicaCluster
-from tests.unit.quiesce_core.repository.archived import ArchivedReplica
+from tests.support.nodes.restored import new_replica
+from tests.support.repository.archived import ArchivedReplica
 
 CLUSTERS, POSITIONS = range(6, 10), (*range(8), *range(1022, 1028))
 ALL_IDS = [(cluster, position) for cluster in CLUSTERS for position in POSITIONS]

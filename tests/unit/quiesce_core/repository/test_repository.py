@@ -22,13 +22,13 @@ from quiesce_core.repository.summary import DrillError, DrillRecord, put_drill_r
 from quiesce_core.repository.targets import find_snapshot
 from quiesce_core.snapshot import MalformedObject, compute_digest
 from quiesce_core.snapshot.containers import seal_json, unseal_json_as
-from tests.unit.nodes.worker.snapshots import (
+from tests.support.nodes.snapshots import (
     build_sample_store,
     check_byte_flips,
     take_snapshot,
     take_snapshot_with_delta,
 )
-from tests.unit.quiesce_core.repository.conftest import list_object_names, overwrite_object
+from tests.support.repository.contents import list_object_names, overwrite_object
 
 
 def test_a_repository_is_created_once(new_address: str) -> None:

@@ -1,11 +1,11 @@
-"""The scrub of a repository. tests/histories covers packs and change files."""
+"""The scrub of a repository. tests/robustness/histories covers packs and change files."""
 
 from collections.abc import Iterator
 
 from quiesce_core.repository.storage import ObjectInfo, format_manifest_name
 from quiesce_core.repository.window import compute_window
-from tests.archives import publish_empty_snapshot
-from tests.histories.world import Site
+from scripts.harness.archives import publish_empty_snapshot
+from tests.robustness.histories.world import Site
 
 
 class RottingBucket(Site):

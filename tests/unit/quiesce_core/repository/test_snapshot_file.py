@@ -36,9 +36,9 @@ from quiesce_core.repository import RecoveryPoint, keys, open_repository, verify
 from quiesce_core.repository.snapshot_file import open_snapshot_file, save_snapshot_file, select_databases_to_save
 from quiesce_core.snapshot import Manifest, SegmentRow
 from quiesce_core.snapshot.manifest import PolicyDocument, ProtectionDocument
-from tests.sampling import sample
-from tests.unit.nodes.offline.restored import restore_replica
-from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, take_snapshot, take_snapshot_with_delta
+from tests.support.nodes.restored import restore_replica
+from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot, take_snapshot_with_delta
+from tests.support.sampling import sample
 
 PASSPHRASE = "correct horse battery"  # noqa: S105
 BOTH_KINDS = pytest.mark.parametrize("passphrase", ["", PASSPHRASE], ids=["plain", "encrypted"])

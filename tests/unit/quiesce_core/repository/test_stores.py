@@ -16,8 +16,8 @@ from quiesce.errors import DamagedObject, RepositoryFull, RepositoryUnusable
 from quiesce_core.repository import DirectoryStore, ObjectStore, open_repository, storage
 from quiesce_core.repository.archive_upkeep import prune_archive
 from quiesce_core.repository.storage import TEMP_FILE_GRACE_S
-from tests.archives import make_change, write_archive
-from tests.scenarios.small_disks import use_all_space
+from scripts.harness.archives import make_change, write_archive
+from tests.support.e2e.small_disks import use_all_space
 
 
 @pytest.fixture

@@ -25,8 +25,8 @@ from quiesce_core.repository.targets import resolve_target
 from quiesce_core.snapshot.history import Lineage
 from quiesce_core.snapshot.manifest import Ancestor
 from quiesce_tools.cli.main import run
-from tests.unit.nodes.state.entries import alter, body, create, new_class, new_database, update, write
-from tests.unit.quiesce_core.repository.archived import START_MS, ArchivedReplica
+from tests.support.nodes.entries import alter, body, create, new_class, new_database, update, write
+from tests.support.repository.archived import START_MS, ArchivedReplica
 
 END, WRONG = RecoveryTarget(end=True), "00000000000000ab"
 

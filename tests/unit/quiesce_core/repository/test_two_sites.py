@@ -15,14 +15,9 @@ from quiesce_core.repository.garbage import collect_garbage
 from quiesce_core.repository.keys import create_repository, generate_key
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.summary import read_statistics
-from tests.sampling import EXHAUSTIVE
-from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, take_snapshot
-from tests.unit.quiesce_core.repository.conftest import (
-    Bodies,
-    overwrite_object,
-    read_live_records,
-    read_snapshot_records,
-)
+from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
+from tests.support.repository.contents import Bodies, overwrite_object, read_live_records, read_snapshot_records
+from tests.support.sampling import EXHAUSTIVE
 
 SNAPSHOTS = 100
 

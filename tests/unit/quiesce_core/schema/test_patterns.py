@@ -17,72 +17,11 @@ from quiesce.v1 import database_pb2 as db
 from quiesce_core.orientdb import ImportOptions, import_database
 from quiesce_core.schema.patterns import build_pattern, check_pattern_steps, compile_pattern, list_new_patterns
 from quiesce_core.server.shares import AdmissionController
-from tests.unit.nodes.state.entries import Replica, alter, command, create, new_class, new_database
-from tests.unit.nodes.state.entries import write as written
-from tests.unit.quiesce_core.orientdb.export_builder import CLUSTERS, INDEXES, SCHEMA, build_record_json, write_export
+from tests.support.core.export_builder import CLUSTERS, INDEXES, SCHEMA, build_record_json, write_export
+from tests.support.core.patterns import COSTLY, JAVA
+from tests.support.nodes.entries import Replica, alter, command, create, new_class, new_database
+from tests.support.nodes.entries import write as written
 
-# The answers are those of `String.matches` in Java 17.
-JAVA = [
-    ("[a-z&&[^aeiou]]+", ["xyz"], ["xay"]),
-    ("[a-d[x-z]]+", ["ax"], ["m"]),
-    ("[]a]+", ["]a"], ["b"]),
-    ("[a-]+", ["a-"], ["b"]),
-    ("[[:alpha:]]+", [":alph"], ["xyz"]),
-    ("[a~~b]+", ["~a"], ["c"]),
-    ("\\p{Alpha}+", ["Ab"], ["\xe9"]),
-    ("\\p{Punct}+", ["$+<|~"], ["a"]),
-    ("\\p{L}+", ["A\xe9\u6f22"], ["1"]),
-    ("\\PL+", ["12"], ["a"]),
-    ("\\p{IsLatin}+", ["A\xe9"], ["\u0436"]),
-    ("\\p{IsAlphabetic}+", ["a\u0436"], ["1"]),
-    ("\\p{sc=Greek}", ["\u03b1"], ["a"]),
-    ("\\w+", ["a_1"], ["\xe9"]),
-    ("\\d+", ["12"], ["\u0663"]),
-    ("\\s*", [" \t\x0b"], ["\xa0"]),
-    ("\\h", ["\xa0"], ["\n"]),
-    (".+", ["a b", "a\x0bb"], ["a\nb", "a\u2028b", "a\x85b"]),
-    ("(?s).+", ["a\nb"], [""]),
-    ("a$", ["a"], ["a\n"]),
-    ("a\\Z", ["a"], ["a\n"]),
-    ("^a|b$", ["a", "b"], ["ab"]),
-    ("x|xy", ["x", "xy"], ["xyz"]),
-    ("a|", ["a", ""], ["b"]),
-    ("(?i)stra\xdfe[k-s]", ["STRA\xdfEK", "stra\xdfes"], ["STRASSEK", "stra\xdfe\u212a"]),
-    ("(?iu)\xe4k", ["\xc4K", "\xe4\u212a"], ["a"]),
-    ("(?i)[^a-c]", ["D"], ["B"]),
-    ("a(?i)b|c", ["aB", "C"], ["Ab"]),
-    ("(a|(?i)b)c", ["Bc"], ["bC"]),
-    (".*\\bfoo\\b.*", ["a foo.", "foo"], ["afoo", "\xe9foo"]),
-    ("\\Qa.*\\E+", ["a.***"], ["ab"]),
-    ("\\x41\\u0042\\x{1F600}\\uD83D\\uDE00\\0101\\cA", ["AB\U0001f600\U0001f600A\x01"], []),
-    ("a{2,3}?", ["aa", "aaa"], ["a", "aaaa"]),
-    ("}]", ["}]"], []),
-    ("(?<n>a)(?:b)", ["ab"], ["a"]),
-    (
-        "(?:a?){26}b|a{26}",
-        ["aaaaaaaaaaaaaaaaaaaaaaaaaa", "aaaaaaaaaaaaaaaaaaaaaaaaab"],
-        ["aaaaaaaaaaaaaaaaaaaaaaaaaaa"],
-    ),
-    ("([01]?\\d\\d?|2[0-4]\\d|25[0-5])(\\.([01]?\\d\\d?|2[0-4]\\d|25[0-5])){3}", ["10.0.255.1"], ["10.0.256.1"]),
-]
-
-_MANY_SYMBOLS = "|".join(chr(0x100 + 2 * number) for number in range(250))
-# The worst patterns that are known for each stage of the compiler.
-COSTLY = {
-    "case of wide ranges": "(?iu)[" + " -\U0010ffff" * 1_360 + "]",
-    "case of cut ranges": "(?iu)" + "[\u1f08-\uab6f]" * 800,
-    "unions": "[" + r"\pL\PL\pC" * 450 + "]",
-    "intersections": "[" + r"\pL&&" * 800 + r"\pL]",
-    "nested classes": ("[" * 99 + r"\pL" + "x]" * 99) * 13,
-    "properties": r"\p{Isage=V16_0}" * 270,
-    "similar sets": "".join(rf"[\pL{chr(0xF0000 + 2 * (number % 240))}]" for number in range(680)),
-    "many sets": "".join(f"[{chr(0x100 + number % 40)}-{chr(0x200 + number // 40)}]" for number in range(800)),
-    "empty repetitions": r"((|\b|^){99}a?){99}",
-    "wide states": f"(?s)({_MANY_SYMBOLS})(.*a){{55}}(.*){{700}}",
-    "one wide state": f"(?s)({_MANY_SYMBOLS})?a{{0,55}}.(.*){{900}}",
-    "optional parts": "(.?){400}",
-    "exponential": "(a|b)*a(a|b){50}(.*){900}",
-}
 ABOVE_THE_LIMIT = "[" + r"\pL" * 1_350 + "]{1,3}|(1?){250}2(3*){700}"
 
 

@@ -29,12 +29,12 @@ from quiesce_core.orientdb.options import ExportOptions, parse_engine_version
 from quiesce_core.schema.bodies import MAX_NESTING, validate_strictly_and_read_class
 from quiesce_tools.web.record_json import row_to_json
 from quiesce_tools.web.requests import encode_json
-from tests.sampling import examples
-from tests.unit.nodes.state import entries
-from tests.unit.nodes.state.entries import BLOB, DOCUMENT, Replica, alter, command, create_in, fill, update, write
-from tests.unit.quiesce.sql.memory_database import MemoryDatabase
-from tests.unit.quiesce_core.orientdb import export_builder
-from tests.unit.quiesce_core.orientdb.cluster_in_memory import ClusterInMemory
+from tests.support.client.memory_database import MemoryDatabase
+from tests.support.core import export_builder
+from tests.support.core.cluster_in_memory import ClusterInMemory
+from tests.support.nodes import entries
+from tests.support.nodes.entries import BLOB, DOCUMENT, Replica, alter, command, create_in, fill, update, write
+from tests.support.sampling import examples
 
 # The record clusters of the class Item, of records without a class, and of a running merge.
 ITEMS, CLASSLESS, MERGED = 6, 3, 7

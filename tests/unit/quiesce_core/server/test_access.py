@@ -55,8 +55,8 @@ from quiesce_core.server.access import (
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_core.server.daemon_certificate import ON_BEHALF_OF_VARIABLE, DaemonCertificate
 from scripts.generate_docs import list_methods
-from tests.virtual_time import in_virtual_time
-from tests.waiting import until
+from scripts.harness.waiting import async_until
+from tests.support.virtual_time import in_virtual_time
 
 
 @pytest.mark.parametrize("method", list_methods())
@@ -252,7 +252,7 @@ async def test_token_expiry_in_mutating_stream_is_not_reported_as_not_applied(
             await asyncio.Event().wait()
 
     serving = asyncio.create_task(serve())
-    await until(lambda: guard.streams)
+    await async_until(lambda: guard.streams)
     await next(iter(guard.streams)).reauthorize()
     with pytest.raises(expected):
         await serving

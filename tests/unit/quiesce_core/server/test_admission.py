@@ -32,7 +32,7 @@ from quiesce_core.server import access, admission, receiving
 from quiesce_core.server.access import Caller
 from quiesce_core.server.measurements import get_cancellation_code
 from quiesce_core.server.server import RpcServer
-from tests.waiting import until
+from scripts.harness.waiting import async_until
 
 MIB = 1 << 20
 
@@ -100,7 +100,7 @@ class ServerFixture:
 
     async def empty(self) -> None:
         """Wait until no call is open."""
-        await until(lambda: not any(pool.used for pool in self.server.admission))
+        await async_until(lambda: not any(pool.used for pool in self.server.admission))
 
 
 def _refusal(_pool: object, detail: str) -> QuiesceError:
@@ -151,13 +151,13 @@ async def test_calls_are_counted_by_method_and_result() -> None:
         served.records.hold.clear()
         await refusal(served.stub.Get(get(), timeout=1))
         given_up = served.stub.Get(get())
-        await until(lambda: served.records.entered == 4)
+        await async_until(lambda: served.records.entered == 4)
         given_up.cancel()
         await served.empty()
         # Callers can invent names of methods, and some services answer all of them.
         served.intake.add_generic_rpc_handlers((CatchAllHandler(),))
         await refusal(served.channel.unary_unary("/quiesce.v1.Records/Invented")(b""))
-        await until(lambda: sum(dict(served.server.requests)["Records/Get"].codes.values()) == 4)
+        await async_until(lambda: sum(dict(served.server.requests)["Records/Get"].codes.values()) == 4)
         counts = dict(served.server.requests)
     assert counts.keys() == {"Records/Get", "Records/Scan"}
     # A client cancels its call at its deadline. The server may receive that before its own deadline has passed.
@@ -181,7 +181,7 @@ async def test_call_above_limit_is_refused_unread_until_slot_is_free() -> None:
     async with ServerFixture(max_calls=4) as served:
         served.records.hold.clear()
         waiting = [asyncio.ensure_future(served.stub.Get(get())) for _ in range(2)]
-        await until(lambda: served.records.entered == 2)
+        await async_until(lambda: served.records.entered == 2)
         for call in (served.stub.Get(get()), _first(served.stub.Scan(record_pb2.ScanRequest()))):
             assert isinstance(await refusal(call), Overloaded)
         served.records.hold.set()
@@ -209,7 +209,7 @@ async def test_cancelled_call_frees_its_slot() -> None:
     async with ServerFixture(max_calls=1) as served:
         served.records.hold.clear()
         call = served.stub.Get(get())
-        await until(lambda: served.records.entered == 1)
+        await async_until(lambda: served.records.entered == 1)
         call.cancel()
         await served.empty()
 
@@ -238,9 +238,9 @@ async def test_concurrent_reads_are_limited_by_receive_slots(monkeypatch: pytest
     async with ServerFixture(max_calls=10) as served:
         send: Any = served.channel.stream_unary("/quiesce.v1.Records/Get")
         slow = [send() for _ in range(2)]
-        await until(lambda: served.intake.calls.used == 2)
+        await async_until(lambda: served.intake.calls.used == 2)
         small = asyncio.ensure_future(served.stub.Get(get(5)))
-        await until(lambda: served.intake.calls.used == 3)
+        await async_until(lambda: served.intake.calls.used == 3)
         await asyncio.sleep(0.05)
         assert not served.records.entered
         # The slow ones leave their places, and it has its turn.
@@ -264,7 +264,7 @@ async def test_stalled_connection_does_not_block_others(monkeypatch: pytest.Monk
     async with ServerFixture(max_calls=1_000) as served, open_channel(f"127.0.0.1:{served.port}") as other:
         send: Any = served.channel.stream_unary("/quiesce.v1.Records/Get")
         silent = [send() for _ in range(200)]
-        await until(lambda: served.intake.calls.used + served.reader.late.refusals.total() >= 200)
+        await async_until(lambda: served.intake.calls.used + served.reader.late.refusals.total() >= 200)
         stub = record_pb2_grpc.RecordsStub(other)
         # The first waits until the silent connection is known; the time of 200 such requests would be 25 s.
         async with asyncio.timeout(10):
@@ -283,7 +283,7 @@ async def test_many_stalled_connections_do_not_block_others(monkeypatch: pytest.
             channel = await stack.enter_async_context(open_channel(f"127.0.0.1:{served.port}"))
             send: Any = channel.stream_unary("/quiesce.v1.Records/Get")
             silent += [send() for _ in range(10)]
-        await until(lambda: served.intake.calls.refusals)
+        await async_until(lambda: served.intake.calls.refusals)
         # More calls than the limit are open, and those of the connections with the most calls end.
         async with asyncio.timeout(5):
             assert (await served.stub.Get(get())).index == 0
@@ -299,7 +299,7 @@ async def test_call_is_refused_after_slot_timeout(monkeypatch: pytest.MonkeyPatc
     async with ServerFixture() as served:
         send: Any = served.channel.stream_unary("/quiesce.v1.Records/Get")
         silent = send()
-        await until(lambda: served.reader.prompt.used)
+        await async_until(lambda: served.reader.prompt.used)
         assert isinstance(await refusal(served.stub.Get(get())), ServerOverloaded)
         silent.cancel()
         await served.empty()
@@ -335,7 +335,7 @@ async def test_memory_of_open_requests_is_bounded(monkeypatch: pytest.MonkeyPatc
     async with ServerFixture() as served:
         served.records.hold.clear()
         first = asyncio.ensure_future(served.stub.Get(large))
-        await until(lambda: served.records.entered)
+        await async_until(lambda: served.records.entered)
         assert isinstance(await refusal(served.stub.Get(large, timeout=30)), ServerOverloaded)
         served.records.hold.set()
         await first
@@ -423,7 +423,7 @@ async def test_unsent_response_bytes_are_bounded(monkeypatch: pytest.MonkeyPatch
         waiting = []
         for ahead in range(2):
             waiting.append(stream(get()))
-            await until(lambda: served.server.pools.response_bytes.used > (8 * ahead + 7) * MIB)  # noqa: B023 - awaited here
+            await async_until(lambda: served.server.pools.response_bytes.used > (8 * ahead + 7) * MIB)  # noqa: B023 - awaited here
         for _ in range(4):
             assert isinstance(await refusal(stream(get()).read()), ServerOverloaded)
         # Small answers pass, and the others leave when they are taken.
@@ -456,11 +456,11 @@ async def test_latencies_exclude_refused_calls() -> None:
         served.records.hold.clear()
         # A call that its caller gave up counts. A call that was refused at once does not.
         given_up = [served.stub.Get(get(), timeout=2) for _ in range(2)]
-        await until(lambda: served.records.entered == 6)
+        await async_until(lambda: served.records.entered == 6)
         assert isinstance(await refusal(served.stub.Get(get())), Overloaded)
         for call in given_up:
             await refusal(call)
-        await until(lambda: len(waits) == 4)
+        await async_until(lambda: len(waits) == 4)
         assert min(waits[2:]) > 0.1
         served.records.hold.set()
         await served.empty()
@@ -487,8 +487,8 @@ async def test_a_stream_ends_if_its_caller_reads_nothing(monkeypatch: pytest.Mon
             "/quiesce.v1.Records/ScanIndex", request_serializer=record_pb2.ScanIndexRequest.SerializeToString
         )
         call = stream(record_pb2.ScanIndexRequest(database="abcdefgh"))
-        await until(lambda: served.records.entered == 1)
-        await until(lambda: served.records.entered == 0)
+        await async_until(lambda: served.records.entered == 1)
+        await async_until(lambda: served.records.entered == 0)
 
         async def read_all() -> None:
             while await call.read() is not grpc.aio.EOF:
@@ -549,4 +549,4 @@ async def test_a_stream_ends_if_its_user_loses_the_right_to_it(monkeypatch: pyte
     }.get(change, NotAllowed)
     assert type(error) is expected
     await server.stop(0)
-    await until(lambda: not guard.streams)
+    await async_until(lambda: not guard.streams)

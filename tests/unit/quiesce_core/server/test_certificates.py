@@ -27,7 +27,7 @@ from quiesce_core.server.daemon_certificate import DaemonCertificate
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.tls import check_own_certificate, diagnose_own_certificate
 from quiesce_tools.cli.main import run
-from tests.authorities import change_authority_end
+from tests.support.authorities import change_authority_end
 
 
 @pytest.fixture

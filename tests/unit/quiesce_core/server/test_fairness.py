@@ -21,7 +21,7 @@ from quiesce_core.server.access import ALL_RIGHTS, Authorizer, Caller, get_requi
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, SOLE_USER, CallerClass, Principal
 from scripts.generate_docs import list_methods
-from tests.waiting import until
+from scripts.harness.waiting import async_until
 
 CHECK, WATCH = "/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"
 REFLECTION = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
@@ -50,7 +50,7 @@ class EndlessServer(grpc.GenericRpcHandler):
 
     async def __aexit__(self, *_: object) -> None:
         await self._channels.aclose()
-        await until(lambda: not any(pool.used for pool in self.pools.values()))
+        await async_until(lambda: not any(pool.used for pool in self.pools.values()))
         await self.rpc.stop(0)
 
     async def connect(self) -> grpc.aio.Channel:
@@ -131,12 +131,12 @@ def test_class_follows_from_the_rights(user: User, expected: CallerClass) -> Non
 async def test_user_and_stranger_leave_room_for_all_others(endless: EndlessServer) -> None:
     calls = endless.pools["calls"]
     flood = [endless.call(WATCH) for _ in range(40)]
-    await until(lambda: calls.refusals[STRANGER] == 37)
+    await async_until(lambda: calls.refusals[STRANGER] == 37)
     flood += [endless.call(GET, "ada") for _ in range(40)]
-    await until(lambda: len(endless.running) + calls.refusals[CALLERS["ada"].principal] == 40)
+    await async_until(lambda: len(endless.running) + calls.refusals[CALLERS["ada"].principal] == 40)
     assert len(endless.running) > calls.capacity // 2
     flood += [endless.call(GET, name) for name in ("bob", "daemon")]
-    await until(lambda: {principal.name for principal in endless.running} == CALLERS.keys())
+    await async_until(lambda: {principal.name for principal in endless.running} == CALLERS.keys())
     # Even from the address of the flood.
     assert await endless.call(CHECK, channel=await endless.connect()).read()
 
@@ -145,7 +145,7 @@ async def test_watch_of_a_load_balancer_outlasts_a_flood_on_another_connection(e
     watch = endless.call(WATCH, channel=await endless.connect())
     await watch.read()
     _flood = [endless.call(WATCH) for _ in range(20)]
-    await until(lambda: endless.pools["calls"].refusals[STRANGER] == 18)
+    await async_until(lambda: endless.pools["calls"].refusals[STRANGER] == 18)
     await endless.rpc.set_serving("", False)
     assert await watch.read()
 
@@ -153,10 +153,10 @@ async def test_watch_of_a_load_balancer_outlasts_a_flood_on_another_connection(e
 async def test_unknown_tokens_count_as_strangers(endless: EndlessServer) -> None:
     checks = endless.pools["token_checks"]
     _flood = [endless.call(GET, "made-up") for _ in range(20)]
-    await until(lambda: checks.refusals[STRANGER] == 14)
+    await async_until(lambda: checks.refusals[STRANGER] == 14)
     assert isinstance(await read_error(endless.call(GET, "revoked")), NotAuthenticated)
     _known = endless.call(GET, "ada")
-    await until(lambda: endless.running)
+    await async_until(lambda: endless.running)
     assert (checks.refusals.total(), endless.pools["calls"].used) == (15, 1)
 
 
@@ -168,9 +168,9 @@ async def test_missing_requests_of_one_user_do_not_delay_another(monkeypatch: py
         for _ in range(10):
             begin: Any = (await endless.connect()).stream_unary
             silent += [begin(GET)(metadata=((AUTHORIZATION, f"{BEARER}ada"),)) for _ in range(2)] + [begin(CHECK)()]
-        await until(lambda: endless.pools["calls"].used == len(silent))
+        await async_until(lambda: endless.pools["calls"].used == len(silent))
         _call = endless.call(GET, "bob")
-        await until(lambda: endless.running)
+        await async_until(lambda: endless.running)
         assert not endless.pools["receive_slots"].refusals
 
 
@@ -187,4 +187,4 @@ async def test_without_certificates_only_the_coordinator_is_told_apart() -> None
     async with EndlessServer(has_guard=False) as endless:
         requests = (OpenViewRequest(database=database).SerializeToString() for database in ("shop", SYSTEM))
         _calls = [endless.call(OPEN_VIEW, request=request) for request in requests]
-        await until(lambda: set(endless.running) == {SOLE_USER, OWN_WORK})
+        await async_until(lambda: set(endless.running) == {SOLE_USER, OWN_WORK})

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from quiesce.errors import ServerOverloaded
 from quiesce_core.server.shares import AdmissionController, CallerClass, Pool, Principal, Slot
-from tests.virtual_time import in_virtual_time
-from tests.waiting import until
+from scripts.harness.waiting import async_until
+from tests.support.virtual_time import in_virtual_time
 
 ADA, BOB = Principal(CallerClass.USER, "ada"), Principal(CallerClass.USER, "bob")
 ADMIN, DAEMON = Principal(CallerClass.ADMINISTRATOR, "admin"), Principal(CallerClass.DAEMON, "coordinator")
@@ -128,4 +128,4 @@ async def test_slot_of_a_thread_outlasts_its_caller() -> None:
     used = pool.used
     finish.set()
     assert used == 1
-    await until(lambda: not pool.used)
+    await async_until(lambda: not pool.used)

@@ -22,18 +22,12 @@ from quiesce.v1.database_pb2 import (
     RecordCluster,
 )
 from quiesce_core.snapshot import (
-    DatabaseSummary,
     MalformedObject,
-    Manifest,
-    ManifestPosition,
     PackBuilder,
     PackEntry,
-    PackSummary,
     PageTable,
     SegmentRow,
     TableDatabase,
-    TableSummary,
-    Totals,
     build_snapshot_id,
     compress,
     compute_digest,
@@ -51,23 +45,7 @@ from quiesce_core.snapshot import (
 )
 from quiesce_core.snapshot.containers import PACK_BYTES, seal_json, unseal_json
 from quiesce_core.snapshot.pages import compute_merkle_root
-
-MANIFEST = Manifest(
-    snapshot_id="20261123T104502Z-3fa9c1",
-    cluster_id="c1",
-    node_id=2,
-    log_position=ManifestPosition(3, 1234, 1_700_000_000_000, 99),
-    content_id="ab" * 32,
-    complete=True,
-    databases=[DatabaseSummary("wörld", 1, 10, 2, 300)],
-    table=TableSummary("cd" * 32, 400, 2),
-    packs=[PackSummary("ef" * 32, 5000)],
-    totals=Totals(10, 2, 0, 0, 2, 300, 200, 300, 5000),
-    base=None,
-    started_ms=1,
-    ended_ms=2,
-    impact={"p99_ms": 4.5},
-)
+from tests.support.repository.manifests import MANIFEST
 
 
 def test_manifest_round_trip() -> None:

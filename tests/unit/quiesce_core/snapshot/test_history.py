@@ -6,44 +6,14 @@ import itertools
 import re
 
 import click
-import msgspec
 import pytest
 
 from quiesce.errors import SeveralClusters, UnknownSnapshot
-from quiesce_core.snapshot import Manifest, ManifestPosition, TableSummary, Totals
+from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.history import Lineage, find_latest_snapshot
 from quiesce_core.snapshot.manifest import MAX_ANCESTORS
 from quiesce_tools.cli.main import cli
-
-FIRST = Lineage("a1", "shop")
-RESTORED = FIRST.derive_successor("b2", 20)
-LATER = 10**9
-
-
-def manifest(lineage: Lineage, index: int, *, time_ms: int = 0, **changes: object) -> Manifest:
-    """Return the snapshot `<cluster id>-<index>`."""
-    plain = Manifest(
-        snapshot_id=f"{lineage.cluster_id}-{index}",
-        cluster_id=lineage.cluster_id,
-        cluster_name=lineage.name,
-        ancestors=list(lineage.ancestors),
-        node_id=1,
-        log_position=ManifestPosition(1, index, time_ms, 1),
-        content_id="0" * 64,
-        complete=True,
-        databases=[],
-        table=TableSummary("0" * 64, 0, 0),
-        packs=[],
-        totals=Totals(0, 0, 0, 0, 0, 0, 0, 0, 0),
-        base=None,
-        started_ms=1,
-        ended_ms=2,
-    )
-    return msgspec.structs.replace(plain, **changes)
-
-
-def of_old_version(index: int, time_ms: int = 0) -> Manifest:
-    return manifest(Lineage("shop", ""), index, time_ms=time_ms)
+from tests.support.repository.manifests import FIRST, LATER, RESTORED, manifest, of_old_version
 
 
 def latest(*manifests: Manifest, selector: str = "") -> str:

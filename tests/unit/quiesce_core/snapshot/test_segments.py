@@ -12,9 +12,9 @@ from nodes.store import keys
 from quiesce_core._native import next_segment, segment_rows
 from quiesce_core.snapshot import MalformedObject, parse_record_count
 from quiesce_core.snapshot.pages import SEGMENT_BYTES
-from tests.simulation.engine import SimulatedIterator, Table
-from tests.unit.nodes.store.rows import decode_row, encode_rows
-from tests.unit.quiesce_core.snapshot.reference import PAGE_POSITIONS, SnapshotRecord, decode_segment, encode_page
+from scripts.harness.reference_segments import PAGE_POSITIONS, SnapshotRecord, decode_segment, encode_page
+from tests.robustness.simulation.engine import SimulatedIterator, Table
+from tests.support.nodes.rows import decode_row, encode_rows
 
 DATABASE, CLUSTER = 7, 3
 PREFIX = keys.CLUSTER.pack(DATABASE, CLUSTER)

@@ -32,8 +32,8 @@ from quiesce_core.snapshot import (
     parse_pack_index,
 )
 from quiesce_core.snapshot.pages import decode_key_owners, encode_key_owners
-from tests.sampling import examples
-from tests.unit.quiesce_core.snapshot.test_formats import MANIFEST
+from tests.support.repository.manifests import MANIFEST
+from tests.support.sampling import examples
 
 SCALARS: dict[int, st.SearchStrategy[Any]] = {
     FieldDescriptor.TYPE_STRING: st.text(max_size=4) | st.sampled_from(["\0", "@type", "NaN", "\ufffe", "\U0010ffff"]),

@@ -25,7 +25,7 @@ from quiesce_tools.cli.formatting import build_snapshot_properties
 from quiesce_tools.cli.main import run
 from quiesce_tools.cli.options import cluster_option
 from quiesce_tools.cli.output import Output, pass_output
-from tests.unit.nodes.worker.snapshots import build_sample_store, take_snapshot
+from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 
 
 @pytest.fixture

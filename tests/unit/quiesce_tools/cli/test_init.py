@@ -27,7 +27,7 @@ from quiesce_core.server.certificates import create_authority
 from quiesce_core.server.signed_tokens import compute_authority_fingerprints
 from quiesce_tools.cli.main import run
 from quiesce_tools.host_directories import parse_hosts
-from tests.unit.nodes.worker.snapshots import build_sample_store, take_snapshot
+from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 
 INIT = ["init", "shop", "--host", "db1", "--repository", "./first", "--repositories", "offsite=./second"]
 KIT = Path("kit.toml")
@@ -154,7 +154,7 @@ def test_kubernetes_needs_buckets_and_no_hosts(capsys: pytest.CaptureFixture[str
 
 
 def test_kubernetes_gets_secrets_without_the_recovery_key(monkeypatch: pytest.MonkeyPatch) -> None:
-    # Directories stand for buckets here. tests/scenarios/test_helm_site_loss.py has real ones.
+    # Directories stand for buckets here. tests/e2e/deployment/test_helm_site_loss.py has real ones.
     monkeypatch.setattr("quiesce_tools.cli.commands.init.check_buckets", lambda _: None)
     assert run(["init", "shop", "--kubernetes", *INIT[4:]]) == 0
     assert not read_contexts().contexts

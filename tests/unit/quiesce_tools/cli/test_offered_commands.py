@@ -12,7 +12,7 @@ import pytest
 
 from quiesce import errors
 from quiesce_tools.cli.main import cli
-from tests.paths import ROOT
+from scripts.harness.paths import ROOT
 
 _PACKAGES = ("quiesce", "quiesce_core", "quiesce_tools", "nodes", "coordinator")
 # Between backticks, or after a colon until the end of the sentence.

@@ -25,9 +25,9 @@ from quiesce_tools.cli.commands.export import ExportProgressPrinter, format_prog
 from quiesce_tools.cli.commands.import_ import ImportProgressPrinter, import_report_to_json, print_import_report
 from quiesce_tools.cli.main import run
 from quiesce_tools.cli.output import Output
-from tests.paths import EXAMPLES, ROOT
-from tests.unit.quiesce_core.orientdb.cluster_in_memory import ClusterInMemory
-from tests.unit.quiesce_core.orientdb.export_builder import build_record_json, write_export
+from scripts.harness.paths import EXAMPLES, ROOT
+from tests.support.core.cluster_in_memory import ClusterInMemory
+from tests.support.core.export_builder import build_record_json, write_export
 
 TEMPLATE = EXAMPLES / "orient-3.2-template.json"
 
@@ -173,7 +173,7 @@ def test_interrupted_import_reports_its_outcome(
 
 
 def test_a_dry_run_reports_and_then_fails(capsys: pytest.CaptureFixture[str]) -> None:
-    path = ROOT / "tests" / "interop" / "cases" / "empty-text-in-integer-index.json"
+    path = ROOT / "tests" / "compat" / "interop" / "cases" / "empty-text-in-integer-index.json"
     arguments = ["import", str(path), "--database", "x", "--dry-run", "--cluster", "127.0.0.1:1", "--output", "json"]
     assert run(arguments) == UnfitRecordInExport.exit_code
     out, err = capsys.readouterr()

@@ -24,8 +24,8 @@ from quiesce_tools.cli.main import run
 from quiesce_tools.cli.output import Output
 from quiesce_tools.cli.progress_bar import BarProgress
 from quiesce_tools.json_forms import impact_to_json
-from tests.terminal import PseudoTerminal
-from tests.unit.quiesce_tools.cli.test_widths import Terminal
+from tests.support.terminal import PseudoTerminal
+from tests.support.tools.output import Terminal
 
 
 class Clock:

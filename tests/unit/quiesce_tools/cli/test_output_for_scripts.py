@@ -13,7 +13,7 @@ from quiesce.v1.snapshot_pb2 import SnapshotDetails
 from quiesce_tools.cli import main
 from quiesce_tools.cli.commands import backup, policies, snapshots
 from quiesce_tools.cli.output import Output
-from tests.unit.quiesce_tools.cli.test_widths import JOB, POLICY, StubClient, make_snapshot_summary
+from tests.support.tools.output import JOB, POLICY, StubClient, make_snapshot_summary
 
 SNAPSHOT = {
     "id", "content_id", "cluster_id", "cluster_name", "node_id", "started_ms", "started", "ended_ms", "ended", "pages",

@@ -15,8 +15,8 @@ from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.verify_pb2 import RecordVerificationRequest
 from quiesce_tools.cli.commands.salvage import salvage_data
 from quiesce_tools.cli.output import Output
-from tests.unit.nodes.offline.directories import make_survivor_node, read_tree
-from tests.unit.nodes.state.entries import adopt, command, new_database
+from tests.support.nodes.directories import make_survivor_node, read_tree
+from tests.support.nodes.entries import adopt, command, new_database
 
 
 @pytest.fixture

@@ -9,10 +9,10 @@ import pytest
 from quiesce_core.repository import keys, open_repository
 from quiesce_tools.cli import snapshot_files
 from quiesce_tools.cli.output import Output
-from tests.unit.nodes.offline.restored import back_up, new_replica
-from tests.unit.nodes.state.entries import alter, delete, new_index
-from tests.unit.quiesce_core.repository.points import fill_replica
-from tests.unit.quiesce_tools.cli.test_snapshot_reading import run_json
+from tests.support.nodes.entries import alter, delete, new_index
+from tests.support.nodes.restored import back_up, new_replica
+from tests.support.repository.points import fill_replica
+from tests.support.tools.output import run_json
 
 Capture = pytest.CaptureFixture[str]
 SAVE = ("snapshots", "save", "--repository", "./repository")

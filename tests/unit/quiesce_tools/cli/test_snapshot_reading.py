@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 from pathlib import Path
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -17,9 +15,10 @@ from quiesce_core.repository.removal import read_pin_reasons
 from quiesce_tools.cli.console.session import SnapshotSession
 from quiesce_tools.cli.main import run
 from quiesce_tools.cli.snapshot_source import SnapshotLocation
-from tests.unit.nodes.offline.restored import back_up, new_replica
-from tests.unit.nodes.state.entries import alter, create, delete, new_class, update, write
-from tests.unit.quiesce_core.repository.points import fill_replica
+from tests.support.nodes.entries import alter, create, delete, new_class, update, write
+from tests.support.nodes.restored import back_up, new_replica
+from tests.support.repository.points import fill_replica
+from tests.support.tools.output import run_json
 
 
 @pytest.fixture(scope="module")
@@ -41,12 +40,6 @@ def repository(tmp_path_factory: pytest.TempPathFactory) -> str:
     back_up(replica, opened, "s2")
     replica.state.close()
     return opened.location
-
-
-def run_json(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, list[dict[str, Any]]]:
-    code = run([*arguments, "--output", "json"])
-    captured = capsys.readouterr()
-    return code, [json.loads(line) for line in (captured.out + captured.err).splitlines()]
 
 
 def test_console_queries_each_database_of_one_snapshot(repository: str, capsys: pytest.CaptureFixture[str]) -> None:

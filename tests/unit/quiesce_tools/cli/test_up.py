@@ -7,7 +7,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
@@ -28,8 +27,9 @@ from quiesce_tools.cli.commands import up
 from quiesce_tools.cli.commands.up import build_daemon_commands, check_addresses_free
 from quiesce_tools.cli.main import run
 from quiesce_tools.cli.supervisor import COORDINATOR, HEALTHY_AFTER_S, Supervisor
-from tests.scenarios.cluster import free_port_range
-from tests.virtual_time import in_virtual_time
+from scripts.harness.cluster import free_port_range
+from scripts.harness.waiting import until
+from tests.support.virtual_time import in_virtual_time
 
 # --- the supervisor, in virtual time
 
@@ -279,15 +279,6 @@ def has_exited(pid: int) -> bool:
     return status.rpartition(")")[2].split()[0] == "Z"
 
 
-def wait_for(condition: object, seconds: float = 10.0) -> bool:
-    end = time.monotonic() + seconds
-    while time.monotonic() < end:
-        if condition():  # type: ignore[operator]
-            return True
-        time.sleep(0.02)
-    return False
-
-
 async def test_children_are_restarted_and_stopped(tmp_path: Path) -> None:
     said: list[str] = []
     log = tmp_path / "sleeps.log"
@@ -316,10 +307,10 @@ def test_children_die_with_their_parent_however_it_ends(tmp_path: Path) -> None:
     )
     with subprocess.Popen([sys.executable, "-c", program]) as parent:
         log = tmp_path / "c.log"
-        assert wait_for(lambda: log.exists() and log.read_text().endswith("\n"))
+        until(lambda: log.exists() and log.read_text().endswith("\n"))
         parent.kill()
     pid = int(log.read_text())
-    assert wait_for(lambda: has_exited(pid))
+    until(lambda: has_exited(pid))
 
 
 @pytest.mark.parametrize("host", ["::1", "[::1]"])

@@ -10,73 +10,19 @@ from typing import Any
 import pytest
 
 from quiesce.errors import Unavailable
-from quiesce.text import clock_ms
-from quiesce.v1.backup_pb2 import Job, JobState
 from quiesce.v1.drill_pb2 import DrillOutcome, DrillReport
-from quiesce.v1.node_pb2 import CheckpointPosition, Member, MemberList, NodeRole, NodeStatus, ServingState
-from quiesce.v1.policy_pb2 import Policy, PolicySpec, RetentionRules, Schedule
+from quiesce.v1.node_pb2 import Member, MemberList, NodeRole, NodeStatus, ServingState
 from quiesce.v1.recovery_pb2 import Recovery
 from quiesce.v1.retention_pb2 import RetentionDecision
-from quiesce.v1.snapshot_pb2 import SnapshotSummary
 from quiesce_tools.cli import main
 from quiesce_tools.cli.commands import backup, drills, nodes, policies, snapshots
 from quiesce_tools.cli.console.display import format_table
 from quiesce_tools.cli.output import Output
+from tests.support.tools.output import ERROR, HOURS, JOB, NOW, POLICY, StubClient, Terminal, make_snapshot_summary
 
-# As long as they become in practice.
-ERROR = "No node at 10.20.30.41:7101, 10.20.30.42:7101 answered within 30 s: connection refused. Check the address."
-NOW = clock_ms()
-HOURS = 3_600_000
-
-
-class Terminal(io.StringIO):
-    def isatty(self) -> bool:
-        return True
-
-
-class StubClient:
-    """Stands for a client: each method returns what the test has given for it."""
-
-    def __init__(self, **answers: Any) -> None:
-        self._answers = answers
-        self.cluster_id = "c" * 32
-
-    def __call__(self, *_: object, **__: object) -> StubClient:
-        return self
-
-    def __enter__(self) -> StubClient:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        pass
-
-    def __getattr__(self, name: str) -> Any:
-        answer = self._answers[name]
-        return answer if isinstance(answer, StubClient) else lambda *_, **__: answer
-
-
-def make_snapshot_summary(number: int, cluster: str = "a") -> SnapshotSummary:
-    return SnapshotSummary(
-        id=f"20261218T18305{number}Z-3fa9c1", cluster_id=cluster * 32, started_ms=NOW, ended_ms=NOW,
-        verified_ms=NOW - 30 * HOURS, records=10_000_000, pages=12_345, bytes_uploaded=9 << 30, policy="nightly",
-        complete=not number, databases=["world", "customers", "orders", "a", "b"], pinned="audit",
-        log_position=CheckpointPosition(time_ms=NOW),
-    )  # fmt: skip
-
-
-JOB = Job(
-    id="nightly-20261218T023000.000Z-0", state=JobState.JOB_STATE_CANCELLED, step="checkpoint", node_id=2,
-    started_ms=NOW - 5 * HOURS, error_reason="UNAVAILABLE", error_message=ERROR,
-)  # fmt: skip
 DRILL = DrillReport(
     id="nightly-drill-20261218T023000.000Z-0", snapshot_id="20261218T183051Z-3fa9c1", records=10_000_000,
     outcome=DrillOutcome.DRILL_OUTCOME_FAILED, started_ms=NOW - HOURS, ended_ms=NOW, error_message=ERROR,
-)  # fmt: skip
-POLICY = Policy(
-    spec=PolicySpec(
-        name="nightly", schedule=Schedule(cron="30 2 * * *", zone="Asia/Kolkata"), retention=RetentionRules(daily=30)
-    ),
-    next_ms=NOW, last_success_ms=NOW - 17 * HOURS, last_verified_ms=NOW - 30 * HOURS,
 )  # fmt: skip
 MEMBERS = [Member(node_id=node, address=f"10.20.30.4{node}:7101") for node in (1, 2)]
 STATUS = NodeStatus(

@@ -1,4 +1,4 @@
-"""What strangers and guessers get from `quiesce web`. tests/scenarios/test_web_attacks.py has the real cluster."""
+"""What strangers and guessers get from `quiesce web`. tests/e2e/security/test_web_attacks.py has the real cluster."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from quiesce_core.server.server import open_listening_socket
 from quiesce_tools.web import authentication, capacity, connections
 from quiesce_tools.web.connections import CountingListener, HttpServer
 from quiesce_tools.web.server import WebServer
-from tests.unit.quiesce_tools.web.asgi import LOGGED_IN, send_request
-from tests.waiting import until
+from scripts.harness.waiting import async_until
+from tests.support.tools.asgi import LOGGED_IN, send_request
 
 
 @pytest.fixture
@@ -46,7 +46,7 @@ async def test_a_guesser_who_hangs_up_is_delayed_before_the_cache_and_the_owner_
     for number in range(FAILURES_WITHOUT_DELAY + 1):
         headers = {"Authorization": f"Basic {base64.b64encode(b'ada:%d' % number).decode()}"}
         guess = asyncio.create_task(send_request(server, "GET", "/connect/d", headers, host="192.0.2.9"))
-        await until(lambda: server.capacity.log_ins.used)
+        await async_until(lambda: server.capacity.log_ins.used)
         guess.cancel()
         await asyncio.wait([guess])
     forged = LOGGED_IN | {"X-Forwarded-For": "127.0.0.1"}
@@ -88,11 +88,11 @@ async def test_idle_connections_evict_each_other_and_never_the_request_of_a_user
         reader, writer = await connect()
         writer.write(b"POST /batch/d HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n")
         writer.write(f"Authorization: {LOGGED_IN['Authorization']}\r\n\r\n[".encode())
-        await until(lambda: server.capacity.memory.used)
+        await async_until(lambda: server.capacity.memory.used)
         idle = [await connect() for _ in range(40)]
         assert await idle[0][0].read() == b""
         writer.write(b"]")
         assert (await reader.readline()).startswith(b"HTTP/1.1 ")
         monkeypatch.setattr(connections, "HTTP_HEADER_S", 0)
         assert await (await connect())[0].read() == b""
-    await until(lambda: not server.capacity.connections.used and not server.connections)
+    await async_until(lambda: not server.capacity.connections.used and not server.connections)

@@ -14,8 +14,8 @@ from quiesce.sql.parser import get_parser
 from quiesce_tools.web import capacity
 from quiesce_tools.web.capacity import LimitedStatementThread
 from quiesce_tools.web.server import WebServer
-from tests.unit.quiesce.client.fake_node import FakeCluster
-from tests.unit.quiesce_tools.web.asgi import LOGGED_IN, send_request
+from tests.support.client.fake_node import FakeCluster
+from tests.support.tools.asgi import LOGGED_IN, send_request
 
 LIMIT = "one statement in `quiesce web`"
 

@@ -8,7 +8,7 @@ import pytest
 from quiesce.errors import InvalidRequest, StatementNotSupported
 from quiesce.sql.scripts import run_script
 from quiesce_tools.web.documents import _BatchOperation, _check_no_temporary_links, _parse_operation
-from tests.unit.quiesce.sql.memory_database import MemoryDatabase
+from tests.support.client.memory_database import MemoryDatabase
 
 
 def build_operation(kind: str, record: dict[str, str]) -> _BatchOperation:

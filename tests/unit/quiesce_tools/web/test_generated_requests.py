@@ -1,4 +1,4 @@
-"""No request causes a traceback. tests/scenarios/test_web_attacks.py sends many more to a real cluster."""
+"""No request causes a traceback. tests/e2e/security/test_web_attacks.py sends many more to a real cluster."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 
 from quiesce.client import AsyncClient
 from quiesce_tools.web.server import WebServer
-from tests.http_requests import HttpRequest, generate_requests, list_routes
-from tests.sampling import EXHAUSTIVE
-from tests.unit.quiesce_tools.web.asgi import LOGGED_IN, send_request
+from tests.support.http_requests import HttpRequest, generate_requests, list_routes
+from tests.support.sampling import EXHAUSTIVE
+from tests.support.tools.asgi import LOGGED_IN, send_request
 
 
 async def test_no_request_causes_a_traceback(client: AsyncClient, caplog: pytest.LogCaptureFixture) -> None:

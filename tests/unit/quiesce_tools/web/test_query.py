@@ -21,7 +21,7 @@ from quiesce_core.server.certificates import create_authority
 from quiesce_tools.web.capacity import WebCapacity
 from quiesce_tools.web.query import QueryService, _decode_parameters, row_to_message
 from quiesce_tools.web.sessions import WebSessions
-from tests.waiting import until
+from scripts.harness.waiting import async_until
 
 
 def test_record_row_has_its_id_and_stored_body() -> None:
@@ -82,13 +82,13 @@ async def test_query_times_out_and_holds_its_slot_until_its_thread_stops(monkeyp
     capacity = WebCapacity("")
     service = QueryService(WebSessions(), capacity, "localhost:1", AsyncClient("localhost:1", ca=""))
     selecting = asyncio.ensure_future(anext(service.Select(SelectRequest(), cast("Any", FakeServicerContext()))))
-    await until(has_begun.is_set)
+    await async_until(has_begun.is_set)
     await asyncio.sleep(timeout_s + 0.1)
     assert capacity.statements.used == 1
     may_end.set()
     with pytest.raises(DeadlineExceeded):
         await selecting
-    await until(lambda: not capacity.statements.used)
+    await async_until(lambda: not capacity.statements.used)
 
 
 def test_parameters_are_a_list_or_an_object_with_types() -> None:

@@ -23,9 +23,9 @@ from quiesce_tools.web.authentication import Authenticator
 from quiesce_tools.web.requests import WebSession
 from quiesce_tools.web.server import Studio, WebServer
 from quiesce_tools.web.sessions import WebSessions
-from tests.unit.quiesce.client.fake_node import FakeCluster
-from tests.unit.quiesce_tools.web.asgi import LOGGED_IN, send_request
-from tests.waiting import until
+from scripts.harness.waiting import async_until
+from tests.support.client.fake_node import FakeCluster
+from tests.support.tools.asgi import LOGGED_IN, send_request
 
 FOREIGN = [
     {"Origin": "http://evil.example"},
@@ -207,7 +207,7 @@ async def test_query_is_cancelled_when_its_client_disconnects(
         node.before["Scan"] = node.before["Write"] = [held.wait] * 5
     leaves = asyncio.Event()
     asking = asyncio.create_task(send_request(server, "POST", "/command/d/sql", LOGGED_IN, text.encode(), leaves))
-    await until(lambda: any({"Scan", "Write"} & set(node.calls) for node in cluster.nodes))
+    await async_until(lambda: any({"Scan", "Write"} & set(node.calls) for node in cluster.nodes))
     leaves.set()
     done, _ = await asyncio.wait({asking}, timeout=1)
     assert bool(done) is ends

@@ -15,7 +15,7 @@ from quiesce_tools.cli.console import interpreter
 from quiesce_tools.cli.console.confirmation import describe_statement_loss
 from quiesce_tools.cli.console.session import ConsoleSession
 from quiesce_tools.cli.output import Output
-from tests.unit.quiesce_tools.cli.test_widths import Terminal
+from tests.support.tools.output import Terminal
 
 SHOP = Database(
     name="shop",

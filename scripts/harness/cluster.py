@@ -1,0 +1,321 @@
+"""A cluster of real node processes and a coordinator on this machine, for tests and benchmarks."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import time
+import uuid
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from types import TracebackType
+from typing import Self
+
+import grpc
+import pytest
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+
+from quiesce import Backups, Client, Snapshots
+from quiesce.addresses import INTERNAL_PORT_OFFSET
+from quiesce.errors import MembershipChangeRefused, QuiesceError
+from quiesce.rpc import tls
+from quiesce.v1 import node_pb2
+from quiesce_core.server import signed_tokens
+from quiesce_core.server.certificates import create_authority, issue_certificate
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
+from scripts.harness.daemon import Daemon
+from scripts.harness.waiting import until
+
+CREDENTIAL_VARIABLES = ("QUIESCE_CERTIFICATES", "QUIESCE_CA", "QUIESCE_TOKEN")
+# Options of nodes for tests that rely on who leads. An election then needs 4 to 8 s without a leader. By default it
+# needs 1 to 2 s, and a busy machine can hold a process up for that long.
+STABLE_LEADER = {"election-ticks": "80"}
+
+
+def use_test_certificate(directory: Path) -> None:
+    """Give this process, and all processes that it starts, one certificate: connections are encrypted from now on."""
+    create_authority(directory)
+    issue_certificate(directory, "tests", directory / "tests", days=2)
+    # Daemons and commands sign their tokens. The client library cannot, so it gets one that outlasts the tests.
+    token = signed_tokens.sign_token(directory / "tests" / "tls.crt", directory / "tests" / "tls.key", ttl_s=86_400)
+    values = (str(directory / "tests"), str(directory / "ca.crt"), token)
+    os.environ.update(zip(CREDENTIAL_VARIABLES, values, strict=True))
+
+
+@contextlib.contextmanager
+def without_test_certificate() -> Iterator[None]:
+    """Forget the certificate. Without a context, connections are plain text then."""
+    with pytest.MonkeyPatch.context() as patch:
+        for name in CREDENTIAL_VARIABLES:
+            patch.delenv(name, raising=False)
+        yield
+
+
+def free_ports(count: int) -> list[int]:
+    """Return ports that no process listens on, below those that the kernel gives to outgoing connections.
+
+    Otherwise an outgoing connection could take the port of a killed node.
+    """
+    first = free_port_range(count)
+    return list(range(first, first + count))
+
+
+def free_port_range(count: int) -> int:
+    """Return the first of `count` such ports in a row. The internal ports that belong to them are free, too."""
+    # Each test process has 2,400 ports of its own. Otherwise two of them could find the same port free, and one of the
+    # daemons that are started next would fail.
+    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % 4
+    start = 12_000 + worker * 2_400 + os.getpid() * 37 % 1_200
+    for first in range(start, start + 1_200 - count, count):
+        with contextlib.ExitStack() as held, contextlib.suppress(OSError):
+            for port in range(first, first + count):
+                for one in (port, port + INTERNAL_PORT_OFFSET):
+                    held.enter_context(socket.socket()).bind(("127.0.0.1", one))
+            return first
+    raise RuntimeError("no free ports")
+
+
+def _answers(address: str) -> bool:
+    """Return whether a daemon answers a health check. Its port accepts connections before that."""
+    with open_blocking_channel(address) as channel, contextlib.suppress(grpc.RpcError):
+        health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(), timeout=10)
+        return True
+    return False
+
+
+def open_blocking_channel(address: str, *more_options: tuple[str, str]) -> grpc.Channel:
+    """Return a channel for blocking calls that trusts the certificate of the tests."""
+    options = [("grpc.ssl_target_name_override", tls.DNS_NAME), ("grpc.use_local_subchannel_pool", 1), *more_options]
+    options.append(("grpc.enable_http_proxy", 0))
+    if ca := get_daemon_credentials()["ca"]:
+        return grpc.secure_channel(address, grpc.ssl_channel_credentials(Path(ca).read_bytes()), options=options)
+    return grpc.insecure_channel(address, options=options)
+
+
+class Cluster:
+    """`size` nodes and a coordinator; a context manager that starts them, waits until they serve, and ends them.
+
+    `spare` is how many nodes may join later, `coordinators` how many there are, of which one leads;
+    with `metrics` each daemon shows them. `repositories` are names of further ones, in `directory`.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        size: int = 3,
+        spare: int = 0,
+        coordinators: int = 1,
+        metrics: bool = False,
+        await_restore: bool = False,
+        node_options: Mapping[str, str] | None = None,
+        coordinator_options: Mapping[str, str] | None = None,
+        repositories: Sequence[str] = (),
+    ) -> None:
+        listening = size + spare + coordinators
+        ports = free_ports(2 * listening if metrics else listening)
+        # Where each daemon shows them, by the address that it listens on.
+        self.metrics = {f"127.0.0.1:{port}": f"127.0.0.1:{port + listening}" for port in ports if metrics}
+        self.directory = directory
+        self.repository = directory / "repository"
+        self.repository.mkdir(parents=True, exist_ok=True)
+        self.await_restore = await_restore
+        self._node_options = dict(node_options or {})
+        self._spare = {node: f"127.0.0.1:{ports[node]}" for node in range(size + 1, size + spare + 1)}
+        self.members = {node: f"127.0.0.1:{ports[node]}" for node in range(1, size + 1)}
+        listen = [f"127.0.0.1:{port}" for port in (ports[0], *ports[size + spare + 1 : listening])]
+        # For clients, which find the leading coordinator.
+        self.coordinator_address = ",".join(listen)
+        identity = {} if await_restore else {"cluster-id": uuid.uuid4().hex, "members": self._members_text()}
+        self.nodes = {
+            node: Daemon(
+                [
+                    "node",
+                    *(["--await-restore"] if await_restore else []),
+                    *_flags({"node-id": str(node), "data": str(self.data(node)), "listen": address, **identity}),
+                    *self._metrics_flags(address),
+                    *_flags(node_options or {}),
+                ],
+                directory / f"node-{node}.log",
+            )
+            for node, address in self.members.items()
+        }
+        places = ",".join(f"{name}={directory / name}" for name in repositories)
+        defaults = {
+            "cluster": self.addresses,
+            "repository": str(self.repository),
+            # Version 0.1.0 does not know this option.
+            **({"repositories": places} if places else {}),
+            **(coordinator_options or {}),
+        }
+        self.coordinators = [
+            Daemon(
+                ["coordinator", *_flags({"listen": address, **defaults}), *self._metrics_flags(address)],
+                directory / f"coordinator-{number}.log",
+            )
+            for number, address in enumerate(listen, 1)
+        ]
+        self.coordinator = self.coordinators[0]
+
+    def _members_text(self) -> str:
+        return ",".join(f"{node}={address}" for node, address in self.members.items())
+
+    def _metrics_flags(self, address: str) -> list[str]:
+        return ["--metrics", self.metrics[address]] if address in self.metrics else []
+
+    def data(self, node: int) -> Path:
+        """Return the data directory of a node."""
+        return self.directory / f"node-{node}"
+
+    @property
+    def addresses(self) -> str:
+        return ",".join(self.members.values())
+
+    def client(self, *, timeout_s: float = 30.0) -> Client:
+        return Client(self.addresses, timeout_s=timeout_s, **get_daemon_credentials())
+
+    def backups(self, *, timeout_s: float = 30.0) -> Backups:
+        return Backups(self.coordinator_address, timeout_s=timeout_s, **get_daemon_credentials())
+
+    def snapshots(self) -> Snapshots:
+        return Snapshots(self.coordinator_address, **get_daemon_credentials())
+
+    def __enter__(self) -> Self:
+        try:
+            self.start()
+        except BaseException:
+            self.stop()
+            raise
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.stop()
+
+    def start(self) -> None:
+        """Start what does not run, and wait until it serves."""
+        for daemon in [*self.nodes.values(), *self.coordinators]:
+            if not daemon.running:
+                daemon.start()
+        if not self.await_restore:
+            self.wait_until_serving()
+            self.wait_for_coordinators()
+
+    def joiner(self, node: int, *, address: str | None = None, join: str | None = None) -> Daemon:
+        """Return a further node, not started, that joins this cluster; it may be that its id is not added yet."""
+        self.members[node] = address or self._spare[node]
+        options = {"node-id": str(node), "data": str(self.data(node)), "listen": self.members[node]}
+        options["join"] = join or self.addresses
+        self.nodes[node] = Daemon(
+            ["node", *_flags({**options, **self._node_options})], self.directory / f"node-{node}.log"
+        )
+        return self.nodes[node]
+
+    def grow(self, node: int, client: Client) -> None:
+        """Add a further node, start it, and give it its vote as soon as it may have it."""
+        daemon = self.joiner(node)
+        client.admin.add_node(node, self.members[node])
+        daemon.start()
+        self.promote(node, client)
+
+    def promote(self, node: int, client: Client, timeout_s: float = 60) -> None:
+        """Give a learner its vote as soon as it may have it."""
+
+        def promoted() -> bool:
+            self.check_alive()
+            with contextlib.suppress(MembershipChangeRefused):
+                client.admin.promote_node(node)
+                return True
+            return False
+
+        until(promoted, timeout_s, f"node {node} has caught up")
+
+    def shrink(self, node: int, client: Client) -> type[QuiesceError] | None:
+        """Remove a node that runs, and return the error with which it ended."""
+        client.admin.remove_node(node)
+        daemon = self.nodes.pop(node)
+        self.members.pop(node)
+        return daemon.wait_for_failure()
+
+    def stop(self) -> None:
+        """Ask everything to end, the coordinator first, the nodes at once."""
+        for daemons in (self.coordinators, [*self.nodes.values()]):
+            with ThreadPoolExecutor(len(daemons)) as pool:
+                list(pool.map(Daemon.stop, daemons))
+
+    def kill(self) -> None:
+        """Kill -9 of every process at once."""
+        for daemon in [*self.coordinators, *self.nodes.values()]:
+            daemon.kill()
+
+    def status(self, node: int, client: Client) -> node_pb2.NodeStatus | None:
+        """Return what a node says of itself; None where it does not answer."""
+        with contextlib.suppress(QuiesceError):
+            return client.admin.status(self.members[node])
+        return None
+
+    def wait_until_serving(self, timeout_s: float = 60) -> None:
+        """Wait until every running node serves, and all agree on a leader."""
+        deadline = time.monotonic() + timeout_s
+        with self.client(timeout_s=2) as client:
+
+            def serving() -> bool:
+                self.check_alive()
+                running = [node for node, daemon in self.nodes.items() if daemon.running]
+                states = [self.status(node, client) for node in running]
+                known = [state for state in states if state is not None]
+                return (
+                    len(known) == len(running)
+                    and {state.serving for state in known} == {node_pb2.SERVING_STATE_SERVING}
+                    and len({state.leader_id for state in known}) == 1
+                    and known[0].leader_id != 0
+                )
+
+            until(serving, max(0.0, deadline - time.monotonic()), "every node in rotation, one leader")
+
+    def wait_until_awaiting_restore(self, timeout_s: float = 30) -> None:
+        """Wait until every node waits for a snapshot, and the coordinators take requests."""
+        with self.client(timeout_s=2) as client:
+
+            def awaiting() -> bool:
+                self.check_alive()
+                states = [self.status(node, client) for node in self.nodes]
+                return all(
+                    state is not None and state.serving == node_pb2.SERVING_STATE_AWAITING_RESTORE for state in states
+                )
+
+            until(awaiting, timeout_s, "every node awaits a restore")
+        self.wait_for_coordinators()
+
+    def wait_for_coordinators(self) -> None:
+        """Wait until the coordinators take requests. Clients themselves wait until one of them leads."""
+
+        def all_answer() -> bool:
+            self.check_alive()
+            return all(map(_answers, self.coordinator_address.split(",")))
+
+        until(all_answer, 30, "the coordinators answer")
+
+    def check_alive(self) -> None:
+        """Fail if a daemon has ended by itself, and show the end of its log."""
+        coordinators = (("coordinator", daemon) for daemon in self.coordinators)
+        for name, daemon in [*coordinators, *((f"node {n}", d) for n, d in self.nodes.items())]:
+            code = daemon.exit_code
+            if code is not None and code >= 0:
+                raise AssertionError(f"{name} ended with code {code}:\n{daemon.tail()}")
+
+    def leader(self) -> int:
+        """Return the id of the leader. Wait for an election if necessary."""
+        with self.client() as client:
+            return until(lambda: client.admin.members().leader_id, 30, "a leader")
+
+    def followers(self) -> list[int]:
+        leader = self.leader()
+        return [node for node in self.members if node != leader]
+
+
+def _flags(options: Mapping[str, str]) -> list[str]:
+    return [word for name, value in options.items() for word in (f"--{name}", value)]

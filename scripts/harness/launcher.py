@@ -1,0 +1,161 @@
+"""Starts `quiesce` processes that need not import anything.
+
+Imports take most of the time of a short process, and the scenario tests start more than a thousand. So one process
+imports all modules, and forks each command from there. Run as a program, this module is that process.
+"""
+
+from __future__ import annotations
+
+import array
+import ctypes
+import gc
+import importlib
+import json
+import os
+import pkgutil
+import resource
+import select
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import IO, Any
+
+import quiesce_tools.cli.commands
+from quiesce.sql.parser import parse_statement
+from quiesce_tools.__main__ import main
+from scripts.harness.paths import ROOT
+
+# These act while a process starts or imports modules, so such a process must start in the usual way.
+_ACT_AT_START = ("LD_PRELOAD", "QUIESCE_FAILPOINT")
+_REQUEST_BYTES = 1 << 20
+_PR_SET_PDEATHSIG = 1
+
+
+class Forked:
+    """A process made by the launcher, with the methods of `subprocess.Popen` that the tests use."""
+
+    def __init__(self, launcher: Launcher, pid: int) -> None:
+        self.pid = pid
+        self.returncode: int | None = None
+        self._launcher = launcher
+
+    def poll(self) -> int | None:
+        if self.returncode is None:
+            self.returncode = self._launcher.ask({"poll": self.pid})
+        return self.returncode
+
+    def wait(self, timeout: float | None = None) -> int:
+        if self.poll() is None:
+            descriptor = os.pidfd_open(self.pid)
+            try:
+                # Not `select`, which cannot watch file descriptors above 1,023.
+                poller = select.poll()
+                poller.register(descriptor, select.POLLIN)
+                ended = poller.poll(None if timeout is None else max(0, timeout) * 1000)
+            finally:
+                os.close(descriptor)
+            if not ended or self.poll() is None:
+                raise subprocess.TimeoutExpired("quiesce", timeout or 0)
+        assert self.returncode is not None
+        return self.returncode
+
+
+class Launcher:
+    """The process that forks commands. It ends with the process that made it, and so does all that it forked."""
+
+    def __init__(self) -> None:
+        self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._lock = threading.Lock()
+        with theirs:
+            command = [sys.executable, "-m", "scripts.harness.launcher", str(theirs.fileno())]
+            # Linux shares the processors between sessions. In one session, the busy processes of other tests would take
+            # all the time from the workers of a backup, which have idle priority.
+            self._process = subprocess.Popen(
+                command, cwd=ROOT, pass_fds=[theirs.fileno()], stdin=subprocess.DEVNULL, start_new_session=True
+            )
+
+    @staticmethod
+    def can_start(environment: Mapping[str, str]) -> bool:
+        return sys.platform == "linux" and not any(name in environment for name in _ACT_AT_START)
+
+    def start(
+        self,
+        arguments: Sequence[str],
+        environment: Mapping[str, str],
+        output: IO[Any],
+        errors: IO[Any],
+        script: IO[Any] | None = None,
+        directory: Path = ROOT,
+    ) -> Forked:
+        """Start `quiesce ARGUMENTS` in `directory`, with `script` on its standard input."""
+        request = {"arguments": list(arguments), "environment": dict(environment), "directory": str(directory)}
+        files = [output, errors, *([script] if script else [])]
+        return Forked(self, self.ask(request, *(file.fileno() for file in files)))
+
+    def ask(self, request: dict[str, Any], *descriptors: int) -> Any:
+        with self._lock:
+            rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors))] if descriptors else []
+            self._socket.sendmsg([json.dumps(request).encode()], rights)
+            return json.loads(self._socket.recv(_REQUEST_BYTES))
+
+    def close(self) -> None:
+        self._socket.close()
+        self._process.wait()
+
+
+def _import_all() -> None:
+    for module in pkgutil.walk_packages(quiesce_tools.cli.commands.__path__, "quiesce_tools.cli.commands."):
+        importlib.import_module(module.name)
+    for name in ("nodes.daemon", "coordinator.daemon", "quiesce_tools.cli.doctor.command"):
+        importlib.import_module(name)
+    # The first use builds the parser.
+    parse_statement("SELECT 1")
+
+
+def _serve(requests: socket.socket) -> list[str] | None:
+    """Answer requests until the tests end. In a forked process, return the arguments of its command."""
+    this = os.getpid()
+    while True:
+        message, descriptors, _, _ = socket.recv_fds(requests, _REQUEST_BYTES, 3)
+        if not message:
+            return None
+        request = json.loads(message)
+        if "poll" in request:
+            pid, status = os.waitpid(request["poll"], os.WNOHANG)
+            requests.send(json.dumps(os.waitstatus_to_exitcode(status) if pid else None).encode())
+            continue
+        child = os.fork()
+        if child == 0:
+            ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+            if os.getppid() != this:
+                os._exit(1)
+            requests.close()
+            for number, descriptor in zip((1, 2, 0), descriptors, strict=False):
+                os.dup2(descriptor, number)
+                os.close(descriptor)
+            os.environ.clear()
+            os.environ.update(request["environment"])
+            os.chdir(request["directory"])
+            return list(request["arguments"])
+        for descriptor in descriptors:
+            os.close(descriptor)
+        requests.send(json.dumps(child).encode())
+
+
+if __name__ == "__main__":
+    # gRPC must not wait for its threads at a fork, and Ctrl-C must work also if the tests run in the background.
+    os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    # Daemons find the usual limit of open files, and raise it themselves.
+    resource.setrlimit(resource.RLIMIT_NOFILE, (1_024, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+    _import_all()
+    # Otherwise the garbage collection at the end of each forked process copies the memory of all modules.
+    gc.freeze()
+    command = _serve(socket.socket(fileno=int(sys.argv[1])))
+    if command is not None:
+        sys.argv = ["quiesce", *command]
+        main()

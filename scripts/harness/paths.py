@@ -1,0 +1,31 @@
+"""Where the project, the exports that come with it, and optional programs are."""
+
+import os
+import shutil
+import sys
+from pathlib import Path
+from typing import NoReturn
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+EXAMPLES = ROOT / "examples"
+# The large export, with 79,508 records, is not among them.
+SMALL_EXPORTS = sorted(path for path in EXAMPLES.glob("*.json*") if not path.name.startswith("world-"))
+# The records of the example `world`, but its vertices do not list their edges. So a class can be imported alone.
+WORLD = ROOT / "tests" / "support" / "exports" / "world-without-bags.json.gz"
+
+
+def skip_for_missing_tool(reason: str) -> NoReturn:
+    """Skip the test because this machine lacks a tool. With CI=true, fail it instead."""
+    if os.environ.get("CI"):
+        pytest.fail(f"{reason}, and CI skips no test for lack of a tool", pytrace=False)
+    pytest.skip(reason)
+
+
+def program(name: str, package: str) -> str:
+    """Return the path of a program from `make tools`, or on the PATH. Skip the test without it."""
+    path = shutil.which(name, path=Path(sys.executable).parent) or shutil.which(name)
+    if path is None:
+        skip_for_missing_tool(f"needs {name}, of {package}")
+    return path

@@ -1,0 +1,125 @@
+"""A real S3 server for tests: MinIO. `make tools` installs it."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+from botocore.session import get_session
+
+from quiesce_core.daemon.child_process import find_free_port
+from scripts.harness.paths import program
+
+KEY, SECRET = "quiesce-tests", "a secret that only tests use"
+BUCKET = "backups"
+# This bucket has object lock.
+LOCKED_BUCKET = "locked-backups"
+_START_S = 60.0
+
+
+class S3Server:
+    """One server process. After `kill`, `start` continues with the same data."""
+
+    def __init__(self, program: str, directory: Path, credentials: tuple[str, str] = (KEY, SECRET)) -> None:
+        self._key, self._secret = credentials
+        self._program = program
+        self._directory = directory
+        self._process: subprocess.Popen[bytes] | None = None
+        self.port = find_free_port()
+        self.endpoint = f"http://127.0.0.1:{self.port}"
+
+    def address(self, prefix: str, endpoint: str = "", bucket: str = BUCKET) -> str:
+        """Return the address of a repository on this server, or through a proxy at `endpoint`."""
+        return f"s3://{bucket}/{prefix}?endpoint={endpoint or self.endpoint}&region=us-east-1"
+
+    def client(self) -> Any:
+        """Return a client of Amazon's library, which can do everything that the server allows to the writer."""
+        return get_session().create_client(
+            "s3",
+            endpoint_url=self.endpoint,
+            region_name="us-east-1",
+            aws_access_key_id=self._key,
+            aws_secret_access_key=self._secret,
+        )
+
+    def format_profile(self, name: str) -> str:
+        """Return a section for ~/.aws/credentials."""
+        return f"[{name}]\naws_access_key_id = {self._key}\naws_secret_access_key = {self._secret}\n"
+
+    def start(self) -> None:
+        """Start the server, and wait until it stores an object."""
+        # MinIO serves each directory as a bucket.
+        (self._directory / "data" / BUCKET).mkdir(parents=True, exist_ok=True)
+        secrets = {
+            "MINIO_ROOT_USER": self._key,
+            "MINIO_ROOT_PASSWORD": self._secret,
+            "MINIO_BROWSER": "off",
+            "MINIO_UPDATE": "off",
+        }
+        with (self._directory / "log").open("ab") as log:
+            self._process = subprocess.Popen(
+                [self._program, "server", "--address", f"127.0.0.1:{self.port}", str(self._directory / "data")],
+                stdout=log,
+                stderr=log,
+                env={**os.environ, **secrets, "HOME": str(self._directory), "GOMEMLIMIT": "384MiB"},
+            )
+        self._wait()
+
+    def send_signal(self, number: int) -> None:
+        """Send a signal to the server. After SIGSTOP it hangs."""
+        assert self._process is not None
+        self._process.send_signal(number)
+
+    def kill(self) -> None:
+        """End the process at once."""
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait()
+            self._process = None
+
+    def _wait(self) -> None:
+        import obstore
+        from obstore.exceptions import BaseError
+        from obstore.store import S3Store
+
+        ends = time.monotonic() + _START_S
+        store = S3Store(
+            BUCKET,
+            endpoint=self.endpoint,
+            region="us-east-1",
+            access_key_id=self._key,
+            secret_access_key=self._secret,
+            client_options={"allow_http": True, "timeout": "5s"},
+            retry_config={"max_retries": 0},
+        )
+        while True:
+            try:
+                obstore.put(store, "ready", b"x")
+                return
+            except (BaseError, FileNotFoundError):
+                ended = self._process is None or self._process.poll() is not None
+                if ended or time.monotonic() > ends:
+                    log = (self._directory / "log").read_text(errors="replace")
+                    pytest.fail(f"the S3 server does not start: {log[-2000:]}")
+                time.sleep(0.05)
+
+
+@contextmanager
+def running_s3(directory: Path, credentials: tuple[str, str] = (KEY, SECRET)) -> Iterator[S3Server]:
+    """Run a server in `directory` during the block. The default credentials are in the environment."""
+    server = S3Server(program("minio", "conda-forge's package minio-server"), directory, credentials)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("AWS_ACCESS_KEY_ID", KEY)
+        patch.setenv("AWS_SECRET_ACCESS_KEY", SECRET)
+        try:
+            server.start()
+            server.client().create_bucket(Bucket=LOCKED_BUCKET, ObjectLockEnabledForBucket=True)
+            yield server
+        finally:
+            server.kill()

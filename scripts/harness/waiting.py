@@ -1,0 +1,47 @@
+"""Polls for a condition that no event reports: `until` blocks, and `async_until` is its form for coroutines."""
+
+import asyncio
+import inspect
+import time
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+# Callers state how long something may take on a quiet machine. A busy one gets so many times as long.
+PATIENCE = 4
+Result = TypeVar("Result")
+
+
+def until(condition: Callable[[], Result], timeout_s: float = 15, what: str = "", every_s: float = 0.05) -> Result:
+    """Wait until `condition()` returns something true, and return that.
+
+    Raises:
+        TimeoutError: it did not within PATIENCE times `timeout_s`; `what` is the message.
+    """
+    began_s = asked_s = time.monotonic()
+    while not (result := condition()):
+        _check_deadline(time.monotonic() - began_s, timeout_s, what)
+        # A condition that runs a command must not take the processor from what it waits for.
+        time.sleep(max(every_s, min(1.0, 2 * (time.monotonic() - asked_s))))
+        asked_s = time.monotonic()
+    return result
+
+
+async def async_until(
+    condition: Callable[[], Any], timeout_s: float = 15, what: str = "", every_s: float = 0.01
+) -> Any:
+    """Like `until`, on the clock of the event loop, which may be virtual. The condition may be a coroutine function."""
+    clock = asyncio.get_running_loop().time
+    began_s = clock()
+    while True:
+        result = condition()
+        if inspect.iscoroutine(result):
+            result = await result
+        if result:
+            return result
+        _check_deadline(clock() - began_s, timeout_s, what)
+        await asyncio.sleep(every_s)
+
+
+def _check_deadline(waited_s: float, timeout_s: float, what: str) -> None:
+    if waited_s > PATIENCE * timeout_s:
+        raise TimeoutError(f"not within {PATIENCE * timeout_s:g} s: {what or 'the condition holds'}")

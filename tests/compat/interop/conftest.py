@@ -1,0 +1,29 @@
+"""A running OrientDB for the tests beside this, which are skipped where it cannot run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from scripts.harness.cluster import Cluster
+from scripts.harness.orientdb.engine import OrientDbEngine
+from scripts.harness.orientdb.jars import EngineUnavailable
+from scripts.harness.paths import skip_for_missing_tool
+from tests.compat.interop.round_trip import RoundTripRunner
+
+
+@pytest.fixture(scope="session")
+def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OrientDbEngine]:
+    try:
+        running = OrientDbEngine(tmp_path_factory.mktemp("orientdb"))
+    except EngineUnavailable as error:
+        skip_for_missing_tool(str(error))
+    with running:
+        yield running
+
+
+@pytest.fixture(scope="session")
+def passages(engine: OrientDbEngine, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RoundTripRunner]:
+    with Cluster(tmp_path_factory.mktemp("cluster")) as cluster:
+        yield RoundTripRunner(cluster, engine, tmp_path_factory.mktemp("files"))

@@ -1,0 +1,19 @@
+"""The exports that go both ways between Quiesce and OrientDB."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from scripts.harness.paths import EXAMPLES, ROOT
+
+# Exports of other projects, which are not copied into this one. docs/contributing.md says where they come from.
+THIRD_PARTY = Path(os.environ.get("ORIENTDB_EXPORTS") or ROOT.parent / "shared" / "orientdb-exports")
+# Small files for one purpose each.
+CASES = ROOT / "tests" / "compat" / "interop" / "cases"
+
+
+def find_export_files() -> list[Path]:
+    """Return the export files that are on this machine, the project's own first; one of a name."""
+    found = [*sorted(EXAMPLES.glob("*.json*")), *sorted(THIRD_PARTY.glob("*.json*"))]
+    return list({path.name: path for path in reversed(found)}.values())[::-1]

@@ -1,0 +1,57 @@
+"""The console's statements give what the real engine gives."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from quiesce.client import AsyncClient
+from quiesce.sql.parser import parse_statement, split_script
+from quiesce.sql.syntax import Select
+from quiesce_core.orientdb import import_database
+from quiesce_tools.cli.console.session import ConsoleSession
+from scripts.harness.cluster import Cluster
+from scripts.harness.orientdb.engine import OrientDbEngine
+from scripts.harness.paths import WORLD
+from tests.compat.interop.sql_rows import normalize_order, run_on_orientdb, run_on_quiesce
+
+STATEMENTS = Path(__file__).with_name("console_statements.sql")
+# Lists of these have no order of their own.
+_OF_NO_ORDER = re.compile(r"\b(out|in|both|outE|inE|bothE)\(|neighbours\.")
+
+
+@pytest.mark.timeout(600)
+async def test_statements_give_the_rows_of_the_real_engine(engine: OrientDbEngine, tmp_path: Path) -> None:
+    with Cluster(tmp_path / "cluster", size=1) as cluster, engine.database("world") as world:
+        engine.import_file(world, WORLD, "-preserveRids=true")
+        async with AsyncClient(cluster.addresses, timeout_s=30) as client:
+            await import_database(client, WORLD, "world")
+        with cluster.client(timeout_s=30) as blocking:
+            session = ConsoleSession(blocking, cluster.addresses, "", database="world")
+            differences = compare(engine, world, session)
+    assert differences == []
+
+
+def compare(engine: OrientDbEngine, world: str, session: ConsoleSession) -> list[str]:
+    """Run each statement on both sides; return where they differ."""
+    differences = []
+    pieces = list(split_script(STATEMENTS.read_text(encoding="utf-8")))
+    assert len(pieces) >= 50
+    for piece in pieces:
+        statement = parse_statement(piece.text)
+        expected, found = run_on_orientdb(statement, engine.sql(world, piece.text)), run_on_quiesce(statement, session)
+        if _OF_NO_ORDER.search(piece.text):
+            expected, found = normalize_order(expected), normalize_order(found)
+        if isinstance(statement, Select) and not statement.order_by:
+            # In any order.
+            expected, found = sorted(expected), sorted(found)  # type: ignore[arg-type]
+        if expected != found:
+            outcomes = f"  engine: {_short(expected)}\n  here:   {_short(found)}"
+            differences.append(f"line {piece.line}: {piece.text}\n{outcomes}")
+    return differences
+
+
+def _short(outcome: object) -> str:
+    return str(outcome)[:600]

@@ -1,0 +1,146 @@
+"""The programs in Go and Java, built from the proto files alone, with the default settings of their gRPC."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.cluster import Cluster, free_ports
+from scripts.harness.daemon import Daemon
+from scripts.harness.paths import ROOT, skip_for_missing_tool
+from scripts.harness.waiting import until
+
+BUILD_S = 600
+RUN_S = 90
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    with Cluster(tmp_path / "cluster") as cluster:
+        yield cluster
+
+
+def commands(language: str, *, until: str) -> str:
+    """Return the commands with which the guide builds the programs in one language."""
+    page = (ROOT / "docs/guide/other-languages.md").read_text()
+    [block] = re.findall(rf"^```sh\ncd examples/{language}\n(.*?)^{until}", page, re.MULTILINE | re.DOTALL)
+    return str(block)
+
+
+class ExampleProject:
+    """A copy of the programs in one language, which has nothing of Quiesce but the proto files."""
+
+    def __init__(self, directory: Path, language: str, tool: str) -> None:
+        if shutil.which(tool) is None:
+            skip_for_missing_tool(f"{tool} not found: it builds the programs in {language}")
+        self.directory = directory / "examples" / language
+        generated = shutil.ignore_patterns("quiesce", "target")
+        shutil.copytree(ROOT / "examples" / language, self.directory, ignore=generated)
+        shutil.copytree(ROOT / "proto", directory / "proto")
+        self.environment = dict(os.environ)
+
+    def fetch(self, *command: str) -> None:
+        """Fetch what the programs depend on. Without a network, the test is skipped."""
+        ended = self._run(command)
+        if ended.returncode:
+            skip_for_missing_tool(f"`{' '.join(command)}` failed: {(ended.stdout + ended.stderr)[-500:]}")
+
+    def build(self, *command: str) -> None:
+        """Run a command that must succeed."""
+        ended = self._run(command)
+        assert ended.returncode == 0, (ended.stdout + ended.stderr)[-4_000:]
+
+    def _run(self, command: tuple[str, ...]) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(
+            command,
+            cwd=self.directory,
+            env=self.environment,
+            capture_output=True,
+            text=True,
+            timeout=BUILD_S,
+            check=False,
+        )
+
+
+def output(program: subprocess.Popen[str]) -> Iterator[str]:
+    """Yield the lines that a program prints. It must end without an error."""
+    assert program.stdout is not None
+    try:
+        for line in program.stdout:
+            # Maven prints escape codes for colours, even if its output is not a terminal.
+            if text := re.sub(r"\x1b\[\d*m", "", line.rstrip("\n")):
+                yield text
+        assert program.wait(RUN_S) == 0
+    finally:
+        program.kill()
+
+
+def start(*command: str, directory: Path) -> subprocess.Popen[str]:
+    limited = ["timeout", str(RUN_S), *command]
+    return subprocess.Popen(limited, cwd=directory, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+
+
+@pytest.mark.timeout(BUILD_S + 3 * RUN_S)
+def test_programs_in_go(cluster: Cluster, tmp_path: Path) -> None:
+    workshop = ExampleProject(tmp_path, "go", "go")
+    workshop.fetch("go", "mod", "download")
+    tools = tmp_path / "tools"
+    workshop.environment |= {
+        "GOBIN": str(tools),
+        "PATH": os.pathsep.join((str(tools), str(Path(sys.executable).parent), os.environ["PATH"])),
+    }
+    workshop.build("bash", "-e", "-c", commands("go", until="go run"))
+    workshop.build("go", "vet", "./...")
+    workshop.build("go", "install", "./...")
+
+    first = start(str(tools / "first"), cluster.members[1], directory=tmp_path)
+    assert list(output(first)) == ['#6:0 {"@class": "Person", "name": "Ada"}']
+    batch = start(str(tools / "batch"), cluster.members[1], directory=tmp_path)
+    assert list(output(batch)) == ["read: 100", "combined: [written UNKNOWN_CLASS written]"]
+
+    http, port = free_ports(2)
+    web = ["web", "--cluster", cluster.addresses, "--listen", f"127.0.0.1:{http}", "--grpc", f"127.0.0.1:{port}"]
+    daemon = Daemon(web, tmp_path / "web.log")
+    daemon.start()
+    until(lambda: "gRPC" in daemon.log.read_text(), 30, "`quiesce web` listens")
+    query = start(str(tools / "query"), f"127.0.0.1:{port}", directory=tmp_path)
+    assert list(output(query)) == ['{"name":"Earth","moons":1}', '{"name":"Mars","moons":2}']
+    assert daemon.stop() == 0
+
+    essentials = start(str(tools / "essentials"), cluster.addresses, cluster.coordinator_address, directory=tmp_path)
+    said = []
+    for line in output(essentials):
+        said.append(line)
+        if line == "written: 1850":
+            # The next writes get no answer, or go to a node that is not the leader.
+            cluster.nodes[cluster.leader()].kill()
+    assert said[:200] == [f"written: {year}" for year in range(1801, 2001)]
+    assert said[200:203] == [
+        'refused: DUPLICATE_KEY, key "Ada 1815"',
+        'found: {"@class":"Person","born":1815,"name":"Ada 1815"}',
+        "records: 200",
+    ]
+    assert any(line.startswith("backup: done") for line in said)
+    with cluster.snapshots() as snapshots:
+        assert [f"snapshot: {summary.id}" for summary in snapshots.list()] == [said[-2]]
+    assert said[-1] == "second backup: BACKUP_CANCELLED"
+
+
+@pytest.mark.timeout(BUILD_S + 2 * RUN_S)
+def test_program_in_java(cluster: Cluster, tmp_path: Path) -> None:
+    workshop = ExampleProject(tmp_path, "java", "mvn")
+    workshop.fetch("mvn", "-q", "-B", "dependency:resolve")
+    workshop.build("bash", "-e", "-c", commands("java", until="mvn exec:java"))
+    # The first node in the list is down.
+    cluster.nodes[1].kill()
+    arguments = f"-Dexec.args={cluster.addresses} {cluster.coordinator_address}"
+    said = list(output(start("mvn", "-q", "-B", "exec:java", arguments, directory=workshop.directory)))
+    assert said[:3] == ["refused: DUPLICATE_KEY", 'found: {"@class": "Person", "name": "Ada"}', "records: 2"]
+    assert said[-1].startswith("backup: done ")

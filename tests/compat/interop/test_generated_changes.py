@@ -1,0 +1,180 @@
+"""Generated changes store the records of the real engine, a documented difference, or are refused.
+
+Before each change, a database in memory gets the records of the engine. So one difference causes no others.
+`CHANGES=2000 SEED=7 make interop` runs more of them.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue, UnknownRecord
+from quiesce.records import RID, Record, RecordKind, encode_document
+from quiesce.sql.execution import run_command, run_query
+from quiesce.sql.parser import parse_statement
+from quiesce.sql.syntax import get_returning
+from quiesce.sql.times import TIME_ZONE_SECTION
+from quiesce.v1.database_pb2 import Database
+from quiesce_core.orientdb.survey import survey_export
+from scripts.harness.orientdb.engine import EngineFailed, OrientDbEngine
+from tests.compat.interop.change_differences import find_change_differences
+from tests.compat.interop.change_generator import CHANGE_SCHEMA, UPSERT_INDEX, ChangeGenerator
+from tests.compat.interop.sql_pair import create_engine_records
+from tests.compat.interop.sql_rows import (
+    decode_engine_row,
+    describe_records,
+    format_engine_row,
+    format_row,
+    run_on_orientdb,
+)
+from tests.support.client.memory_database import MemoryDatabase
+
+CHANGE_COUNT = int(os.environ.get("CHANGES") or 200)
+FIRST_SEED = int(os.environ.get("SEED") or 1)
+# Then the records are made again, because changes delete many values.
+CHANGES_PER_ROUND = 25
+MAX_REFUSED_SHARE = 0.05
+# More would mean that the documented differences hide too much.
+MAX_EXCUSED_SHARE = 0.1
+_SELECT_RECORDS = "SELECT FROM cluster:[t, u, l, d, k]"
+
+
+class DatabasePair:
+    """A database of the engine, and one in memory with the same schema."""
+
+    def __init__(self, engine: OrientDbEngine, name: str, directory: Path) -> None:
+        self.run_on_engine = partial(engine.sql, name)
+        for statement in CHANGE_SCHEMA:
+            self.run_on_engine(statement)
+        engine.export_file(name, directory / "schema.json.gz")
+        survey = survey_export(directory / "schema.json.gz")
+        self.memory = MemoryDatabase()
+        self.memory.message = Database(name=name, clusters=survey.clusters, classes=survey.schema.classes)
+        self.memory.run(UPSERT_INDEX)
+
+    def read_engine_records(self) -> dict[RID, Record]:
+        """Return the records of the engine as Quiesce would store them."""
+        records = (
+            Record(RID.parse(row["rid"]), row["version"], RecordKind.DOCUMENT, encode_document(decode_engine_row(row)))
+            for row in self.run_on_engine(_SELECT_RECORDS)
+        )
+        return {record.rid: record for record in records}
+
+    def compare_change(self, text: str, before: dict[RID, Record]) -> tuple[str, str, dict[RID, Record]]:
+        """Run a change on both sides. Return the verdict, the details, and the records that the engine has now."""
+        self.memory.load_records(before)
+        try:
+            statement: Any = parse_statement(text)
+            result = run_command(self.memory, statement)
+        except (InvalidStatement, StatementNotSupported, UnfitValue, UnknownRecord) as error:
+            assert self.memory.records == before, text
+            statement, refusal = None, str(error)
+        try:
+            engine_rows = self.run_on_engine(text)
+        except EngineFailed as error:
+            return "failed in OrientDB", str(error), self.read_engine_records()
+        after = self.read_engine_records()
+        if statement is None:
+            return "refused", refusal, after
+        expected, stored = describe_records(after, before), describe_records(self.memory.records, before)
+        if get_returning(statement) is None:
+            expected["count"], stored["count"] = run_on_orientdb(statement, engine_rows), result.count
+        else:
+            expected["rows"], stored["rows"] = (
+                list(map(format_engine_row, engine_rows)),
+                list(map(format_row, result.rows)),
+            )
+        if stored == expected:
+            return "equal", "", after
+        details = "".join(
+            f"\n  {key}: engine {expected.get(key)}, here {stored.get(key)}"
+            for key in sorted(expected.keys() | stored.keys())
+            if expected.get(key) != stored.get(key)
+        )
+        self.memory.load_records(before)
+        differences = find_change_differences(statement, partial(run_query, self.memory), self.memory.catalog())
+        return "documented" if differences else "different", f"{sorted(differences)}{details}", after
+
+
+@pytest.fixture
+def pair(engine: OrientDbEngine, tmp_path: Path) -> Iterator[DatabasePair]:
+    with engine.database("changes", storage="MEMORY") as name:
+        yield DatabasePair(engine, name, tmp_path)
+
+
+def compare_changes(pair: DatabasePair, seed: int, count: int) -> Iterator[tuple[str, str]]:
+    """Yield the verdict on each change of a seed, with the details."""
+    random = Random(seed)
+    rids: list[RID] = []
+    records: dict[RID, Record] = {}
+    for number in range(count):
+        # The engine does not show all links to deleted records, so they could not be copied.
+        if number % CHANGES_PER_ROUND == 0 or not records.keys() >= set(rids):
+            for class_name in "LTDK":
+                pair.run_on_engine(f"DELETE FROM {class_name} UNSAFE")
+            rids = create_engine_records(pair.run_on_engine, random)
+            records = pair.read_engine_records()
+        text = ChangeGenerator(random, rids).change()
+        verdict, details, records = pair.compare_change(text, records)
+        yield verdict, f"seed {seed}: {text} {details}"
+
+
+@pytest.mark.timeout(600 + CHANGE_COUNT)
+def test_generated_changes_are_right_or_refused(pair: DatabasePair) -> None:
+    outcomes = list(compare_changes(pair, FIRST_SEED, CHANGE_COUNT))
+    verdicts = Counter(verdict for verdict, _ in outcomes)
+    print(dict(verdicts))
+    differences = [details[:1_000] for verdict, details in outcomes if verdict == "different"]
+    assert not differences, "\n".join(differences)
+    accepted = CHANGE_COUNT - verdicts["failed in OrientDB"]
+    assert accepted >= 0.8 * CHANGE_COUNT, verdicts
+    assert verdicts["refused"] <= MAX_REFUSED_SHARE * accepted, verdicts
+    assert verdicts["documented"] <= MAX_EXCUSED_SHARE * accepted, verdicts
+
+
+def test_metadata_is_that_of_the_engine(pair: DatabasePair) -> None:
+    pair.run_on_engine(UPSERT_INDEX)
+    classes = "(SELECT expand(classes) FROM metadata:schema)"
+    properties = f"(SELECT expand(properties) FROM {classes} WHERE name IN ['T', 'Address'])"
+    indexes = "(SELECT expand(indexes) FROM metadata:indexmanager)"
+    for text in (
+        f"SELECT FROM {classes} WHERE name = 'U'",
+        f"SELECT name, superClass, abstract, clusterIds, defaultClusterId FROM {classes} ORDER BY name",
+        f"SELECT name, type, linkedType, linkedClass, collate, defaultValue, notNull FROM {properties} ORDER BY name",
+        f"SELECT name, type, clusters, indexDefinition FROM {indexes} WHERE indexDefinition.className = 'K'",
+    ):
+        rows = [format_row(row) for row in run_query(pair.memory, parse_statement(text))]
+        assert rows == [format_engine_row(row) for row in pair.run_on_engine(text)] != [], text
+
+
+def test_times_follow_the_time_zone_of_the_database(pair: DatabasePair) -> None:
+    pair.run_on_engine("ALTER DATABASE TIMEZONE 'Europe/Rome'")
+    pair.memory.message.preserved[TIME_ZONE_SECTION] = b'"Europe/Rome"'
+    records: dict[RID, Record] = {}
+    for text in (
+        "INSERT INTO D SET k = 1",
+        "INSERT INTO T SET k = 1, day = '1990-05-17', t = '2020-01-02 00:30:00'",
+        # The hour that occurs twice.
+        "INSERT INTO T SET k = 2, day = '2020-10-25 23:59:59', t = '2020-10-25 02:30:00'",
+        "INSERT INTO T SET k = 3, day = 1577919600000, t = '2020-03-29 03:30:00'",
+        "UPDATE T SET day = t, x = date('2020-07-01 12:00:00') WHERE day = '2020-01-02'",
+        "UPDATE T SET x = date('17/05/1990 7', 'dd/MM/yyyy H', 'Asia/Tokyo') WHERE t + 1000 >= '2020-01-02'",
+    ):
+        verdict, details, records = pair.compare_change(text, records)
+        assert verdict == "equal", f"{text} {details}"
+    pair.memory.load_records(records)
+    for text in (
+        "SELECT k FROM T WHERE day = '1990-05-17'",
+        "SELECT k FROM T WHERE t BETWEEN '2020-01-02 00:00:00' AND '2020-01-02 00:45:00'",
+        "SELECT '2020-01-02 00:30:00'.asDateTime() AS t, sysdate('Z', 'Asia/Kolkata') AS z",
+    ):
+        rows = [format_row(row) for row in run_query(pair.memory, parse_statement(text))]
+        assert rows == [format_engine_row(row) for row in pair.run_on_engine(text)] != [], text

@@ -1,0 +1,125 @@
+"""Generated queries give the rows of the real engine, a documented difference or an error. Indexes change nothing.
+
+`QUERIES=10000 SEED=7 make interop` runs more of them. Each thousand queries has a seed and records of its own.
+
+The queries read a copy in memory, without indexes. Each query whose plan an index changes also runs on a node with
+indexes, and so does a sample of the others. A query on a node takes five times as long.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue
+from quiesce.sql.catalog import Catalog
+from quiesce.sql.execution import run_query
+from quiesce.sql.parser import parse_statement
+from quiesce.sql.scripts import build_plan_row
+from quiesce.sql.syntax import Select
+from quiesce.sql.variables import walk_syntax_tree
+from scripts.harness.cluster import Cluster
+from scripts.harness.orientdb.engine import EngineFailed, OrientDbEngine
+from tests.compat.interop.clause_generator import ClauseQueryGenerator
+from tests.compat.interop.index_generator import IndexQueryGenerator
+from tests.compat.interop.sql_differences import RunSelect, find_known_differences
+from tests.compat.interop.sql_generator import INDEXES
+from tests.compat.interop.sql_pair import load_databases
+from tests.compat.interop.sql_rows import format_engine_row, format_row
+from tests.support.client.memory_database import MemoryDatabase
+
+QUERY_COUNT = int(os.environ.get("QUERIES") or 300)
+FIRST_SEED = int(os.environ.get("SEED") or 1)
+QUERIES_PER_SEED = 1_000
+# Of the queries that use no index, one of so many runs on the node.
+NODE_SAMPLE_STEP = 9
+MAX_REFUSED_SHARE = 0.05
+# More would mean that the documented differences hide too much. The share is about 5 %, but it depends on the records,
+# so a sample of one seed can reach 10 %.
+MAX_EXCUSED_SHARE = 0.15 if QUERY_COUNT <= QUERIES_PER_SEED else 0.1
+
+
+def run_or_refuse(text: str, run_select: RunSelect) -> list[str] | None:
+    """Return the rows of a query here, or None if it is refused."""
+    try:
+        return [format_row(row) for row in run_select(parse_statement(text))]  # type: ignore[arg-type]
+    except (InvalidStatement, StatementNotSupported, UnfitValue):
+        return None
+
+
+def uses_index(text: str, catalog: Catalog) -> bool:
+    """Return whether a query, or one of its subqueries, may read an index."""
+    selects = [node for node in walk_syntax_tree(parse_statement(text)) if isinstance(node, Select)]
+    # A subquery with variables has no plan of its own.
+    return any(select.lets for select in selects) or any(
+        "FROM INDEX" in build_plan_row(select, catalog)["executionPlanAsString"] for select in selects
+    )
+
+
+def judge_query(text: str, engine_rows: list[dict[str, Any]] | None, rows: list[str] | None, run: RunSelect) -> str:
+    """Return how the answers to a query relate. None stands for an error."""
+    if engine_rows is None:
+        return "failed in OrientDB"
+    if rows is None:
+        return "refused"
+    if rows == [format_engine_row(row) for row in engine_rows]:
+        return "equal"
+    return "documented" if find_known_differences(parse_statement(text), run) else "different"
+
+
+def compare_queries(
+    engine: OrientDbEngine, cluster: Cluster, directory: Path, seed: int, count: int
+) -> Iterator[tuple[str, str]]:
+    """Yield the verdict on each query of a seed, with the details."""
+    with engine.database(f"queries{seed}", storage="MEMORY") as name, cluster.client(timeout_s=60) as client:
+        random, rids = Random(seed), load_databases(engine, cluster, directory, name, seed)
+        generator, clauses = IndexQueryGenerator(random, rids), ClauseQueryGenerator(random, rids)
+        generators = (generator.index_query, generator.query, generator.query, clauses.clause_query)
+        memory = MemoryDatabase()
+        memory.message = client.database(name)
+        memory.load_records({record.rid: record for record in client.scan(name)})
+        for statement in INDEXES:
+            client.command(name, statement)
+        run_select, run_indexed = partial(run_query, memory), partial(client.query, name)
+        catalog = Catalog(client.database(name))
+        for number in range(count):
+            text = generators[number % len(generators)]()
+            try:
+                engine_rows = engine.sql(name, text)
+            except EngineFailed:
+                engine_rows = None
+            rows = run_or_refuse(text, run_select)
+            # A refused query is not repeated: an index may skip the record whose value makes a scan fail.
+            runs_on_node = rows is not None and (number % NODE_SAMPLE_STEP == 0 or uses_index(text, catalog))
+            if runs_on_node and (indexed_rows := run_or_refuse(text, run_indexed)) != rows:
+                yield "different", f"seed {seed}: {text}\n  scan:  {rows}\n  index: {indexed_rows}"
+                continue
+            expected = [format_engine_row(row) for row in engine_rows or ()]
+            verdict = judge_query(text, engine_rows, rows, run_select)
+            yield verdict, f"seed {seed}: {text}\n  engine: {expected}\n  here:   {rows}"
+
+
+@pytest.mark.timeout(600 + QUERY_COUNT)
+def test_generated_queries_are_right_or_refused(engine: OrientDbEngine, tmp_path: Path) -> None:
+    verdicts: Counter[str] = Counter()
+    differences = []
+    with Cluster(tmp_path / "cluster", size=1) as cluster:
+        for seed, done in enumerate(range(0, QUERY_COUNT, QUERIES_PER_SEED), FIRST_SEED):
+            count = min(QUERIES_PER_SEED, QUERY_COUNT - done)
+            for verdict, details in compare_queries(engine, cluster, tmp_path, seed, count):
+                verdicts[verdict] += 1
+                if verdict == "different":
+                    differences.append(details[:3_000])
+    print(dict(verdicts))
+    assert not differences, "\n".join(differences)
+    accepted = QUERY_COUNT - verdicts["failed in OrientDB"]
+    assert accepted >= 0.8 * QUERY_COUNT, verdicts
+    assert verdicts["refused"] <= MAX_REFUSED_SHARE * accepted, verdicts
+    assert verdicts["documented"] <= MAX_EXCUSED_SHARE * accepted, verdicts

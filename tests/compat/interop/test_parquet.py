@@ -1,0 +1,159 @@
+"""DuckDB, and with `make spark` also Spark, give the same counts and sums for a Parquet export as our SQL."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import duckdb
+import pytest
+
+from quiesce import Client, records
+from quiesce.records import RID, Byte, Document, Float, LinkBag, LinkList, LinkMap, LinkSet, Long, Short
+from quiesce.sql.catalog import Catalog
+from quiesce_tools.cli.main import run
+from scripts.harness.cluster import Cluster
+from scripts.harness.paths import EXAMPLES
+
+IMPORTS = {
+    "world": EXAMPLES / "world-3.2.49.json.gz",
+    **{f"types{path.name[10:13].replace('.', '')}": path for path in sorted(EXAMPLES.glob("all-types-*"))},
+}
+# The files `all-types` declare few properties. The class Every has one of each type, with two values.
+EVERY_TYPE: dict[str, tuple[Any, Any]] = {
+    "BOOLEAN": (True, False),
+    "BYTE": (Byte(-128), Byte(5)),
+    "SHORT": (Short(-32768), Short(300)),
+    "INTEGER": (2**31 - 1, -7),
+    "LONG": (Long(2**62 + 1), Long(2)),
+    "FLOAT": (Float(1.5), Float(6.4)),
+    "DOUBLE": (0.1, -1e15),
+    "DECIMAL": (Decimal("1234567890123456789.123456789012345678"), Decimal("-0.10")),
+    # Before 1582, Spark once had another calendar.
+    "DATE": (date(1000, 3, 1), date(2026, 12, 26)),
+    "DATETIME": (datetime(1000, 3, 1, 1, 2, 3, 4000, UTC), datetime(9999, 12, 31, 23, 59, 59, 999000, UTC)),
+    "STRING": ("é中 😀\0", ""),
+    "BINARY": (b"\0\xff", b""),
+    "LINK": (RID(4, 0), RID(4, 1)),
+    "LINKLIST": (LinkList([RID(4, 0), RID(4, 0)]), LinkList()),
+    "LINKSET": (LinkSet({RID(4, 0)}), LinkSet()),
+    "LINKBAG": (LinkBag([RID(4, 0), RID(4, 1)]), LinkBag()),
+    "LINKMAP": (LinkMap(a=RID(4, 0)), LinkMap()),
+    "EMBEDDEDLIST DECIMAL": ([Decimal("1.50"), Decimal(2)], []),
+    "EMBEDDEDSET STRING": ({"a", "b"}, set()),
+    "EMBEDDEDMAP LONG": ({"a": Long(1), "A": Long(2**40)}, {}),
+    "EMBEDDEDLIST": ([1, "x"], []),
+    "EMBEDDED": (Document(a=1), Document()),
+    "ANY": (1, "x"),
+}
+_NUMBERS = ("BYTE", "SHORT", "INTEGER", "LONG", "FLOAT", "DOUBLE", "DECIMAL")
+
+
+@dataclass(frozen=True)
+class Engine:
+    """How to ask an engine. `sums` has the terms that are added up, by the type of a property."""
+
+    query: Callable[[list[str], list[str]], tuple[Any, ...]]
+    quote: str
+    sums: dict[str, str]
+
+
+@pytest.fixture(scope="module", params=["duckdb", *(["spark"] if os.environ.get("SPARK") else [])])
+def reader(request: pytest.FixtureRequest) -> Iterator[Engine]:
+    if request.param == "duckdb":
+        yield Engine(
+            lambda terms, folders: duckdb.execute(
+                f"SELECT {', '.join(terms)} FROM read_parquet(?, union_by_name = true)",
+                [[f"{folder}/*.parquet" for folder in folders]],
+            ).fetchall()[0],
+            '"',
+            {"DATE": "epoch_ms({})", "DATETIME": "epoch_ms({})", "list": "len({})", "map": "cardinality({})"},
+        )
+        return
+    from pyspark.sql import SparkSession
+
+    # Its time zone must not matter.
+    builder = SparkSession.builder.master("local[1]").config("spark.sql.session.timeZone", "Asia/Tokyo")
+    with builder.config("spark.ui.enabled", "false").getOrCreate() as spark:
+        yield Engine(
+            lambda terms, folders: tuple(spark.read.parquet(*folders, mergeSchema=True).selectExpr(*terms).first()),
+            "`",
+            {"DATE": "unix_date({}) * 86400000L", "DATETIME": "unix_millis({})", "list": "size({})", "map": "size({})"},
+        )
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """A node with the databases, and their exports in its directory."""
+    with Cluster(tmp_path_factory.mktemp("parquet"), size=1) as running, running.client() as client:
+        create_every_type(client)
+        address = ["--cluster", running.addresses]
+        for name, path in IMPORTS.items():
+            assert run(["import", str(path), "--database", name, *address]) == 0
+        for name in (*IMPORTS, "every"):
+            assert run(["export", name, str(running.directory / name), "--format", "parquet", *address]) == 0
+        yield running
+
+
+def create_every_type(client: Client) -> None:
+    client.create_database("every")
+    client.command("every", "CREATE CLASS Every")
+    names = {property_type: f"p_{property_type.replace(' ', '_')}" for property_type in EVERY_TYPE}
+    for property_type, name in names.items():
+        client.command("every", f"CREATE PROPERTY Every.{name} {property_type}")
+    documents = [dict(zip(names.values(), row, strict=True)) for row in zip(*EVERY_TYPE.values(), strict=True)]
+    client.write("every", [records.create(document, class_name="Every") for document in (*documents, {})])
+
+
+def list_sums(catalog: Catalog, class_name: str, engine: Engine) -> Iterator[tuple[str, str, float]]:
+    """Yield aggregates in our SQL and in that of an engine, and the share by which their results may differ."""
+    yield "count(*)", "count(*)", 0
+    yield "sum(@version)", "sum(_version)", 0
+    types = {declared.name: (declared.type, declared.linked_type) for declared in catalog.list_properties(class_name)}
+    if catalog.is_subclass(class_name, "E"):
+        types |= dict.fromkeys(("out", "in"), ("LINK", ""))
+    for name, (property_type, linked_type) in types.items():
+        ours, column = f"`{name}`", f"{engine.quote}{name}{engine.quote}"
+        yield f"count({ours})", f"count({column})", 0
+        if property_type in _NUMBERS:
+            # We add FLOATs in 32 bits, as OrientDB does. The engines add them in 64 bits, and in any order.
+            yield f"sum({ours})", f"sum({column})", {"FLOAT": 1e-5, "DOUBLE": 1e-12}.get(property_type, 0)
+        elif property_type in engine.sums:
+            yield f"sum({ours}.asLong())", f"sum({engine.sums[property_type].format(column)})", 0
+        elif linked_type or (property_type.startswith("LINK") and property_type != "LINK"):
+            size = engine.sums["map" if property_type.endswith("MAP") else "list"]
+            yield f"sum({ours}.size())", f"sum({size.format(column)})", 0
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("database", [*IMPORTS, "every"])
+def test_engine_gives_the_counts_and_sums_of_our_sql(cluster: Cluster, reader: Engine, database: str) -> None:
+    export: Path = cluster.directory / database
+    datasets = json.loads((export / "_manifest.json").read_text())["datasets"]
+    assert [dataset for dataset in datasets if dataset["unfit_values"]] == []
+    with cluster.client(timeout_s=120) as client:
+        catalog = Catalog(client.database(database))
+        assert sum(dataset["records"] for dataset in datasets) == sum(c.records for c in catalog.database.clusters)
+        for class_name in (dataset["class_name"] for dataset in datasets if dataset["records"]):
+            if class_name is None:
+                continue
+            # A class of our SQL includes its sub-classes.
+            folders = [
+                str(export / dataset["directory"])
+                for dataset in datasets
+                if class_name in (dataset["class_name"], *dataset["super_classes"])
+            ]
+            sums = list(list_sums(catalog, class_name, reader))
+            projections = ", ".join(f"{ours} AS c{number}" for number, (ours, _, _) in enumerate(sums))
+            [row] = client.query(database, f"SELECT {projections} FROM `{class_name}`")
+            results = reader.query([theirs for _, theirs, _ in sums], folders)
+            for number, ((ours, _, tolerance), result) in enumerate(zip(sums, results, strict=True)):
+                expected = pytest.approx(row[f"c{number}"], rel=tolerance) if tolerance else row[f"c{number}"]
+                # Without values, our sum is 0, and that of standard SQL is null.
+                assert (result or 0) == expected, f"{ours} of {class_name}"

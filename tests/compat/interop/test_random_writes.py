@@ -1,0 +1,60 @@
+"""P10: what was written at random into Quiesce, the real OrientDB takes whole."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from quiesce.records import LinkList, create, delete
+from quiesce_core.orientdb import compare_exports
+from scripts.harness.orientdb.engine import OrientDbEngine
+from scripts.harness.paths import EXAMPLES
+from tests.compat.interop.random_writer import RandomWriter
+from tests.compat.interop.round_trip import OPTIONS, RoundTripRunner
+
+# `make interop SEED=1000 SEEDS=500` tries the seeds 1000 to 1499. Seed 1020 writes a dangling link twice in a list.
+FIRST_SEED = int(os.environ.get("SEED") or 1020)
+SEEDS = int(os.environ.get("SEEDS") or 3)
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + SEEDS))
+def test_random_writes_round_trip_through_orientdb(passages: RoundTripRunner, seed: int) -> None:
+    passages.bring_in(EXAMPLES / "orient-3.2-template.json", "scribbled")
+    try:
+        with passages.client() as client:
+            scribbler = RandomWriter(client, "scribbled", seed)
+            scribbler.prepare()
+            scribbler.write(150)
+        passage = passages.database("scribbled")
+    finally:
+        passages.drop("scribbled")
+    assert passage.refused == ""
+    assert [str(one) for one in passage.unexplained] == []
+    assert passage.changed_on_the_way_back == []
+    assert passage.records > 200
+    assert passage.limits["versions"]
+
+
+def test_the_export_of_orientdb_removes_dangling_links_at_the_start_of_a_list(
+    passages: RoundTripRunner, engine: OrientDbEngine, tmp_path: Path
+) -> None:
+    passages.bring_in(EXAMPLES / "orient-3.2-template.json", "lists")
+    try:
+        with passages.client() as client:
+            client.command("lists", "CREATE CLASS Item")
+            dangling, link = (record.rid for record in client.write("lists", [create({}, class_name="Item")] * 2))
+            lists = {"twice": LinkList([link, link]), "mixed": LinkList([dangling, link, dangling])}
+            client.write("lists", [create(lists, class_name="Item"), delete(dangling)])
+        ours, theirs = passages.take_out("lists"), tmp_path / "theirs.json.gz"
+    finally:
+        passages.drop("lists")
+    with engine.database("lists", storage="MEMORY"):
+        engine.import_file("lists", ours, OPTIONS)
+        [row] = engine.sql("lists", "SELECT mixed.size() AS size FROM Item WHERE mixed IS DEFINED")
+        assert row["fields"]["size"]["value"] == 3
+        engine.export_file("lists", theirs)
+    [difference] = compare_exports(ours, theirs, versions=False).listed
+    assert (difference.path, difference.right) == ("mixed", f'["{link}","{dangling}"] (z)')

@@ -1,0 +1,28 @@
+"""P10: what Quiesce exports, the real OrientDB takes whole; what OrientDB exports, Quiesce takes whole."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from tests.compat.interop.export_files import THIRD_PARTY, find_export_files
+from tests.compat.interop.round_trip import RoundTripRunner
+
+LARGE_BYTES = 1 << 20
+NO_THIRD_PARTY = pytest.mark.skip(reason="no exports of other projects: see ORIENTDB_EXPORTS in docs/contributing.md")
+FILES = [*find_export_files(), *([] if THIRD_PARTY.is_dir() else [pytest.param(THIRD_PARTY, marks=NO_THIRD_PARTY)])]
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("path", FILES, ids=lambda path: path.name)
+def test_export_round_trips_through_quiesce_and_orientdb(passages: RoundTripRunner, path: Path) -> None:
+    if path.stat().st_size > LARGE_BYTES and not os.environ.get("LARGE"):
+        pytest.skip("a large file: `make interop LARGE=1` runs it")
+    passage = passages.file(path)
+    assert passage.changed_by_quiesce == []
+    assert passage.refused == ""
+    assert [str(one) for one in passage.unexplained] == []
+    assert passage.changed_on_the_way_back == []
+    assert passage.records > 0

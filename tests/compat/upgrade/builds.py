@@ -1,0 +1,96 @@
+"""The versions between which nodes are exchanged: the last one, this one, and the next one."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from scripts.harness.daemon import Daemon
+from scripts.harness.paths import ROOT
+
+_RELEASED = re.compile(r"^## (\S+) \(([0-9a-f]{40})\)\n\nCluster level (\d+)\.$", re.MULTILINE)
+# Python runs this module at its start.
+_NEXT = """
+from nodes import levels
+
+levels.LEVEL += 1
+"""
+# A node starts its workers with this interpreter, and so with the code that belongs to it.
+_WORKERS = """
+import sys
+
+sys.executable = {python!r}
+"""
+
+
+class NoLastVersion(Exception):
+    """The last version cannot be built here. The message says why."""
+
+
+@dataclass(frozen=True, slots=True)
+class Build:
+    """A version that can be started."""
+
+    name: str
+    directory: Path = ROOT
+    python: str = sys.executable
+    environment: Mapping[str, str] = field(default_factory=dict)
+
+    def daemon(self, like: Daemon) -> Daemon:
+        """Return a process of this version with the arguments and the log of another one."""
+        environment = {**os.environ, **self.environment}
+        return Daemon(like.arguments, like.log, directory=self.directory, python=self.python, environment=environment)
+
+
+def recorded_versions() -> dict[str, tuple[str, int]]:
+    """Return the commit and the cluster level of each version in CHANGELOG.md, the latest first."""
+    rows = _RELEASED.findall((ROOT / "CHANGELOG.md").read_text())
+    return {version: (commit, int(level)) for version, commit, level in rows}
+
+
+def last_version() -> Build:
+    """Build the last version of CHANGELOG.md beside this one, unless that was done earlier.
+
+    Raises:
+        NoLastVersion: the clone lacks its commit.
+    """
+    version, (commit, _) = next(iter(recorded_versions().items()))
+    if _git("cat-file", "-e", f"{commit}^{{commit}}") != 0:
+        raise NoLastVersion(f"this clone lacks the commit of version {version}: git fetch --unshallow")
+    directory = ROOT / "build" / version
+    if not directory.exists():
+        _git("worktree", "prune")
+        if _git("worktree", "add", "--detach", str(directory), commit) != 0:
+            raise NoLastVersion(f"git cannot check out version {version} in {directory}")
+    print(f"Building version {version} in {directory}. The first time takes some minutes.", flush=True)
+    if subprocess.run(["make", "build"], cwd=directory, check=False).returncode != 0:
+        raise NoLastVersion(f"version {version} cannot be built")
+    return Build(version, directory, str(directory / ".venv" / "bin" / "python"))
+
+
+def next_version(scratch: Path) -> Build:
+    """Return a version that differs from this one only in the level that it supports."""
+    return Build("next", environment=_at_start(scratch, _NEXT))
+
+
+def without_restart(older: Build, newer: Build, scratch: Path) -> Build:
+    """Return the older version as it runs after the newer one was installed: it starts workers of the newer one."""
+    # With `python -m`, the current directory would come first, and it has the code of the older version.
+    environment = {"PYTHONSAFEPATH": "1", **_at_start(scratch, _WORKERS.format(python=newer.python))}
+    return replace(older, name=f"{older.name}*", environment=environment)
+
+
+def _at_start(scratch: Path, code: str) -> dict[str, str]:
+    """Return the environment in which Python runs this code at its start."""
+    scratch.mkdir()
+    (scratch / "sitecustomize.py").write_text(code)
+    return {"PYTHONPATH": str(scratch)}
+
+
+def _git(*arguments: str) -> int:
+    return subprocess.run(["git", *arguments], cwd=ROOT, stderr=subprocess.DEVNULL, check=False).returncode

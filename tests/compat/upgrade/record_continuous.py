@@ -1,0 +1,53 @@
+"""Records a repository as record.py does, but with users, deltas, and changes between and after its two snapshots.
+
+    .venv/bin/python -m tests.compat.upgrade.record_continuous VERSION_OR_COMMIT
+
+`expected.json` has a token, and for three recovery points the argument of `quiesce restore` and the content.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from datetime import UTC, datetime
+
+from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_READER
+from quiesce_core.repository import open_repository
+from scripts.harness import archiving
+from tests.compat.upgrade.record import CHANGES, back_up, read_content, record_cluster
+
+PASSWORD = "correct horse"  # noqa: S105
+# The recorded time has this distance to the writes before and after it.
+_PAUSE_S = 1.5
+
+
+def main() -> None:
+    """Write the file for the version or commit in the first argument."""
+    expected: dict[str, object] = {}
+    with record_cluster(f"continuous-{sys.argv[1]}", expected) as (cluster, client):
+
+        def record_point(name: str, argument: str) -> None:
+            expected[name] = {"argument": argument, "content": read_content(client)}
+
+        client.users.create("ada", password=PASSWORD, roles=[ROLE_ADMIN])
+        client.users.create("web", roles=[ROLE_READER])
+        expected["token"] = client.users.create_token("web").token
+        archiving.turn_on(cluster)
+        for statement in CHANGES:
+            client.command("shop", statement)
+        time.sleep(_PAUSE_S)
+        record_point("time", f"--at={datetime.now(UTC).isoformat(timespec='milliseconds')}")
+        time.sleep(_PAUSE_S)
+        client.command("shop", "UPDATE Person SET city = 'Bonn' WHERE name = 'person 5'")
+        record_point("snapshot", snapshot_id := back_up(cluster))
+        assert open_repository(cluster.repository).read_manifest(snapshot_id).totals.delta_pages
+        client.command("shop", "INSERT INTO Person SET name = 'person 4', city = 'Bonn'")
+        client.create_database("later")
+        client.command("later", "CREATE CLASS Note")
+        client.command("later", "INSERT INTO Note SET text = 'after the last snapshot'")
+        archiving.wait_until_restorable(cluster)
+        record_point("end", "--at=end")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,127 @@
+"""No writer stops the archive or moves a recovery point. If the archiver fails, the status helps."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from quiesce.errors import AmbiguousStatement, ChangeTooLarge
+from quiesce.records import create
+from quiesce.records.changes import format_statement_id, generate_statement_id
+from quiesce.v1.database_pb2 import IndexDefinition, IndexField, SchemaChange
+from scripts.harness.archiving import CONTINUOUS_POLICY, turn_on, wait_for_report, wait_until_restorable
+from scripts.harness.cli import Answer, quiesce, refused
+from scripts.harness.cluster import Cluster
+from tests.support.e2e.small_disks import mount_small_disk, use_all_space
+
+# While the file `bug` exists, the archiver raises an exception that no code expects.
+_PLANT_BUG = """
+import pathlib, sys
+if "coordinator.archive.archiver" in sys.orig_argv:
+    from quiesce_core.base import failpoints
+    def fail(name):
+        if name == "archive.append.before" and pathlib.Path(__file__).with_name("bug").exists():
+            raise ValueError("a planted bug")
+    failpoints.hit_failpoint = fail
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    cluster = Cluster(tmp_path_factory.mktemp("cluster"), size=1)
+    (cluster.directory / "sitecustomize.py").write_text(_PLANT_BUG)
+    cluster.coordinator._environment = {**os.environ, "PYTHONPATH": str(cluster.directory)}
+    with mount_small_disk(cluster.repository, "16m"), cluster:
+        with cluster.client() as client:
+            client.create_database("mine")
+            client.create_database("other")
+        turn_on(cluster)
+        yield cluster
+
+
+def run(cluster: Cluster, *arguments: str) -> Answer:
+    answer = quiesce(*arguments, "--coordinator", cluster.coordinator_address)
+    assert answer.code == 0, answer.error
+    return answer
+
+
+def write_vertex(cluster: Cluster, database: str, statement_id: int = 0) -> None:
+    with cluster.client() as client:
+        client.write(database, [create({}, class_name="V")], statement_id=statement_id)
+
+
+def wait_for_condition(cluster: Cluster, text: str) -> None:
+    wait_for_report(cluster, lambda report: text in str(report.conditions), text)
+
+
+def test_statement_id_of_another_database_does_not_move_the_point(cluster: Cluster, tmp_path: Path) -> None:
+    statement_id = generate_statement_id()
+    write_vertex(cluster, "mine", statement_id)
+    write_vertex(cluster, "other")
+    with cluster.client() as client:
+        expected = len(list(client.query("other", "SELECT FROM V")))
+        write_vertex(cluster, "other", statement_id)
+        wait_until_restorable(cluster)
+        before = ("--before", format_statement_id(statement_id))
+        run(cluster, "recover", *before, "--database", "other", "--as", "copy", "--yes")
+        assert len(list(client.query("copy", "SELECT FROM V"))) == expected
+    direct = (*before, "--repository", str(cluster.repository))
+    for source in (before, direct):
+        assert f"{expected} item" in run(cluster, "console", *source, "--database=other", "-c", "SELECT FROM V").output
+    refused(quiesce("restore", *direct, "--data", str(tmp_path / "restored")), AmbiguousStatement, "--at")
+
+
+def test_write_is_archived_or_refused(cluster: Cluster) -> None:
+    field = IndexField(name="tags", key_type="STRING", by=IndexField.BY_ITEM)
+    indexes = (IndexDefinition(name=f"i{n}", type="DICTIONARY", class_name="Tagged", fields=[field]) for n in range(40))
+    tags = [f"{number}" + "\N{GRINNING FACE}" * 4_000 for number in range(250)]
+    with cluster.client() as client:
+        client.command("mine", "CREATE CLASS Tagged")
+        client.alter_schema("mine", [SchemaChange(create_index=index) for index in indexes])
+        with pytest.raises(ChangeTooLarge):
+            client.write("mine", [create({"tags": tags}, class_name="Tagged")])
+        client.write("mine", [create({"tags": tags[:100]}, class_name="Tagged")])
+        wait_until_restorable(cluster)
+        assert (
+            "1 item" in run(cluster, "console", "--at=end", "--database=mine", "-c", "SELECT @rid FROM Tagged").output
+        )
+        client.command("mine", "DROP CLASS Tagged")
+
+
+def test_status_has_the_cause_of_an_unexpected_failure(cluster: Cluster) -> None:
+    (bug := cluster.directory / "bug").touch()
+    write_vertex(cluster, "mine")
+    wait_for_condition(cluster, "ValueError at sitecustomize.py:7: a planted bug")
+    bug.unlink()
+    wait_until_restorable(cluster)
+
+
+def test_repository_without_a_free_byte_is_pruned(cluster: Cluster) -> None:
+    # Otherwise the other databases would share the pack of `bulk`, and keep it.
+    run(cluster, "policies", "run", CONTINUOUS_POLICY, "--wait")
+    with cluster.client() as client:
+        client.create_database("bulk")
+        client.write("bulk", [create({"noise": os.urandom(3 << 20)}, class_name="V")])
+        run(cluster, "policies", "run", CONTINUOUS_POLICY, "--wait")
+        client.drop_database("bulk")
+    run(cluster, "policies", "run", CONTINUOUS_POLICY, "--wait")
+    # The window counts back from the end of the archive, which must pass the snapshot by more than its one second.
+    time.sleep(1.5)
+    write_vertex(cluster, "mine")
+    wait_until_restorable(cluster)
+    use_all_space(cluster.repository)
+    write_vertex(cluster, "mine")
+    wait_for_condition(cluster, "is full")
+    wait_for_condition(cluster, f"The recovery window of policy {CONTINUOUS_POLICY} keeps")
+    update = ("policies", "update", CONTINUOUS_POLICY)
+    assert "shrinks" in run(cluster, *update, "--continuous", "1s", "--keep-last", "1").error
+    run(cluster, "snapshots", "prune", "--policy", CONTINUOUS_POLICY, "--yes")
+    use_all_space(cluster.repository)
+    run(cluster, "snapshots", "collect", "--grace", "0s")
+    wait_until_restorable(cluster)
+    run(cluster, "policies", "run", CONTINUOUS_POLICY, "--wait")
+    assert "recovery window" in run(cluster, *update, "--no-continuous").error

@@ -1,0 +1,153 @@
+"""P3: if any process dies during a backup, the replica soon serves again, and the job ends."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from quiesce.errors import QuiesceError
+from quiesce.v1 import backup_pb2
+from scripts.harness.cluster import Cluster
+from scripts.harness.waiting import until
+from tests.support.e2e.backup import PEOPLE, SLOW, Backup, serving, wait_until_drainable
+from tests.support.e2e.people import make_database
+
+LEASE_S = 6.0
+# A replica serves again at most so many seconds after the end of its lease.
+BACK_S = 10.0
+# A coordinator that is stopped leaves its replica out for so long, for the next one.
+HAND_OVER_S = 10.0
+# A backup waits for the content id of a dead node for a quarter of `stall-timeout`.
+OPTIONS = {"lease": f"{LEASE_S:g}s", "recover-timeout": "12s", "stall-timeout": "20s"}
+# Each test fills an empty one. In the usual one, most pages are there already.
+REPOSITORIES = [f"empty-{number}" for number in range(7)]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """A cluster with some records. Each test leaves it whole."""
+    directory = tmp_path_factory.mktemp("cluster")
+    with (
+        Cluster(directory, coordinator_options=OPTIONS, repositories=REPOSITORIES) as running,
+        running.client() as client,
+    ):
+        make_database(client, PEOPLE)
+        yield running
+
+
+@pytest.fixture
+def empty(cluster: Cluster) -> str:
+    """The name of a repository without snapshots, as soon as a replica can be drained."""
+    wait_until_drainable(cluster)
+    return next(name for name in REPOSITORIES if not (cluster.directory / name).exists())
+
+
+def test_backup_ends_after_coordinator_is_killed(cluster: Cluster, empty: str) -> None:
+    backup = Backup(cluster, repository=empty, rate_limit=SLOW * 2)
+    job = backup.wait_for("snapshot")
+    assert not serving(cluster, job.node_id)()
+    cluster.coordinator.kill()
+    until(serving(cluster, job.node_id), LEASE_S + BACK_S, "the replica serves again by itself")
+    cluster.coordinator.start()
+    last = backup.end(90)
+    assert last.id == job.id, "the same job goes on, under the eyes of who watched it"
+    assert last.state == backup_pb2.JOB_STATE_SUCCEEDED, last
+    assert last.epoch > job.epoch
+    assert Backup(cluster).end().state == backup_pb2.JOB_STATE_SUCCEEDED
+
+
+@pytest.mark.long
+def test_backup_ends_after_coordinator_is_killed_and_restarted(cluster: Cluster, empty: str) -> None:
+    backup = Backup(cluster, repository=empty, rate_limit=SLOW * 3, lease_ms=60_000)
+    job = backup.recorded()
+    cluster.coordinator.kill()
+    cluster.coordinator.start()
+    last = backup.end(90)
+    assert last.state == backup_pb2.JOB_STATE_SUCCEEDED, last
+    assert (last.id, last.epoch) == (job.id, job.epoch), "it went on under the same lease"
+    assert sum("the log position is" in event.text for event in last.events) == 1, "at the same mark"
+    until(serving(cluster, job.node_id), 10, "the replica back in rotation")
+
+
+@pytest.mark.long
+def test_backup_ends_on_graceful_coordinator_stop(cluster: Cluster, empty: str) -> None:
+    backup = Backup(cluster, repository=empty, rate_limit=SLOW, lease_ms=600_000)
+    job = backup.wait_for("snapshot")
+    assert cluster.coordinator.stop() == 0
+    until(serving(cluster, job.node_id), HAND_OVER_S, "the replica back, long before its lease would end")
+    cluster.coordinator.start()
+    with cluster.backups() as backups:
+        cluster.wait_for_coordinators()
+        assert backups.cancel(job.id).state == backup_pb2.JOB_STATE_CANCELLED
+    backup.end()
+    until(serving(cluster, job.node_id), 10, "the replica back in rotation")
+    assert Backup(cluster).end().state == backup_pb2.JOB_STATE_SUCCEEDED
+
+
+def test_backup_ends_after_replica_is_killed_and_restarted(cluster: Cluster, empty: str) -> None:
+    backup = Backup(cluster, repository=empty, rate_limit=SLOW * 2, lease_ms=60_000)
+    job = backup.wait_for("snapshot")
+
+    cluster.nodes[job.node_id].kill()
+    cluster.nodes[job.node_id].start()
+    last = backup.end()
+    assert last.state == backup_pb2.JOB_STATE_SUCCEEDED, last
+    assert last.node_id != job.node_id
+    assert last.epoch == job.epoch, "the same lease, which has moved"
+    marks = [event.text for event in last.events if event.text.startswith("the log position is")]
+    assert len(marks) == 1, "the same mark: the other replica has kept a checkpoint too"
+    assert any(f"failed on node {job.node_id}" in event.text for event in last.events)
+    until(serving(cluster, job.node_id), 10, "the first replica back in rotation")
+
+
+@pytest.mark.long
+def test_backup_ends_after_replica_is_killed_permanently(cluster: Cluster, empty: str) -> None:
+    backup = Backup(cluster, repository=empty, rate_limit=SLOW * 4)
+    job = backup.wait_for("snapshot")
+    cluster.nodes[job.node_id].kill()
+    last = backup.end()
+    # Two of three nodes are left, so neither can be drained: one of them is read while it serves.
+    assert last.state == backup_pb2.JOB_STATE_SUCCEEDED, last.error_message
+    assert last.node_id != job.node_id
+    assert not last.drained
+    with cluster.client() as client:
+        statuses = [status for _, status in client.admin.statuses() if not isinstance(status, QuiesceError)]
+    assert not any(status.HasField("lease") for status in statuses)
+    cluster.nodes[job.node_id].start()
+    until(serving(cluster, job.node_id), 20, "the replica back in rotation after its restart")
+    wait_until_drainable(cluster)
+    again = Backup(cluster).end()
+    assert again.state == backup_pb2.JOB_STATE_SUCCEEDED, again.error_message
+
+
+@pytest.mark.long
+def test_backup_ends_after_leader_is_killed(cluster: Cluster, empty: str) -> None:
+    # The lease is longer than an election, so the backup continues under the new leader.
+    backup = Backup(cluster, repository=empty, rate_limit=SLOW * 3, lease_ms=60_000)
+    job = backup.wait_for("snapshot")
+    leader = cluster.leader()
+    cluster.nodes[leader].kill()
+    last = backup.end()
+    assert backup.error is None, backup.error
+    assert last.state == backup_pb2.JOB_STATE_SUCCEEDED
+    assert last.node_id == job.node_id
+    assert last.epoch == job.epoch
+    cluster.nodes[leader].start()
+    cluster.wait_until_serving()
+
+
+@pytest.mark.long
+def test_backup_ends_if_replica_hangs(cluster: Cluster, empty: str) -> None:
+    cluster.coordinator.stop()
+    cluster.coordinator.arguments += ["--stall-timeout", "4s"]
+    cluster.coordinator.start()
+    cluster.wait_for_coordinators()
+    backup = Backup(cluster, repository=empty, rate_limit=SLOW * 4)
+    job = backup.wait_for("snapshot")
+    cluster.nodes[job.node_id].pause()
+    last = backup.end(60)
+    assert last.state == backup_pb2.JOB_STATE_SUCCEEDED, last.error_message
+    assert last.node_id != job.node_id
+    cluster.nodes[job.node_id].resume()
+    until(serving(cluster, job.node_id), 15, "the replica back in rotation")

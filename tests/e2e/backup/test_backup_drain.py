@@ -1,0 +1,178 @@
+"""A backup while clients read and write: what is seen of it, who else may have one, and how it is called off."""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from quiesce.errors import (
+    BackupCancelled,
+    InvalidRequest,
+    LeaseInUse,
+    NotAwaitingRestore,
+    QuiesceError,
+    UnknownJob,
+    UnknownNode,
+    UnknownRepository,
+)
+from quiesce.records import create
+from quiesce.v1 import backup_pb2, node_pb2
+from quiesce_core.repository import open_repository
+from scripts.harness.cli import quiesce
+from scripts.harness.cluster import STABLE_LEADER, Cluster
+from scripts.harness.waiting import until
+from tests.support.e2e.backup import PEOPLE, SLOW, Backup, read_until, serving, wait_until_drainable
+from tests.support.e2e.people import DATABASE, Writer, contents, make_database, person
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    directory = tmp_path_factory.mktemp("cluster")
+    with (
+        Cluster(directory, node_options=STABLE_LEADER, repositories=["fresh"]) as running,
+        running.client() as client,
+    ):
+        make_database(client, PEOPLE)
+        wait_until_drainable(running)
+        yield running
+    for daemon in (*running.nodes.values(), running.coordinator):
+        # gRPC's own words when it holds a fork up, and the daemon with it.
+        assert "fork() handlers" not in daemon.log.read_text(errors="replace")
+
+
+def test_no_client_fails_and_manifest_records_the_drain(cluster: Cluster) -> None:
+    stop, failures, answered = threading.Event(), list[QuiesceError](), list[int]()
+    with cluster.client() as client:
+        writer = Writer(client, first=10_000_000)
+        reader = threading.Thread(target=read_until, args=(client, stop, failures, answered), daemon=True)
+        writer.start()
+        reader.start()
+        backup = Backup(cluster, rate_limit=SLOW * 5)
+        job = backup.end()
+        stop.set()
+        writer.end()
+        reader.join(20)
+        assert backup.error is None
+        assert job.state == backup_pb2.JOB_STATE_SUCCEEDED
+        assert writer.failures == failures == []
+        assert set(answered) == {100}
+        assert writer.acknowledged
+        writer.check(contents(client))
+    steps = [step for step in dict.fromkeys(progress.job.step for progress in backup.seen) if step != "transfer"]
+    assert steps[-9:] == ["drain", "propose", "checkpoint", "snapshot", "fence", "publish", "release", "return", "done"]
+    assert job.node_id != cluster.leader()
+    with cluster.backups() as backups, cluster.snapshots() as snapshots:
+        summary = snapshots.list()[-1]
+        assert summary.id == job.snapshot_id == snapshots.get("latest").summary.id
+        assert summary.databases == [DATABASE]
+        assert summary.records >= PEOPLE
+        assert list(snapshots.verify(summary.id))[-1].done
+        assert (backups.list(limit=1)[0].id, backups.get(job.id)) == (job.id, job)
+        assert [progress.job for progress in backups.watch(job.id)] == [job]
+    impact = open_repository(cluster.repository).read_manifest(summary.id).impact
+    assert impact is not None
+    states = [state["state"] for state in impact["states"]]
+    # It serves again, or is about to, before the snapshot is published.
+    drained = states.index("DRAINING")
+    assert states[drained : drained + 3] == ["DRAINING", "DRAINED", "CATCHING_UP"]
+    times = [state["at_ms"] for state in impact["states"]]
+    assert times == sorted(times)
+    with cluster.client() as client:
+        history = client.admin.status(job.node_id).history
+    assert [change.state for change in history][-2:] == [
+        node_pb2.SERVING_STATE_CATCHING_UP,
+        node_pb2.SERVING_STATE_SERVING,
+    ]
+
+
+@pytest.mark.long
+def test_next_backup_uses_another_replica_and_requested_leader_steps_down(cluster: Cluster) -> None:
+    first, second = Backup(cluster).end(), Backup(cluster).end()
+    assert first.node_id != second.node_id
+    leader = cluster.leader()
+    third = Backup(cluster, node_id=leader).end()
+    assert third.state == backup_pb2.JOB_STATE_SUCCEEDED
+    assert third.node_id == leader
+    assert any(event.step == "transfer" or "leads" in event.text for event in third.events)
+
+
+def test_excluded_node_is_backed_up_only_on_request(cluster: Cluster) -> None:
+    alone, other = cluster.followers()
+    daemon = cluster.nodes[alone]
+    daemon.stop()
+    daemon.arguments.append("--nobackup")
+    cluster.start()
+    wait_until_drainable(cluster)
+    leader = cluster.leader()
+    preview = ("backup", "--dry-run", "--coordinator", cluster.coordinator_address)
+    answer = quiesce(*preview, "--output", "json")
+    assert answer.code == 0, answer.error
+    found = json.loads(answer.output)
+    assert found["node_id"] == other if leader != other else found["node_id"] != alone
+    last = found["candidates"][-1]
+    assert (last["node_id"], last["eligible"]) == (alone, False)
+    assert "nobackup" in last["why"]
+    lines = quiesce(*preview, "--node", str(alone)).output.splitlines()
+    assert lines[1].split()[:2] == [str(alone), "used"]
+    with cluster.backups() as backups:
+        jobs = len(backups.list())
+        assert Backup(cluster, node_id=alone).end().state == backup_pb2.JOB_STATE_SUCCEEDED
+        assert len(backups.list()) == jobs + 1
+    assert quiesce(*preview, "--node", "9").failure is UnknownNode
+
+
+def test_a_second_backup_is_refused_and_the_first_can_be_cancelled(cluster: Cluster) -> None:
+    # Empty: in the usual one, most pages are there already.
+    with cluster.backups() as backups, cluster.snapshots() as snapshots:
+        # It would take hours.
+        first = Backup(cluster, rate_limit=1_000, repository="fresh", lease_ms=6_000)
+        job = first.wait_for("snapshot")
+        began = time.monotonic()
+        second = Backup(cluster)
+        second.end()
+        assert isinstance(second.error, LeaseInUse)
+        assert second.error.fields["job_id"] == job.id
+        assert first.is_alive(), "it was to be refused at once, not after the first one"
+        # The backup takes longer than a lease without renewal.
+        until(lambda: first.job.snapshot_id and time.monotonic() - began > 7, 10, "more than a lease")
+        assert first.is_alive()
+        with cluster.client() as client:
+            assert client.admin.status(job.node_id).lease.epoch == job.epoch
+        cancelled = backups.cancel(job.id)
+        assert cancelled.state == backup_pb2.JOB_STATE_CANCELLED
+        first.end()
+        assert isinstance(first.error, BackupCancelled)
+        until(serving(cluster, job.node_id), 5, "the replica back in rotation")
+        assert snapshots.list("fresh") == []
+        with cluster.client() as client:
+            until(lambda: not client.admin.status(job.node_id).checkpoints, 5, "its checkpoint is deleted")
+
+
+def test_invalid_requests_touch_no_node(cluster: Cluster, tmp_path: Path) -> None:
+    with cluster.backups() as backups, cluster.snapshots() as snapshots:
+        # Callers cannot make the daemons open other places than the repositories in the configuration.
+        for place in ("nowhere", str(tmp_path), "s3://bucket/of-a-stranger"):
+            with pytest.raises(UnknownRepository, match="default, fresh"):
+                list(backups.create(repository=place))
+            with pytest.raises(UnknownRepository):
+                snapshots.list(place)
+            with pytest.raises(UnknownRepository):
+                list(snapshots.restore("latest", cluster.members, repository=place))
+        assert list(tmp_path.iterdir()) == []
+        with pytest.raises(InvalidRequest):
+            list(backups.create(lease_ms=10))
+        with pytest.raises(UnknownJob):
+            backups.cancel("job-of-nobody")
+        latest = snapshots.list()[-1].id
+        with pytest.raises(NotAwaitingRestore):
+            list(snapshots.restore(latest, cluster.members))
+        with pytest.raises(InvalidRequest):
+            list(snapshots.restore(latest, {}))
+    with cluster.client() as client:
+        assert all(serving(cluster, node)() for node in cluster.members)
+        client.write(DATABASE, [create(person(77_777_777), class_name="Person")])

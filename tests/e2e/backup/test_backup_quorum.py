@@ -1,0 +1,141 @@
+"""P4: a drained replica stores and votes. A second one is never drained. If none can be, a serving one is read."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from quiesce import Client
+from quiesce.errors import ClusterDegraded, LeaseInUse, QuiesceError
+from quiesce.records import create
+from quiesce.v1 import backup_pb2, node_pb2
+from quiesce_core.base.failpoints import ENVIRONMENT
+from scripts.harness.cli import quiesce
+from scripts.harness.cluster import STABLE_LEADER, Cluster
+from scripts.harness.waiting import until
+from tests.support.e2e.backup import Backup
+from tests.support.e2e.people import DATABASE, contents, make_database, person, write_people
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with Cluster(tmp_path_factory.mktemp("cluster"), node_options=STABLE_LEADER) as running:
+        yield running
+
+
+def test_writes_continue_with_one_node_drained_and_another_dead(cluster: Cluster, people: Client) -> None:
+    drained, dead = cluster.followers()
+    lease = people.admin.drain(drained, "a test", "to be short of one", 600_000)
+    until(lambda: _serving(cluster, drained) == node_pb2.SERVING_STATE_DRAINED, 10, "the node drained")
+    with cluster.backups() as backups, pytest.raises((LeaseInUse, ClusterDegraded)):
+        list(backups.create())
+    cluster.nodes[dead].kill()
+    for number in range(20):
+        people.write(DATABASE, [create(person(number), class_name="Person")])
+    with cluster.backups() as backups, pytest.raises((LeaseInUse, ClusterDegraded)):
+        list(backups.create())
+    people.admin.undrain(lease.epoch)
+    until(lambda: _serving(cluster, drained) == node_pb2.SERVING_STATE_SERVING, 10, "the node back in rotation")
+    with cluster.backups() as backups, pytest.raises(ClusterDegraded):
+        list(backups.create(drain=backup_pb2.DRAIN_ALWAYS))
+    cluster.nodes[dead].start()
+    cluster.wait_until_serving()
+    assert len(contents(people)) == 20
+
+
+def test_writes_continue_if_leader_dies_while_another_node_is_drained(cluster: Cluster, people: Client) -> None:
+    leader, drained = cluster.leader(), cluster.followers()[0]
+    lease = people.admin.drain(drained, "a test", "to be short of one", 600_000)
+    until(lambda: _serving(cluster, drained) == node_pb2.SERVING_STATE_DRAINED, 10, "the node drained")
+    cluster.nodes[leader].kill()
+    for number in range(20):
+        people.write(DATABASE, [create(person(number), class_name="Person")])
+    assert len(contents(people)) == 20
+    until(lambda: cluster.leader() not in (leader, drained), 20, "the third node leads")
+    people.admin.undrain(lease.epoch)
+    cluster.start()
+
+
+@pytest.mark.long
+def test_lease_of_dead_owner_expires(cluster: Cluster, people: Client) -> None:
+    drained = cluster.followers()[0]
+    before_ms = people.admin.status(drained).history[-1].at_ms
+    people.admin.drain(drained, "a test", "and then forgotten", 3_000)
+
+    def states() -> list[int]:
+        return [change.state for change in people.admin.status(drained).history if change.at_ms > before_ms]
+
+    until(lambda: states()[-1:] == [node_pb2.SERVING_STATE_SERVING], 10, "the lease ended")
+    assert node_pb2.SERVING_STATE_DRAINED in states()
+
+
+def test_a_cluster_with_a_dead_node_is_backed_up_also_on_schedule(
+    cluster: Cluster, people: Client, tmp_path: Path
+) -> None:
+    write_people(people, 100)
+    dead = cluster.followers()[0]
+    cluster.nodes[dead].kill()
+    coordinator = ("--coordinator", cluster.coordinator_address)
+    shown = quiesce("backup", "--dry-run", *coordinator)
+    assert "Drained: no (no replica can be drained: " in shown.output + shown.error
+    with cluster.backups() as backups:
+        job = list(backups.create())[-1].job
+        assert (job.state, job.drained) == (backup_pb2.JOB_STATE_SUCCEEDED, False)
+        assert (dead not in job.confirmed_nodes, len(job.confirmed_nodes), job.replicas) == (True, 2, 3)
+        _restores(cluster, job.snapshot_id, tmp_path)
+        assert quiesce("policies", "create", "often", "--cron", "@yearly", *coordinator).code == 0
+        assert quiesce("policies", "run", "often", *coordinator).code == 0
+        until(lambda: backups.list()[0].policy == "often" and backups.list()[0].ended_ms, 60, "the scheduled backup")
+        assert (backups.list()[0].state, backups.list()[0].drained) == (backup_pb2.JOB_STATE_SUCCEEDED, False)
+    with cluster.client() as client:
+        states = client.admin.status(cluster.members[job.node_id]).history
+        assert states[-1].state == node_pb2.SERVING_STATE_SERVING
+        assert states[-1].at_ms < job.started_ms, "it served all the time"
+    cluster.nodes[dead].start()
+    cluster.wait_until_serving()
+
+
+@pytest.mark.long
+def test_a_replica_serves_again_while_its_snapshot_cannot_be_published(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    held = tmp_path / "held"
+    monkeypatch.setenv(ENVIRONMENT, f"repository.snapshots.written@{held}")
+    cluster.coordinator.stop()
+    cluster.coordinator.start()
+    preview = ("backup", "--dry-run", "--drain", "always", "--coordinator", cluster.coordinator_address)
+    until(lambda: quiesce(*preview).code == 0, 30, "the coordinator ready and the cluster whole")
+    backup = Backup(cluster)
+    until(lambda: held.exists() or not backup.is_alive(), 60, "the coordinator at its publication")
+    node = backup.job.node_id
+    until(lambda: _serving(cluster, node) == node_pb2.SERVING_STATE_SERVING, 10, "the replica back in service")
+    with cluster.client() as client:
+        assert client.admin.status(cluster.members[node]).lease.node_id == node, "no other backup may begin"
+    held.unlink()
+    job = backup.end()
+    assert (job.state, job.drained) == (backup_pb2.JOB_STATE_SUCCEEDED, True)
+
+
+def test_single_node_cluster_is_backed_up(tmp_path: Path) -> None:
+    with Cluster(tmp_path, size=1) as cluster, cluster.client() as client:
+        make_database(client, 100)
+        job = Backup(cluster).end()
+        assert (job.state, job.drained) == (backup_pb2.JOB_STATE_SUCCEEDED, False), job
+        assert (list(job.confirmed_nodes), job.replicas) == ([1], 1)
+        _restores(cluster, job.snapshot_id, tmp_path)
+
+
+def _restores(cluster: Cluster, snapshot_id: str, directory: Path) -> None:
+    data = ("--data", str(directory / "restored"), "--nodes", "1")
+    answer = quiesce("restore", snapshot_id, "--repository", str(cluster.repository), *data)
+    assert answer.code == 0, answer.error
+
+
+def _serving(cluster: Cluster, node: int) -> int:
+    with cluster.client() as client:
+        try:
+            return client.admin.status(cluster.members[node]).serving
+        except QuiesceError:
+            return 0

@@ -1,0 +1,137 @@
+"""P1, P5: a bug in all replicas, or a base from another history, never leads to a wrong published snapshot.
+
+The nodes and their workers run a copy of the code with the bug.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from quiesce import Client
+from quiesce.errors import ChecksumMismatch, HistoryConflict
+from quiesce.records import create, delete, update
+from quiesce_core.repository import open_repository
+from scripts.harness.cli import Answer, quiesce
+from scripts.harness.cluster import Cluster
+from scripts.harness.daemon import Daemon
+from scripts.harness.paths import ROOT
+from scripts.harness.waiting import until
+from tests.robustness.mutants.mutant import Mutant
+from tests.support.e2e.people import DATABASE, contents, make_database, person
+from tests.support.e2e.replicas import restored_contents
+
+
+def bug(where: str, changes: dict[str, str]) -> Mutant:
+    return Mutant(where, breaks="", kill="", where=where, changes=changes)
+
+
+NO_STAMP = bug(
+    "nodes.state.writes:_WriteApplier._mark_page_changed",
+    {"self.write_set.pages[RECORD.pack(self.schema.id, cluster, position >> PAGE_SHIFT)] = self.stamp": "pass"},
+)
+WRONG_BASE = bug(
+    "nodes.worker.reuse:BaseSnapshot.find_unchanged_segments",
+    {"not is_covered": "False", "row.stamp == stamp": "True"},
+)
+PAGE_LEFT_OUT = bug(
+    "nodes.worker.walk:CheckpointWalk.visit_pages",
+    {"self._iter_pages(database)": "(entry for entry in self._iter_pages(database) if entry[1] != 1)"},
+)
+
+
+@contextlib.contextmanager
+def cluster_with(directory: Path, *bugs: Mutant, size: int = 3) -> Iterator[Cluster]:
+    code = directory / "code"
+    shutil.copytree(ROOT / "nodes", code / "nodes")
+    for mutant in bugs:
+        (code / mutant.path).write_text(mutant.plant((code / mutant.path).read_text()))
+    cluster = Cluster(directory, size=size)
+    # A worker ignores its current directory.
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join((str(code), str(ROOT)))}
+    for node, daemon in cluster.nodes.items():
+        cluster.nodes[node] = Daemon(daemon.arguments, daemon.log, directory=code, environment=environment)
+        # The launcher has imported the code without the bug.
+        cluster.nodes[node].launcher = None  # type: ignore[misc]
+    with cluster:
+        with cluster.client() as client:
+            until(lambda: client.admin.status(cluster.leader()).has_checksums, 60, "the store has checksums")
+        yield cluster
+
+
+def backup(cluster: Cluster) -> tuple[Answer, dict[str, Any]]:
+    answer = quiesce("--output", "json", "backup", "--coordinator", cluster.coordinator_address)
+    lines = answer.output.splitlines()
+    return answer, json.loads(lines[-1]) if lines else {}
+
+
+def add_people(client: Client, first: int, count: int) -> None:
+    client.write(DATABASE, [create(person(number), class_name="Person") for number in range(first, first + count)])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mutant", [NO_STAMP, WRONG_BASE], ids=["no stamp", "wrong base"])
+def test_backup_is_correct_despite_bug_in_stamps_or_base(tmp_path: Path, mutant: Mutant) -> None:
+    with cluster_with(tmp_path, mutant) as cluster, cluster.client() as client:
+        people = make_database(client, 2_100)
+        answer, _ = backup(cluster)
+        assert answer.code == 0, answer.error
+        client.write(DATABASE, [update(people[5], {"@class": "Person", **person(5, seen=1)}), delete(people[1_500])])
+        add_people(client, 10_000, 1_000)
+        answer, job = backup(cluster)
+        assert answer.code == 0, answer.error
+        assert job["confirmed_nodes"] == [1, 2, 3]
+        assert f"database `{DATABASE}`" in job["reread_why"]
+        assert sum("read all records again" in event["text"] for event in job["events"]) == 1
+        assert restored_contents(cluster, job["snapshot_id"]) == contents(client)
+
+
+@pytest.mark.long
+def test_snapshot_with_missing_page_is_not_published(tmp_path: Path) -> None:
+    with cluster_with(tmp_path, PAGE_LEFT_OUT) as cluster, cluster.client() as client:
+        make_database(client, 2_100)
+        answer, _ = backup(cluster)
+        assert answer.failure is ChecksumMismatch, answer.error
+        assert f"quiesce check {tmp_path}/node-" in answer.error
+        assert not open_repository(cluster.repository).list_snapshots()
+        # No replica differs from the others, so all of them serve.
+        cluster.wait_until_serving()
+
+
+@pytest.mark.long
+def test_rolled_back_directory_gives_correct_snapshot(tmp_path: Path) -> None:
+    with cluster_with(tmp_path, size=1) as cluster:
+        with cluster.client() as client:
+            make_database(client, 10)
+        cluster.stop()
+        shutil.copytree(cluster.data(1), tmp_path / "copy")
+        cluster.start()
+        with cluster.client() as client:
+            for number in range(100, 140):
+                add_people(client, number, 1)
+        assert backup(cluster)[0].code == 0
+        cluster.stop()
+        shutil.rmtree(cluster.data(1))
+        (tmp_path / "copy").rename(cluster.data(1))
+        cluster.start()
+        with cluster.client() as client:
+            # These pages are not in the base, and their stamps are below its log position.
+            add_people(client, 1_000, 3_000)
+            for number in range(10_000, 10_200):
+                add_people(client, number, 1)
+            answer, job = backup(cluster)
+            if answer.code == HistoryConflict.exit_code:
+                # The id stays the same, so the old snapshot remains a possible base.
+                confirmed = quiesce("snapshots", "new-history", "--yes", "--coordinator", cluster.coordinator_address)
+                assert confirmed.code == 0, confirmed.error
+                answer, job = backup(cluster)
+            assert answer.code == 0, answer.error
+            assert job["reread_why"]
+            assert restored_contents(cluster, job["snapshot_id"]) == contents(client)

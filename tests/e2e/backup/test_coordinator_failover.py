@@ -1,0 +1,94 @@
+"""Two coordinators: if the leading one fails, the other one continues its job. The old one can change nothing."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Iterator
+
+import grpc
+import pytest
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+
+from quiesce.v1 import backup_pb2
+from scripts.harness.cluster import STABLE_LEADER, Cluster
+from scripts.harness.daemon import Daemon
+from scripts.harness.waiting import until
+from tests.support.e2e.backup import PEOPLE, SLOW, Backup, serving
+from tests.support.e2e.people import make_database
+from tests.support.e2e.raw import blocking_channel
+
+# Longer than a coordinator needs to notice that the leading one has failed.
+OPTIONS = {"lease": "60s"}
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    directory = tmp_path_factory.mktemp("cluster")
+    with (
+        Cluster(
+            directory,
+            coordinators=2,
+            node_options=STABLE_LEADER,
+            coordinator_options=OPTIONS,
+            repositories=["one", "other"],
+        ) as running,
+        running.client() as client,
+    ):
+        make_database(client, PEOPLE)
+        yield running
+
+
+def leading(cluster: Cluster) -> Daemon:
+    """Return the coordinator that leads: the one whose service is healthy."""
+    for address, daemon in zip(cluster.coordinator_address.split(","), cluster.coordinators, strict=True):
+        # One that was just started may not listen yet.
+        with blocking_channel(address) as channel, contextlib.suppress(grpc.RpcError):
+            health = health_pb2_grpc.HealthStub(channel)
+            found = health.Check(health_pb2.HealthCheckRequest(service="quiesce.v1.Backups"), timeout=30)
+            if found.status == health_pb2.HealthCheckResponse.SERVING:
+                return daemon
+    raise AssertionError("nobody leads")
+
+
+def facts(cluster: Cluster, job_id: str, repository: str) -> tuple[list[str], backup_pb2.Job, bool]:
+    """Return all that a late coordinator could change: the snapshots, the job, and whether there is a lease."""
+    with cluster.backups() as backups, cluster.snapshots() as snapshots, cluster.client() as client:
+        [job] = [job for job in backups.list() if job.id == job_id]
+        held = any(
+            status.HasField("lease") for _, status in client.admin.statuses() if not isinstance(status, Exception)
+        )
+        return [summary.id for summary in snapshots.list(repository)], job, held
+
+
+@pytest.mark.long
+def test_standby_coordinator_resumes_job(cluster: Cluster) -> None:
+    backup = Backup(cluster, rate_limit=SLOW * 4, repository="one")
+    job = backup.recorded()
+    leading(cluster).kill()
+    last = backup.end(90)
+    assert last.id == job.id
+    assert last.state == backup_pb2.JOB_STATE_SUCCEEDED, last
+    assert last.epoch == job.epoch, f"the replica was out of rotation once: {last}"
+    assert sum("the log position is" in event.text for event in last.events) == 1, "and the mark is the same"
+    until(serving(cluster, job.node_id), 10, "the replica back in rotation")
+    cluster.start()
+
+
+def test_paused_coordinator_is_fenced(cluster: Cluster) -> None:
+    backup = Backup(cluster, rate_limit=SLOW * 4, repository="other")
+    job = backup.recorded()
+    stopped = leading(cluster)
+    stopped.pause()
+    # The client that waits for the backup finds the coordinator that continues it.
+    ended = backup.end(60)
+    assert backup.error is None
+    assert (ended.id, ended.state) == (job.id, backup_pb2.JOB_STATE_SUCCEEDED), ended
+    before = facts(cluster, job.id, "other")
+    stopped.resume()
+    time.sleep(3)
+    assert facts(cluster, job.id, "other") == before
+    snapshots, _, held = before
+    assert snapshots == [ended.snapshot_id]
+    assert not held
+    assert Backup(cluster).end().state == backup_pb2.JOB_STATE_SUCCEEDED

@@ -1,0 +1,144 @@
+"""Policies on real processes: runs by hand and by the clock, and coordinators that die in between."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import time
+from collections.abc import Iterator
+
+import pytest
+
+from quiesce.errors import ConfirmationRequired, InvalidRequest, PolicyExists, Unavailable, UnknownPolicy
+from quiesce.v1 import backup_pb2
+from quiesce_core.repository import open_repository
+from scripts.harness.cli import Answer, quiesce
+from scripts.harness.cluster import STABLE_LEADER, Cluster
+from scripts.harness.waiting import until
+from tests.support.e2e.people import contents, make_database
+
+PEOPLE = 2_000
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    directory = tmp_path_factory.mktemp("cluster")
+    with (
+        Cluster(directory, node_options=STABLE_LEADER, repositories=["fresh", "offsite"]) as running,
+        running.client() as client,
+    ):
+        make_database(client, PEOPLE)
+        yield running
+
+
+def policies(cluster: Cluster, *arguments: str) -> Answer:
+    return quiesce("policies", *arguments, "--coordinator", cluster.coordinator_address)
+
+
+def shown(cluster: Cluster, name: str) -> dict[str, object]:
+    answer = policies(cluster, "show", name, "--output", "json")
+    assert answer.code == 0, answer.error
+    return dict(json.loads(answer.output))
+
+
+def succeeded(cluster: Cluster, name: str) -> bool:
+    """Say whether a run has succeeded, as far as a coordinator that was just started can tell."""
+    answer = policies(cluster, "show", name, "--output", "json")
+    assert answer.code in (0, Unavailable.exit_code), answer.error
+    return answer.code == 0 and bool(json.loads(answer.output)["last_success_ms"])
+
+
+def copied(cluster: Cluster, name: str) -> bool:
+    """Return whether all snapshots of a policy are copied, as `succeeded`."""
+    answer = policies(cluster, "show", name, "--output", "json")
+    assert answer.code in (0, Unavailable.exit_code), answer.error
+    return answer.code == 0 and not any(one["behind"] for one in json.loads(answer.output)["copies"])
+
+
+def test_policy_lifecycle(cluster: Cluster) -> None:
+    # No run is due during the test.
+    answer = policies(cluster, "create", "nightly", "--cron", "30 2 29 2 *", "--zone", "Europe/Berlin")
+    assert answer.code == 0, answer.error
+    assert policies(cluster, "create", "nightly", "--every", "1h").failure is PolicyExists
+    assert policies(cluster, "create", "other", "--cron", "at noon").failure is InvalidRequest
+    assert policies(cluster, "create", "other", "--cron", "0 2 * * *", "--every", "1h").code == 2
+    assert policies(cluster, "show", "nobody").failure is UnknownPolicy
+    runs = json.loads(policies(cluster, "next", "nightly", "--count", "3", "--output", "json").output)["runs"]
+    assert len(runs) == 3
+    assert all(later["at_ms"] > earlier["at_ms"] for earlier, later in itertools.pairwise(runs))
+    assert "30 2 29 2 *  Europe/Berlin" in policies(cluster, "list", "--output", "wide").output
+
+    assert policies(cluster, "run", "nightly").code == 0
+    until(lambda: not shown(cluster, "nightly")["running"], 60, "the run has ended")
+    found = shown(cluster, "nightly")
+    assert found["last_success_ms"], found
+    with cluster.backups() as backups:
+        [job] = [job for job in backups.list() if job.policy == "nightly"]
+        assert job.id == found["job_id"]
+        assert job.state == backup_pb2.JOB_STATE_SUCCEEDED
+    with cluster.snapshots() as snapshots:
+        assert snapshots.get(job.snapshot_id).summary.records >= PEOPLE
+
+    assert policies(cluster, "pause", "nightly").code == 0
+    assert shown(cluster, "nightly")["next_ms"] == 0
+    assert json.loads(policies(cluster, "next", "--output", "json").output)["runs"] == []
+    assert policies(cluster, "resume", "nightly").code == 0
+    refused = policies(cluster, "delete", "nightly")
+    assert refused.code == ConfirmationRequired.exit_code
+    assert "30 2 29 2 * Europe/Berlin" in refused.error
+    assert policies(cluster, "delete", "nightly", "--yes").code == 0
+    assert json.loads(policies(cluster, "list", "--output", "json").output)["policies"] == []
+
+
+@pytest.mark.timeout(240)
+@pytest.mark.long
+def test_scheduler_starts_runs_missed_during_coordinator_downtime(cluster: Cluster) -> None:
+    assert policies(cluster, "create", "often", "--every", "1m", "--retry-pause", "1s").code == 0
+    try:
+        due_ms = int(str(shown(cluster, "often")["next_ms"]))
+        cluster.coordinator.kill()
+        time.sleep(max(0.0, due_ms / 1000 - time.time()) + 1)
+        cluster.coordinator.start()
+        until(lambda: succeeded(cluster, "often"), 60, "the missed run is made up for")
+        assert int(str(shown(cluster, "often")["next_ms"])) > due_ms
+    finally:
+        policies(cluster, "delete", "often", "--yes")
+
+
+@pytest.mark.long
+def test_killed_coordinator_resumes_policy_run_after_restart(cluster: Cluster) -> None:
+    with cluster.client() as client:
+        expected = contents(client)
+    # Empty: in the usual one the pages are there already. At this pace the snapshot takes seconds.
+    slowly = ("--rate-limit", "30k", "--repository", "fresh", "--copy-to", "offsite")
+    created = policies(cluster, "create", "daily", "--cron", "0 3 29 2 *", "--retry-pause", "1s", *slowly)
+    assert created.code == 0, created.error
+    assert policies(cluster, "run", "daily").code == 0
+
+    def under_way() -> bool:
+        with cluster.backups() as backups:
+            return any(job.policy == "daily" and job.step == "snapshot" for job in backups.list())
+
+    until(under_way, 30, "the run writes its snapshot")
+    cluster.coordinator.kill()
+    cluster.coordinator.start()
+    until(lambda: succeeded(cluster, "daily"), 90, "the run has succeeded")
+    found = shown(cluster, "daily")
+    assert not found["running"]
+    assert found["failures"] == 0
+    with cluster.backups() as backups:
+        states = [job.state for job in backups.list() if job.policy == "daily"]
+    assert states == [backup_pb2.JOB_STATE_SUCCEEDED]
+    with cluster.client() as client:
+        assert contents(client) == expected
+
+    # The same while the snapshot is copied, or a moment before or after.
+    cluster.coordinator.kill()
+    cluster.coordinator.start()
+    until(lambda: copied(cluster, "daily"), 60, "the snapshot is copied")
+    assert (shown(cluster, "daily")["failures"], shown(cluster, "daily")["alarm"]) == (0, False)
+    here, there = (open_repository(cluster.directory / name) for name in ("fresh", "offsite"))
+    assert [one.snapshot_id for one in there.list_snapshots()] == [one.snapshot_id for one in here.list_snapshots()]
+    address = ("--coordinator", cluster.coordinator_address)
+    assert quiesce("snapshots", "verify", "latest", "--repository", "offsite", *address).code == 0
+    policies(cluster, "delete", "daily", "--yes")

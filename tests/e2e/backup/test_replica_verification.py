@@ -1,0 +1,197 @@
+"""P5: the manifest has the content id of each replica. A diverged replica is named, and its snapshot is refused."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import grpc
+import pytest
+
+from nodes.store.engine import RECORDS, Engine
+from nodes.store.keys import RECORD, get_database_range
+from nodes.store.store import StoreFileSystem, find_current_directory
+from quiesce import RID, Client
+from quiesce.errors import DamagedStore, LeaseLost, NoCheckpoint, NodesDiverged, NotServing
+from quiesce.records import update
+from quiesce.v1 import node_pb2, verify_pb2
+from quiesce.v1.record_pb2 import READ_CONSISTENCY_STALE, GetRequest
+from quiesce.v1.record_pb2_grpc import RecordsStub
+from quiesce_core.repository import open_repository
+from scripts.harness.cli import quiesce
+from scripts.harness.cluster import STABLE_LEADER, Cluster
+from scripts.harness.waiting import until
+from tests.support.e2e.backup import wait_until_drainable
+from tests.support.e2e.metrics import value
+from tests.support.e2e.people import DATABASE, contents, make_database, person, write_people
+from tests.support.e2e.raw import blocking_channel
+from tests.support.e2e.replicas import asked, backup, flip_silently, reconnect_coordinator
+
+PEOPLE = 3_000
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with Cluster(tmp_path_factory.mktemp("cluster"), metrics=True, node_options=STABLE_LEADER) as running:
+        yield running
+
+
+def shown_as_diverged(cluster: Cluster, node: int) -> float:
+    return value(cluster.metrics[cluster.coordinator_address], "node_diverged", str(node))
+
+
+def health(cluster: Cluster) -> int:
+    return quiesce("health", cluster.coordinator_address, "--service", "quiesce.verification").code
+
+
+def refuses_reads(cluster: Cluster, node: int) -> bool:
+    with cluster.client() as client:
+        status = cluster.status(node, client)
+    if status is None or not status.leader_id or status.serving != node_pb2.SERVING_STATE_DRAINED:
+        return False
+    with blocking_channel(cluster.members[node]) as channel, pytest.raises(grpc.RpcError, match="has diverged"):
+        RecordsStub(channel).Get(GetRequest(database=DATABASE, consistency=READ_CONSISTENCY_STALE))
+    return list(status.diverged_nodes) == [node]
+
+
+def touch(cluster: Cluster, rid: RID, seen: int) -> None:
+    """Change another record of the same page, so that the next backup reads it."""
+    with cluster.client() as client:
+        client.write(DATABASE, [update(rid, {"@class": "Person", **person(rid.position, seen=seen)})])
+
+
+@pytest.mark.long
+def test_every_voter_keeps_its_checkpoint_as_long_as_the_lease(cluster: Cluster, people: Client) -> None:
+    write_people(people, 200)
+    open_repository(str(cluster.repository), create=True)
+    admin, out = people.admin, cluster.followers()[0]
+    lease = admin.drain(out, "test", "a test", 600_000)
+
+    def epochs() -> list[list[int] | None]:
+        found = [cluster.status(node, people) for node in cluster.members]
+        return [None if status is None else list(status.checkpoints) for status in found]
+
+    admin.checkpoint(lease.epoch, verify=True)
+    until(lambda: epochs() == [[lease.epoch]] * 3, 10, "a checkpoint on every node")
+    request = verify_pb2.ComputeContentIdRequest(epoch=lease.epoch, repository=str(cluster.repository))
+    held = {node: list(admin.compute_content_id(node, request))[-1].content_id for node in cluster.members}
+    assert len(set(held.values())) == 1
+    assert len(held[out]) == 64
+
+    admin.delete_checkpoint(out, lease.epoch)
+    with pytest.raises(NoCheckpoint):
+        list(admin.compute_content_id(out, request))
+    cluster.nodes[out].kill()
+    cluster.nodes[out].start()
+
+    # It would take hours: the end of the lease ends it.
+    leader = cluster.leader()
+    slow = verify_pb2.ComputeContentIdRequest(epoch=lease.epoch, repository=str(cluster.repository), rate_limit=10)
+    answers = admin.compute_content_id(leader, slow)
+    next(answers)
+    admin.undrain(lease.epoch)
+    with pytest.raises(LeaseLost):
+        list(answers)
+    until(lambda: epochs() == [[]] * 3, 20, "no checkpoint any more")
+    log_position = node_pb2.CheckpointPosition()
+    with pytest.raises(LeaseLost):
+        log_position = admin.checkpoint(lease.epoch, verify=True)
+    assert not log_position.index
+
+
+def back_up_diverged_replica(cluster: Cluster) -> tuple[int, list[RID]]:
+    """Let a backup find a changed record on the replica that it reads. Return that node, and the ids of all people."""
+    with cluster.client() as client:
+        people = make_database(client, PEOPLE)
+        database_id = client.database(DATABASE).id
+    wait_until_drainable(cluster)
+    answer, first = backup(cluster)
+    assert answer.code == 0, answer.error
+    repository = open_repository(str(cluster.repository))
+    manifest = repository.read_manifest(str(first["snapshot_id"]))
+    assert manifest.replica_content_ids == dict.fromkeys(map(str, cluster.members), manifest.content_id)
+    shown = quiesce("snapshots", "show", "latest", "--repository", str(cluster.repository))
+    assert "Confirmed by: node 1, 2, 3" in shown.output
+
+    # The one that the next backup would choose, because the first did not.
+    chosen = next(node for node in cluster.followers() if node != first["node_id"])
+    flip_silently(cluster, chosen, database_id, people[7])
+    cluster.wait_until_serving()
+    wait_until_drainable(cluster)
+    touch(cluster, people[8], 1)
+    preview = asked(cluster, "--output", "json", "backup", "--dry-run")
+    assert json.loads(preview.output)["node_id"] == chosen
+    answer, second = backup(cluster)
+    assert answer.failure is NodesDiverged, answer.error
+    assert f"node {chosen} had different data" in answer.error
+    assert second["diverged_nodes"] == [chosen]
+    assert second["node_id"] not in (0, chosen)
+    assert any("quiesce check" in event["text"] for event in second["events"])  # type: ignore[attr-defined]
+    manifest = repository.read_manifest(str(second["snapshot_id"]))
+    assert manifest.replica_content_ids == {str(n): manifest.content_id for n in cluster.members if n != chosen}
+    until(lambda: refuses_reads(cluster, chosen), 30, "the diverged node is out of service")
+    return chosen, people
+
+
+def test_a_silently_diverged_replica_is_named_and_its_snapshot_refused(tmp_path: Path) -> None:
+    with Cluster(tmp_path, node_options=STABLE_LEADER) as cluster:
+        back_up_diverged_replica(cluster)
+
+
+@pytest.mark.long
+def test_diverged_replica_stays_out_of_service_until_it_agrees(cluster: Cluster, tmp_path: Path) -> None:
+    chosen, people = back_up_diverged_replica(cluster)
+    repository = open_repository(str(cluster.repository))
+
+    # It serves no reads after a restart either. `quiesce check` finds the cause.
+    cluster.nodes[chosen].stop()
+    checked = quiesce("check", str(cluster.data(chosen)))
+    assert checked.code == DamagedStore.exit_code
+    assert "its rolling checksum is" in checked.output + checked.error
+    cluster.nodes[chosen].start()
+    until(lambda: refuses_reads(cluster, chosen), 30, "the diverged node is out of service after its restart")
+    with cluster.client() as client:
+        right, database_id = contents(client), client.database(DATABASE).id
+    assert not any(b"Qerson" in body for _, body in right.values())
+
+    # Each backup reports it again, and drains no further replica.
+    reconnect_coordinator(cluster)
+    answer, third = backup(cluster)
+    assert answer.failure is NodesDiverged
+    assert (third["diverged_nodes"], third["drained"]) == ([chosen], False)
+    listed = asked(cluster, "jobs", "list")
+    assert f"diverged: node {chosen}" in listed.output
+    until(lambda: shown_as_diverged(cluster, chosen) == 1, 30, "the metric that names it")
+    until(lambda: health(cluster) == NotServing.exit_code, 30, "the health that says so")
+
+    # If no other node may be used, there is no snapshot.
+    before = len(repository.list_snapshots())
+    answer, _ = backup(cluster, "--node", str(chosen))
+    assert answer.code != 0
+    assert f"node {chosen} has diverged" in answer.error
+    assert len(repository.list_snapshots()) == before
+
+    # The byte is as it was: the node attests the same as the others, and all is well.
+    flip_silently(cluster, chosen, database_id, people[7])
+    until(lambda: refuses_reads(cluster, chosen), 30, "the node is back")
+    reconnect_coordinator(cluster)
+    touch(cluster, people[8], 4)
+    answer, _ = backup(cluster)
+    assert answer.code == 0, answer.error
+    cluster.wait_until_serving()
+    until(lambda: shown_as_diverged(cluster, chosen) == 0, 30, "the metric that clears it")
+    until(lambda: health(cluster) == 0, 30, "the health that says so")
+
+    cluster.stop()
+    target = tmp_path / "restored"
+    options = ("--repository", str(cluster.repository), "--data", str(target), "--nodes", "1")
+    answer = quiesce("restore", str(third["snapshot_id"]), *options)
+    assert answer.code == 0, answer.error
+    restored = find_current_directory(next(target.rglob("store")), StoreFileSystem())
+    assert restored is not None
+    engine = Engine(restored, read_only=True)
+    held = {RECORD.unpack(key)[1:]: value for key, value in engine.scan(RECORDS, *get_database_range(database_id))}
+    assert len(held) == len(right)
+    for rid, (_, body) in right.items():
+        assert held[rid.cluster, rid.position].endswith(body)

@@ -1,0 +1,265 @@
+"""The console against a real cluster: statements, scripts, wrong input, exit codes, Ctrl-C, and the prompt."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from quiesce import errors
+from quiesce_core.orientdb import ExportReader
+from scripts.harness.cli import quiesce
+from scripts.harness.cluster import Cluster
+from scripts.harness.paths import ROOT
+from tests.support.e2e.console_scripts import console, run, to_console
+from tests.support.e2e.people import make_database
+from tests.support.terminal import PseudoTerminal
+
+pytestmark = pytest.mark.scenario
+CLASSES = "CREATE CLASS Person EXTENDS V; CREATE PROPERTY Person.name STRING; CREATE CLASS Knows EXTENDS E;"
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with Cluster(tmp_path_factory.mktemp("cluster")) as running, running.client() as client:
+        make_database(client, 2_000)
+        yield running
+
+
+def command(cluster: Cluster, *arguments: str) -> list[str]:
+    return [sys.executable, "-m", "quiesce_tools", *to_console(cluster, *arguments)]
+
+
+def rows(cluster: Cluster, statement: str, database: str) -> list[dict[str, object]]:
+    """Return the rows of a query, as programs get them."""
+    lines = map(json.loads, run(cluster, "--database", database, "--output", "json", "-c", statement).splitlines())
+    return [line["fields"] for line in lines if line["type"] == "row"]
+
+
+def test_script_runs_to_completion(cluster: Cluster, tmp_path: Path) -> None:
+    script = tmp_path / "graph.sql"
+    script.write_text(
+        f"-- comments, lines and semicolons\nCREATE DATABASE graph\n{CLASSES}\n"
+        "CREATE INDEX Person.name UNIQUE\n"
+        "INSERT INTO Person (name)\n  VALUES ('Ada'), ('Bob'), ('Cleo; the \"third\"')\n"
+        "CREATE EDGE Knows\n  FROM (SELECT FROM Person WHERE name = 'Ada')\n"
+        "  TO (SELECT FROM Person WHERE name = 'Bob')\n"
+        "UPDATE Person SET seen = true WHERE in('Knows').size() > 0;\n"
+        "UPDATE Person SET seen = true UPSERT\n  RETURN AFTER name.toUpperCase()\n  WHERE name = 'Bob'\n"
+    )
+    output = run(cluster, str(script))
+    assert "|BOB" in output
+    assert "Created edge 'Knows#7:0{out:#6:0,in:#6:1} v1'" in output
+    assert rows(cluster, "SELECT name, out().name AS knows, seen FROM Person ORDER BY name", "graph") == [
+        {"name": "Ada", "knows": ["Bob"], "seen": None},
+        {"name": "Bob", "knows": [], "seen": True},
+        {"name": 'Cleo; the "third"', "knows": [], "seen": None},
+    ]
+    for script_text in ("LIST CLASSES\nINFO CLASS Person", "INFO", "LIST DATABASES; LIST INDEXES\nLIST CLUSTERS"):
+        assert "Person" in run(cluster, "--database", "graph", script=script_text) or "graph" in script_text
+    assert "is consistent: 4 records, 4 links" in run(cluster, "--database", "graph", "-c", "CHECK DATABASE")
+    assert "+ FETCH FROM INDEX Person.name" in run(
+        cluster, "--database", "graph", "-c", "EXPLAIN SELECT FROM Person WHERE name = 'Ada'"
+    )
+    run(cluster, "--database", "graph", "-c", "DELETE VERTEX Person WHERE name = 'Bob'")
+    assert rows(cluster, "SELECT out_Knows FROM Person WHERE name = 'Ada'", "graph") == [{"out_Knows": []}]
+    run(cluster, "-c", "DROP DATABASE graph")
+
+
+@pytest.mark.long
+def test_edges_can_be_created_concurrently(cluster: Cluster) -> None:
+    run(cluster, "-c", f"CREATE DATABASE rush; {CLASSES} INSERT INTO Person (name) VALUES ('hub'), ('a'), ('b'), ('c')")
+    with cluster.client() as client, ThreadPoolExecutor(3) as pool:
+
+        def edges(name: str) -> int:
+            command = (
+                "CREATE EDGE Knows FROM (SELECT FROM Person WHERE name = 'hub')"
+                " TO (SELECT FROM Person WHERE name = :name)"
+            )
+            return sum(client.command("rush", command, name=name).count for _ in range(3))
+
+        # They change the same vertex, so each tries again until it succeeds.
+        assert list(pool.map(edges, "abc")) == [3, 3, 3]
+    assert rows(cluster, "SELECT out().size() AS n, out_Knows.size() AS m FROM Person WHERE name = 'hub'", "rush") == [
+        {"n": 9, "m": 9}
+    ]
+    assert rows(cluster, "SELECT count(*) AS n FROM Knows", "rush") == [{"n": 9}]
+    assert "is consistent: 13 records, 36 links" in run(cluster, "--database", "rush", "-c", "CHECK DATABASE")
+    run(cluster, "-c", "DROP DATABASE rush")
+
+
+def test_a_transaction_of_the_console_is_applied_completely_or_not_at_all(cluster: Cluster) -> None:
+    pair = (
+        "BEGIN\nLET a = CREATE VERTEX Person SET name = 'Ada'\nLET b = CREATE VERTEX Person SET name = 'Bob'\n"
+        "CREATE EDGE Knows FROM $a TO $b\nSELECT out().name AS friends FROM $a\n"
+    )
+    printed = run(cluster, "-c", f"CREATE DATABASE pair; {CLASSES} {pair} ROLLBACK; {pair} COMMIT; CHECK DATABASE")
+    assert printed.count("[Bob]") == 2
+    assert "is consistent: 3 records" in printed
+    for ending in ("", "USE people; COMMIT"):
+        answer = console(cluster, "--database", "pair", "-c", pair + ending)
+        assert answer.code == errors.InvalidTransaction.exit_code, answer.error
+    assert rows(cluster, "SELECT count(*) AS n FROM Person", "pair") == [{"n": 2}]
+    run(cluster, "-c", "DROP DATABASE pair")
+
+
+def test_check_reports_inconsistencies(cluster: Cluster) -> None:
+    run(
+        cluster, "-c", f"CREATE DATABASE bad; {CLASSES} INSERT INTO Person (name) VALUES ('a'), ('b');"
+        "CREATE EDGE Knows FROM #6:0 TO #6:1; DELETE FROM #6:1 UNSAFE; INSERT INTO Knows SET out = #6:0",
+    )  # fmt: skip
+    answer = console(cluster, "--database", "bad", "-c", "CHECK DATABASE")
+    assert answer.failure is errors.CheckFailed
+    for problem in (
+        "#7:0: `in` leads to #6:1, which does not exist",
+        "#7:1: its end #6:0 does not name the edge",
+        "#7:1: the edge of class `Knows` has no link `in`",
+        "Problems: 3",
+    ):
+        assert problem in answer.error
+    run(cluster, "-c", "DROP DATABASE bad")
+
+
+@pytest.mark.long
+def test_export_and_import_round_trip(cluster: Cluster, tmp_path: Path) -> None:
+    target = tmp_path / "people.json.gz"
+    run(cluster, "--database", "people", "-c", f"EXPORT DATABASE {target}")
+    with ExportReader(target) as reader:
+        assert reader is not None
+    answer = console(cluster, "--database", "people", "-c", f"IMPORT DATABASE {target}")
+    assert (answer.failure, "holds records" in answer.error) == (errors.DatabaseNotEmpty, True)
+    run(cluster, "-c", f"CREATE DATABASE copy; IMPORT DATABASE {target}")
+    assert rows(cluster, "SELECT count(*) AS n FROM Person", "copy") == [{"n": 2000}]
+    # In OrientDB's spelling; and once more beside the first, with other ids.
+    again = f"DROP INDEX Person.number; IMPORT DATABASE {target} -merge=true -includeIndexDefinitions=false"
+    run(cluster, "--database", "copy", "-c", again)
+    assert rows(cluster, "SELECT count(*) AS n FROM Person", "copy") == [{"n": 4000}]
+    answer = console(cluster, "--database", "copy", "-c", f"IMPORT DATABASE {target} -marge=true")
+    assert (answer.failure, "-marge=true" in answer.error) == (errors.InvalidOption, True)
+    # An import that fails leaves the database as it was.
+    target.write_text("nothing")
+    answer = console(cluster, "-c", f"CREATE DATABASE again; CREATE CLASS Mine; IMPORT DATABASE {target}")
+    assert answer.failure is errors.MalformedExport
+    run(cluster, "-c", "USE again; INFO CLASS Mine; DROP DATABASE; DROP DATABASE copy")
+
+
+def test_backup_runs_from_console(cluster: Cluster) -> None:
+    answer = console(cluster, "--database", "people", "-c", "BACKUP DATABASE")
+    assert answer.code == 0, answer.error
+    assert "Content id" in answer.output
+
+
+@pytest.mark.parametrize(
+    ("statement", "error", "words"),
+    [
+        ("SELECT FORM Person", errors.InvalidStatement, "Line 1, column 13: found `Person`"),
+        ("SELECT name\n  FROM Person WHERE a ==", errors.InvalidStatement, "Line 2, column 25: found `the end`"),
+        ("MATCH {as: a} RETURN a", errors.StatementNotSupported, "MATCH is not supported"),
+        ("SELECT shortestPath(1) FROM V", errors.StatementNotSupported, "shortestPath()"),
+        ("RESTORE DATABASE", errors.InvalidRequest, "name of a file"),
+        ("SELECT FROM Ghost", errors.UnknownClass, "Ghost"),
+        ("USE atlantis", errors.UnknownDatabase, "atlantis"),
+        ("SELECT 1 / 0", errors.UnfitValue, "1 / 0"),
+        ("LOAD RECORD #9:9999", errors.UnknownRecord, "#9:9999"),
+        ("INSERT INTO Person SET number = 1", errors.DuplicateKey, "Person.number"),
+        ("ALTER CLASS Person NAME Human", errors.StatementNotSupported, "ALTER CLASS NAME"),
+        ("DROP DATABASE people2", errors.UnknownDatabase, "people2"),
+        ("HELP frobnicate", errors.InvalidRequest, "FROBNICATE"),
+    ],
+)
+def test_invalid_statements_report_errors(
+    cluster: Cluster, statement: str, error: type[errors.QuiesceError], words: str
+) -> None:
+    answer = console(cluster, "--database", "people", "-c", f"{statement}; CREATE CLASS Never")
+    assert answer.failure is error, answer.error
+    assert words in answer.error
+    # The first that fails ends the script.
+    with cluster.client() as client:
+        assert "Never" not in [definition.name for definition in client.database("people").classes]
+
+
+def test_unreadable_script_is_rejected(cluster: Cluster, tmp_path: Path) -> None:
+    assert console(cluster, str(tmp_path / "none.sql")).failure is errors.UnreadableScript
+    (tmp_path / "latin.sql").write_bytes(b"SELECT '\xe4'")
+    answer = console(cluster, str(tmp_path / "latin.sql"))
+    assert (answer.failure, "byte 8" in answer.error) == (errors.UnreadableScript, True)
+    answer = console(cluster, script="SELECT FROM Person")
+    assert answer.failure is errors.NoDatabaseChosen
+
+
+def test_a_destructive_script_without_yes_does_nothing_at_all(cluster: Cluster) -> None:
+    answer = quiesce(
+        *to_console(cluster, "--database", "people"), script="CREATE CLASS Never\nDROP CLASS Person UNSAFE"
+    )
+    assert answer.code == errors.ConfirmationRequired.exit_code
+    assert "Line 2 destroys data" in answer.error
+    assert "Never" not in run(cluster, "--database", "people", "-c", "LIST CLASSES")
+
+
+def test_connect_goes_to_the_address_that_it_names(cluster: Cluster) -> None:
+    one, *others = cluster.addresses.split(",")
+    script = f"CONNECT remote:{one};{others[0]}/people admin admin; SELECT count(*) AS n FROM Person; BACKUP DATABASE"
+    nowhere = ("--cluster", "127.0.0.1:1", "--coordinator", cluster.coordinator_address)
+    done = quiesce("console", *nowhere, "-c", script, timeout_s=120)
+    assert done.code == 0, done.error
+    assert f"Current database is: people (cluster {one})" in done.output
+    assert "only: people" in done.output
+    assert "`quiesce login` logs in" in done.error
+
+
+def test_syntax_error_names_its_position_in_script(cluster: Cluster) -> None:
+    script = "LIST DATABASES;\n\n  /* a\n comment */ SELECT 1 AS x; SELECT FROM\n V WHERE (a = ;\n"
+    answer = console(cluster, "--database", "people", script=script)
+    assert answer.failure is errors.InvalidStatement
+    assert "Line 5, column 14" in answer.error
+
+
+def test_ctrl_c_cancels_statement_and_reports_its_effect(cluster: Cluster) -> None:
+    # A failing wait between transactions would show nothing: there are enough of them to be interrupted in the midst.
+    statements = "; ".join(["UPDATE Person SET seen = true"] * 200)
+    process = subprocess.Popen(
+        command(cluster, "--database", "people", "--yes", "-c", statements), cwd=ROOT, text=True,
+        stdout=subprocess.PIPE, stderr=subprocess.PIPE, start_new_session=True,
+    )  # fmt: skip
+    assert process.stdout
+    # The first has gone through.
+    assert "Updated record(s) '2000'" in process.stdout.readline()
+    process.send_signal(signal.SIGINT)
+    _, said = process.communicate(timeout=60)
+    assert "Traceback" not in said
+    assert process.returncode in (130, errors.PartlyApplied.exit_code), said
+    if process.returncode != 130:
+        assert re.search(r"\d+ records are changed", said)
+
+
+def test_interactive_prompt_runs_statements(cluster: Cluster, tmp_path: Path) -> None:
+    """Type statements as a person does, one of them over two lines, one of them wrong."""
+    environment = {**os.environ, "TERM": "xterm", "XDG_STATE_HOME": str(tmp_path)}
+    with closing(PseudoTerminal(command(cluster, "--database", "people"), environment)) as terminal:
+
+        def enter(statement: str, expected: str) -> None:
+            terminal.expect("db=people")
+            terminal.type(f"{statement}\r")
+            terminal.expect(expected)
+
+        enter("SELECT count(*) AS many\rFROM Person WHERE\rnumber < 7", "1 item(s) found")
+        enter("SELEKT 1", "found `SELEKT`")
+        for answer, outcome in (("n\r", "Nothing was changed"), ("y\r", "Delete record(s) '2000'")):
+            enter("DELETE FROM Person", "deletes 2,000 records of class `Person`")
+            terminal.expect("[y/N]")
+            terminal.type(answer)
+            terminal.expect(outcome)
+        enter("EXIT", "\n")
+        assert terminal.process.wait(60) == 0
+    history = tmp_path / "quiesce" / "console_history"
+    assert "SELECT count(*) AS many" in history.read_text()
+    assert history.stat().st_mode & 0o077 == 0

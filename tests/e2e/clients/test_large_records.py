@@ -1,0 +1,67 @@
+"""Every form of statement on 2,000 vertices and 2,000 edges of 100 kB, on a real node."""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from quiesce.errors import BatchTooLarge
+from quiesce.v1.access_pb2 import ROLE_DEVELOPER
+from scripts.harness.cluster import Cluster, free_ports
+from scripts.harness.daemon import Daemon
+from scripts.harness.waiting import until
+from tests.support.e2e.console_scripts import run
+from tests.support.e2e.web import SQL, Web
+from tests.support.large_records import create_graph, format_ids, list_changes, list_queries
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
+COUNT = 2_000
+QUERIES = [*list_queries(COUNT), ("SELECT rid.n FROM index:P.n", COUNT)]
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[Cluster]:
+    with Cluster(tmp_path, size=1) as cluster:
+        with cluster.client() as client:
+            client.users.create("ada", password="correct horse", roles=[ROLE_DEVELOPER])  # noqa: S106
+            client.create_database("shop")
+            create_graph(partial(client.command, "shop"), COUNT, 100_000)
+        yield cluster
+
+
+def test_client_and_transactions(node: Cluster) -> None:
+    schema_changes = "CREATE PROPERTY P.text STRING; CREATE PROPERTY P.next LINK; CREATE INDEX P.next NOTUNIQUE"
+    assert "is consistent" in run(node, "--database", "shop", "-c", f"{schema_changes}; CHECK DATABASE")
+    with node.client() as client:
+        assert sum(1 for _ in client.query("shop", "TRAVERSE out() FROM Hub")) == COUNT + 1
+        with client.transaction("shop") as transaction:
+            transaction.command("UPDATE #6:5 SET m = 1")
+            for text, count in (*list_queries(COUNT), ("SELECT FROM P", COUNT)):
+                assert sum(1 for _ in transaction.query(text)) == count, text[:200]
+        with pytest.raises(BatchTooLarge):
+            client.command("shop", "CREATE EDGE Has FROM #7:0 TO (SELECT FROM P LIMIT 500)")
+        for text, count in list_changes(COUNT):
+            with suppress(BatchTooLarge), client.transaction("shop") as transaction:
+                assert transaction.command(text).count == count, text[:200]
+                transaction.rollback()
+            assert client.command("shop", text).count == count, text[:200]
+        client.command("shop", "DROP CLASS P UNSAFE")
+
+
+def test_http(node: Cluster, tmp_path: Path) -> None:
+    [port], log = free_ports(1), tmp_path / "web.log"
+    daemon, web = Daemon(["web", "--cluster", node.addresses, "--listen", f"127.0.0.1:{port}"], log), Web(port)
+    daemon.start()
+    try:
+        until(lambda: "HTTP interface is at" in log.read_text(), 30, "`quiesce web` listens")
+        for text, count in QUERIES:
+            assert len(web.rows(text)) == count, text[:200]
+        for body in (f"SELECT FROM {format_ids(COUNT)}", {"command": "SELECT FROM Has LIMIT 500", "mode": "graph"}):
+            assert "32 MiB" in str(web.ask("POST", SQL, body)[1])
+        for text, _ in list_changes(COUNT):
+            web.rows(text)
+        assert web.rows("SELECT FROM Has") == web.rows("SELECT FROM P") == []
+    finally:
+        daemon.stop()

@@ -1,0 +1,63 @@
+"""Indexes over many records are built while clients write and nodes die."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from nodes.store.store import Store
+from quiesce.errors import DuplicateKey
+from quiesce.limits import INDEX_BUILD_BATCH_RECORDS
+from scripts.harness.cli import quiesce
+from scripts.harness.cluster import Cluster
+from scripts.harness.waiting import until
+from tests.support.e2e.people import DATABASE, check_all, contents, hammer, make_database
+
+
+@pytest.mark.long
+def test_an_index_is_built_while_clients_write_and_the_leader_dies(tmp_path: Path) -> None:
+    with Cluster(tmp_path) as cluster, cluster.client() as client, ThreadPoolExecutor() as threads:
+        make_database(client, 10 * INDEX_BUILD_BATCH_RECORDS)
+        writers = hammer(client, 2)
+
+        def build() -> bool:
+            """Create the index, and kill the leader meanwhile. Return False if the build ended first."""
+            leader = cluster.leader()
+            made = threads.submit(client.create_index, DATABASE, "Person", ["name"], unique=True)
+
+            def begun() -> bool:
+                return made.done() or any(index.build.records for index in client.database(DATABASE).indexes)
+
+            until(begun, 30, "the first step")
+            cluster.nodes[leader].kill()
+            store = Store(cluster.data(leader) / "store")
+            interrupted = bool(store.state.databases[DATABASE].building_indexes)
+            store.close()
+            cluster.nodes[leader].start()
+            assert made.result(60) == "Person.name"
+            return interrupted
+
+        for _ in range(5):
+            if build():
+                break
+            client.drop_index(DATABASE, "Person.name")
+        else:
+            pytest.fail("the leader always died after the build")
+        for writer in writers:
+            writer.end()
+        check_all(writers, contents(client))
+        [[found]] = client.lookup(DATABASE, "Person.name", [["Person 7"]])
+        assert found["number"] == 7
+
+        # Half of the writers' records have this value.
+        with pytest.raises(DuplicateKey, match=r"Key true of the unique index `Person\.seen`"):
+            client.command(DATABASE, "CREATE INDEX Person.seen UNIQUE METADATA {ignoreNullValues: true}")
+        assert {index.name for index in client.database(DATABASE).indexes} == {"Person.number", "Person.name"}
+
+        cluster.wait_until_serving()
+        cluster.stop()
+        for node in cluster.members:
+            answer = quiesce("check", str(cluster.data(node)))
+            assert answer.code == 0, answer.output + answer.error

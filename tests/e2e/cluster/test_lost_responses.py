@@ -1,0 +1,104 @@
+"""Writes without an answer, because the leader hangs: later reads of the same client show the final outcome."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from quiesce import Client
+from quiesce.errors import NotApplied, OutcomeUnknown, SequenceReused, Unavailable
+from quiesce.records import create
+from quiesce.text import clock_ms
+from quiesce.v1 import record_pb2
+from quiesce.v1.access_pb2 import ROLE_WRITER
+from quiesce.v1.database_pb2 import ClassDefinition, SchemaChange
+from scripts.harness.cluster import STABLE_LEADER, Cluster
+from scripts.harness.waiting import until
+from tests.support.e2e.raw import RawNode, typed
+
+SHOP = "shop"
+ROUNDS = 3
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    with Cluster(tmp_path, node_options=STABLE_LEADER) as running, running.client() as client:
+        client.create_database(SHOP)
+        client.alter_schema(SHOP, [SchemaChange(create_class=ClassDefinition(name="Order"))])
+        yield running
+
+
+def stored(client: Client, number: int) -> int:
+    """Return how many orders have a number."""
+    return sum(order["n"] == number for order in client.scan(SHOP, class_name="Order"))
+
+
+def arrive_late(cluster: Cluster, request: record_pb2.WriteRequest) -> None:
+    """Have a copy of a request arrive that was on its way all the time."""
+
+    async def send() -> None:
+        async with RawNode(cluster.members[cluster.leader()]) as leader:
+            with contextlib.suppress(SequenceReused):
+                await typed(leader.records.Write(request, timeout=10))
+
+    asyncio.run(send())
+
+
+def test_read_after_lost_response_shows_final_outcome(cluster: Cluster) -> None:
+    with Client(cluster.addresses, timeout_s=30) as client, ThreadPoolExecutor(1) as other:
+        client.write(SHOP, [create({"n": 0}, class_name="Order")])
+        unknown = 0
+        for number in range(1, ROUNDS + 1):
+            leader = cluster.nodes[cluster.leader()]
+            session = client._async_client._writes._session
+            assert session is not None
+            older_sequence = session._next_sequence
+            leader.pause()
+            # An older write stays open, so that the cluster has to keep what it knows of the numbers after it.
+            older = other.submit(client.write, SHOP, [create({"n": -number}, class_name="Order")], timeout_s=30)
+            until(lambda: session._next_sequence > older_sequence, 10, "the older write has its number", 0.001)  # noqa: B023
+            operations = [create({"n": number}, class_name="Order")]
+            try:
+                client.write(SHOP, operations, timeout_s=0.5)
+            except (OutcomeUnknown, Unavailable) as error:
+                unknown += isinstance(error, OutcomeUnknown)
+            finally:
+                leader.resume()
+            request = record_pb2.WriteRequest(
+                database=SHOP,
+                operations=operations,
+                session_id=session.session_id,
+                sequence=session._next_sequence - 1,
+            )
+            found = stored(client, number)
+            arrive_late(cluster, request)
+            assert stored(client, number) == found
+            older.result()
+            assert stored(client, -number) == 1
+        assert unknown, "no answer was lost: the test shows nothing"
+
+
+@pytest.mark.long
+def test_a_write_whose_token_expires_is_not_denied(cluster: Cluster) -> None:
+    followers = [cluster.nodes[node] for node in cluster.followers()]
+    with cluster.client() as admin, ThreadPoolExecutor(1) as other:
+        admin.users.create("writer", roles=[ROLE_WRITER])
+        token = admin.users.create_token("writer", ttl_ms=8_000)
+        with Client(cluster.addresses, token=token.token, timeout_s=60) as client:
+            client.write(SHOP, [create({"n": 0}, class_name="Order")])
+            until(lambda: clock_ms() > token.info.expires_ms - 1_000, 30, "the token expires soon")
+            for follower in followers:
+                follower.pause()
+            try:
+                write = other.submit(client.write, SHOP, [create({"n": 1}, class_name="Order")])
+                until(lambda: clock_ms() > token.info.expires_ms + 2_000, 30, "the first attempt has ended")
+            finally:
+                for follower in followers:
+                    follower.resume()
+            error = write.exception()
+        assert not (isinstance(error, NotApplied) and stored(admin, 1)), error

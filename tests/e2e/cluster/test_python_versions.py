@@ -1,0 +1,156 @@
+"""The version of Python changes neither what nodes store, nor whether their snapshots restore."""
+
+from __future__ import annotations
+
+import itertools
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from nodes.levels import LEVEL
+from quiesce import Client
+from quiesce.errors import ConstraintViolated, DuplicateKey, InvalidDocument, InvalidSchemaChange
+from quiesce.v1.database_pb2 import IndexDefinition, IndexField, SchemaChange
+from scripts.harness.cluster import Cluster
+from scripts.harness.daemon import Daemon
+from scripts.harness.paths import ROOT
+from scripts.harness.waiting import until
+from tests.compat.upgrade.builds import Build
+from tests.compat.upgrade.replay import differences, made_logs
+from tests.support.e2e.pythons import python_with_quiesce
+from tests.support.nodes import entries
+
+# Unicode 16 folds the first letter to the second one. In Unicode 14 they are not related.
+CAPITAL, SMALL = "\ua7cb", "\u0264"
+# Unicode 14 has neither.
+EMOJI, DIGIT = "\U0001fae8", "\U00011f53"
+# Python runs this at its start. The node then has the level and the keys of version 0.2.0 on Python 3.14.
+OLD_NODE = f"""
+from nodes import levels
+from nodes.levels import LEVEL
+from quiesce import indexing
+
+levels.LEVEL = 2
+indexing.fold_case = lambda text: text.casefold().replace({CAPITAL!a}, {SMALL!a})
+"""
+
+
+def run(python: str, *arguments: str | Path) -> str:
+    done = subprocess.run(
+        [python, "-m", "quiesce_tools", *arguments], capture_output=True, text=True, timeout=120, cwd=ROOT
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def create_users(client: Client) -> None:
+    client.create_database("d")
+    for statement in (
+        "CREATE CLASS U",
+        "CREATE PROPERTY U.name STRING",
+        "ALTER PROPERTY U.name COLLATE ci",
+        "CREATE INDEX U.name UNIQUE",
+    ):
+        client.command("d", statement)
+
+
+def insert(client: Client, name: str) -> None:
+    client.command("d", "INSERT INTO U SET name = ?", name)
+
+
+def count(client: Client, name: str) -> int:
+    return len(list(client.query("d", "SELECT FROM U WHERE name = ?", name)))
+
+
+def test_leader_rebuilds_ci_indexes_after_the_level_rises(tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text(OLD_NODE)
+    cluster = Cluster(tmp_path, size=1)
+    upgraded = cluster.nodes[1]
+    cluster.nodes[1] = Daemon(upgraded.arguments, upgraded.log, through=["env", f"PYTHONPATH={tmp_path}"])
+    with cluster, cluster.client() as client:
+        create_users(client)
+        insert(client, CAPITAL)
+        assert client.admin.status(cluster.members[1]).cluster_level.level < 3
+        cluster.nodes[1].stop()
+        cluster.nodes[1] = upgraded
+        cluster.start()
+        assert count(client, CAPITAL) == 1
+        until(lambda: client.admin.status(cluster.members[1]).cluster_level.level >= 3, 60, "the level has risen")
+        until(lambda: not client.database("d").rebuilds, 60, "the index is rebuilt")
+        # Now lookups and writes use only the key of Unicode 14.
+        assert count(client, CAPITAL) == 1
+        with pytest.raises(DuplicateKey):
+            insert(client, CAPITAL)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_nodes_on_python_3_11_and_3_14_agree_and_restore_on_both(tmp_path: Path) -> None:
+    older, newer = python_with_quiesce("3.11"), python_with_quiesce("3.14")
+    cluster = Cluster(tmp_path, repositories=["from-1", "from-3"])
+    for node, python in {1: older, 2: older, 3: newer}.items():
+        cluster.nodes[node] = Daemon(cluster.nodes[node].arguments, cluster.nodes[node].log, python=python)
+    with cluster, cluster.client() as client:
+        assert [Path(f"/proc/{cluster.nodes[node].pid}/exe").resolve() for node in (1, 3)] == [
+            Path(python).resolve() for python in (older, newer)
+        ]
+        create_users(client)
+        client.command("d", "CREATE PROPERTY U.friend LINK")
+        field = IndexField(name="photo", key_type="BINARY")
+        photos = IndexDefinition(name="photos", type="NOTUNIQUE", class_name="U", fields=[field])
+        client.alter_schema("d", [SchemaChange(create_index=photos)])
+        for leader in (1, 3):
+            if cluster.leader() != leader:
+                client.admin.transfer_leadership(leader)
+            for name in (CAPITAL, SMALL, "alice"):
+                insert(client, f"{name}{leader}")
+            with pytest.raises(DuplicateKey):
+                insert(client, f"ALICE{leader}")
+            with pytest.raises(InvalidSchemaChange):
+                client.create_class("d", f"A{EMOJI}")
+            client.create_class("d", f"Later{leader}")
+            with pytest.raises(ConstraintViolated):
+                client.write("d", [entries.create("U", name="link", friend=f"#{DIGIT}:1")])
+            with pytest.raises(InvalidDocument):
+                client.write("d", [entries.create("U", name="photo", photo="AAA")])
+            client.write("d", [entries.create("U", name=f"photo{leader}", photo="AAAA=")])
+        assert count(client, f"{CAPITAL}3") == count(client, f"{SMALL}3") == 1
+
+        # Each version makes one snapshot, which all replicas confirm.
+        repositories = {1: "from-1", 3: "from-3"}
+        client.admin.transfer_leadership(2)
+        for source, repository in repositories.items():
+            with cluster.backups() as backups:
+                *_, last = backups.create(node_id=source, repository=repository)
+            job = last.job
+            assert (job.node_id, sorted(job.confirmed_nodes)) == (source, [1, 2, 3]), job
+    for number, (repository, python) in enumerate(itertools.product(repositories.values(), (older, newer))):
+        data = tmp_path / f"restored-{number}"
+        run(python, "restore", "latest", "--repository", tmp_path / repository, "--data", data, "--nodes", "1")
+        run(newer if python == older else older, "check", data / "node-1")
+    run(newer, "check", cluster.data(1))
+    run(older, "check", cluster.data(3))
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_python_3_11_and_3_14_apply_logs_alike() -> None:
+    """Outcomes, with the texts of errors, and all keys of the store are equal."""
+    texts = [CAPITAL, SMALL, EMOJI, f"AΣ{CAPITAL}", f"#{DIGIT}:1", "#٣:1", DIGIT, f"202{DIGIT}-01-01", "AAAA=", "\x85"]
+    logs = made_logs(1, LEVEL)
+    for kind in ("STRING", "LINK", "BINARY", "DATE", "DECIMAL"):
+        index = entries.new_index("U", "a", fields=[IndexField(name="a", key_type=kind, collate="ci")])
+        properties = [{"name": "b", "type": kind}, {"name": "c", "type": "DATE", "max": "2000-01-01"}]
+        log = [entries.new_database(), entries.alter(entries.new_class("U", properties=properties), index)]
+        for number, text in enumerate(texts):
+            bounded = entries.new_class(f"B{number}", properties=[{"name": "a", "type": kind, "min": text}])
+            log += [entries.alter(entries.new_class(text)), entries.alter(bounded)]
+            log += [
+                entries.write(entries.create("U", **{field: value}))
+                for field in "abc"
+                for value in (text, [text], {text: 1})
+            ]
+        logs.append(log)
+    older, newer = (Build(version, python=python_with_quiesce(version)) for version in ("3.11", "3.14"))
+    assert differences(logs, older, newer) == []

@@ -1,0 +1,144 @@
+"""The wheels of `make wheel` work without the source tree, and the client's wheel works alone. This needs PyPI."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import sysconfig
+import venv
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from zipfile import ZipFile
+
+import pytest
+
+from scripts.harness.cluster import free_port_range
+from scripts.harness.paths import ROOT
+from tests.support.e2e.console import program, with_ports
+
+pytestmark = [pytest.mark.guide, pytest.mark.xdist_group("wheels"), pytest.mark.timeout(600)]
+PACKAGES = {"quiesce": ("quiesce",), "quiesce_server": ("quiesce_core", "nodes", "coordinator", "quiesce_tools")}
+_PROJECT_FILES = {"quiesce/pyproject.toml", "quiesce/LICENSE", "quiesce/NOTICE"}
+_MATCHES_PROGRAM = """
+from quiesce import Client
+from quiesce.errors import ServerDistributionMissing
+
+with Client("127.0.0.1:7101") as client:
+    assert len(list(client.query("shop", "SELECT FROM Person WHERE name LIKE 'a?%'"))) == 1
+    try:
+        list(client.query("shop", "SELECT FROM Person WHERE name MATCHES 'A.*'"))
+    except ServerDistributionMissing as error:
+        print(error)
+"""
+
+
+@pytest.fixture(scope="module")
+def wheels() -> dict[str, Path]:
+    subprocess.run(["make", "wheel"], cwd=ROOT, check=True)
+    return {wheel.name.partition("-")[0]: wheel for wheel in (ROOT / "dist").glob("*.whl")}
+
+
+def create_environment(directory: Path, *pip_arguments: str | Path) -> Path:
+    """Create an environment without pip, install into it, and return the directory of its packages."""
+    venv.create(directory, symlinks=True)
+    pip = [sys.executable, "-m", "pip", "--python", str(directory / "bin" / "python")]
+    subprocess.run([*pip, "install", "--quiet", *pip_arguments], check=True)
+    return Path(sysconfig.get_path("purelib", vars={"base": str(directory)}))
+
+
+@pytest.fixture(scope="module")
+def client_environment(wheels: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("client")
+    create_environment(directory, "--only-binary", ":all:", wheels["quiesce"])
+    return directory
+
+
+@dataclass(frozen=True)
+class InstalledCluster:
+    """A running `quiesce up` from the wheels, with TLS and users."""
+
+    directory: Path
+    first_port: int
+
+    @property
+    def command(self) -> Path:
+        return self.directory / "venv" / "bin" / "quiesce"
+
+    @property
+    def variables(self) -> dict[str, str]:
+        addresses = {
+            "QUIESCE_CLUSTER": f"127.0.0.1:{self.first_port + 1}",
+            "QUIESCE_COORDINATOR": f"127.0.0.1:{self.first_port}",
+        }
+        return {"PATH": os.defpath, "HOME": str(self.directory), **addresses}
+
+    def run(self, *command: str | Path) -> str:
+        return subprocess.check_output(command, env=self.variables, cwd=self.directory, text=True)
+
+
+@pytest.fixture(scope="module")
+def cluster(wheels: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) -> Iterator[InstalledCluster]:
+    cluster = InstalledCluster(tmp_path_factory.mktemp("server"), free_port_range(4))
+    packages = create_environment(cluster.directory / "venv", "--no-deps", *wheels.values())
+    # The dependencies are here already. The file beside them that adds the source tree is read only in their own
+    # environment.
+    (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
+    # A user's files in the current directory must not hide our packages from child processes.
+    for name in ("nodes", "coordinator"):
+        (cluster.directory / f"{name}.py").write_text("raise SystemExit('the wrong module')")
+    command = [str(cluster.command), "up", "--data", "cluster", "--first-port", str(cluster.first_port), "-o", "json"]
+    # It also stops if its output is closed first, as here.
+    with subprocess.Popen(command, env=cluster.variables, cwd=cluster.directory, stdout=subprocess.PIPE) as up:
+        try:
+            assert up.stdout is not None
+            assert any(json.loads(line)["type"] == "result" for line in up.stdout)
+            yield cluster
+        finally:
+            up.terminate()
+
+
+@pytest.mark.parametrize(("name", "tag"), [("quiesce", "py3-none-any"), ("quiesce_server", "manylinux")])
+def test_wheel_has_exactly_its_packages(wheels: dict[str, Path], name: str, tag: str) -> None:
+    sources = subprocess.check_output(["git", "ls-files", *PACKAGES[name]], cwd=ROOT, text=True).splitlines()
+    paths = {path for path in ZipFile(wheels[name]).namelist() if ".dist-info/" not in path}
+    assert tag in wheels[name].name
+    assert paths - {"quiesce_core/_native.abi3.so"} == set(sources) - _PROJECT_FILES
+
+
+def test_cluster_is_backed_up_drilled_and_restored(cluster: InstalledCluster) -> None:
+    cluster.run(cluster.command, "databases", "create", "library")
+    cluster.run(cluster.command, "backup")
+    cluster.run(cluster.command, "drills", "run")
+    restore = ("restore", "latest", "--repository", "cluster/repository", "--data", "restored")
+    assert "Restored" in cluster.run(cluster.command, *restore)
+
+
+def test_client_brings_at_most_10_packages_and_35_mb(client_environment: Path) -> None:
+    library = client_environment / "lib"
+    assert len(list(library.rglob("*.dist-info"))) <= 10
+    assert sum(path.stat().st_size for path in library.rglob("*") if path.is_file()) <= 35_000_000
+
+
+def test_readme_program_runs_with_the_client_alone(cluster: InstalledCluster, client_environment: Path) -> None:
+    def run_program(text: str) -> str:
+        return cluster.run(client_environment / "bin" / "python", "-c", with_ports(text, {"71": cluster.first_port}))
+
+    assert (cluster.directory / "cluster" / "certs").is_dir()
+    example = program((ROOT / "README.md").read_text())
+    assert example.expected
+    assert not example.missing(run_program(example.text))
+    assert "quiesce-server" in run_program(_MATCHES_PROGRAM)
+
+
+def test_mypy_sees_the_types_of_the_client(client_environment: Path, tmp_path: Path) -> None:
+    (tmp_path / "readme.py").write_text(program((ROOT / "README.md").read_text()).text)
+    (tmp_path / "wrong.py").write_text("from quiesce import Client\n\nClient('a').create_database(1)\n")
+    python = client_environment / "bin" / "python"
+    command = [sys.executable, "-m", "mypy", "--strict", "--python-executable", str(python), "readme.py", "wrong.py"]
+    output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False).stdout
+    [error] = [line for line in output.splitlines() if ": error: " in line]
+    assert error.startswith("wrong.py:3:")
+    assert error.endswith("[arg-type]")

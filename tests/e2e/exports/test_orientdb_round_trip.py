@@ -1,0 +1,117 @@
+"""P10: what real OrientDB exported comes into three nodes, and goes out the same."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import json
+import os
+import signal
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from quiesce import AsyncClient, Client
+from quiesce.errors import (
+    DatabaseExists,
+    QuiesceError,
+    UnknownDatabase,
+)
+from quiesce_core.orientdb import compare_exports
+from scripts.harness.cli import quiesce
+from scripts.harness.cluster import Cluster
+from scripts.harness.daemon import Daemon
+from scripts.harness.paths import ROOT, SMALL_EXPORTS, WORLD
+from tests.support.comparison import compare_with_database
+
+
+def done(cluster: Cluster, *arguments: str) -> dict[str, Any]:
+    """Run a command that must succeed; return its result."""
+    answer = quiesce(*arguments, "--cluster", cluster.addresses, "--output", "json", timeout_s=300)
+    assert answer.code == 0, answer.error
+    return last(answer.output)
+
+
+def refused(cluster: Cluster, error: type[QuiesceError], *arguments: str) -> dict[str, Any]:
+    """Run a command that must fail so; return what the error names."""
+    answer = quiesce(*arguments, "--cluster", cluster.addresses, "--output", "json", timeout_s=300)
+    assert answer.failure is error, answer.error
+    found = last(answer.error)
+    assert found["reason"] == error.reason()
+    return dict(found["fields"])
+
+
+def last(lines: str) -> dict[str, Any]:
+    return dict(json.loads(lines.strip().splitlines()[-1]))
+
+
+def names(cluster: Cluster) -> list[str]:
+    with cluster.client() as client:
+        return sorted(one.name for one in client.list_databases(all=True) if one.name != "system")
+
+
+def drop(cluster: Cluster, name: str) -> None:
+    with cluster.client() as client:
+        client.drop_database(name)
+
+
+async def differences(cluster: Cluster, path: Path, database: str) -> list[str]:
+    async with AsyncClient(cluster.addresses) as client:
+        return [str(one) for one in (await compare_with_database(path, client, database)).listed]
+
+
+def test_the_export_of_an_imported_export_is_the_same(cluster: Cluster, tmp_path: Path) -> None:
+    source, texts = ROOT / "examples" / "all-types-3.2.34.json.gz", []
+    for name in ("first", "second"):
+        done(cluster, "import", str(source), "--database", name)
+        source = tmp_path / f"{name}.json.gz"
+        done(cluster, "export", name, str(source))
+        texts.append(json.loads(gzip.decompress(source.read_bytes())))
+        assert texts[-1]["info"].pop("name") == name
+        drop(cluster, name)
+    assert texts[0] == texts[1]
+
+
+@pytest.mark.long
+def test_every_export_version_is_imported(cluster: Cluster, tmp_path: Path) -> None:
+    for path in SMALL_EXPORTS:
+        done(cluster, "import", str(path), "--database", "any")
+        assert asyncio.run(differences(cluster, path, "any")) == [], path.name
+        out = tmp_path / f"{path.name}.out.gz"
+        done(cluster, "export", "any", str(out))
+        assert compare_exports(path, out).listed == [], path.name
+        drop(cluster, "any")
+
+
+def test_an_existing_database_is_not_touched(cluster: Cluster) -> None:
+    with cluster.client() as client:
+        client.create_database("mine")
+    refused(cluster, DatabaseExists, "import", str(WORLD), "--database", "mine")
+    drop(cluster, "mine")
+
+
+def begun(client: Client) -> bool:
+    """Say whether there are records of the import."""
+    try:
+        return any(one.records for one in client.database("half").clusters)
+    except UnknownDatabase:
+        return False
+
+
+def test_ctrl_c_rolls_back_import(cluster: Cluster, tmp_path: Path) -> None:
+    arguments = ["import", str(WORLD), "--include-class=City", "--database", "half", "--cluster", cluster.addresses]
+    running = Daemon(arguments, tmp_path / "import.log")
+    running.start()
+    deadline = time.monotonic() + 60
+    with cluster.client() as client:
+        # The import takes only a few seconds, so the pause is short.
+        while not begun(client):
+            assert time.monotonic() < deadline
+            assert running.running, running.tail()
+            time.sleep(0.02)
+    os.kill(running.pid, signal.SIGINT)
+    assert running.wait(60) == 130, running.tail()
+    assert "Nothing was imported." in running.tail()
+    assert "half" not in names(cluster)

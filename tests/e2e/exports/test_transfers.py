@@ -1,0 +1,204 @@
+"""Imports and exports by way of the coordinator: no common file system, and nothing is left of what is cut off."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import json
+import signal
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from quiesce.client import AsyncTransfers
+from quiesce.errors import (
+    DuplicateKeyInExport,
+    MalformedExport,
+    QuiesceError,
+    TransferRefused,
+    Unavailable,
+    UnfinishedImport,
+    UnknownDatabase,
+)
+from quiesce_core.orientdb import survey_export
+from scripts.harness.cli import Answer, quiesce
+from scripts.harness.cluster import STABLE_LEADER, Cluster
+from scripts.harness.daemon import Daemon
+from scripts.harness.paths import WORLD
+from scripts.harness.waiting import until
+
+LIMIT = 40 << 20
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    directory = tmp_path_factory.mktemp("cluster")
+    options = {"transfer-directory": str(directory / "transfers"), "transfer-limit": str(LIMIT), "transfers": "3"}
+    with Cluster(directory, node_options=STABLE_LEADER, coordinator_options=options) as running:
+        yield running
+
+
+def spooled(cluster: Cluster) -> list[Path]:
+    return list((cluster.directory / "transfers").glob("transfer-*"))
+
+
+def arguments(cluster: Cluster, file: Path, database: str, *more: str) -> list[str]:
+    where = ["--via-coordinator", "--coordinator", cluster.coordinator_address, "--cluster", "127.0.0.1:1"]
+    return ["import", str(file), "--database", database, *where, "--output", "json", *more]
+
+
+def imported(cluster: Cluster, file: Path, database: str, *more: str) -> Answer:
+    return quiesce(*arguments(cluster, file, database, *more), timeout_s=300)
+
+
+def reason(answer: Answer) -> str:
+    return str(json.loads(answer.error.strip().splitlines()[-1])["reason"])
+
+
+def names(cluster: Cluster) -> list[str]:
+    with cluster.client() as client:
+        return [one.name for one in client.list_databases(all=True)]
+
+
+def records(cluster: Cluster, database: str) -> int:
+    with cluster.client() as client:
+        try:
+            return sum(one.records for one in client.database(database).clusters)
+        except UnknownDatabase:
+            return 0
+
+
+async def exported(cluster: Cluster, database: str, path: Path) -> dict[str, object]:
+    report = {}
+    async with AsyncTransfers(cluster.coordinator_address) as transfers:
+        with path.open("wb") as file:
+            async for answer in transfers.export(database):
+                file.write(answer.data)
+                if answer.WhichOneof("event") == "report":
+                    report = json.loads(answer.report)
+    return report
+
+
+def test_import_and_export_without_shared_file_system(cluster: Cluster, tmp_path: Path) -> None:
+    answer = imported(cluster, WORLD, "world", "--include-class=Airport")
+    assert answer.code == 0, answer.error
+    lines = [json.loads(line) for line in answer.output.splitlines()]
+    assert lines[-1]["records"] == 7_884
+    assert {"Send", "Check", "Import"} <= {line["title"] for line in lines if line["type"] == "progress"}
+    assert any(line.get("cluster") == "airport" for line in lines)
+    out = tmp_path / "out.json.gz"
+    report = asyncio.run(exported(cluster, "world", out))
+    assert report["records"] == survey_export(out).records
+    # The cluster answers from an index that the file names.
+    with cluster.client() as client:
+        [[airport]] = client.lookup("world", "Airport.icao", [["EDDF"]])
+    assert airport.document()["iata"] == "FRA"
+    until(lambda: not spooled(cluster), 60, "the spool is empty")
+    with pytest.raises(UnknownDatabase):
+        asyncio.run(exported(cluster, "nothing", out))
+
+
+@pytest.mark.parametrize(
+    "error", [MalformedExport, pytest.param(DuplicateKeyInExport, marks=pytest.mark.long), TransferRefused]
+)
+def test_transfer_errors_reach_caller_unchanged(cluster: Cluster, tmp_path: Path, error: type[QuiesceError]) -> None:
+    path = tmp_path / "bad.json.gz"
+    text = gzip.decompress(WORLD.read_bytes())
+    if error is MalformedExport:
+        at = text.index(b"{", 1_000_000)
+        path.write_bytes(gzip.compress(text[:at] + b"?" + text[at + 1 :], 1))
+    elif error is DuplicateKeyInExport:
+        path.write_bytes(gzip.compress(text.replace(b'"iso":"AF"', b'"iso":"AD"'), 1))
+    else:
+        path.write_bytes(bytes(LIMIT + 1))
+    answer = imported(cluster, path, "bad", "--include-class=Country")
+    assert answer.failure is error, answer.error
+    if error is not TransferRefused:
+        assert str(path) in answer.error
+    until(lambda: not spooled(cluster), 60, "the spool is empty")
+    assert "bad" not in names(cluster)
+
+
+@pytest.mark.long
+def test_options_and_skip_report_are_forwarded(cluster: Cluster, tmp_path: Path) -> None:
+    path, skipped = tmp_path / "x.json.gz", tmp_path / "skipped"
+    text = gzip.decompress(WORLD.read_bytes()).replace(b'"iso":"AF"', b'"iso":"AD"')
+    path.write_bytes(gzip.compress(text, 1))
+    more = ("--include-class=Country", "--on-error=skip", "--skipped", str(skipped), "--preserve-cluster-ids=false")
+    answer = imported(cluster, path, "some", *more)
+    assert answer.code == 0, answer.error
+    result = json.loads(answer.output.splitlines()[-1])
+    assert sum(result["clusters"].values()) == 251
+    [line] = [json.loads(line) for line in skipped.read_text().splitlines()]
+    assert (line["record"], line["section"]) == ("#16:1", "records")
+    with cluster.client() as client:
+        client.drop_database("some")
+
+
+def begun(cluster: Cluster, log: Path) -> Daemon:
+    """Start an import of the database `half`, and return it when there are records."""
+    running = Daemon(arguments(cluster, WORLD, "half", "--include-class=City"), log)
+    running.start()
+    until(lambda: records(cluster, "half") > 0 or not running.running, 60, "records come in")
+    return running
+
+
+@pytest.mark.long
+def test_a_caller_that_is_killed_leaves_nothing(cluster: Cluster, tmp_path: Path) -> None:
+    running = begun(cluster, tmp_path / "import.log")
+    running.kill()
+    assert running.exit_code == -signal.SIGKILL
+    until(lambda: "half" not in names(cluster) and not spooled(cluster), 90, "nothing is left")
+    cluster.check_alive()
+
+
+def test_truncated_upload(cluster: Cluster, tmp_path: Path) -> None:
+    async def half() -> None:
+        path = tmp_path / "half"
+        path.write_bytes(WORLD.read_bytes()[:2_000_000])
+        async with AsyncTransfers(cluster.coordinator_address) as transfers:
+            async for answer in transfers.import_file(path, "half"):
+                if answer.received:
+                    return
+
+    asyncio.run(half())
+    until(lambda: not spooled(cluster), 90, "nothing is left")
+    assert "half" not in names(cluster)
+
+
+def test_concurrent_transfers_are_limited(cluster: Cluster) -> None:
+    """One caller gets two of the three."""
+
+    async def three() -> None:
+        async with AsyncTransfers(cluster.coordinator_address) as transfers:
+            streams = [transfers.import_file(WORLD, f"many{number}") for number in range(3)]
+            await asyncio.gather(*(anext(stream) for stream in streams[:2]))
+            with pytest.raises(TransferRefused):
+                await anext(streams[2])
+            for stream in streams:
+                await stream.aclose()
+
+    asyncio.run(three())
+    until(lambda: not spooled(cluster), 90, "nothing is left")
+    assert not [name for name in names(cluster) if name.startswith("many")]
+
+
+@pytest.mark.long
+def test_next_import_discards_leftovers_of_killed_coordinator(cluster: Cluster, tmp_path: Path) -> None:
+    running = begun(cluster, tmp_path / "import.log")
+    cluster.coordinator.kill()
+    assert running.wait(60) == Unavailable.exit_code, running.tail()
+    cluster.coordinator.start()
+    # The process of the import died with it. Its unfinished database is hidden.
+    with cluster.client() as client:
+        assert "half" not in [one.name for one in client.list_databases()]
+    deadline = time.monotonic() + 60
+    answer = imported(cluster, WORLD, "half", "--include-class=Country")
+    while reason(answer) == Unavailable.reason() and time.monotonic() < deadline:
+        answer = imported(cluster, WORLD, "half", "--include-class=Country")
+    assert answer.failure is UnfinishedImport, answer.error
+    answer = imported(cluster, WORLD, "half", "--include-class=Country", "--discard-unfinished")
+    assert answer.code == 0, answer.error
+    assert records(cluster, "half") == 252

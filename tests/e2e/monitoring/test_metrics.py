@@ -1,0 +1,97 @@
+"""The metrics for Prometheus, about policies and nodes."""
+
+from __future__ import annotations
+
+import math
+import re
+from pathlib import Path
+
+import pytest
+
+from coordinator.monitoring.metrics import build_archive_metrics
+from quiesce.client import Policies
+from quiesce.errors import AddressInUse, InvalidConfiguration
+from quiesce.v1 import policy_pb2
+from quiesce.v1.health_pb2 import ArchivePeriod, ArchiveStatus
+from scripts.harness.cli import quiesce
+from scripts.harness.cluster import STABLE_LEADER, Cluster, free_ports
+from scripts.harness.waiting import until
+from tests.support.e2e.metrics import dashboard_queries, exported, rule_expressions, scrape, unknown_names, value
+
+# No run is due during the test.
+YEARLY = policy_pb2.Schedule(cron="@yearly")
+
+
+@pytest.mark.long
+def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path, project_root: Path) -> None:
+    with Cluster(tmp_path, metrics=True, node_options=STABLE_LEADER, repositories=["offsite"]) as cluster:
+        coordinator = cluster.metrics[cluster.coordinator_address]
+        with Policies(cluster.coordinator_address) as policies:
+            policies.create(
+                policy_pb2.PolicySpec(
+                    name="yearly",
+                    schedule=YEARLY,
+                    drill=policy_pb2.Drill(schedule=YEARLY),
+                    copy_to=["offsite"],
+                )
+            )
+            until(lambda: value(coordinator, "policy_failures", "yearly") == 0, 30, "the policy among the metrics")
+            until(lambda: value(coordinator, "coordinator_leads") == 1, 30, "that it leads among the metrics")
+            # The age of the policy itself: a new one raises no alert.
+            assert math.isfinite(value(coordinator, "policy_success_age_seconds", "yearly"))
+            policies.run("yearly")
+            until(lambda: policies.get("yearly").last_success_ms, 60, "a run")
+        until(lambda: value(coordinator, "jobs", "succeeded") == 1, 30, "the run among the metrics")
+        shown = scrape(coordinator)
+        assert math.isfinite(shown["policy_verified_age_seconds"]["yearly"])
+        assert shown["node_diverged"] == {"1": 0, "2": 0, "3": 0}
+        assert shown["jobs"]["succeeded"] == 1
+
+        known = exported(cluster.metrics[one] for one in (cluster.coordinator_address, *cluster.members.values()))
+        # It has no value without clients. A unit test checks it.
+        known["quiesce_backup_client_p99_seconds"] = {"policy", "call", "when"}
+        # These need continuous backup. test_archiver.py checks them.
+        archive = ArchiveStatus(periods=[ArchivePeriod()])
+        known |= {metric.name: {"policy", "repository"} for metric in build_archive_metrics(archive)}
+        queries = dashboard_queries(project_root / "deploy" / "grafana" / "dashboard.json")
+        used = [
+            *queries,
+            *((rule, "") for rule in rule_expressions(project_root / "deploy" / "prometheus" / "rules.yml")),
+        ]
+        unknown = {expression: unknown_names(expression, known, legend) for expression, legend in used}
+        assert {expression: names for expression, names in unknown.items() if names} == {}
+        guide = (project_root / "docs" / "guide" / "monitoring.md").read_text()
+        # A histogram's own name is no sample, and `quiesce_docs` is a label. No caller was refused here.
+        other_names = {"quiesce_request_duration_seconds", "quiesce_admission_refused_total", "quiesce_docs"}
+        assert set(re.findall(r"\bquiesce_[a-z0-9_]+", guide)) <= known.keys() | other_names
+
+        leader = cluster.leader()
+        for node, address in cluster.members.items():
+            shown = scrape(cluster.metrics[address])
+            assert (shown["raft_leads"][""], shown["node_serving"][""]) == (node == leader, 1)
+            assert ("raft_member_lag_entries" in shown) is (node == leader)
+        away = cluster.followers()[0]
+        with cluster.client() as client:
+            client.admin.drain(away, "test", "a test", 60_000)
+        address = cluster.metrics[cluster.members[away]]
+        until(lambda: value(address, "node_state", "drained") == 1, 20, "the drained node's state")
+        assert (value(address, "node_drained"), value(address, "node_serving")) == (1, 0)
+
+        for daemon in cluster.nodes.values():
+            daemon.kill()
+        until(lambda: value(coordinator, "cluster_reachable") == 0, 40, "the lost cluster among the metrics")
+        assert value(coordinator, "policy_success_age_seconds", "yearly") < 120, "what was known stays known"
+
+
+def test_invalid_or_used_metrics_address_is_refused(tmp_path: Path) -> None:
+    node = ("node", "--node-id", "1", "--data", str(tmp_path / "n"), "--metrics", "nowhere")
+    answer = quiesce(*node, "--members", "1=127.0.0.1:7999", "--cluster-id", "metrics")
+    assert answer.failure is InvalidConfiguration
+    assert "metrics" in answer.error
+    with Cluster(tmp_path / "taken", size=1) as cluster:
+        listen = f"127.0.0.1:{free_ports(1)[0]}"
+        answer = quiesce(
+            *("coordinator", "--listen", listen, "--cluster", cluster.addresses, "--metrics", cluster.addresses)
+        )
+        assert answer.failure is AddressInUse
+        assert cluster.addresses in answer.error

@@ -1,0 +1,108 @@
+"""The status page of a small cluster with continuous backup, on a desktop and on a phone.
+
+The screenshots are in the test's temporary directory. Look at them after a change.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Page, expect, sync_playwright
+
+from scripts.harness.cluster import free_ports, without_test_certificate
+from scripts.harness.daemon import Daemon
+from scripts.harness.paths import program
+from scripts.harness.waiting import until
+from tests.support.e2e.shop import Shop, open_shop
+
+_STATEMENTS = (
+    "CREATE CLASS Person EXTENDS V",
+    "CREATE CLASS Knows EXTENDS E",
+    "INSERT INTO Person (name, age) VALUES ('Ada', 36), ('Bob', 41), ('Cy', 29)",
+    "CREATE EDGE Knows FROM (SELECT FROM Person LIMIT 1) TO (SELECT FROM Person SKIP 1)",
+    "DELETE VERTEX Person WHERE name = 'Ada'",
+    "DROP CLASS Row",
+    "UPDATE Person SET age = 0",
+)
+_LIST_CUT_ELEMENTS = """[...document.querySelectorAll("html, .scroll, .command code")]
+  .filter((element) => element.scrollWidth > element.clientWidth).map((element) => element.innerText)"""
+
+
+@pytest.mark.timeout(400)
+def test_page_shows_the_history_and_cuts_nothing_off(tmp_path: Path) -> None:
+    chromium = program("chromium", "Debian's package chromium")
+    with without_test_certificate(), open_shop(tmp_path) as shop, contextlib.ExitStack() as stack:
+        address = f"127.0.0.1:{free_ports(1)[0]}"
+        daemons = ["--cluster", shop.cluster.addresses, "--coordinator", shop.cluster.coordinator_address]
+        web = Daemon(["web", "--listen", address, *daemons], tmp_path / "web.log")
+        stack.callback(web.kill)
+        web.start()
+        until(lambda: "status page" in web.tail(), 60, "the web server starts")
+        with shop.cluster.client() as client:
+            for statement in _STATEMENTS:
+                client.command("shop", statement)
+            client.create_database("added_later")
+        playwright = stack.enter_context(sync_playwright())
+        page = playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"]).new_page(locale="en-US")
+        script_errors: list[object] = []
+        page.on("pageerror", lambda error: script_errors.append(error))
+        page.set_default_timeout(60_000)
+        expect.set_options(timeout=60_000)
+        page.goto(f"http://{address}/#/history")
+        use_history(page, shop, tmp_path)
+        use_time_line(page, tmp_path)
+        for view in ("Nodes", "Backup cost", "Snapshots", "Repositories"):
+            page.locator("nav").get_by_role("link", name=view).click()
+            expect(page).to_have_title(re.compile(view))
+            check_layout(page, tmp_path / view)
+        expect(page.locator(".headline")).to_have_attribute("data-level", "warn")
+        assert not script_errors
+
+
+def check_layout(page: Page, screenshot: Path) -> None:
+    page.locator("tbody tr").first.wait_for()
+    for width in (390, 1280):
+        page.set_viewport_size({"width": width, "height": 520})
+        page.screenshot(path=f"{screenshot}-{width}.png", full_page=True)
+        assert not page.evaluate(_LIST_CUT_ELEMENTS)
+
+
+def use_history(page: Page, shop: Shop, directory: Path) -> None:
+    page.get_by_label("Database").select_option("shop")
+    expect(rows := page.locator("tbody tr")).to_have_count(len(_STATEMENTS))
+    check_layout(page, directory / "History")
+    for description in ("updated 2 Person (age)", "drop class Row"):
+        shop.run(*shlex.split(rows.filter(has_text=description).locator("code").inner_text())[1:], "--yes")
+    page.get_by_role("button", name="Refresh").click()
+    expect(rows.filter(has_text="updated 2 Person (age)")).to_have_count(2)
+    expect(rows.filter(has_text="create class Row")).to_have_count(1)
+    for label, text, count in (
+        ("Records", "4", 2),
+        ("Until", "2020-01-01 21:00", 0),
+        ("Until", "", 2),
+        ("User", "x", 0),
+    ):
+        with page.expect_response("**/status/history/*"):
+            page.get_by_label(label).fill(text)
+            page.keyboard.press("Enter")
+        expect(page.locator(".headline")).to_contain_text("The newest" if count else "no such statement")
+        expect(rows).to_have_count(count)
+
+
+def use_time_line(page: Page, directory: Path) -> None:
+    page.locator("nav").get_by_role("link", name="Restore").click()
+    expect(page.locator(".peak")).to_contain_text("Changes in 1 min")
+    expect(page.locator(".ticks")).to_contain_text(re.compile(r"\d\d:\d\d"))
+    expect(page.locator(".days label").first).to_contain_text(re.compile("[A-Z][a-z]{2}"))
+    check_layout(page, directory / "Restore")
+    page.locator(".line").click(position={"x": 0, "y": 40})
+    expect(page.locator(".verdict")).to_be_visible()
+    expect(page.get_by_label("Database")).to_have_value("shop")
+    expect(page.get_by_label("Time", exact=True)).to_have_value(re.compile(r"^\d{4}-\d\d-\d\d \d\d:"))
+    check_layout(page, directory / "Data")
+    page.get_by_label("Database").select_option("added_later")
+    expect(page.locator(".headline")).to_have_attribute("data-level", "note")

@@ -1,0 +1,189 @@
+"""Recoveries of parts, and the assertions of drills, as deployed: rights, other clients, crashes, life afterwards."""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+
+from quiesce import RID, Client, create
+from quiesce.errors import (
+    ConfirmationRequired,
+    DrillFailed,
+    NotAllowed,
+    PartOfOtherDatabase,
+    QuiesceError,
+    RecordsConflict,
+)
+from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Operation, Put
+from quiesce_core.base import failpoints
+from scripts.harness.cli import refused
+from scripts.harness.waiting import until
+from tests.support.e2e.people import advanced, check_all, contents, hammer, person
+from tests.support.e2e.production import POLICY, Production
+from tests.support.e2e.site_data import DATABASE, create_token, read_documents
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1_800)]
+RECOVER = ("recover", "latest", "--database", DATABASE)
+EDGES = 1_000
+# More than one write holds.
+ITEMS = 10_500
+
+
+def fill_database(client: Client) -> tuple[RID, list[RID]]:
+    """Create a vertex with edges to many others, and a large class. Return the vertex and the others."""
+    client.create_class(DATABASE, "City", extends="V")
+    client.create_class(DATABASE, "Road", extends="E")
+    client.create_class(DATABASE, "Item", properties={"number": "INTEGER"})
+    client.create_index(DATABASE, "Item", ["number"], unique=True)
+    hub, *cities = (rid for rid, _ in client.write(DATABASE, [create({}, class_name="City")] * (EDGES + 1)))
+    for half in (cities[::2], cities[1::2]):
+        client.command(DATABASE, f"CREATE EDGE Road FROM {hub} TO [{', '.join(map(str, half))}]")
+    for numbers in (range(0, ITEMS, 2), range(1, ITEMS, 2)):
+        client.write(DATABASE, [create({"number": number}, class_name="Item") for number in numbers])
+    return hub, cities
+
+
+@contextmanager
+def keep_adding_edges(client: Client, source: RID, target: RID) -> Iterator[list[Any]]:
+    """Provide the list of the edges that a thread creates, and of its errors."""
+    results: list[Any] = []
+    ended = threading.Event()
+
+    def add_edges() -> None:
+        while not ended.wait(1):
+            try:
+                results.extend(client.command(DATABASE, f"CREATE EDGE Road FROM {source} TO {target}").records)
+            except QuiesceError as error:
+                results.append(error)
+
+    thread = threading.Thread(target=add_edges)
+    thread.start()
+    try:
+        yield results
+    finally:
+        ended.set()
+        thread.join()
+
+
+def test_parts_come_back_while_others_serve(production: Production) -> None:
+    site = production
+    with site.connect_application() as client:
+        hub, cities = fill_database(client)
+        site.back_up()
+        writers = hammer(client, 1)
+        check_deleted_vertex(site, client, hub, cities)
+        check_wrong_update(site, client)
+        check_dropped_class_with_takeover(site, client)
+        advanced(writers)
+        writers[0].end()
+        assert not writers[0].failures
+        check_all(writers, contents(client))
+        assert "consistent" in site.run("console", "--database", DATABASE, "-c", "CHECK DATABASE")
+
+        # The next backup compares the checksums of all replicas with the pages that the recoveries have stamped.
+        site.restart()
+        site.back_up()
+        site.run(*RECOVER, "--as", "copy", "--yes")
+        assert contents(client, "copy") == contents(client, DATABASE)
+        refused(site.try_run(*RECOVER, "--as", "copy", "--class", "Person", "--yes"), PartOfOtherDatabase, "--as")
+
+
+def check_deleted_vertex(site: Production, client: Client, hub: RID, cities: list[RID]) -> None:
+    old_hub, old_roads = client.get(DATABASE, [hub])[hub], read_documents(client, "Road")
+    client.command(DATABASE, f"DELETE VERTEX {hub}")
+    refused(site.try_run(*RECOVER, "--record", str(hub)), ConfirmationRequired, "2,001 records")
+    assert site.run(*RECOVER, "--record", str(hub), "--dry-run").count("\nrelink ") == EDGES
+    with keep_adding_edges(client, cities[0], cities[1]) as newer_edges:
+        result = site.run_json(*RECOVER, "--record", str(hub).removeprefix("#"), "--yes")
+    assert (result["put_back"], result["relinked"], result["atomic"]) == (EDGES + 1, EDGES, True)
+    assert client.get(DATABASE, [hub])[hub].body == old_hub.body
+    newer_ids = [edge.rid for edge in newer_edges]
+    assert read_documents(client, "Road").keys() == {*old_roads, *newer_ids}
+    assert client.get(DATABASE, cities[:1])[cities[0]].get("out_Road", []) == newer_ids
+    assert "Nothing to recover" in site.run(*RECOVER, "--record", str(hub))
+
+
+def check_wrong_update(site: Production, client: Client) -> None:
+    operator, old = create_token(site, "olga", "operator"), read_documents(client, "Person")
+    client.command(DATABASE, "UPDATE Person SET name = 'secret'")
+    part, overwrite = ("--class", "Person"), ("--on-conflict", "overwrite", "--yes")
+    refused(site.try_run(*RECOVER, *part, "--yes"), RecordsConflict, "20 records")
+    assert 'name: "secret" -> "Person 3"' in site.try_run(*RECOVER, *part, "--dry-run").output
+    site.run(*RECOVER, *part, "--where", "number < 5", *overwrite)
+    assert sum(document == old[rid] for rid, document in read_documents(client, "Person").items()) == 5
+
+    # An operator can recover records, but learns nothing about their values.
+    refused(site.try_run(*RECOVER, *part, "--where", "number < 5", *overwrite, **operator), NotAllowed, "read")
+    client.command(DATABASE, "DELETE FROM Person WHERE number = 17")
+    [(rival, _)] = client.write(DATABASE, [create(person(17), class_name="Person")])
+    answer = site.try_run(*RECOVER, *part, *overwrite, **operator)
+    assert (answer.code, f"{rival} has its key" in answer.output) == (0, True)
+    client.command(DATABASE, f"DELETE FROM {rival}")
+    answers = [answer, *(site.try_run(*RECOVER, *part, *overwrite, *more, **operator) for more in (["--dry-run"], []))]
+    assert not any("secret" in answer.output + answer.error or "Person 1" in answer.error for answer in answers)
+    assert read_documents(client, "Person") == old
+
+    put = Put(cluster=rival.cluster, position=rival.position, kind=RECORD_KIND_DOCUMENT, body=b'{"@class":"Person"}')
+    with pytest.raises(NotAllowed, match="restore"):
+        client.write(DATABASE, [Operation(put=put)])
+
+    def list_audited_puts() -> set[str]:
+        entries = json.loads(site.run("audit", "--output", "json"))["entries"]
+        return {entry["result"] for entry in entries if entry["call"] == "Records/Put"}
+
+    # A write that met a newer edge has the result STALE_VERSION, and was planned again.
+    until(lambda: list_audited_puts() - {"STALE_VERSION"} == {"OK", "NOT_ALLOWED"}, 30, "the audit log has the writes")
+
+
+def check_dropped_class_with_takeover(site: Production, client: Client) -> None:
+    """The coordinator dies after the first step of a large part. The other one does the rest."""
+    old, paused = read_documents(client, "Item"), site.operator / "paused"
+    first_host, second_host = (host for host in site.hosts.values() if "coordinator" in host.daemons)
+    first, second = first_host.daemons["coordinator"], second_host.daemons["coordinator"]
+    client.drop_class(DATABASE, "Item")
+    first.kill()
+    second.kill()
+    first_host.environment[failpoints.ENVIRONMENT] = f"recovery.part.write.after@{paused}"
+    first.start()
+    del first_host.environment[failpoints.ENVIRONMENT]
+    site.wait_for_coordinator()
+    answer = site.try_run(*RECOVER, "--class", "Item", "--yes", "--detach", "--output", "json")
+    assert "not atomic" in answer.output, answer.error
+    until(paused.exists, 120, "the first step is written")
+    first.kill()
+    assert 0 < len(read_documents(client, "Item")) < ITEMS
+    site.start(second)
+    site.wait_for_coordinator()
+    job = site.run_json("jobs", "watch", json.loads(answer.output.splitlines()[-1])["id"])
+    assert (job["state"], job["attempts"]) == ("succeeded", 2)
+    assert read_documents(client, "Item") == old
+    assert len(client.lookup(DATABASE, "Item.number", [[ITEMS - 1]])[0]) == 1
+
+
+def test_drills_check_the_assertions_of_their_policy(production: Production) -> None:
+    site, operator = production, create_token(production, "olga", "operator")
+    has_people = f"--assert={DATABASE}:SELECT count(*) > 0 FROM Person"
+    refused(site.try_run("policies", "update", POLICY, has_people, **operator), NotAllowed, "read")
+    refused(site.try_run("drills", "run", has_people, **operator), NotAllowed, "read")
+    site.run("policies", "update", POLICY, has_people)
+    site.run("policies", "update", POLICY, "--keep-last", "4", **operator)
+    site.back_up()
+    assert "assert" in site.run_json("drills", "run", "--policy", POLICY)["parts_ms"]
+
+    with site.connect_application() as client:
+        client.command(DATABASE, "DELETE FROM Person")
+    site.restart()
+    snapshot_id = site.back_up()
+    refused(site.try_run("drills", "run", "--policy", POLICY, **operator), DrillFailed, "it is false")
+    until(lambda: "ALARM" in site.run("policies"), 30, "the policy raises its alarm")
+    assert "Verified: never" in " ".join(site.run("snapshots", "show", snapshot_id).split())
+
+    queries = ("name.asInteger() + name.charAt(name) > 0 FROM Person", "name FROM Person", "true FROM V")
+    answer = site.try_run("drills", "run", *(f"--assert=people:SELECT {query}" for query in queries))
+    refused(answer, DrillFailed, "3 of 3 assertions")
+    assert "Person 0" not in answer.error + site.run("drills", "--output", "json", **operator)

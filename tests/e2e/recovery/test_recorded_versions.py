@@ -1,0 +1,84 @@
+"""Snapshots of every recorded version restore for ever. tests/compat/upgrade/record.py has made the repositories."""
+
+from __future__ import annotations
+
+import json
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from nodes.store import keys
+from nodes.store.engine import RECORDS
+from quiesce import Client
+from quiesce_core.repository import open_repository
+from scripts.harness.cli import quiesce
+from scripts.harness.cluster import Cluster
+from tests.compat.upgrade.builds import recorded_versions
+from tests.compat.upgrade.record import ARCHIVES, back_up, read_content
+from tests.compat.upgrade.record_continuous import PASSWORD
+from tests.support.nodes import entries, restored
+
+
+@pytest.mark.parametrize("snapshot_number", [pytest.param(0, marks=pytest.mark.long), 1], ids=["full", "incremental"])
+@pytest.mark.parametrize("version", recorded_versions())
+def test_snapshot_restores_and_new_cluster_backs_up(
+    version: str, snapshot_number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with tarfile.open(ARCHIVES / f"{version}.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    snapshot_id, expected = list(json.loads((tmp_path / "expected.json").read_text()).items())[snapshot_number]
+    monkeypatch.setenv("QUIESCE_KEY_FILE", str(tmp_path / "recovery.key"))
+    with Cluster(tmp_path, size=1, await_restore=True) as cluster:
+        cluster.wait_until_awaiting_restore()
+        coordinator = ("--coordinator", cluster.coordinator_address)
+        answer = quiesce("restore", snapshot_id, *coordinator, "--member", f"1={cluster.members[1]}")
+        assert answer.code == 0, answer.error
+        cluster.wait_until_serving()
+        with cluster.client() as client:
+            assert read_content(client) == expected
+        answer = quiesce("snapshots", "verify", back_up(cluster), *coordinator)
+        assert answer.code == 0, answer.error
+
+
+@pytest.mark.parametrize("point_name", ["snapshot", "time", "end"])
+@pytest.mark.parametrize("file_name", sorted(path.name for path in ARCHIVES.glob("continuous-*")))
+def test_continuous_backup_restores_with_users_and_policies(
+    file_name: str, point_name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with tarfile.open(ARCHIVES / file_name) as archive:
+        archive.extractall(tmp_path, filter="data")
+    expected = json.loads((tmp_path / "expected.json").read_text())
+    monkeypatch.setenv("QUIESCE_KEY_FILE", str(tmp_path / "recovery.key"))
+    with Cluster(tmp_path, size=1, await_restore=True) as cluster:
+        cluster.wait_until_awaiting_restore()
+        options = (f"--coordinator={cluster.coordinator_address}", f"--member=1={cluster.members[1]}", "--output=json")
+        answer = quiesce("restore", expected[point_name]["argument"], *options)
+        assert answer.code == 0, answer.error
+        result = json.loads(answer.output.splitlines()[-1])
+        assert (result["users"], sorted(result["policies"])) == (2, ["continuous", "nightly"])
+        cluster.wait_until_serving()
+        with Client(cluster.addresses, token=expected["token"]) as client:
+            assert read_content(client) == expected[point_name]["content"]
+            client.users.log_in("ada", PASSWORD)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("version", recorded_versions())
+def test_old_segment_becomes_the_base_of_a_delta_and_all_snapshots_restore(
+    version: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with tarfile.open(ARCHIVES / f"{version}.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    monkeypatch.setenv("QUIESCE_KEY_FILE", str(tmp_path / "recovery.key"))
+    repository = open_repository(tmp_path / "repository")
+    old_ids = list(json.loads((tmp_path / "expected.json").read_text()))
+    replica = restored.restore_replica(tmp_path / "node", repository, old_ids[-1])
+    for name, schema in replica.state.store.state.databases.items():
+        for key, _ in list(replica.state.store.engine.scan(RECORDS, *keys.get_database_range(schema.id)))[::100]:
+            replica(entries.write(entries.delete(*keys.RECORD.unpack(key)[1:]), database=name))
+    assert restored.back_up(replica, repository, "new").totals.delta_pages
+    replica.state.close()
+    # A restore compares its store with the content id of the snapshot.
+    for snapshot_id in (*old_ids, "new"):
+        restored.restore_replica(tmp_path / snapshot_id, repository, snapshot_id).state.close()

@@ -1,0 +1,149 @@
+"""History and undo as deployed: rights, other clients, a takeover, the audit log, and life afterwards."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from typing import Any
+
+import pytest
+
+from quiesce import Client, create
+from quiesce.errors import (
+    ChangeLogOff,
+    ConfirmationRequired,
+    InvalidRequest,
+    NotAllowed,
+    SchemaChangeNotUndone,
+    UndoConflict,
+    UnknownStatement,
+)
+from quiesce_core.base import failpoints
+from scripts.harness.cli import refused
+from scripts.harness.waiting import until
+from tests.support.e2e.people import advanced, check_all, contents, hammer, person
+from tests.support.e2e.production import Production, turn_on_in_production
+from tests.support.e2e.site_data import DATABASE, create_token, read_documents
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1_800)]
+HISTORY = ("history", "--database", DATABASE)
+# An UPDATE of these takes three writes, and its undo two.
+PEOPLE = 1_200
+
+
+def find_last_statement(site: Production, *filters: str) -> Any:
+    return site.run_json(*HISTORY, *filters)["statements"][-1]
+
+
+def test_statements_are_found_and_undone_while_others_serve(production: Production) -> None:
+    site = production
+    refused(site.try_run(*HISTORY), ChangeLogOff, "--continuous")
+    refused(site.try_run("undo", "1" * 16, "--yes"), ChangeLogOff, "--continuous")
+    turn_on_in_production(site)
+    with site.connect_application() as client:
+        writers = hammer(client, 1)
+        client.write(DATABASE, [create(person(number), class_name="Person") for number in range(20, PEOPLE)])
+        check_wrong_update(site, client)
+        check_script(site, client)
+        check_takeover(site, client)
+        check_dropped_class(site, client)
+        advanced(writers)
+        writers[0].end()
+        assert not writers[0].failures
+        check_all(writers, contents(client))
+
+        # A backup compares the checksums of all replicas, and the archive must give the same records.
+        site.restart()
+        site.back_up()
+        site.run("recover", "--at", "end", "--database", DATABASE, "--as", "copy", "--yes")
+        assert contents(client, "copy") == contents(client, DATABASE)
+
+
+def check_wrong_update(site: Production, client: Client) -> None:
+    operator = create_token(site, "olga", "operator")
+    site.run("users", "create", "pat", "--no-password", "--role=operator", "--role=reader", "--database=people")
+    stranger = {"QUIESCE_TOKEN": site.run("users", "token", "pat").strip()}
+    expected = read_documents(client, "Person")
+    first, second, *_ = expected
+    client.command(DATABASE, "UPDATE Person SET name = 'secret'")
+    client.command(DATABASE, f"UPDATE {first} SET later = 1")
+    client.command(DATABASE, f"UPDATE {second} SET name = 'corrected'")
+    expected[first]["later"], expected[second]["name"] = 1, "corrected"
+
+    # The archive cannot have all of these writes yet.
+    wrong = find_last_statement(site, "--min-records", "1000", "--since", "10 minutes ago")
+    assert (wrong["user"], wrong["updated"], wrong["classes"]) == ("application", PEOPLE, ["Person"])
+    direct = ("--min-records", "1000", "--repository", site.repository, "--output", "json")
+    assert json.loads(site.run(*HISTORY, *direct, QUIESCE_KEY_FILE=str(site.kit)))["statements"][-1] == wrong
+    assert '"secret" -> "corrected"' in site.run(*HISTORY, "--record", str(second))
+    for token in (operator, stranger):
+        refused(site.try_run(*HISTORY, **token), NotAllowed, "read")
+    refused(site.try_run("undo", wrong["id"], "--dry-run", **stranger), UnknownStatement)
+    refused(site.try_run("undo", wrong["id"], "--yes", QUIESCE_TOKEN=site.application_token), NotAllowed, "restore")
+    refused(site.try_run("undo", wrong["id"], "--yes"), UndoConflict, str(second), "`name`")
+    undo = ("undo", wrong["id"], "--on-conflict", "skip")
+    refused(site.try_run(*undo), ConfirmationRequired, "1,199 reverted")
+
+    # An operator can undo, but learns nothing about the values.
+    answer = site.try_run(*undo, "--yes", **operator)
+    assert answer.code == 0, answer.error
+    assert "secret" not in answer.output + answer.error
+    assert read_documents(client, "Person") == expected
+    own = find_last_statement(site)
+    assert (own["id"], own["user"], own["updated"]) == (answer.output.split()[-1], "olga", PEOPLE - 1)
+
+    def list_audited_jobs() -> list[tuple[str, str]]:
+        entries = json.loads(site.run("audit", "--call", "Recoveries/Job", "--output", "json"))["entries"]
+        return [(entry["user"], entry["subject"]["undo"]) for entry in entries]
+
+    until(lambda: list_audited_jobs() == [("olga", wrong["id"])], 30, "the audit log has the undo")
+
+
+def check_script(site: Production, client: Client) -> None:
+    """The application also writes to another database meanwhile."""
+    old = read_documents(client, "Person")
+    client.command(DATABASE, "UPDATE Person SET name = 'wrong' WHERE number < 5")
+    undo = ("undo", "--user", "application", "--since", find_last_statement(site)["first"]["time"], "--yes")
+    client.command(DATABASE, "DELETE FROM Person WHERE number < 3")
+    refused(site.try_run(*undo), InvalidRequest, "--database")
+    assert len(site.run_json(*undo, "--database", DATABASE)["statements"]) == 2
+    assert read_documents(client, "Person") == old
+
+
+def check_takeover(site: Production, client: Client) -> None:
+    """The coordinator dies after the first step. The other one does the rest. The undo of that is one statement."""
+    old, paused = read_documents(client, "Person"), site.operator / "paused"
+    first_host, second_host = (host for host in site.hosts.values() if "coordinator" in host.daemons)
+    first, second = first_host.daemons["coordinator"], second_host.daemons["coordinator"]
+    first.kill()
+    second.kill()
+    client.command(DATABASE, "DELETE FROM Person")
+    first_host.environment[failpoints.ENVIRONMENT] = f"recovery.part.write.after@{paused}"
+    first.start()
+    del first_host.environment[failpoints.ENVIRONMENT]
+    site.wait_for_coordinator()
+    until(lambda: find_last_statement(site)["deleted"] == PEOPLE, 120, "the new archiver has the statement")
+    job = site.run_json("undo", find_last_statement(site)["id"], "--yes", "--detach")
+    until(paused.exists, 120, "the first step is written")
+    first.kill()
+    assert 0 < len(read_documents(client, "Person")) < PEOPLE
+    site.start(second)
+    site.wait_for_coordinator()
+    job = site.run_json("jobs", "watch", job["id"])
+    assert (job["state"], job["attempts"]) == ("succeeded", 2)
+    assert read_documents(client, "Person") == old
+    redo = site.run_json("undo", job["statement"], "--yes")
+    assert not read_documents(client, "Person")
+    site.run("undo", redo["statement"], "--yes")
+    assert read_documents(client, "Person") == old
+
+
+def check_dropped_class(site: Production, client: Client) -> None:
+    old = read_documents(client, "Person")
+    client.drop_class(DATABASE, "Person")
+    answer = site.try_run("undo", find_last_statement(site, "--class", "Person")["id"], "--yes")
+    refused(answer, SchemaChangeNotUndone)
+    [command] = re.findall(r"`quiesce (recover [^`]*)`", answer.error)
+    site.run(*shlex.split(command), "--yes")
+    assert read_documents(client, "Person") == old

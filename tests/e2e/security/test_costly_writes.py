@@ -1,0 +1,159 @@
+"""No writer can stop the cluster with the work of its writes, and a node whose apply stands still is not ready."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import urllib.error
+import urllib.request
+from collections import Counter
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+
+import grpc
+import pytest
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+
+from quiesce import Client, create, update
+from quiesce.errors import BatchTooLarge, QuiesceError
+from quiesce.limits import BATCH_OPERATIONS, BATCHED_REQUESTS
+from quiesce.records import expect
+from quiesce.v1.access_pb2 import ROLE_WRITER
+from quiesce.v1.record_pb2 import CombineRequest, OpenSessionRequest, WriteRequest
+from quiesce.v1.record_pb2_grpc import RecordsStub
+from quiesce_core.base.failpoints import ENVIRONMENT
+from scripts.harness.cluster import STABLE_LEADER, Cluster, open_blocking_channel
+from scripts.harness.waiting import until
+from tests.support.e2e.bystanders import Bystanders
+from tests.support.e2e.metrics import value
+from tests.support.e2e.users import channel_to
+from tests.support.nodes import entries
+
+pytestmark = [pytest.mark.scenario, pytest.mark.long, pytest.mark.timeout(600)]
+
+
+@contextlib.contextmanager
+def flood(send: Callable[[], object], callers: int) -> Iterator[Counter[str]]:
+    """Send a request from many threads during the block. Yield the numbers of the results."""
+    results, stop = Counter[str](), threading.Event()
+
+    def write_until_stopped() -> None:
+        while not stop.is_set():
+            try:
+                send()
+                results["ok"] += 1
+            except QuiesceError as error:
+                results[type(error).__name__] += 1
+
+    with ThreadPoolExecutor(callers) as threads:
+        writers = [threads.submit(write_until_stopped) for _ in range(callers)]
+        try:
+            yield results
+        finally:
+            stop.set()
+        for writer in writers:
+            writer.result()
+
+
+@pytest.fixture(params=[1, 3], ids=["one-node", "three-nodes"])
+def bystanders(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Bystanders]:
+    """Each node needs about a third of a processor. With less, a single allowed write outlasts the timeouts."""
+    with Cluster(tmp_path, size=request.param, metrics=True, node_options=STABLE_LEADER) as cluster:
+        yield Bystanders(cluster)
+
+
+@pytest.fixture
+def flooder(bystanders: Bystanders) -> Iterator[Client]:
+    """A writer who is limited to the database `mine`."""
+    token = bystanders.create_user("flooder", [ROLE_WRITER], database="mine")
+    with bystanders.cluster.client() as owner:
+        owner.create_class("mine", "Large")
+        owner.create_class("mine", "Tagged")
+        owner.command("mine", "CREATE PROPERTY Tagged.tags EMBEDDEDLIST STRING")
+        owner.command("mine", "CREATE INDEX Tagged.tags NOTUNIQUE")
+    with bystanders.connect(token, timeout_s=120) as client:
+        yield client
+
+
+def test_expectations_on_a_large_record_harm_no_other_user(bystanders: Bystanders, flooder: Client) -> None:
+    [(large, _)] = flooder.write("mine", [create({"text": "x" * 8_000_000}, class_name="Large")])
+    with pytest.raises(BatchTooLarge, match="units of work"):
+        flooder.write("mine", [expect(large)] * BATCH_OPERATIONS)
+    # These are small enough to share a call, and a log entry.
+    send = partial(flooder.write, "mine", [expect(large)] * 100, timeout_s=15)
+    with flood(send, callers=64) as results, bystanders.unharmed():
+        until(lambda: results["BatchTooLarge"] >= 3, 120, "the flood has begun")
+
+
+def test_flood_of_costly_writes_harms_no_other_user(bystanders: Bystanders, flooder: Client) -> None:
+    document = {"@class": "Tagged", "tags": [str(number) for number in range(100_000)]}
+    [(tagged, _)] = flooder.write("mine", [create(document)])
+    send = partial(flooder.write, "mine", [update(tagged, document)], timeout_s=15)
+    with flood(send, callers=16) as results, bystanders.unharmed():
+        until(lambda: results["ok"] >= 3, 120, "the flood has begun")
+
+    def sum_metric(name: str, user: str) -> float:
+        cluster = bystanders.cluster
+        samples = (value(cluster.metrics[address], name, user) for address in cluster.members.values())
+        return sum(sample for sample in samples if sample > 0)
+
+    for name in ("apply_seconds_total", "apply_delay_seconds_total"):
+        assert sum_metric(name, "flooder") > sum_metric(name, "bystander")
+
+
+def test_repeated_requests_for_a_large_outcome_harm_no_other_user(bystanders: Bystanders) -> None:
+    token, cluster = bystanders.create_user("repeater", [ROLE_WRITER], database="mine"), bystanders.cluster
+    metadata, reasons = (("authorization", f"Bearer {token}"),), Counter[str]()
+    with channel_to(cluster.members[cluster.leader()]) as channel:
+        records = RecordsStub(channel)
+        session_id = records.OpenSession(OpenSessionRequest(), metadata=metadata, timeout=60).session_id
+        empty = WriteRequest(database="mine", session_id=session_id, sequence=1)
+        large = WriteRequest(operations=[entries.create("V")] * BATCH_OPERATIONS)
+        large.MergeFrom(empty)
+        records.Write(large, metadata=metadata, timeout=60)
+        repetitions = CombineRequest(parts=[CombineRequest.Part(write=empty)] * BATCHED_REQUESTS)
+
+        def send() -> None:
+            with contextlib.suppress(grpc.RpcError):
+                for response in records.Combine(repetitions, metadata=metadata, timeout=15):
+                    reasons.update(part.error.reason for part in response.parts)
+
+        with flood(send, callers=32), bystanders.unharmed():
+            until(lambda: reasons["USER_THROTTLED"], 120, "the repetitions are throttled")
+
+
+def probe(address: str, path: str) -> int:
+    try:
+        with urllib.request.urlopen(f"http://{address}{path}", timeout=30) as response:
+            return int(response.status)
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.code
+
+
+def test_node_with_a_stalled_apply_is_alive_but_not_ready(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    held = tmp_path / "held"
+    monkeypatch.setenv(ENVIRONMENT, f"node.checkpoint.applied@{held}")
+    with (
+        Cluster(tmp_path, size=1, metrics=True) as cluster,
+        cluster.backups(timeout_s=120) as backups,
+        open_blocking_channel(cluster.members[1]) as channel,
+        ThreadPoolExecutor(1) as threads,
+    ):
+        metrics = cluster.metrics[cluster.members[1]]
+
+        def is_healthy() -> bool:
+            request = health_pb2.HealthCheckRequest(service="quiesce.v1.Records")
+            status = health_pb2_grpc.HealthStub(channel).Check(request, timeout=30).status
+            return bool(status == health_pb2.HealthCheckResponse.SERVING)
+
+        # The only node keeps serving during its backup.
+        threads.submit(lambda: list(backups.create()))
+        until(held.exists, 60, "the apply stands still")
+        until(lambda: probe(metrics, "/readyz") == 503 and not is_healthy(), 50, "the node is not ready")
+        assert probe(metrics, "/livez") == 200
+        assert "it has applied nothing" in cluster.nodes[1].tail(200)
+        held.unlink()
+        until(lambda: probe(metrics, "/readyz") == 200 and is_healthy(), 60, "the node is ready again")

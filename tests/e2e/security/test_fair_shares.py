@@ -1,0 +1,178 @@
+"""Strangers and limited users take all that they can get, on every port. Other users, commands and backups continue.
+
+The attacks come from the same address as the bystanders, which is the harder case.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import resource
+import secrets
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from quiesce.addresses import split_address, to_internal_address
+from quiesce.errors import InvalidRequest
+from quiesce.limits import MEBIBYTE, OPEN_CALLS, PEER_CONNECTIONS
+from quiesce.rpc import from_rpc_error
+from quiesce.v1.access_pb2 import ROLE_READER, LogInRequest
+from quiesce.v1.record_pb2 import OpenViewRequest
+from quiesce_core.daemon.process import read_resident_bytes
+from scripts.harness.cli import quiesce
+from scripts.harness.cluster import STABLE_LEADER, Cluster, open_blocking_channel
+from scripts.harness.waiting import until
+from tests.support.e2e.bystanders import Bystanders
+from tests.support.e2e.metrics import scrape
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+CHECK, WATCH = "/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    # Leaked views must last for the whole test.
+    options = {**STABLE_LEADER, "scan-stall": "10m"}
+    with Cluster(tmp_path_factory.mktemp("shares"), metrics=True, node_options=options) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def bystanders(cluster: Cluster) -> Bystanders:
+    return Bystanders(cluster)
+
+
+@pytest.fixture
+def held() -> Iterator[contextlib.ExitStack]:
+    """The connections of an attack."""
+    with contextlib.ExitStack() as stack:
+        yield stack
+
+
+def count_refusals(cluster: Cluster, address: str, labels: str) -> float:
+    """Return the refusals of a daemon for `CALLER,CLASS,POOL`."""
+    return scrape(cluster.metrics[address], 30).get("admission_refused_total", {}).get(labels, 0)
+
+
+def wait_for_refusals(cluster: Cluster, address: str, labels: str, count: int = 1) -> None:
+    until(lambda: count_refusals(cluster, address, labels) >= count, 120, f"{address} refuses {labels}")
+
+
+@contextlib.contextmanager
+def repeated(attack: Callable[[], object], pause_s: float) -> Iterator[None]:
+    """Repeat an attack while the block runs."""
+    stop = threading.Event()
+
+    def repeat() -> None:
+        while not stop.wait(pause_s):
+            attack()
+
+    with ThreadPoolExecutor(1) as threads:
+        running = threads.submit(repeat)
+        try:
+            yield
+        finally:
+            stop.set()
+        running.result()
+
+
+def test_idle_connections_to_the_internal_port(
+    cluster: Cluster, bystanders: Bystanders, held: contextlib.ExitStack
+) -> None:
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard_limit, 16_384), hard_limit))
+
+    def connect(address: str) -> None:
+        with contextlib.suppress(OSError):
+            held.enter_context(socket.create_connection(split_address(to_internal_address(address)), 30))
+
+    # The nodes close silent connections after some seconds, so the stranger keeps opening new ones.
+    with repeated(lambda: list(map(connect, cluster.members.values())), 0.1), bystanders.unharmed():
+        for node, address in cluster.members.items():
+            files = Path(f"/proc/{cluster.nodes[node].pid}/fd")
+            before = len(list(files.iterdir()))
+            for _ in range(1_000):
+                connect(address)
+            wait_for_refusals(cluster, address, "127.0.0.1,stranger,internal_connections", 500)
+            assert len(list(files.iterdir())) < before + PEER_CONNECTIONS
+        # A node that starts during the attack reaches the others.
+        cluster.nodes[cluster.followers()[0]].stop()
+        cluster.start()
+
+
+def test_health_watches_without_a_token(cluster: Cluster, bystanders: Bystanders, held: contextlib.ExitStack) -> None:
+    addresses, watches = (cluster.members[cluster.leader()], cluster.coordinator_address), []
+    with bystanders.unharmed():
+        for address in addresses:
+            for connections in range(1, 10):
+                watch: Any = held.enter_context(open_blocking_channel(address)).unary_stream(WATCH)
+                for _ in range(10):
+                    watches += [watch(b"") for _ in range(50)]
+                    # This attack holds calls. A flood that is faster than the server delays all callers: see limits.md.
+                    with contextlib.suppress(grpc.RpcError):
+                        next(watches[-1])
+                wait_for_refusals(cluster, address, "127.0.0.1,stranger,calls", connections * 500 - OPEN_CALLS // 8)
+            answer = quiesce("health", address)
+            assert answer.code == 0, answer.error
+
+
+def test_leaked_views(cluster: Cluster, bystanders: Bystanders, held: contextlib.ExitStack) -> None:
+    """The first reader leaves some views. The other readers take those too."""
+    views = []
+    with bystanders.unharmed():
+        for name in ("reader1", "reader2", "reader3", "reader4"):
+            metadata = (("authorization", f"Bearer {bystanders.create_user(name, [ROLE_READER], database=name)}"),)
+            request = OpenViewRequest(database=name).SerializeToString()
+            for address in cluster.members.values():
+                channel = held.enter_context(open_blocking_channel(address))
+                open_view: Any = channel.unary_stream("/quiesce.v1.Records/OpenView")
+                for _ in range(64):
+                    views.append(open_view(request, metadata=metadata))
+                    with contextlib.suppress(grpc.RpcError):
+                        next(views[-1])
+                assert count_refusals(cluster, address, f"{name},user,views")
+        for address in cluster.members.values():
+            assert scrape(cluster.metrics[address])["admission_used"]["user,views"] >= 48
+
+
+def test_compressed_requests(cluster: Cluster, bystanders: Bystanders, held: contextlib.ExitStack) -> None:
+    check: Any = held.enter_context(open_blocking_channel(cluster.members[cluster.leader()])).unary_unary(CHECK)
+
+    def send() -> None:
+        with pytest.raises(grpc.RpcError) as refused:
+            check(bytes(23 * MEBIBYTE), compression=grpc.Compression.Gzip, timeout=60)
+        error = from_rpc_error(refused.value, addresses="the leader")
+        assert isinstance(error, InvalidRequest)
+        assert "is compressed" in error.message()
+
+    send()
+    with repeated(send, 1), bystanders.unharmed():
+        pass
+
+
+def test_cancelled_log_ins(cluster: Cluster, bystanders: Bystanders, held: contextlib.ExitStack) -> None:
+    leader = cluster.leader()
+    log_in: Any = held.enter_context(open_blocking_channel(cluster.members[leader])).unary_unary(
+        "/quiesce.v1.Users/LogIn"
+    )
+    status_file = Path(f"/proc/{cluster.nodes[leader].pid}/status")
+    resident_bytes, password = [read_resident_bytes(status_file)], secrets.token_hex(8)
+
+    def hang_up() -> None:
+        request = LogInRequest(name=secrets.token_hex(5), password=password)
+        with contextlib.suppress(grpc.RpcError):
+            log_in(request.SerializeToString(), timeout=0.05)
+        resident_bytes.append(read_resident_bytes(status_file))
+
+    with repeated(hang_up, 0), bystanders.unharmed(), cluster.client(timeout_s=120) as client:
+        until(lambda: len(resident_bytes) > 40, 120, "the stranger has hung up many times")
+        client.users.create("ada", password=password)
+        assert client.users.log_in("ada", password).token
+    # Two hashes have 128 MiB.
+    assert max(resident_bytes) - resident_bytes[0] < 192 * MEBIBYTE

@@ -1,0 +1,80 @@
+"""Write access to the storage, or a lost setting, does not make a cluster store plain snapshots."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import shutil
+from pathlib import Path
+
+import pytest
+
+from quiesce import create
+from quiesce.errors import NodeRefusesRepository, RepositoryChanged, RepositoryMissing, RepositoryNotEncrypted
+from quiesce_core.repository import open_repository
+from quiesce_core.repository.keys import create_repository, generate_key
+from quiesce_core.repository.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
+from quiesce_core.repository.targets import find_snapshot
+from quiesce_tools.cli.main import run
+from scripts.harness.cluster import Cluster
+from scripts.harness.waiting import until
+
+
+def test_a_cluster_keeps_its_encryption_through_attack_loss_and_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    plain = Path(open_repository("plain", create=True).location)
+    (tmp_path / "key").write_text(key := generate_key())
+    monkeypatch.setenv(KEY_FILE_VARIABLE, str(tmp_path / "key"))
+    cluster = Cluster(tmp_path, size=1)
+    create_repository(str(cluster.repository), {"cluster": key}, 1)
+    monkeypatch.setenv("QUIESCE_COORDINATOR", cluster.coordinator_address)
+    monkeypatch.setenv("QUIESCE_CLUSTER", cluster.addresses)
+
+    def back_up() -> None:
+        with cluster.backups(timeout_s=60) as backups:
+            list(backups.create())
+
+    def restart_coordinator() -> None:
+        cluster.coordinator.stop()
+        cluster.coordinator.start()
+        until(lambda: run(["policies"]) == 0, 30, "the coordinator answers")
+
+    with cluster:
+        with cluster.client() as client:
+            client.create_database("shop")
+            client.create_class("shop", "Note")
+            client.write("shop", [create({"text": "canary"}, class_name="Note")])
+        assert run(["backup", "--output", "json"]) == 0
+        assert json.loads(capsys.readouterr().out.splitlines()[-1])["snapshot"]["encrypted"]
+        assert find_snapshot(open_repository(cluster.repository), "latest").repositories
+
+        shutil.rmtree(cluster.repository)
+        with pytest.raises(RepositoryMissing) as lost:
+            back_up()
+        shutil.copytree(plain, cluster.repository)
+        with pytest.raises(RepositoryNotEncrypted):
+            back_up()
+        run(["doctor"])
+        assert re.search(r"error +repositories +Repository default cannot be used", capsys.readouterr().out)
+
+        # The coordinator loses its key. The cluster still remembers, and the node still has its own key.
+        with monkeypatch.context() as patch:
+            patch.delenv(KEY_FILE_VARIABLE)
+            restart_coordinator()
+        with pytest.raises(RepositoryChanged):
+            back_up()
+        assert run(["repository", "accept", "default", "--yes"]) == 0
+        with pytest.raises(NodeRefusesRepository, match=PLAIN_VARIABLE):
+            back_up()
+        assert [path.name for path in cluster.repository.iterdir()] == ["format.json"]
+
+        restart_coordinator()
+        shutil.rmtree(cluster.repository)
+        init, accept = re.findall(r"`quiesce ([^`]*)`", lost.value.message())
+        assert run(shlex.split(init)) == run([*shlex.split(accept), "--yes"]) == 0
+        back_up()
+        run(["doctor"])
+        assert "Repository default is encrypted, not locked" in capsys.readouterr().out

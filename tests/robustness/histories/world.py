@@ -1,0 +1,340 @@
+"""Clusters, clocks and two repositories. All that touches a repository is the product's code.
+
+The objects are in memory, and so are the records. The model is `Cluster.states`, and the notes of `Site`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import copy
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass, field
+from random import Random
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from coordinator.backup.lineage import HistoryDecisions
+from coordinator.retention import pruner
+from coordinator.schedule.policies import RetentionSettings
+from coordinator.state.change_log import has_diverged
+from nodes.state import change_log
+from nodes.store.change_log import ChangeLogState, build_change_log_status
+from quiesce.errors import DamagedObject
+from quiesce.records.changes import ChangePosition, WatchToken
+from quiesce.v1.change_pb2 import Change, WatchResponse
+from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
+from quiesce.v1.peer_pb2 import Command
+from quiesce_core.base.throttle import Throttle
+from quiesce_core.repository import storage
+from quiesce_core.repository.archive import Archive, ArchiveEnd
+from quiesce_core.repository.archive_outline import summarize_full_groups
+from quiesce_core.repository.archive_upkeep import copy_archive
+from quiesce_core.repository.check import scrub_repository
+from quiesce_core.repository.copying import copy_snapshot, heal_copy
+from quiesce_core.repository.repository import list_snapshot_objects
+from quiesce_core.repository.window import compute_window
+from quiesce_core.snapshot import ManifestPosition, build_snapshot_id
+from quiesce_core.snapshot.checksums import RecordTally
+from quiesce_core.snapshot.history import Lineage
+from scripts.harness.archives import MemoryObjects
+from tests.support.nodes.snapshots import MemoryStore, take_snapshot
+
+START_MS, WINDOW_MS = 1_700_000_000_000, 15_000
+RECORD_IDS = [(cluster, position) for cluster in (3, 4, 5) for position in (0, 1)]
+Records = dict[tuple[int, int], bytes]
+
+
+class Site(MemoryObjects):
+    """The objects of a repository, and which of them the history has damaged."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(name)
+        self.damaged: set[str] = set()
+        self.ever_stored: set[str] = set()
+
+    def is_intact(self, name: str) -> bool:
+        return name in self.objects and name not in self.damaged
+
+    def replace(self, name: str, data: bytes) -> None:
+        super().replace(name, data)
+        self.damaged.discard(name)
+        self.ever_stored.add(name)
+
+    def scrub(self) -> None:
+        for part in range(3):
+            scrub_repository(compute_window(self.repository), part, part + 1, 3, lambda *_: None)
+
+
+class State(NamedTuple):
+    """The records after a log entry, with the true time and the time on the clocks of the nodes."""
+
+    log_index: int
+    true_ms: int
+    shown_ms: int
+    records: Records
+
+
+class Stored(NamedTuple):
+    """A snapshot or a change file: the log indexes that it covers, and its objects. A gap has none."""
+
+    indexes: range
+    names: list[str]
+    snapshot_id: str = ""
+
+
+@dataclass
+class Cluster:
+    """One timeline. It also stands in for the working state of the change log, and for a client."""
+
+    lineage: Lineage
+    timeline_id: str
+    store: MemoryStore
+    state: Any
+    earlier_timelines: list[str] = field(default_factory=list)
+    changes: list[Change] = field(default_factory=list)
+    states: list[State] = field(default_factory=list)
+    files: list[Stored] = field(default_factory=list)
+    snapshots: list[Stored] = field(default_factory=list)
+    end: ArchiveEnd | None = None
+    is_running: bool = True
+
+    @property
+    def pending(self) -> Cluster:
+        return self
+
+    admin = pending
+
+    def put(self, _family: object, _key: bytes, value: bytes) -> None:
+        self.changes.append(Change.FromString(value))
+
+    def set_change_log(self, state: ChangeLogState) -> None:
+        self.state.change_log = state
+
+    def list_changes(self, after: ChangePosition) -> list[Change]:
+        return [change for change in self.changes if ChangePosition.from_message(change.position) > after]
+
+    async def watch_all(self, after: WatchToken | None) -> AsyncIterator[WatchResponse]:
+        token = WatchToken(self.lineage.cluster_id, ChangePosition(self.store.index)).to_message()
+        yield WatchResponse(changes=self.list_changes(after.position) if after else [], token=token)
+
+
+class World:
+    """Each public method without arguments is a step that a history can draw."""
+
+    def __init__(self, seed: int) -> None:
+        self.random = Random(seed)
+        self.sites = self.first, self.second = Site("first"), Site("second")
+        self.true_ms, self.node_error_ms, self.archiver_error_ms = START_MS, 0, 0
+        # For each time with wrong clocks: its true start and end, and the error.
+        self.excursions: list[list[int]] = []
+        self.clusters: list[Cluster] = []
+        # By id: the records of snapshots that a cluster has put into the timeline from which it was set back.
+        self.foreign_snapshots: dict[str, Records] = {}
+        self._old_disk: Cluster | None = None
+        store, clusters = MemoryStore(), [RecordCluster(id=n, name=f"c{n}", next_position=2) for n in (3, 4, 5)]
+        store.add_database(Database(name="shop", state=DATABASE_STATE_ONLINE, clusters=clusters))
+        self.production = self._start_cluster(Lineage("aaaa", "shop"), store)
+
+    def _start_cluster(self, lineage: Lineage, store: MemoryStore) -> Cluster:
+        position, now_ms = ChangePosition(store.index), self.true_ms + self.node_error_ms
+        log = ChangeLogState(position, position, position, time_ms=now_ms, clock_ms=now_ms)
+        state = SimpleNamespace(change_log=log, log_time_ms=now_ms, databases=None)
+        self.clusters.append(cluster := Cluster(lineage, lineage.cluster_id, store, state))
+        self._begin_archive(cluster)
+        return cluster
+
+    def _open_archive(self, cluster: Cluster) -> Archive:
+        archive = Archive(self.first.repository, cluster.timeline_id, lambda: self.true_ms + self.archiver_error_ms)
+        archive.are_nodes_behind = self.node_error_ms < self.archiver_error_ms
+        return archive
+
+    def _begin_archive(self, cluster: Cluster) -> None:
+        self._tick()
+        cluster.end = self._open_archive(cluster).start(
+            ChangePosition(cluster.store.index), cluster.state.change_log.time_ms
+        )
+        self._back_up(cluster)
+        self._archive(cluster)
+
+    def _choose_cluster(self) -> Cluster:
+        return self.random.choice([cluster for cluster in self.clusters if cluster.is_running])
+
+    def _tick(self, *, jumped: bool = False) -> None:
+        """Let time pass, and add an entry to the log of each running cluster."""
+        self.true_ms += (elapsed_ms := self.random.randrange(400, 2_000))
+        shown_ms = self.true_ms + self.node_error_ms
+        cluster: Any
+        for cluster in (cluster for cluster in self.clusters if cluster.is_running):
+            cluster.store.index += 1
+            cluster.state.log_time_ms = log_ms = max(cluster.state.log_time_ms + elapsed_ms, shown_ms)
+            command = Command(time_ms=log_ms, clock_lead_ms=log_ms - shown_ms, clock_jumped=jumped)
+            change_log.advance_time(cluster, command, cluster.store.index, 0)
+            records = {key[1:]: record[2] for key, record in cluster.store.records.items()}
+            cluster.states.append(State(cluster.store.index, self.true_ms, shown_ms, records))
+
+    def write(self, cluster: Cluster | None = None) -> None:
+        self._tick()
+        cluster, rid = cluster or self._choose_cluster(), self.random.choice(RECORD_IDS)
+        store, records = cluster.store, cluster.states[-1].records
+        body = None if records.pop(rid, None) and self.random.random() < 0.3 else b'{"at":%d}' % self.true_ms
+        records.update({rid: body} if body else {})
+        store.index -= 1
+        store.put(1, *rid, body)
+        count, checksum = store.read_tallies(store.definitions[0]).get(rid[0], RecordTally())
+        change = Change(
+            time_ms=cluster.state.change_log.time_ms, database_id=1, database="shop", statement_id=store.index
+        )
+        change.position.index = store.index
+        change.clusters.add(
+            cluster=rid[0], positions=rid[1:], versions=[1], kinds=[1 if body else 0], created=[False],
+            bodies=[body or b""], next_position=2, records=count, checksum=checksum,
+        )  # fmt: skip
+        cluster.changes.append(change)
+
+    def archive(self) -> None:
+        self._archive(self._choose_cluster())
+
+    def lose_changes(self) -> None:
+        self._archive(self._choose_cluster(), is_gap=True)
+
+    def _archive(self, cluster: Cluster, *, is_gap: bool = False) -> None:
+        self._tick()
+        archive, end, log = self._open_archive(cluster), cluster.end, cluster.state.change_log
+        until = ChangePosition(cluster.store.index)
+        assert end is not None
+        if not any(name.startswith(storage.ARCHIVE_ENDS) for name in self.first.damaged):
+            assert archive.read_end() == end, "a new archiver would not continue where this one ends"
+        if is_gap:
+            cluster.end = archive.append_gap(end, until, log.time_ms, "the change log was full")
+        else:
+            cluster.end = archive.append(end, cluster.list_changes(end.position), until, log.time_ms)
+        names = [] if is_gap else [archive.format_name(cluster.end.number)]
+        cluster.files.append(Stored(range(end.position.log_index + 1, until.log_index + 1), names))
+        cluster.set_change_log(replace(log, archived=until))
+        summarize_full_groups(archive)
+
+    def back_up(self) -> None:
+        self._back_up(self._choose_cluster())
+
+    def _back_up(self, cluster: Any) -> None:
+        self._tick()
+        index, lineage = cluster.store.index, cluster.lineage
+        change_log.record_command(
+            cluster, Command(checkpoint={}), ChangePosition(index, 0), cluster.state.databases, {}
+        )
+        snapshot_id = build_snapshot_id(self.true_ms + self.archiver_error_ms, self.true_ms - START_MS)
+        draft, _ = take_snapshot(
+            cluster.store, self.first.repository, snapshot_id, cluster_id=lineage.cluster_id, publish=False
+        )
+        manifest = replace(
+            draft, log_position=ManifestPosition(2, index, self.true_ms + self.node_error_ms, 5), policy="nightly",
+            checkpoint_log_time_ms=cluster.state.log_time_ms, timeline=cluster.timeline_id, cluster_name=lineage.name,
+            earlier_timelines=cluster.earlier_timelines, ancestors=list(lineage.ancestors),
+        )  # fmt: skip
+        self.first.repository.publish_manifest(manifest)
+        names = [storage.format_manifest_name(snapshot_id), *list_snapshot_objects(manifest)]
+        cluster.snapshots.append(Stored(range(index, index + 1), names, snapshot_id))
+
+    def prune(self) -> None:
+        cluster, repository = self._choose_cluster(), self.random.choice(self.sites).repository
+        decisions, constraints = HistoryDecisions(timeline=cluster.timeline_id), pruner.CopyConstraints()
+        owner = pruner.SnapshotOwner(
+            cluster.lineage.cluster_id, "nightly", RetentionSettings(last=1), decisions, WINDOW_MS
+        )
+        now_ms = self.true_ms + min(self.node_error_ms, self.archiver_error_ms)
+        # Retention trusts a snapshot until a check has found its damage.
+        for site in self.sites:
+            site.scrub()
+        plan = pruner.plan_repository_retention(repository, owner, constraints, now_ms)
+        kept_ids = [decision.snapshot_id for decision in plan if decision.keep]
+        for decision in reversed(plan):
+            if not decision.keep:
+                pruner.remove_expired_snapshot(repository, owner, constraints, decision.snapshot_id, kept_ids, now_ms)
+        pruner.prune_change_files(repository, owner, now_ms)
+
+    def copy(self) -> None:
+        source, target = self.first.repository, self.second.repository
+        for manifest in source.list_snapshots(lambda _: None):
+            if storage.format_manifest_name(manifest.snapshot_id) not in self.second.ever_stored:
+                with contextlib.suppress(DamagedObject):
+                    copy_snapshot(source, target, manifest, lambda *_: None)
+        vanished_ids = list(filter(None, map(storage.parse_manifest_name, self.second.damaged)))
+        # A scrub reads the packs of a snapshot only after its manifest is back.
+        for _ in range(2):
+            for cluster in self.clusters:
+                with contextlib.suppress(DamagedObject):
+                    copy_archive(Archive(source, cluster.timeline_id), Archive(target, cluster.timeline_id))
+            self.second.scrub()
+            heal_copy(source, compute_window(target), vanished_ids, lambda *_: None, Throttle(0))
+
+    def restore_trial(self) -> None:
+        """Restore production into a cluster that goes on writing. Production may be lost at that moment."""
+        if len(self.clusters) < 3:
+            old = self.production
+            self._archive(old)
+            lineage = old.lineage.derive_successor(f"bbb{len(self.clusters)}", old.store.index, "", old.store.index)
+            store, old.is_running = copy.deepcopy(old.store), self.random.random() < 0.6
+            store.index += 10**9
+            trial = self._start_cluster(lineage, store)
+            if not old.is_running:
+                self.production, self._old_disk = trial, None
+
+    def set_back(self) -> None:
+        """Copy the disks of production. The next time, start from that copy, and confirm a new history."""
+        lost, cluster, self._old_disk = self.production, self._old_disk, None
+        if cluster is None or len(self.clusters) > 2:
+            self._old_disk = copy.deepcopy(lost)
+            return
+        self.write(lost)
+        self._archive(lost)
+        lost.is_running, self.production = False, cluster
+        self.clusters.append(cluster)
+        for _ in range(self.random.randrange(8)):
+            self.write(cluster)
+
+        async def run(call: Callable[[], Any]) -> Any:
+            return call()
+
+        client: Any = cluster
+        status, archive = build_change_log_status(cluster.state.change_log), self._open_archive(lost)
+        assert lost.end is not None
+        assert asyncio.run(has_diverged(client, cluster.lineage.cluster_id, status, archive, lost.end, run))
+        if cluster.store.index < lost.store.index - 1 and self.random.random() < 0.5:
+            # As if the backup had gone to another repository, and an operator had copied it.
+            self._back_up(cluster)
+            self.foreign_snapshots[cluster.snapshots[-1].snapshot_id] = cluster.states[-1].records
+        cluster.earlier_timelines = [*lost.earlier_timelines, lost.timeline_id]
+        cluster.timeline_id, cluster.files, cluster.snapshots = (
+            f"{lost.lineage.cluster_id}_{len(self.clusters)}",
+            [],
+            [],
+        )
+        self._begin_archive(cluster)
+
+    def jump_clocks(self) -> None:
+        """Make the clocks of the nodes, of the coordinator or of all wrong. The next time, correct them."""
+        old_error_ms = self.node_error_ms
+        if self.node_error_ms or self.archiver_error_ms:
+            self.node_error_ms = self.archiver_error_ms = 0
+            self.excursions[-1][1] = self.true_ms
+        else:
+            error_ms = self.random.choice((-1, 1)) * self.random.choice((9_000, 20_000, 7_200_000, 30 * 86_400_000))
+            self.node_error_ms, self.archiver_error_ms = self.random.choice(
+                ((error_ms, error_ms), (error_ms, error_ms), (error_ms, 0), (0, error_ms))
+            )
+            self.excursions.append([self.true_ms, 1 << 62, error_ms])
+        self._tick(jumped=old_error_ms != self.node_error_ms)
+
+    def damage(self) -> None:
+        site = self.random.choice(self.sites)
+        folder = self.random.choice(["changes"] * 5 + ["snapshots", "packs", "tables", "summaries", "ends", "starts"])
+        if names := [info.name for info in site.list_objects(folder) if site.is_intact(info.name)]:
+            name, kind = self.random.choice([*names, names[-1]]), self.random.choice(("vanish", "empty", "flip"))
+            data = bytearray(site.objects.pop(name))
+            data[int(self.random.random() * len(data))] ^= 1 << self.random.randrange(8)
+            site.damaged.add(name)
+            if kind != "vanish":
+                site.objects[name] = bytes(data) if kind == "flip" else b""

@@ -1,0 +1,235 @@
+"""The effects of a node outside of its Raft thread and applier: messages to peers, and answers to clients."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, cast
+
+from nodes.levels import BUDGET_LEVEL
+from nodes.raft.applier import Outcomes
+from nodes.raft.membership import parse_membership_change
+from nodes.raft.node import PeerMessages, Proposal, WaitingReader
+from nodes.store import StoreView
+from quiesce.errors import NoLeader, NotLeader, QuiesceError, Unavailable
+from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
+from quiesce.v1.peer_pb2 import Command, LogEntry, Membership, MembershipChange, Outcome
+from tests.robustness.simulation.messages import read_message
+from tests.robustness.simulation.violation import require
+
+if TYPE_CHECKING:
+    from tests.robustness.simulation.node import SimulatedNode
+
+# The answer to a client's request.
+Answer = Outcome | QuiesceError
+# Delay from one thread to another, in microseconds.
+_HOP_US = 20
+
+
+@dataclass(frozen=True, slots=True)
+class PendingRead:
+    """A read that waits for its barrier. `index` had been acknowledged to a client before the read began."""
+
+    index: int
+    answer: Callable[[StoreView | QuiesceError], None]
+
+
+class NodeEffects:
+    """The effects of one life of a node: those of its replica (`RaftEffects`), and the requests of clients."""
+
+    def __init__(self, node: SimulatedNode) -> None:
+        self._node = node
+        self._world = node.world
+        self._waiting: dict[int, Callable[[Answer], None]] = {}
+        self._ids = itertools.count(node.rng.getrandbits(63))
+
+    # --- messages to peers
+
+    def send(self, messages: list[tuple[int, bytes]]) -> None:
+        groups: dict[int, list[bytes]] = {}
+        node, world = self._node, self._world
+        for to, message in messages:
+            read = read_message(message)
+            world.invariants.check_sent(node, read)
+            if world.trace.on:
+                world.trace(node.id, f"-> {to} {read}")
+            groups.setdefault(to, []).append(message)
+        left_at, clock_ms = world.scheduler.now + node.disk.elapsed, node.clock.wall_ms()
+        for to, group in groups.items():
+            life = node.life
+
+            def lost(to: int = to, life: int = life) -> None:
+                if node.life == life:
+                    node.post(lambda: node.replica.core.report_unreachable(to))
+
+            if to not in world.nodes or not node.peers.reaches(to):
+                lost()
+                continue
+            peer = world.nodes[to]
+
+            def arrive(peer: SimulatedNode = peer, group: list[bytes] = group) -> None:
+                if peer.up:
+                    peer.effects.receive_messages(node.id, group, clock_ms)
+
+            world.network.send(node.id, to, left_at, arrive, lost)
+
+    def receive_messages(self, sender: int, group: list[bytes], clock_ms: int) -> None:
+        """Receive messages from a peer. If the peer was removed from the cluster, refuse them."""
+        node, world = self._node, self._world
+        if world.trace.on:
+            for message in group:
+                world.trace(node.id, f"<- {sender} {read_message(message)}")
+        if not node.peers.admits(sender, clock_ms):
+            world.network.send(
+                node.id,
+                sender,
+                world.scheduler.now,
+                lambda: world.nodes[sender].peers.record_refusal(node.id),
+                _nothing,
+            )
+        elif group:
+            node.post(PeerMessages(sender, group, sum(map(len, group))))
+
+    def send_checkpoint(self, to: int, index: int, message: bytes) -> None:
+        self._node.checkpoints.start_transfer(to, index, message)
+
+    def create_checkpoint(self) -> None:
+        self._node.checkpoints.start_checkpoint()
+
+    def supersede_checkpoint(self, index: int) -> None:
+        self._node.checkpoints.supersede_checkpoint(index)
+
+    def probe_peers(self) -> None:
+        self._hop(self._node.peers.probe)
+
+    def discard_checkpoint(self, directory: Path) -> None:
+        node = self._node
+
+        def remove() -> None:
+            node.attempt(lambda: node.disk.remove_tree(directory))
+
+        node.later(0, remove)
+
+    def query_acknowledged_index(self, leader: int) -> None:
+        """Ask the leader directly. Simulated disks keep synced data, so only a forged message can cause this call."""
+        node, asked = self._node, self._world.nodes.get(leader)
+        if asked is not None and asked.up:
+            term, index = asked.replica.get_acknowledged_position(node.id)
+            node.post(lambda: node.replica.check_log_has_acknowledged_entries(leader, term, index))
+
+    # --- answers to waiting clients
+
+    def resolve(self, outcomes: Outcomes) -> None:
+        found = [(self._waiting.pop(one), outcome) for one, outcome in outcomes if one in self._waiting]
+        for answer, outcome in found:
+            self._hop(partial(answer, outcome))
+
+    def on_membership_applied(self, index: int, membership: Membership | None, outcomes: Outcomes) -> None:
+        """Forward a membership change from the applier, in the same order as `Consensus`."""
+        node = self._node
+
+        def spread() -> None:
+            node.replica.on_membership_applied(index, membership)
+            if membership is not None:
+                self._hop(lambda: node.peers.update_membership(membership))
+            self.resolve(outcomes)
+
+        node.post(spread)
+
+    def refuse_proposals(self, proposal_ids: list[int]) -> None:
+        self._world.applied.refuse(proposal_ids)
+        self._fail(proposal_ids, self.build_not_leader_error())
+
+    def fail_proposals(self, proposal_ids: list[int], error: QuiesceError) -> None:
+        self._fail(proposal_ids, error)
+
+    def _fail(self, proposal_ids: Iterable[int], error: QuiesceError) -> None:
+        for one in proposal_ids:
+            if (answer := self._waiting.pop(one, None)) is not None:
+                self._hop(partial(answer, error))
+
+    def release_readers(self, readers: Sequence[object], index: int) -> None:
+        for reader in cast("Sequence[PendingRead]", readers):
+            self._check_read(reader, index)
+            self._hop(partial(self._read, reader))
+
+    def _read(self, reader: PendingRead) -> None:
+        with self._node.state.store.open_view() as view:
+            self._check_read(reader, view.applied[0])
+            reader.answer(view)
+
+    def _check_read(self, reader: PendingRead, index: int) -> None:
+        require(
+            index >= reader.index,
+            f"node {self._node.id} lets a reader see {index}, who came after {reader.index} was acknowledged",
+        )
+
+    def on_leader_changed(self) -> None:
+        node, status = self._node, self._node.replica.status
+        self._world.trace(node.id, f"role {status.role} in term {status.term}, leader {status.leader}")
+        if status.role != NODE_ROLE_LEADER:
+            node.checkpoints.cancel_transfers()
+
+    def _hop(self, call: Callable[[], None]) -> None:
+        self._node.later(self._node.disk.elapsed + _HOP_US, call)
+
+    # --- requests of clients
+
+    def build_not_leader_error(self) -> QuiesceError:
+        """Return NotLeader if this node knows another leader, otherwise NoLeader."""
+        node = self._node
+        leader = node.replica.status.leader
+        if leader in (0, node.id) or leader in node.peers.removed:
+            return NoLeader()
+        return NotLeader(node_id=node.id, leader_address=leader)
+
+    def propose(self, command: Command, answer: Callable[[Answer], None]) -> None:
+        """Propose a command. `answer` may never be called."""
+        data = self._accepted(command, answer)
+        if data is not None:
+            self._node.post(Proposal(command.proposal_id, data))
+
+    def change_membership(self, change: MembershipChange, answer: Callable[[Answer], None]) -> None:
+        """Propose a change of the membership. `answer` may never be called."""
+        command = Command(change_membership=change)
+        data = self._accepted(command, answer)
+        if data is not None:
+            kind, node_id = parse_membership_change(change)
+            replica = self._node.replica
+            self._node.post(lambda: replica.change_membership(command.proposal_id, kind, node_id, data))
+
+    def _accepted(self, command: Command, answer: Callable[[Answer], None]) -> bytes | None:
+        node = self._node
+        if node.replica.status.role != NODE_ROLE_LEADER:
+            answer(self.build_not_leader_error())
+            return None
+        node.log_clock.observe(node.state.store.state.log_time_ms)
+        command.time_ms = node.log_clock.now_ms()
+        if command.HasField("write") and node.state.level.level >= BUDGET_LEVEL:
+            command.work_limit = node.state.compute_work_limit(command.user)
+        command.proposal_id = next(self._ids)
+        self._waiting[command.proposal_id] = answer
+        return LogEntry(commands=[command]).SerializeToString()
+
+    def read(self, answer: Callable[[StoreView | QuiesceError], None], *, stale: bool) -> None:
+        """Call `answer` with a view: at once for a stale read, otherwise after a barrier."""
+        if stale:
+            with self._node.state.store.open_view() as view:
+                answer(view)
+        else:
+            self._node.post(WaitingReader(PendingRead(self._world.history.acknowledged, answer)))
+
+
+def ask(node: SimulatedNode, call: Callable[[NodeEffects], None], answer: Callable[[QuiesceError], None]) -> None:
+    """Call a node. If the node is down, the answer is Unavailable, as for a refused connection."""
+    if node.up:
+        call(node.effects)
+    else:
+        answer(Unavailable(addresses=node.id, seconds=0, detail="down"))
+
+
+def _nothing() -> None:
+    """Ignore the loss of a message."""

@@ -1,0 +1,80 @@
+"""The network between nodes, and between clients and nodes."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+
+from tests.robustness.simulation.plan import Plan
+from tests.robustness.simulation.scheduler import Scheduler
+
+# A late message takes this many times the usual latency.
+_LATE = 50
+
+
+class Network:
+    """Loses, delays, duplicates and reorders messages. Links can be cut in one or both directions."""
+
+    def __init__(self, plan: Plan, scheduler: Scheduler, rng: random.Random) -> None:
+        self._plan = plan
+        self._scheduler = scheduler
+        self._rng = rng
+        # Links (from, to) that lose all messages.
+        self.cut: set[tuple[int, int]] = set()
+        self.healed = False
+        # Arrival time of the last message of each link. The next message arrives later, unless it is reordered.
+        self._arrivals: dict[tuple[int, int], int] = {}
+
+    def latency(self) -> int:
+        """Return the random latency of one message."""
+        low, high = self._plan.latency_us
+        if self.healed:
+            # Healing also makes slow links fast: if a round trip takes longer than an election, no node can become the
+            # leader.
+            return low
+        delay = self._rng.randint(low, high)
+        if self._rng.random() < self._plan.faults.late:
+            delay *= _LATE
+        return delay
+
+    def send(self, sender: int, to: int, left_at: int, arrive: Callable[[], None], lost: Callable[[], None]) -> None:
+        """Call `arrive` once, twice or never. If the message is lost, `lost` may be called to inform the sender."""
+        rng, faults = self._rng, self._plan.faults
+        if self.healed:
+            copies = 1
+        else:
+            if (sender, to) in self.cut or rng.random() < faults.drop:
+                if rng.random() < 0.5:
+                    lost()
+                return
+            copies = 2 if rng.random() < faults.duplicate else 1
+        for _ in range(copies):
+            at = left_at + self.latency()
+            if self.healed or rng.random() >= faults.reorder:
+                at = max(at, self._arrivals.get((sender, to), 0))
+                self._arrivals[sender, to] = at
+            self._scheduler.at(at, lambda: self._arrive(sender, to, arrive))
+
+    def _arrive(self, sender: int, to: int, arrive: Callable[[], None]) -> None:
+        if (sender, to) not in self.cut:
+            arrive()
+
+    def call(self, arrive: Callable[[], None]) -> None:
+        """Deliver or lose a client's request, or its answer."""
+        if self.healed or self._rng.random() >= self._plan.faults.drop:
+            self._scheduler.after(self.latency(), arrive)
+
+    # --- cuts
+
+    def isolate(self, node: int, others: Sequence[int]) -> None:
+        """Cut a node off from other nodes."""
+        for other in others:
+            self.cut |= {(node, other), (other, node)}
+
+    def split(self, one: Sequence[int], other: Sequence[int]) -> None:
+        """Cut all links between two groups of nodes."""
+        self.cut |= {(a, b) for a in one for b in other} | {(b, a) for a in one for b in other}
+
+    def heal(self) -> None:
+        """Restore all links."""
+        self.cut.clear()

@@ -1,0 +1,291 @@
+"""Where a history runs: on a state machine in this process, or on real daemons through the command line."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from quiesce import Client, SnapshotRecords
+from quiesce.errors import QuiesceError, RecoveryUnfinished, build_error_from_reason
+from quiesce.records import RID, Record
+from quiesce.records.changes import ChangePosition, format_statement_id
+from quiesce.sql import changes as sql_changes
+from quiesce.sql.parser import parse_script
+from quiesce.sql.scripts import run_script
+from quiesce.v1.record_pb2 import Operation
+from quiesce.v1.recovery_pb2 import RecoveryReport
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce_core.base import failpoints
+from quiesce_core.recovery import worksheet, writer
+from quiesce_core.repository.recovery_point import RecoveryPoint
+from quiesce_core.repository.targets import find_snapshot, resolve_target
+from quiesce_tools.cli.part_recovery import part_to_json, planned_record_to_json
+from scripts.harness.archiving import turn_on
+from scripts.harness.cli import Answer, quiesce, user_environment
+from scripts.harness.cluster import Cluster
+from scripts.harness.waiting import until
+from tests.robustness.deaths.recovery_crashes import list_recovery_children
+from tests.robustness.undos.model import Key, Link, Recover, Undo
+from tests.support.core.archived_site import ArchivedSite
+from tests.support.nodes.changes import read_changes
+
+USERS = ("ada", "bob")
+# Changes the schema, and runs the jobs.
+OPERATOR = "olga"
+# Gets whether the job stands before a write, or after it.
+Disturb = Callable[[bool], None]
+
+
+class Killed(BaseException):
+    """Tells a backend to kill the job. The engine cannot handle it, because it is no `Exception`."""
+
+
+@dataclass
+class Outcome:
+    error: QuiesceError | None = None
+    # Skipped, omitted or conflicting.
+    listed: set[RID] = field(default_factory=set)
+    # The records that a dry run would write.
+    planned: set[RID] = field(default_factory=set)
+    written_since: set[RID] = field(default_factory=set, repr=False)
+    atomic: bool = False
+    statement_id: int = 0
+    attempts: int = 1
+
+    @classmethod
+    def from_json(cls, result: dict[str, Any], changes: list[dict[str, Any]], error: QuiesceError | None) -> Outcome:
+        outcome = cls(error, atomic=result.get("atomic", False), attempts=result.get("attempts", 1))
+        outcome.statement_id = int(result.get("statement", "0"), 16)
+        for record in result.get("skipped_records", ()):
+            assert record["detail"], f"no reason is given: {record}"
+            outcome.listed.add(RID.parse(record["id"]))
+        for change in changes:
+            if change["action"] == "conflict":
+                outcome.listed.add(RID.parse(change["id"]))
+            elif change["action"] == "written since":
+                outcome.written_since.add(RID.parse(change["id"]))
+            # Only notes have a reason.
+            elif not change.get("detail"):
+                outcome.planned.add(RID.parse(change["id"]))
+        return outcome
+
+    def lists(self, key: Key) -> bool:
+        """A lightweight edge has no id, so one of its vertices stands for it."""
+        return not self.listed.isdisjoint(key) if isinstance(key, Link) else key in self.listed
+
+
+class InProcess:
+    """The job can be disturbed before and after each of its writes. With two of three seeds, writes are small."""
+
+    disturbance_chance = 0.35
+
+    @contextlib.contextmanager
+    def open_database(self, seed: int) -> Iterator[None]:
+        with (
+            tempfile.TemporaryDirectory() as directory,
+            contextlib.closing(ArchivedSite(Path(directory))) as self._site,
+            pytest.MonkeyPatch.context() as self._patch,
+        ):
+            self._patch.setattr(writer, "_MAX_PAUSE_S", 0)
+            self._has_small_writes = bool(seed % 3)
+            if self._has_small_writes:
+                self._patch.setattr(writer, "_MAX_ATOMIC_TASKS", 3)
+                self._patch.setattr(worksheet, "RECOVERY_STEP_RECORDS", 2)
+            yield
+
+    @contextlib.contextmanager
+    def _act_as(self, user: str) -> Iterator[None]:
+        self._site.user = user
+        yield
+        self._site.user = OPERATOR
+
+    def execute(self, user: str, sql: str) -> int:
+        access: Any = self._site
+        steps: Any = parse_script(sql)
+        with self._act_as(user), self._patch.context() as patch:
+            if self._has_small_writes and sql.startswith(("UPDATE", "DELETE")):
+                patch.setattr(sql_changes, "BATCH_RECORDS", 3)
+            return self._site.run(sql if len(steps) == 1 else lambda: run_script(access, steps))
+
+    def write(self, user: str, operations: Sequence[Operation], statement_id: int) -> None:
+        with self._act_as(user):
+            self._site.write(operations, statement_id)
+
+    def read_all(self) -> list[Record]:
+        return list(self._site.read_all().values())
+
+    def has_class(self, name: str) -> bool:
+        return any(definition.name == name for definition in self._site.catalog.database.classes)
+
+    def read_times(self) -> dict[int, tuple[int, int]]:
+        return {line.id: (line.first_ms, line.last_ms) for line in self._site.history(limit=1_000).statements}
+
+    def check_database(self) -> None:
+        # A note may outlive the record that it is about.
+        problems = [problem for problem in self._site.find_problems() if "`about`" not in problem]
+        assert not problems, problems
+
+    def preview(self, command: Undo | Recover) -> Outcome:
+        return self._run_engine(command, dry_run=True)
+
+    def run(self, command: Undo | Recover, disturb: Disturb) -> Outcome:
+        self._site.before_write, self._site.after_write = partial(disturb, True), partial(disturb, False)
+        try:
+            return self._run_engine(command, dry_run=False)
+        except Killed:
+            return Outcome(RecoveryUnfinished(job_id="1", detail="it was killed"))
+
+    def _run_engine(self, command: Undo | Recover, *, dry_run: bool) -> Outcome:
+        site, result, error = self._site, {}, None
+        options: dict[str, Any] = {
+            "on_conflict": command.on_conflict,
+            "allow_steps": command.allow_steps,
+            "dry_run": dry_run,
+        }
+        try:
+            if isinstance(command, Recover):
+                report = self._recover(command, options)
+            elif command.window:
+                user, since_ms, until_ms = command.window
+                report = site.undo([], user=user, since_ms=since_ms, until_ms=until_ms, **options)
+            else:
+                report = site.undo([statement.id for statement in command.statements], **options)
+            result = {**part_to_json(report.part), "statement": format_statement_id(report.statement_id)}
+        except QuiesceError as raised:
+            error = raised
+        return Outcome.from_json(result, list(map(planned_record_to_json, site.changes)), error)
+
+    def _recover(self, command: Recover, options: dict[str, Any]) -> RecoveryReport:
+        site, start = self._site, self._site.position
+        site.flush()
+        target = resolve_target(site.repository, RecoveryTarget(before_statement=command.before.id))
+        manifest = find_snapshot(site.repository, target.snapshot_id)
+        point = RecoveryPoint(site.repository, manifest, until=ChangePosition.from_message(target.position))
+        part = site.recover(point, *command.parts, continues=command.continues, **options)
+        ids = {
+            change.statement_id for change in read_changes(site.replica.state.store, start) if change.user == OPERATOR
+        }
+        assert len(ids) <= 1, "the writes of a job are several statements"
+        return RecoveryReport(part=part, statement_id=max(ids, default=0))
+
+
+class RealProcesses:
+    """One cluster for all histories. Each process of a job stops at a failpoint, before or after its first write."""
+
+    disturbance_chance = 0.8
+
+    def __init__(self, directory: Path, resources: contextlib.ExitStack) -> None:
+        self._cluster = cluster = Cluster(directory, size=1)
+        self._pause_file = directory / "paused"
+        self._start_coordinator(stops_before_write=False)
+        turn_on(resources.enter_context(cluster))
+        self._clients = {}
+        for user in (*USERS, OPERATOR):
+            self._call("users", "create", user, "--no-password", "--role=developer")
+            token = self._call("users", "token", user).output.strip()
+            self._clients[user] = resources.enter_context(Client(cluster.addresses, token=token, timeout_s=60))
+
+    def _start_coordinator(self, *, stops_before_write: bool) -> None:
+        self._stops_before_write = stops_before_write
+        point = "recovery.part.write.before" if stops_before_write else "recovery.part.write.after"
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv(failpoints.ENVIRONMENT, f"{point}@{self._pause_file}")
+            patch.setenv("PYTHONPATH", str(Path(__file__).with_name("small_writes")), prepend=os.pathsep)
+            self._cluster.coordinator.start()
+
+    def _call(self, *arguments: str) -> Answer:
+        addresses = {
+            "QUIESCE_CLUSTER": self._cluster.addresses,
+            "QUIESCE_COORDINATOR": self._cluster.coordinator_address,
+        }
+        return quiesce(*arguments, environment=user_environment() | addresses)
+
+    @contextlib.contextmanager
+    def open_database(self, seed: int) -> Iterator[None]:
+        self._database, self._random = f"history{seed}", Random(seed)
+        self._clients[OPERATOR].create_database(self._database)
+        yield
+        self._clients[OPERATOR].drop_database(self._database)
+
+    def execute(self, user: str, sql: str) -> int:
+        return max(self._clients[user].command(self._database, sql).statement_ids, default=0)
+
+    def write(self, user: str, operations: Sequence[Operation], statement_id: int) -> None:
+        self._clients[user].write(self._database, operations, statement_id=statement_id)
+
+    def read_all(self) -> list[Record]:
+        return list(self._clients[OPERATOR].scan(self._database))
+
+    def has_class(self, name: str) -> bool:
+        return any(definition.name == name for definition in self._clients[OPERATOR].database(self._database).classes)
+
+    def read_times(self) -> dict[int, tuple[int, int]]:
+        with SnapshotRecords(self._cluster.coordinator_address) as records:
+            lines = records.get_history(self._database, limit=1_000).statements
+        return {line.id: (line.first_ms, line.last_ms) for line in lines}
+
+    def check_database(self) -> None:
+        # A note may outlive the record that it is about.
+        self.execute(OPERATOR, "DROP CLASS Note IF EXISTS")
+        answer = self._call("console", "--database", self._database, "-c", "CHECK DATABASE")
+        assert not answer.code, answer
+
+    def preview(self, command: Undo | Recover) -> Outcome:
+        if isinstance(command, Recover):
+            # This waits until the archive has the statement.
+            self.read_times()
+        return self._run_command(command, "--dry-run")
+
+    def run(self, command: Undo | Recover, disturb: Disturb) -> Outcome:
+        with ThreadPoolExecutor(1) as threads:
+            call = threads.submit(self._run_command, command, "--yes")
+            while until(lambda: call.done() or self._pause_file.exists(), 60, "the job writes") and not call.done():
+                try:
+                    disturb(self._stops_before_write)
+                except Killed:
+                    self._kill()
+                finally:
+                    self._pause_file.unlink()
+                if not self._cluster.coordinator.running:
+                    self._start_coordinator(stops_before_write=self._random.random() < 0.3)
+            return call.result()
+
+    def _kill(self) -> None:
+        [child] = list_recovery_children(self._cluster.coordinator.pid)
+        if self._random.random() < 0.5:
+            self._cluster.coordinator.kill()
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(child, signal.SIGKILL)
+
+    def _run_command(self, command: Undo | Recover, option: str) -> Outcome:
+        if isinstance(command, Recover):
+            arguments = ["recover", "--before", format_statement_id(command.before.id)]
+            arguments += [f"--record={part}" if isinstance(part, RID) else f"--class={part}" for part in command.parts]
+        elif command.window:
+            user, since_ms, until_ms = command.window
+            arguments = ["undo", "--user", user, f"--since=@{since_ms / 1000:.3f}", f"--until=@{until_ms / 1000:.3f}"]
+        else:
+            arguments = ["undo", *(format_statement_id(statement.id) for statement in command.statements)]
+        arguments += ["--database", self._database, "--on-conflict", command.on_conflict, "--output=json", option]
+        answer = self._call(*arguments, *["--allow-steps"] * command.allow_steps)
+        lines = [json.loads(line) for line in (answer.output + answer.error).splitlines() if line.startswith("{")]
+        changes = [line for line in lines if "action" in line]
+        if not answer.code:
+            return Outcome.from_json(json.loads(answer.output.splitlines()[-1]), changes, None)
+        assert answer.failure, answer
+        return Outcome.from_json({}, changes, build_error_from_reason(lines[-1]["reason"], lines[-1]["fields"]))
+
+
+Backend = InProcess | RealProcesses

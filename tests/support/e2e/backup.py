@@ -1,0 +1,104 @@
+"""A backup that runs beside a test, and what clients see meanwhile."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable
+from typing import Any
+
+from quiesce import Client
+from quiesce.errors import (
+    QuiesceError,
+)
+from quiesce.v1 import backup_pb2, node_pb2
+from quiesce.v1.backup_pb2 import JobProgress
+from quiesce_core.schema.system import SYSTEM
+from scripts.harness.cluster import Cluster
+from scripts.harness.waiting import PATIENCE, until
+from tests.support.e2e.people import DATABASE, contents
+
+PEOPLE = 4_000
+
+
+# The snapshot of these people takes several seconds at this pace.
+SLOW = 20_000
+
+
+class Backup(threading.Thread):
+    """A backup that runs beside the test."""
+
+    def __init__(self, cluster: Cluster, **wanted: Any) -> None:
+        super().__init__(daemon=True)
+        self.cluster = cluster
+        self.wanted = wanted
+        self.seen: list[JobProgress] = []
+        self.error: QuiesceError | None = None
+        self.start()
+
+    def run(self) -> None:
+        with self.cluster.backups() as backups:
+            try:
+                for progress in backups.create(**self.wanted):
+                    self.seen.append(progress)
+            except QuiesceError as error:
+                self.error = error
+
+    @property
+    def job(self) -> backup_pb2.Job:
+        return self.seen[-1].job if self.seen else backup_pb2.Job()
+
+    def wait_for(self, step: str) -> backup_pb2.Job:
+        until(lambda: self.job.step == step or not self.is_alive(), 20, f"the step {step}")
+        assert self.job.step == step, f"{self.job} {self.error}"
+        return self.job
+
+    def recorded(self) -> backup_pb2.Job:
+        """Wait until it uploads, and the cluster has stored what another coordinator needs to continue it."""
+        job = self.wait_for("snapshot")
+
+        def stored() -> bool:
+            return any(job.id.encode() in one.body and b"log position is" in one.body for one in client.scan(SYSTEM))
+
+        with self.cluster.client() as client:
+            until(stored, 10, "the log position in the record of the job")
+        return job
+
+    def end(self, timeout_s: float = 60) -> backup_pb2.Job:
+        # On a busy machine, each worker first gets almost no processor time.
+        self.join(PATIENCE * timeout_s)
+        assert not self.is_alive(), "the backup hangs"
+        return self.job
+
+
+def serving(cluster: Cluster, node: int) -> Callable[[], bool]:
+    """Return a function that returns whether this node serves."""
+
+    def ask() -> bool:
+        with cluster.client() as client:
+            status = cluster.status(node, client)
+        return status is not None and status.serving == node_pb2.SERVING_STATE_SERVING
+
+    return ask
+
+
+def wait_until_drainable(cluster: Cluster) -> None:
+    """Wait until the coordinator would drain a replica. It connects to a restarted node up to a second late."""
+
+    def would_drain() -> bool:
+        with contextlib.suppress(QuiesceError):
+            return bool(backups.preview(drain=backup_pb2.DRAIN_ALWAYS))
+        return False
+
+    with cluster.backups() as backups:
+        until(would_drain, 20, "the coordinator would drain a replica")
+
+
+def read_until(client: Client, stop: threading.Event, failures: list[QuiesceError], answered: list[int]) -> None:
+    ids = list(contents(client))[:100]
+    while not stop.is_set():
+        try:
+            answered.append(len(client.get(DATABASE, ids)))
+        except QuiesceError as error:
+            failures.append(error)
+        stop.wait(0.02)

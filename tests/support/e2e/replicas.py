@@ -1,0 +1,69 @@
+"""Damages a replica silently, and shows what a backup then contains."""
+
+from __future__ import annotations
+
+import json
+
+from nodes.store import keys
+from nodes.store.engine import RECORDS, Engine
+from nodes.store.keys import RECORD
+from nodes.store.store import StoreFileSystem, find_current_directory
+from quiesce import RID
+from quiesce.errors import Unavailable
+from quiesce_core.repository import open_repository
+from scripts.harness.cli import Answer, quiesce
+from scripts.harness.cluster import Cluster
+
+
+def restored_contents(cluster: Cluster, snapshot_id: str) -> dict[RID, tuple[int, bytes]]:
+    target = cluster.directory / f"restored-{snapshot_id}"
+    options = ("--repository", str(cluster.repository), "--data", str(target), "--nodes", "1")
+    answer = quiesce("restore", snapshot_id, *options)
+    assert answer.code == 0, answer.error
+    store = find_current_directory(next(target.rglob("store")))
+    assert store is not None
+    [database] = open_repository(cluster.repository).read_manifest(snapshot_id).databases
+    rows = Engine(store, read_only=True).scan(RECORDS, *keys.get_database_range(database.id))
+    return {RID(*keys.RECORD.unpack(key)[1:]): keys.split_record(value)[::2] for key, value in rows}
+
+
+def asked(cluster: Cluster, *arguments: str) -> Answer:
+    """Ask the coordinator; a machine that is busy with other things may not make a connection in time."""
+    for _ in range(5):
+        answer = quiesce(*arguments, "--coordinator", cluster.coordinator_address)
+        if answer.code != Unavailable.exit_code or answer.output:
+            break
+    return answer
+
+
+def backup(cluster: Cluster, *options: str) -> tuple[Answer, dict[str, object]]:
+    answer = asked(cluster, "--output", "json", "backup", *options)
+    lines = [json.loads(line) for line in answer.output.splitlines()]
+    return answer, lines[-1] if lines else {}
+
+
+def flip_silently(cluster: Cluster, node: int, database_id: int, rid: RID) -> None:
+    """Change one byte of a record in the store of a node, as RocksDB would write it: every checksum is right."""
+    cluster.nodes[node].stop()
+    directory = find_current_directory(cluster.data(node) / "store", StoreFileSystem())
+    assert directory is not None
+    engine = Engine(directory)
+    key = RECORD.pack(database_id, rid.cluster, rid.position)
+    value = engine.get(RECORDS, key)
+    assert value is not None
+    # The capital of its name.
+    at = value.rindex(b"erson") - 1
+    batch = engine.create_batch()
+    engine.select_column_family(batch, RECORDS)
+    batch.put(key, value[:at] + bytes([value[at] ^ 0x01]) + value[at + 1 :])
+    engine.write(batch)
+    engine.sync()
+    engine.close()
+    cluster.nodes[node].start()
+
+
+def reconnect_coordinator(cluster: Cluster) -> None:
+    """Restart the coordinator. Otherwise it may connect to a restarted node only after the next backup has begun."""
+    cluster.coordinator.stop()
+    cluster.coordinator.start()
+    cluster.wait_for_coordinators()

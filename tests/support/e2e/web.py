@@ -1,0 +1,129 @@
+"""Clients of `quiesce web`: HTTP requests, and a browser."""
+
+from __future__ import annotations
+
+import base64
+import http.client
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from playwright.sync_api import Page, expect, sync_playwright
+
+from quiesce.errors import UserExists
+from scripts.harness.cli import quiesce
+from scripts.harness.daemon import Daemon
+from scripts.harness.paths import program
+from scripts.harness.waiting import until
+from tests.support.e2e.production import Production
+
+SQL = "/command/shop/sql"
+HEADERS = {"Authorization": f"Basic {base64.b64encode(b'ada:correct horse').decode()}"}
+
+
+class Web:
+    """A client of `quiesce web`, which opens a connection for each request."""
+
+    def __init__(self, port: int, grpc_port: int = 0) -> None:
+        self.port = port
+        self.grpc_port = grpc_port
+
+    def ask(self, method: str, path: str, body: Any = None, **headers: str) -> tuple[int, Any]:
+        """Return the status and the content of the answer."""
+        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=60)
+        text = body if body is None or isinstance(body, str | bytes) else json.dumps(body)
+        connection.request(method, path, text, HEADERS | {name.replace("_", "-"): v for name, v in headers.items()})
+        response = connection.getresponse()
+        content = response.read()
+        connection.close()
+        return response.status, json.loads(content) if content else None
+
+    def rows(self, statement: str) -> list[dict[str, Any]]:
+        status, content = self.ask("POST", SQL, statement)
+        assert status == 200, content
+        return list(content["result"])
+
+
+_PASSWORD, _SECOND_POLICY = "a password of the tests", "weekly"
+_WAIT_MS = 90_000
+# Collects the kinds of controls that the page has shown, and those that were used.
+_TRACK_CONTROLS = """
+const CONTROLS = "a, button, input, select, textarea, summary";
+const describe = (control) => [
+  control.closest("nav") ? control.getAttribute("href") : location.hash.split("/")[1] ?? "restore",
+  control.parentElement.closest("[class]")?.className, control.tagName, control.name === "mode" ? control.value : "",
+].join(" ");
+const describeAnywhere = (control) => (control.tagName === "SUMMARY" || control.closest(".command, .log-in")
+  ? `${control.parentElement.className} ${control.tagName} ${control.type}` : describe(control));
+window.shownControls = new Set();
+window.usedControls = new Set();
+new MutationObserver(() => document.querySelectorAll(CONTROLS).forEach((control) => {
+  control.kind ??= describeAnywhere(control);
+  shownControls.add(control.kind);
+})).observe(document, { childList: true, subtree: true });
+for (const type of ["click", "input"]) {
+  addEventListener(type, (event) => usedControls.add(event.target.closest(CONTROLS)?.kind), true);
+}
+"""
+
+
+@pytest.fixture
+def page(site: Production) -> Iterator[Page]:
+    """The page before the log-in. An error in a script fails the test."""
+    # Browsers offer the clipboard to every loopback address.
+    address = f"{site.subnet}.1:2480"
+    web = Daemon(["web", "--listen", address], site.operator / "web.log", environment=dict(site.environment))
+    web.start()
+    try:
+        with sync_playwright() as playwright:
+            chromium = program("chromium", "Debian's package chromium")
+            browser = playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"])
+            page = browser.new_page(
+                viewport={"width": 1280, "height": 720}, permissions=["clipboard-read", "clipboard-write"]
+            )
+            page.set_default_timeout(_WAIT_MS)
+            expect.set_options(timeout=_WAIT_MS)
+            script_errors: list[str] = []
+            page.on("pageerror", lambda error: script_errors.append(str(error)))
+            page.add_init_script(_TRACK_CONTROLS)
+            until(lambda: "status page" in web.tail(), 60, "the web server starts")
+            page.goto(f"http://{address}/")
+            yield page
+            take_screenshot(page, site, "last")
+            assert script_errors == []
+    finally:
+        web.kill()
+
+
+def create_user(site: Production, name: str, *options: str) -> None:
+    """On a busy machine, the hash of the password may take so long that the answer is lost."""
+
+    def try_create() -> bool:
+        arguments = ("users", "create", name, *options, "--password-file", "-")
+        answer = quiesce(*arguments, script=_PASSWORD, environment=site.environment, timeout_s=120)
+        return answer.code == 0 or answer.failure is UserExists
+
+    until(try_create, 180, "the user exists", every_s=3)
+
+
+def take_screenshot(page: Page, site: Production, name: str) -> None:
+    page.screenshot(path=site.operator.parents[1] / "screenshots" / f"{name}.png")
+    assert "`" not in page.locator("body").inner_text()
+
+
+def submit_password(page: Page, password: str, user: str = "ada") -> None:
+    page.get_by_label("User").fill(user)
+    page.get_by_label("Password").fill(password)
+    page.get_by_role("button", name="Log in").click()
+
+
+def log_in(page: Page, user: str = "ada") -> None:
+    """On a busy machine, an attempt may time out."""
+
+    def try_log_in() -> bool:
+        with page.expect_response(lambda response: response.request.method == "POST") as answer:
+            submit_password(page, _PASSWORD, user)
+        return answer.value.ok
+
+    until(try_log_in, 180, "the user is logged in", every_s=3)

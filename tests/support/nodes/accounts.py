@@ -1,0 +1,36 @@
+"""Users in replicas and in encrypted snapshots."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from nodes.store import Store
+from quiesce.v1.access_pb2 import ROLE_WRITER, TokenInfo, User
+from quiesce.v1.peer_pb2 import Account, ChangeAccount, Command
+from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.copying import copy_snapshot
+from quiesce_core.repository.keys import create_repository, generate_key
+from tests.support.nodes.entries import command
+
+KEY = generate_key()
+HASHES = (b"hash-of-a-password", b"hash-of-a-token")
+
+
+def create_user(name: str) -> Command:
+    user = User(name=name, roles=[ROLE_WRITER], databases=["people"], tokens=[TokenInfo(id=HASHES[1].decode())])
+    return command(change_account=ChangeAccount(account=Account(user=user, password_hash=HASHES[0].decode())))
+
+
+def create_encrypted(directory: Path) -> Repository:
+    create_repository(str(directory), {"test": KEY}, 1)
+    return open_repository(directory)
+
+
+def copy(source: Repository, target: Repository) -> bool:
+    return copy_snapshot(source, target, source.read_manifest("s1"), lambda _done, _total: None)
+
+
+def read_accounts(node_directory: Path) -> dict[str, Account]:
+    store = Store(node_directory / "store")
+    store.close()
+    return dict(store.state.accounts)

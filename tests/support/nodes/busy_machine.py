@@ -1,0 +1,61 @@
+"""Makes a snapshot on a busy processor, and prints the priorities of its workers and the last report.
+
+`test_priority.py` runs this as an ordinary user, because root may leave idle priority.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from nodes.worker import priority, process
+from nodes.worker.process import SNAPSHOT, WorkerProcess, build_checkpoint_arguments, build_repository_arguments
+from quiesce.v1.node_pb2 import CheckpointPosition, SnapshotProgress
+from quiesce_core.repository import open_repository
+from tests.support.nodes.snapshots import make_checkpoint
+
+RECORDS = 3000
+
+
+async def main(directory: Path) -> None:
+    priorities = []
+    others: list[subprocess.Popen[bytes]] = []
+
+    def observed(pid: int, *, idle: bool) -> bool:
+        is_idle = priority.lower_priority(pid, idle=idle)
+        priorities.append((os.sched_getscheduler(pid), os.getpriority(os.PRIO_PROCESS, pid)))
+        if not idle:
+            # The successor gets its share of a busy machine. To wait for it here would show nothing more.
+            for other in others:
+                other.kill()
+        return is_idle
+
+    process.lower_priority = observed  # type: ignore[attr-defined]
+    priority.SHARE_WINDOW_S = 1.0
+    checkpoint = make_checkpoint(directory, RECORDS)
+    open_repository(directory / "repository", create=True)
+    position = CheckpointPosition(epoch=7, term=3, index=1000, time_ms=5)
+    arguments = [
+        "--snapshot-id=s1",
+        *build_checkpoint_arguments(checkpoint, position, node_id=2, cluster_id="c1"),
+        *build_repository_arguments(str(directory / "repository"), (), 0),
+    ]
+    # With several processors, the scheduler can leave one to the worker, and put the busy processes on the rest.
+    os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
+    others += [subprocess.Popen([sys.executable, "-c", "while True: pass"]) for _ in range(2)]  # noqa: ASYNC220
+    last = SnapshotProgress()
+    try:
+        async for report in (await WorkerProcess.start(2, arguments, SNAPSHOT, lambda: True)).iter_reports():
+            last = report
+    finally:
+        for other in others:
+            other.kill()
+    print(json.dumps({"priorities": priorities, "phase": last.phase, "records": last.records}))
+
+
+if __name__ == "__main__":
+    asyncio.run(main(Path(sys.argv[1])))

@@ -1,0 +1,91 @@
+"""Repositories for tests: in a directory, and in a bucket of a real S3 server."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+from quiesce_core.repository import archive_format, bucket, s3_connection
+from quiesce_core.repository.keys import create_repository, generate_key
+from scripts.harness.s3_proxy import Proxy, running_proxy
+from scripts.harness.s3_server import S3Server, running_s3
+
+
+@pytest.fixture
+def no_power_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "fsync", lambda _: None)
+
+
+@pytest.fixture
+def proxy(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[Proxy]:
+    monkeypatch.setattr(bucket, "_FIRST_PAUSE_S", 0.001)
+    pauses = {"init_backoff": timedelta(milliseconds=1), "max_backoff": timedelta(milliseconds=5), "base": 2}
+    for requests in ("_RETRY", "_PACK_RETRY"):
+        monkeypatch.setattr(s3_connection, requests, {"max_retries": 3, "backoff": pauses})
+    with running_proxy(s3.endpoint) as running:
+        yield running
+
+
+# One process of pytest-xdist runs all tests that need the server.
+BUCKET = pytest.param("bucket", marks=pytest.mark.xdist_group("s3"))
+
+
+@pytest.fixture(params=["directory", BUCKET])
+def new_address(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+    """The address of a repository that does not exist yet."""
+    if request.param == "directory":
+        return f"{tmp_path}/repository"
+    server: S3Server = request.getfixturevalue("s3")
+    return server.address(os.urandom(8).hex())
+
+
+def build_long_param(kind: str) -> object:
+    """Return a kind of repository in a bucket that only `make long` tries."""
+    return pytest.param(kind, marks=[pytest.mark.xdist_group("s3"), pytest.mark.long])
+
+
+# The encrypted repository is in a bucket, too.
+@pytest.fixture(
+    params=["directory", build_long_param("bucket"), pytest.param("encrypted", marks=pytest.mark.xdist_group("s3"))]
+)
+def make_address(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[], str]:
+    """Returns the address of another repository each time, for `open_repository(address, create=True)`."""
+    if request.param == "directory":
+        return lambda: f"{tmp_path}/{os.urandom(8).hex()}"
+    server: S3Server = request.getfixturevalue("s3")
+    if request.param == "bucket":
+        return lambda: server.address(os.urandom(8).hex())
+    # Tests copy snapshots to these plain directories.
+    monkeypatch.setenv("QUIESCE_PLAIN_REPOSITORIES", f"{tmp_path}/copy,{tmp_path}/other")
+    key = generate_key()
+    (tmp_path / "key").write_text(key)
+    monkeypatch.setenv("QUIESCE_KEY_FILE", str(tmp_path / "key"))
+
+    def encrypted() -> str:
+        address = server.address(os.urandom(8).hex())
+        create_repository(address, {"cluster": key}, 1)
+        return address
+
+    return encrypted
+
+
+@pytest.fixture
+def address(make_address: Callable[[], str]) -> str:
+    """The address of a repository for `open_repository(address, create=True)`."""
+    return make_address()
+
+
+@pytest.fixture
+def small_groups(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A group of an archive has four change files."""
+    monkeypatch.setattr(archive_format, "GROUP_FILES", 4)
+
+
+@pytest.fixture(scope="session")
+def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
+    with running_s3(tmp_path_factory.mktemp("s3")) as server:
+        yield server

@@ -1,0 +1,56 @@
+"""Example manifests."""
+
+from __future__ import annotations
+
+import msgspec
+
+from quiesce_core.snapshot import DatabaseSummary, Manifest, ManifestPosition, PackSummary, TableSummary, Totals
+from quiesce_core.snapshot.history import Lineage
+
+FIRST = Lineage("a1", "shop")
+RESTORED = FIRST.derive_successor("b2", 20)
+LATER = 10**9
+
+
+def manifest(lineage: Lineage, index: int, *, time_ms: int = 0, **changes: object) -> Manifest:
+    """Return the snapshot `<cluster id>-<index>`."""
+    plain = Manifest(
+        snapshot_id=f"{lineage.cluster_id}-{index}",
+        cluster_id=lineage.cluster_id,
+        cluster_name=lineage.name,
+        ancestors=list(lineage.ancestors),
+        node_id=1,
+        log_position=ManifestPosition(1, index, time_ms, 1),
+        content_id="0" * 64,
+        complete=True,
+        databases=[],
+        table=TableSummary("0" * 64, 0, 0),
+        packs=[],
+        totals=Totals(0, 0, 0, 0, 0, 0, 0, 0, 0),
+        base=None,
+        started_ms=1,
+        ended_ms=2,
+    )
+    return msgspec.structs.replace(plain, **changes)
+
+
+def of_old_version(index: int, time_ms: int = 0) -> Manifest:
+    return manifest(Lineage("shop", ""), index, time_ms=time_ms)
+
+
+MANIFEST = Manifest(
+    snapshot_id="20261123T104502Z-3fa9c1",
+    cluster_id="c1",
+    node_id=2,
+    log_position=ManifestPosition(3, 1234, 1_700_000_000_000, 99),
+    content_id="ab" * 32,
+    complete=True,
+    databases=[DatabaseSummary("wörld", 1, 10, 2, 300)],
+    table=TableSummary("cd" * 32, 400, 2),
+    packs=[PackSummary("ef" * 32, 5000)],
+    totals=Totals(10, 2, 0, 0, 2, 300, 200, 300, 5000),
+    base=None,
+    started_ms=1,
+    ended_ms=2,
+    impact={"p99_ms": 4.5},
+)
