@@ -11,6 +11,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,7 +20,6 @@ from scripts.harness.paths import ROOT
 from tests.robustness.mutants.catalog import MUTANTS
 from tests.robustness.mutants.mutant import DoesNotApply, Mutant
 
-_ROOT = ROOT
 # What the tests read. The compiled Rust part is in `quiesce_core`.
 _COPIED = (
     "coordinator",
@@ -64,17 +64,21 @@ def main() -> int:
     """Return 0 if all tests pass without a mutant, and at least one fails with each mutant."""
     options = argparse.ArgumentParser(prog="python -m tests.robustness.mutants", description=__doc__)
     options.add_argument("names", nargs="*", help="only mutants whose name contains one of these")
-    options.add_argument("--sample", type=int, help="only this many, chosen at random")
+    options.add_argument("--sample", type=int, help="only this many; the choice changes only with the catalog")
     options.add_argument("--jobs", type=int, default=2, help="how many to run at the same time (default 2)")
     chosen = options.parse_args()
     mutants = [one for one in MUTANTS if not chosen.names or any(name in one.name for name in chosen.names)]
     if chosen.sample is not None:
-        # A build that was green stays green: in CI the sample changes only with the catalog.
-        seed = " ".join(mutant.name for mutant in mutants) if os.environ.get("CI") else None
+        # The same commit must run the same tests, on every machine.
+        seed = " ".join(mutant.name for mutant in mutants)
         mutants = random.Random(seed).sample(mutants, min(chosen.sample, len(mutants)))
     if not mutants:
         print("No mutant has such a name.")
         return 2
+    if problems := _find_inapplicable(MUTANTS if chosen.sample is None else mutants):
+        print(*(f"DOES NOT APPLY  {problem}" for problem in problems), sep="\n")
+        print("Adapt these mutants to the code, in tests/robustness/mutants/catalog.py.")
+        return 1
     with tempfile.TemporaryDirectory(prefix="quiesce-mutants-") as scratch, ThreadPoolExecutor(chosen.jobs) as pool:
         print(f"{len(mutants)} mutants. First their tests, without a mutant.", flush=True)
         sound = Path(scratch) / "sound"
@@ -89,6 +93,19 @@ def main() -> int:
     return 0
 
 
+def _find_inapplicable(mutants: Iterable[Mutant]) -> list[str]:
+    """Return a message for each mutant that quotes code which has changed."""
+    problems = []
+    for mutant in mutants:
+        try:
+            mutant.plant((ROOT / mutant.path).read_text())
+        except FileNotFoundError:
+            problems.append(f"{mutant.name}: {mutant.path} does not exist")
+        except DoesNotApply as error:
+            problems.append(str(error))
+    return problems
+
+
 def _passes(kill: str, tree: Path) -> bool:
     run = _run(kill, tree)
     if run.code != 0:
@@ -100,11 +117,7 @@ def _killed(mutant: Mutant, tree: Path) -> bool:
     began = time.monotonic()
     _copy_project(tree)
     path = tree / mutant.path
-    try:
-        path.write_text(mutant.plant(path.read_text()))
-    except (DoesNotApply, FileNotFoundError) as error:
-        print(f"DOES NOT APPLY  {error}\nDescribe it again in tests/robustness/mutants/catalog.py.", flush=True)
-        return False
+    path.write_text(mutant.plant(path.read_text()))
     run = _run(mutant.kill, tree)
     verdict = "killed" if run.found_a_bug else "SURVIVED"
     print(f"{verdict:<9} {mutant.name:<45} {time.monotonic() - began:>4.0f} s  {mutant.breaks}", flush=True)
@@ -117,7 +130,7 @@ def _killed(mutant: Mutant, tree: Path) -> bool:
 def _copy_project(target: Path) -> None:
     target.mkdir()
     for name in _COPIED:
-        source = _ROOT / name
+        source = ROOT / name
         if source.is_dir():
             # Compiled modules save seconds in each run. Those of pytest contain the paths of the original.
             skip = shutil.ignore_patterns("*-pytest-*.pyc", ".hypothesis")

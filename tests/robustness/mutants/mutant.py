@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ast
+import builtins
+import symtable
 from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
@@ -40,7 +42,8 @@ class Mutant:
         """Return the source of the module with the bug in it, without comments.
 
         Raises:
-            DoesNotApply: the function is missing, or it does not contain what is to be replaced exactly once.
+            DoesNotApply: the function is missing, it does not contain what is to be replaced exactly once, or the
+                replacement uses an undefined name.
         """
         module = ast.parse(source)
         replace = _Replace(self.changes)
@@ -48,7 +51,11 @@ class Mutant:
         for old, wanted in replace.wanted.items():
             if (count := replace.found[wanted]) != 1:
                 raise DoesNotApply(f"{self.name}: {self.where} contains `{old}` {count} times, not once")
-        return ast.unparse(module)
+        planted = ast.unparse(module)
+        # A NameError would kill the mutant, and the test would prove nothing.
+        if undefined := _find_undefined_names(planted):
+            raise DoesNotApply(f"{self.name}: {self.path} does not define {', '.join(sorted(undefined))}")
+        return planted
 
     def _function(self, module: ast.Module) -> ast.AST:
         scope: ast.AST = module
@@ -85,3 +92,14 @@ class _Replace(ast.NodeTransformer):
             return self.generic_visit(node)
         self.found[text] += 1
         return self._by[text]
+
+
+def _find_undefined_names(source: str) -> set[str]:
+    module = symtable.symtable(source, "mutant", "exec")
+    scopes, used = [module], set[str]()
+    while scopes:
+        scope = scopes.pop()
+        scopes += scope.get_children()
+        used |= {symbol.get_name() for symbol in scope.get_symbols() if symbol.is_global()}
+    defined = {symbol.get_name() for symbol in module.get_symbols() if symbol.is_assigned() or symbol.is_imported()}
+    return {name for name in used - defined - set(dir(builtins)) if not name.startswith("__")}
