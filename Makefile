@@ -17,55 +17,64 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 BIN := .venv/bin
 CREATED := .venv/.created
 BUILT := .venv/.built
+# The dependency groups of pyproject.toml. The linters also read the tests.
+TEST_GROUP := .venv/.group-test
+LINT_GROUP := $(TEST_GROUP) .venv/.group-lint
+DOCS_GROUP := .venv/.group-docs
+# Tests wait much of their time, so more of them run than there are processors.
+PYTEST := $(BIN)/python -m pytest -n 4 --durations=10
 RUST := native/Cargo.toml $(wildcard native/Cargo.lock) $(shell find native/src -name '*.rs')
 CARGO_MANIFEST := --manifest-path native/Cargo.toml
 REPORTS := build/test-reports
 say = @printf '\n==> %s\n' '$(1)'
 
-.PHONY: help
-help: ## List the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+.PHONY: help help-all
+help:
+	@echo 'make test      Unit and integration tests, and one scenario for each promise'
+	@echo '.ci/run        That, lint, guides, OrientDB, the simulation, and the scenarios with faults'
+	@echo 'make test-all  All unit, integration and e2e tests, and 40 deaths; continues after an interruption'
+	@echo
+	@echo 'make demo      Back up a cluster under load, undo a mistake, lose the cluster, restore it'
+	@echo 'make build     Build the command .venv/bin/quiesce'
+	@echo 'make lint      Check style, types, structure and generated files; `make format` and `make generate` repair some'
+	@echo 'make docs      Build the documentation site in build/site'
+	@echo 'make help-all  List all targets: single suites, benchmarks, packages'
+
+help-all:
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 .PHONY: demo
 demo: $(BUILT) ## Back up a cluster under load, undo a wrong UPDATE, lose the cluster, restore it, compare
 	@$(BIN)/python -m demo
 
-# Tests wait half of their time, scenarios even longer. So more of them run than there are processors.
+# The scenarios come first, so that the other tests run while they wait.
 .PHONY: test
-test: tools ## Run the unit tests, then the scenario tests with real processes
-	$(call say,unit tests)
-	@$(BIN)/python -m pytest tests/unit -m "not long" -n 4 --dist loadgroup --junitxml=$(REPORTS)/unit.xml
-	$(call say,scenario tests: real processes$(,) real disks$(,) some minutes)
-	@$(BIN)/python -m pytest tests/e2e -m "not guide and not long" -n 4 --dist loadgroup --no-loadscope-reorder --durations=10 --junitxml=$(REPORTS)/scenarios.xml
-	@$(BIN)/python -m tests.support.skipped $(REPORTS)/unit.xml $(REPORTS)/scenarios.xml
+test: tools ## Run the unit and integration tests, and one scenario for each promise; OPTIONS=--random-order
+	$(call say,one scenario for each promise$(,) integration tests and unit tests)
+	@$(PYTEST) tests/e2e/promises tests/integration tests/unit -m "not long" --junitxml=$(REPORTS)/test.xml $(OPTIONS)
+	@$(BIN)/python -m tests.support.skipped $(REPORTS)/test.xml
 
-# Pure code: these tests start no cluster, and need no other program.
-QUICK_TESTS := quiesce nodes/state quiesce_core/base quiesce_core/schema quiesce_core/snapshot \
-	coordinator/backup coordinator/retention
-.PHONY: unit
-unit: $(BUILT) ## Run a quick selection of the unit tests, in about a minute
-	@$(BIN)/python -m pytest $(addprefix tests/unit/,$(QUICK_TESTS)) -m "not long" -n 2 --dist loadgroup
+.PHONY: e2e
+e2e: tools $(LINT_GROUP) ## Run the other scenarios of CI: faults for each promise, the guides, the wheels
+	$(call say,scenarios with faults$(,) and guides)
+	@$(PYTEST) tests/e2e --ignore tests/e2e/promises -m "not long" --junitxml=$(REPORTS)/e2e.xml $(OPTIONS)
 
-COVERAGE_TESTS ?= tests/unit tests/e2e
+.PHONY: test-all
+test-all: tools $(LINT_GROUP) ## Run all unit, integration and e2e tests, and 40 deaths; SHARDS="backup archive" for some
+	@$(BIN)/python -m tests.support.shards $(SHARDS)
+
+COVERAGE_TESTS ?= tests/e2e tests/compat/interop tests/integration tests/unit
 .PHONY: coverage
-coverage: tools ## Measure which lines and branches the tests run, also in daemons; writes build/coverage/html
+coverage: tools $(LINT_GROUP) ## Measure which lines and branches the tests of CI run, also in daemons; writes build/coverage/html
 	@$(BIN)/coverage erase
-	@$(BIN)/coverage run -m pytest $(COVERAGE_TESTS) -m "not guide and not long" -n 2 --dist loadgroup
+	@$(BIN)/coverage run -m pytest $(COVERAGE_TESTS) -m "not long" -n 2
 	@$(BIN)/coverage combine --quiet
 	@$(BIN)/coverage html --quiet
 	@$(BIN)/coverage report
 
 .PHONY: tools
-tools: $(BUILT) ## Install the programs that tests need, such as MinIO and Helm, in build/tools
+tools: $(TEST_GROUP) ## Install the programs that tests need, such as MinIO and Helm, in build/tools
 	@$(BIN)/python scripts/install_tools.py test
-
-.PHONY: guides
-guides: tools ## Do what each guide says, and install the wheels, as a new user would
-	@$(BIN)/python -m pytest tests/e2e -m guide -n 3 --dist loadgroup
-
-.PHONY: long
-long: tools ## Run the tests that take too long for `make test`
-	@$(BIN)/python -m pytest tests/unit tests/e2e -m long -n 2 --dist loadgroup
 
 .PHONY: kubernetes
 kubernetes: tools ## Install and upgrade the Helm chart on a real kube-apiserver and kube-scheduler, without a kubelet
@@ -74,24 +83,24 @@ kubernetes: tools ## Install and upgrade the Helm chart on a real kube-apiserver
 
 .PHONY: exhaustive
 exhaustive: tools ## Run the unit tests with all their cases, where `make test` runs a sample
-	@EXHAUSTIVE=1 $(BIN)/python -m pytest tests/unit -n 2 --dist loadgroup
+	@EXHAUSTIVE=1 $(BIN)/python -m pytest tests/unit tests/integration -n 2
 
 SEEDS ?= 200
 .PHONY: simulate
-simulate: $(BUILT) ## Run SEEDS fresh seeds (200) of whole clusters under simulated faults; a failing one says how to see it again
-	@$(BIN)/python -m tests.robustness.simulation --seeds $(SEEDS)
+simulate: $(TEST_GROUP) ## Run SEEDS seeds (200), fresh or from SEED, of whole clusters under simulated faults; a failing one says how to see it again
+	@$(BIN)/python -m tests.robustness.simulation --seeds $(SEEDS) $(if $(SEED),--first $(SEED))
 
 HISTORIES ?= 2000
 .PHONY: histories
-histories: $(BUILT) ## Compare each time and position of HISTORIES generated histories of backups (2000) with a model; SEED=7
+histories: $(TEST_GROUP) ## Compare each time and position of HISTORIES generated histories of backups (2000) with a model; SEED=7
 	@$(BIN)/python -m tests.robustness.histories --count $(HISTORIES) $(if $(SEED),--seed $(SEED))
 
 .PHONY: undos
-undos: $(BUILT) ## Compare generated undos and recoveries with a model: UNDOS=500 histories in one process, REAL=20 with daemons; SEED=7
+undos: $(TEST_GROUP) ## Compare generated undos and recoveries with a model: UNDOS=500 histories in one process, REAL=20 with daemons; SEED=7
 	@$(BIN)/python -m tests.robustness.undos $(if $(UNDOS),--count $(UNDOS)) $(if $(REAL),--real $(REAL)) $(if $(SEED),--seed $(SEED))
 
 .PHONY: costs
-costs: $(BUILT) ## Search for the requests that take the most processor time; MINUTES=10, SEED=7
+costs: $(TEST_GROUP) ## Search for the requests that take the most processor time; MINUTES=10, SEED=7
 	@$(BIN)/python -m tests.robustness.costs --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 .PHONY: mutants
@@ -106,14 +115,14 @@ nemesis: tools ## Kill, stop, partition and slow down five nodes, and judge what
 	@$(BIN)/python -m tests.robustness.nemesis --minutes $(MINUTES) $(if $(RECOVERY_POINTS),--points $(RECOVERY_POINTS)) $(if $(SEED),--seed $(SEED))
 
 .PHONY: deaths
-deaths: $(BUILT) ## Send SIGKILL, SIGTERM or SIGSTOP to a daemon at every named point of a backup or recovery; SAMPLE=4, POINTS="part of a name"
+deaths: $(TEST_GROUP) ## Send SIGKILL, SIGTERM or SIGSTOP to a daemon at every named point of a backup or recovery; SAMPLE=4, POINTS="part of a name"
 	@$(BIN)/python -m tests.robustness.deaths $(if $(SAMPLE),--sample $(SAMPLE)) $(POINTS)
 
 TARGETS ?= documents messages patterns
 FUZZ_SECONDS ?= 300
 FUZZ_COUNTERS := level=3 inline-8bit-counters pc-table trace-compares
 .PHONY: fuzz
-fuzz: $(BUILT) ## Fuzz the native parsers with libFuzzer; TARGETS=patterns, FUZZ_SECONDS=300 of processor time for each
+fuzz: $(TEST_GROUP) ## Fuzz the native parsers with libFuzzer; TARGETS=patterns, FUZZ_SECONDS=300 of processor time for each
 	@test -d build/fuzz/python || $(BIN)/python -m pip install --quiet --no-deps --target build/fuzz/python atheris==3.0.0
 	@PYO3_PYTHON=$(CURDIR)/$(BIN)/python PYO3_BUILD_EXTENSION_MODULE=1 cargo rustc --quiet --release --locked \
 		--features extension-module $(CARGO_MANIFEST) --target-dir build/fuzz -- \
@@ -121,14 +130,14 @@ fuzz: $(BUILT) ## Fuzz the native parsers with libFuzzer; TARGETS=patterns, FUZZ
 	@for target in $(TARGETS); do $(BIN)/python -m tests.robustness.fuzz $$target --seconds $(FUZZ_SECONDS) || exit; done
 
 .PHONY: upgrade
-upgrade: $(BUILT) ## Build the last version, and exchange the nodes of a running cluster in both directions; SEED=7
+upgrade: $(TEST_GROUP) ## Build the last version, and exchange the nodes of a running cluster in both directions; SEED=7
 	$(call say,upgrade: the last version and this one in the same cluster)
 	@$(BIN)/python -m tests.compat.upgrade $(if $(SEED),--seed $(SEED))
 
 .PHONY: interop
-interop: $(BUILT) ## Carry exports through Quiesce and the real OrientDB (Java, Maven), and compare; run the first programs in Go and Java; LARGE=1 for files over 1 MiB; SEEDS=500 databases with random writes, QUERIES=10000 and CHANGES=2000 generated statements, from SEED=1000
+interop: $(TEST_GROUP) ## Carry exports through Quiesce and the real OrientDB (Java, Maven), and compare; run the first programs in Go and Java; LARGE=1 for files over 1 MiB; SEEDS=500 databases with random writes, QUERIES=10000 and CHANGES=2000 generated statements, from SEED=1000
 	$(call say,interoperability with OrientDB$(,) Go and Java)
-	@LARGE=$(LARGE) $(BIN)/python -m pytest tests/compat/interop -n 2 --dist loadgroup $(if $(QUERIES)$(CHANGES),-o faulthandler_timeout=0)
+	@LARGE=$(LARGE) $(BIN)/python -m pytest tests/compat/interop -n 2 $(if $(QUERIES)$(CHANGES),-o faulthandler_timeout=0)
 
 .PHONY: spark
 spark: tools ## Let Spark read Parquet exports, and run its part of the guide; downloads pyspark, and needs Java
@@ -136,7 +145,7 @@ spark: tools ## Let Spark read Parquet exports, and run its part of the guide; d
 	@SPARK=1 PYTHONPATH=$(CURDIR)/build/spark $(BIN)/python -m pytest tests/compat/interop/test_parquet.py tests/e2e/deployment/test_docs.py -k parquet
 
 .PHONY: interop-table
-interop-table: $(BUILT) ## The same for every file, and write docs/interop.md and docs/http.md
+interop-table: $(TEST_GROUP) ## The same for every file, and write docs/interop.md and docs/http.md
 	@$(BIN)/python -m tests.compat.interop
 	@WRITE_TABLE=1 $(BIN)/python -m pytest tests/compat/interop/test_http.py
 
@@ -150,6 +159,7 @@ lint: lint-proto lint-page lint-workflows ## Check style, types, generated files
 	$(call say,generated files: quiesce/v1$(,) errors$(,) rights and limits in docs)
 	@$(BIN)/python scripts/generate_proto.py --check
 	@$(BIN)/python scripts/generate_docs.py --check
+	@$(BIN)/python -m tests.support.guarantees --check
 	$(call say,structure: layers$(,) cycles and names)
 	@$(BIN)/lint-imports --no-logo
 	@$(BIN)/python scripts/check_structure.py
@@ -158,7 +168,7 @@ lint: lint-proto lint-page lint-workflows ## Check style, types, generated files
 	@cargo clippy --quiet --release --locked --all-targets $(CARGO_MANIFEST) -- -D warnings
 
 .PHONY: lint-proto lint-page lint-workflows lint-tools
-lint-proto: $(BUILT)
+lint-proto: $(LINT_GROUP)
 	$(call say,proto: style$(,) and compatibility with the last recorded version)
 	@$(BIN)/buf lint proto
 	@$(BIN)/buf breaking proto --against tests/compat/upgrade/protocol.binpb
@@ -172,27 +182,28 @@ lint-workflows: lint-tools
 	@PATH="$(BIN):$$PATH" actionlint
 	@$(BIN)/pre-commit validate-config .pre-commit-config.yaml
 
-lint-tools: $(BUILT)
+lint-tools: $(LINT_GROUP)
 	@$(BIN)/python scripts/install_tools.py lint
 
 .PHONY: hooks
-hooks: $(BUILT) ## Run the quick linters before each commit
+hooks: $(LINT_GROUP) ## Run the quick linters before each commit
 	@$(BIN)/pre-commit install
 
 .PHONY: docs
-docs: $(BUILT) ## Build the documentation site in build/site; any warning is an error
+docs: $(DOCS_GROUP) ## Build the documentation site in build/site; any warning is an error
 	$(call say,documentation site)
 	@$(BIN)/sphinx-build --quiet --fail-on-warning --fresh-env --doctree-dir build/doctrees docs build/site
 
-.PHONY: proto
-proto: $(BUILT) ## Generate quiesce/v1, docs/errors.md, docs/rights.md and the values in docs/limits.md
+.PHONY: generate
+generate: $(LINT_GROUP) ## Generate quiesce/v1, and the lists of errors, rights, limits and tests in docs/
 	@$(BIN)/python scripts/generate_proto.py
 	@$(BIN)/python scripts/generate_docs.py
+	@$(BIN)/python -m tests.support.guarantees
 
 .PHONY: lock
 lock: $(CREATED) ## Update requirements.lock and deploy/requirements.lock: the versions and hashes of all dependencies
 	@$(BIN)/python -m pip install --quiet uv
-	@$(BIN)/uv pip compile --quiet --upgrade --universal --generate-hashes --no-header --extra dev pyproject.toml -o requirements.lock
+	@$(BIN)/uv pip compile --quiet --upgrade --universal --generate-hashes --no-header --all-extras $(addprefix --group=,build test lint docs) pyproject.toml -o requirements.lock
 	@$(BIN)/uv pip compile --quiet --universal --generate-hashes --no-header -c requirements.lock pyproject.toml -o deploy/requirements.lock
 
 .PHONY: audit
@@ -231,7 +242,7 @@ bench: tools ## Measure beside etcd and PostgreSQL for two to three hours, and w
 	@$(BIN)/python -m benchmarks --publish $(CASES)
 
 .PHONY: format
-format: $(BUILT) ## Format Python and Rust
+format: $(LINT_GROUP) ## Format Python and Rust
 	@$(BIN)/ruff check --fix --quiet . || true
 	@$(BIN)/ruff format .
 	@cargo fmt $(CARGO_MANIFEST)
@@ -252,6 +263,10 @@ $(CREATED):
 $(BUILT): $(CREATED) pyproject.toml quiesce/pyproject.toml requirements.lock $(RUST)
 	@scripts/check_machine.sh >/dev/null
 	@$(BIN)/python scripts/build.py
+	@touch $@
+
+.venv/.group-%: pyproject.toml requirements.lock | $(BUILT)
+	@$(BIN)/python scripts/build.py $*
 	@touch $@
 
 # A comma inside an argument of `call`.

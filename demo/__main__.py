@@ -22,11 +22,13 @@ from rich.table import Table
 from demo.backup import Backup, take_backup
 from demo.expected import Content, differences, index_differences, play, read_content
 from demo.journal import Acknowledged, Request, read_journal
-from demo.running import Cluster, CommandFailed, free_ports, load_process, run
+from demo.running import CommandFailed, UpResult, destroy_cluster, load_process, run, run_up
 from quiesce import AsyncClient, Backups, Document, SnapshotRecords
 from quiesce.errors import QuiesceError
 from quiesce.records import decode_document
 from quiesce.text import format_duration
+from scripts.harness.cluster import free_port_range
+from scripts.harness.waiting import until
 
 ROOT = Path(__file__).resolve().parent.parent
 WORLD = ROOT / "examples" / "world-3.2.49.json.gz"
@@ -121,17 +123,13 @@ def report_load(requests: list[Request], backup: Backup, rate: float, claims: Cl
     )
 
 
-def wait_for_first_snapshot(cluster: Cluster) -> None:
+def wait_for_first_snapshot(cluster: UpResult) -> None:
     """Wait until the backup that continuous backup starts by itself has ended."""
-    deadline = time.monotonic() + 120
     with Backups(cluster.coordinator) as backups:
-        while not any(job.snapshot_id and job.ended_ms for job in backups.list()):
-            if time.monotonic() > deadline:
-                raise CommandFailed("the policy made no snapshot within two minutes")
-            time.sleep(0.1)
+        until(lambda: any(job.snapshot_id and job.ended_ms for job in backups.list()), 30, "the first snapshot")
 
 
-def make_and_undo_mistake(cluster: Cluster) -> None:
+def make_and_undo_mistake(cluster: UpResult) -> None:
     title("3. A wrong UPDATE. The clients keep changing the populations of the same cities")
     run("console", "--database", "world", "-c", WRONG_UPDATE)
     time.sleep(GOOD_WRITES_S)
@@ -144,7 +142,7 @@ def make_and_undo_mistake(cluster: Cluster) -> None:
         records.get_history("world", limit=1)
 
 
-async def compare_restored(cluster: Cluster, before: Content, writes: list[Acknowledged], claims: Claims) -> None:
+async def compare_restored(cluster: UpResult, before: Content, writes: list[Acknowledged], claims: Claims) -> None:
     """Compare each node of the restored cluster with what the clients saw confirmed."""
     async with AsyncClient(cluster.addresses) as client:
         end_index = (await client.admin.members()).ancestors[0].index
@@ -178,9 +176,9 @@ async def compare_restored(cluster: Cluster, before: Content, writes: list[Ackno
 
 def demonstrate(claims: Claims) -> None:
     journal_path = Path("journal")
-    nodes = ("--nodes", "3", "--first-port", str(free_ports(4)))
+    nodes = ("--nodes", "3", "--first-port", str(free_port_range(4)))
     title("1. Start three nodes, import what real OrientDB exported, and turn continuous backup on")
-    with Cluster(Path("cluster"), *nodes, "--repository", "./repository") as cluster:
+    with run_up("cluster", *nodes, "--repository", "./repository") as cluster:
         run("import", os.path.relpath(WORLD), "--database", "world", shown=lambda line: "is imported" in line)
         run("policies", "create", "nightly", "--every", "1d", "--continuous", "7d", shown=lambda _: False)
         before = asyncio.run(read_content(next(iter(cluster.members.values())), "world"))
@@ -196,10 +194,10 @@ def demonstrate(claims: Claims) -> None:
             make_and_undo_mistake(cluster)
             time.sleep(GOOD_WRITES_S)
         title("5. Lose the whole cluster, and restore a new one to the last second")
-        cluster.destroy()
+        destroy_cluster(cluster, "cluster")
 
     run("restore", "--at", "end", "--repository", "./repository", "--data", "restored", *nodes)
-    with Cluster(Path("restored")) as restored:
+    with run_up("restored") as restored:
         title("6. Compare it with what the clients saw confirmed")
         journal = list(read_journal(journal_path))
         failed = sum(bool(entry.error) for entry in journal if isinstance(entry, Request))
@@ -220,7 +218,7 @@ def main() -> int:
     started = time.monotonic()
     try:
         demonstrate(claims)
-    except (CommandFailed, QuiesceError, grpc.RpcError) as error:
+    except (CommandFailed, AssertionError, TimeoutError, QuiesceError, grpc.RpcError) as error:
         claims.check("the demo ran to its end", False, f"{type(error).__name__}: {error}")
     held = sum(held for _, held, _ in claims.rows)
     console.print(

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-from demo.running import Cluster
+from demo.running import UpResult
 from quiesce import AsyncBackups, AsyncClient, AsyncSnapshots
 from quiesce.text import format_size
 from quiesce.v1 import backup_pb2, node_pb2
@@ -23,7 +23,7 @@ class Backup:
     ended: float
 
 
-async def take_backup(cluster: Cluster, console: Console) -> Backup:
+async def take_backup(cluster: UpResult, console: Console) -> Backup:
     """Take a backup, and show how it goes."""
     started = time.time()
     async with (

@@ -1,5 +1,7 @@
 """Installs the dependencies and builds the Rust part. `make build` runs this with the Python of .venv.
 
+With an argument, it installs only that dependency group of pyproject.toml.
+
 It shows one line: the elapsed time and the latest output of the current command. The whole output goes to
 .venv/build.log, and is printed only if a command fails.
 """
@@ -11,6 +13,7 @@ import shutil
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from threading import Thread
 
@@ -24,6 +27,11 @@ REACHABLE_WITHIN_S = 10
 LINE_EVERY_S = 15
 
 PIP = (sys.executable, "-m", "pip", "install", "--retries", "2")
+BIN = Path(sys.prefix) / "bin"
+LOCK = Path("requirements.lock")
+UV = (BIN / "uv", "pip", "install")
+# uv takes the versions from the constraints, and verifies their hashes.
+LOCKED_UV = (*UV, "--constraints", LOCK)
 OFFLINE = "This needs PyPI. Connect this machine to the network, or set PIP_INDEX_URL to a mirror. "
 
 began = time.monotonic()
@@ -99,23 +107,52 @@ def fetch_rust(env: dict[str, str]) -> None:
     run("Downloading Rust", *command, env=env, remedy=remedy)
 
 
-def main() -> None:
-    """Install and build everything."""
-    LOG.write_text("")
-    # A progress bar would be most of the log.
-    env = {**os.environ, "VIRTUAL_ENV": sys.prefix, "PIP_PROGRESS_BAR": "off"}
-    env.pop("CONDA_PREFIX", None)
-    run("Installing the dependencies", *PIP, "--require-hashes", "-r", "requirements.lock", env=env, remedy=OFFLINE)
+def install_uv(env: dict[str, str]) -> None:
+    """Install uv with pip, in its locked version. It installs all other packages in a fraction of pip's time."""
+    requirement = Path(sys.prefix) / "uv.lock"
+    [entry] = re.findall(r"(?m)^uv==.*(?:\n .*)*", LOCK.read_text())
+    requirement.write_text(entry)
+    run("Installing uv", *PIP, "--require-hashes", "-r", requirement, env=env, remedy=OFFLINE)
+
+
+def install_group(group: str, env: dict[str, str]) -> None:
+    run(f"Installing the {group} tools", *LOCKED_UV, "--group", group, env=env, remedy=OFFLINE)
+
+
+def build(env: dict[str, str]) -> None:
+    """Install and build what the command `quiesce` needs."""
+    install_uv(env)
+    install_group("build", env)
     if not has_rust(env):
         env |= {"RUSTUP_HOME": str(TOOLCHAIN / "rustup"), "CARGO_HOME": str(TOOLCHAIN / "cargo")}
         env["PATH"] = f"{TOOLCHAIN / 'cargo' / 'bin'}:{env['PATH']}"
         if not has_rust(env):
             fetch_rust(env)
+    develop = (BIN / "maturin", "develop", "--release", "--locked", "--uv")
+    download = (*LOCKED_UV, "--compile-bytecode", "-r", "deploy/requirements.lock", "pyarrow")
+    with ThreadPoolExecutor(1) as threads:
+        downloading = threads.submit(run, "Installing the dependencies", *download, env=env, remedy=OFFLINE)
+        run("Compiling the Rust part", *develop, "--skip-install", env=env)
+        downloading.result()
     # First the client: otherwise maturin would look for it on PyPI.
-    run("Installing the client", *PIP, "--no-deps", "--no-build-isolation", "--editable", "./quiesce", env=env)
-    maturin = Path(sys.prefix) / "bin" / "maturin"
-    run("Installing Quiesce", maturin, "develop", "--release", "--locked", "--extras", "dev", env=env)
-    show("Quiesce is built.", keep=True)
+    run("Installing the client", *UV, "--no-deps", "--no-build-isolation", "--editable", "./quiesce", env=env)
+    run("Installing Quiesce", *develop, env=env)
+
+
+def main() -> None:
+    LOG.write_text("")
+    # A progress bar would be most of the log.
+    env = {"UV_SYSTEM_CERTS": "true", **os.environ, "VIRTUAL_ENV": sys.prefix, "PIP_PROGRESS_BAR": "off"}
+    env.pop("CONDA_PREFIX", None)
+    # uv does not read the settings of pip.
+    if mirror := env.get("PIP_INDEX_URL"):
+        env.setdefault("UV_DEFAULT_INDEX", mirror)
+    if group := "".join(sys.argv[1:]):
+        install_group(group, env)
+        show(f"The {group} tools are installed.", keep=True)
+    else:
+        build(env)
+        show("Quiesce is built.", keep=True)
 
 
 if __name__ == "__main__":

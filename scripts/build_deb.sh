@@ -22,7 +22,6 @@ ln -s "/usr/bin/python$PYTHON" "$home/bin/python"
 printf 'home = /usr/bin\ninclude-system-site-packages = false\nversion = %s\n' "$PYTHON" >"$home/pyvenv.cfg"
 printf '#!/opt/quiesce/bin/python\nfrom quiesce_tools.__main__ import main\n\nmain()\n' >"$home/bin/quiesce"
 chmod +x "$home/bin/quiesce"
-"$bin/python" -m pip install --quiet uv
 into=("$bin/uv" pip install --quiet --python-version "$PYTHON" --python-platform "$(uname -m)-manylinux_2_34"
     --only-binary ":all:" --target "$home/lib/python$PYTHON/site-packages")
 "${into[@]}" --require-hashes -r deploy/requirements.lock

@@ -19,7 +19,7 @@ from quiesce_core.server.access import ROLE_RIGHTS, format_right, get_required_r
 DOCS = ROOT / "docs"
 
 ERRORS_PAGE = """\
-<!-- Written by `make proto` from quiesce/errors.py. Change it there. -->
+<!-- Written by `make generate` from quiesce/errors.py. Change it there. -->
 # Errors
 
 All errors that Quiesce reports, by name. The `quiesce` command prints `quiesce: NAME: MESSAGE`. With `--output json` it
@@ -56,7 +56,7 @@ is in the table, and its `metadata` has the fields that the message shows in bra
 """
 
 RIGHTS_PAGE = """\
-<!-- Written by `make proto` from proto/ and quiesce_core/server/access.py. Change it there. -->
+<!-- Written by `make generate` from proto/ and quiesce_core/server/access.py. Change it there. -->
 # Roles and rights
 
 What each role may do, and the right that each method needs. `access.proto` describes the rights. To create users, see
@@ -179,7 +179,7 @@ def render_stale_pages() -> dict[Path, str]:
 def main() -> None:
     for path, text in render_stale_pages().items():
         if sys.argv[1:] == ["--check"]:
-            sys.exit(f"{path.relative_to(ROOT)} is stale; run `make proto`")
+            sys.exit(f"{path.relative_to(ROOT)} is stale; run `make generate`")
         path.write_text(text)
 
 

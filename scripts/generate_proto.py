@@ -36,7 +36,7 @@ def main() -> int:
         names = sorted(path.name for path in fresh.iterdir())
         _, different, missing = filecmp.cmpfiles(fresh, ROOT / "quiesce" / "v1", names, shallow=False)
     if different or missing:
-        print(f"quiesce/v1 is stale: {', '.join(different + missing)}; run `make proto`", file=sys.stderr)
+        print(f"quiesce/v1 is stale: {', '.join(different + missing)}; run `make generate`", file=sys.stderr)
         return 1
     return 0
 

@@ -20,6 +20,9 @@ from tests.support.sampling import EXHAUSTIVE
 
 pytest_plugins = ["tests.support.repository.fixtures"]
 
+# Every scenario has these.
+_CHEAP_FIXTURES = ("identity", "forked_starts", "patient_connections")
+
 # Tests start processes: gRPC would wait for its threads to be idle before each, up to a minute.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 # A context of the user would lead the tests to another cluster.
@@ -71,15 +74,10 @@ def graph_export(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Everything below tests/e2e starts real processes, below tests/compat/interop the real OrientDB; marked so."""
     for item in items:
-        if item.nodeid.startswith("tests/compat/interop/"):
-            item.add_marker("interop")
-            if "engine" in getattr(item, "fixturenames", ()):
-                # It takes seconds to start, so only one process of pytest-xdist starts it.
-                item.add_marker(pytest.mark.xdist_group("engine"))
-        if item.nodeid.startswith("tests/e2e/"):
-            item.add_marker("scenario")
+        if item.nodeid.startswith("tests/compat/interop/") and "engine" in getattr(item, "fixturenames", ()):
+            # OrientDB takes seconds to start, so only one process of pytest-xdist starts it.
+            item.add_marker(pytest.mark.xdist_group("engine"))
         if shares_a_fixture(item):
             item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
 
@@ -96,4 +94,4 @@ def pytest_collection_finish() -> None:
 def shares_a_fixture(item: pytest.Item) -> bool:
     """Whether a test uses something that its module sets up once. Such tests run in one process of pytest-xdist."""
     fixtures: dict[str, list[pytest.FixtureDef[object]]] = getattr(item, "_fixtureinfo").name2fixturedefs  # noqa: B009
-    return any(found[-1].scope == "module" for found in fixtures.values() if found)
+    return any(stack[-1].scope == "module" for name, stack in fixtures.items() if stack and name not in _CHEAP_FIXTURES)

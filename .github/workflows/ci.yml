@@ -17,7 +17,7 @@ jobs:
   check:
     name: Python ${{ matrix.python }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
@@ -25,7 +25,7 @@ jobs:
           - { python: "3.11", command: .ci/run }
           - { python: "3.12", command: make test }
           - { python: "3.13", command: make test }
-          - { python: "3.14", command: make test guides }
+          - { python: "3.14", command: make test e2e }
     steps:
       - uses: actions/checkout@v5
         with:

@@ -18,7 +18,7 @@ jobs:
       fail-fast: false
       matrix:
         target:
-          - long
+          - test-all
           - kubernetes
           - exhaustive
           - coverage
@@ -28,6 +28,8 @@ jobs:
           - simulate SEEDS=10000
           - histories
           - undos
+          - costs MINUTES=10
+          - fuzz
           - nemesis MINUTES=30
           - interop LARGE=1
           - package
@@ -40,9 +42,44 @@ jobs:
       - uses: ./.github/actions/prepare
         with:
           python: "3.11"
-      - run: make ${{ matrix.target }}
+      # With `shell: bash`, a pipeline fails if any of its commands does.
+      - shell: bash
+        timeout-minutes: 170
+        run: make ${{ matrix.target }} 2>&1 | tee /tmp/nightly.log
+      - name: Collect the logs, also those of the daemons
+        if: always()
+        run: |
+          mkdir -p build
+          find /tmp build \( -name '*.log' -o -name history.txt \) -not -name '[0-9][0-9][0-9][0-9]*' -type f -readable 2>/dev/null |
+            tar --create --gzip --file logs.tar.gz --files-from -
+      - if: always()
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs of ${{ matrix.target }}
+          path: logs.tar.gz
       - if: matrix.target == 'coverage'
         uses: actions/upload-artifact@v4
         with:
           name: coverage
           path: build/coverage/html
+
+  report:
+    name: Open an issue
+    needs: suite
+    if: failure()
+    runs-on: ubuntu-24.04
+    permissions:
+      issues: write
+    env:
+      GH_TOKEN: ${{ github.token }}
+      GH_REPO: ${{ github.repository }}
+      TITLE: The nightly tests fail
+      BODY: "Commit ${{ github.sha }}. Logs: ${{ github.server_url }}/${{ github.repository }}/actions/runs/${{ github.run_id }}"
+    steps:
+      - run: |
+          number=$(gh issue list --search "in:title \"$TITLE\"" --json number --jq '.[0].number // empty')
+          if [ -n "$number" ]; then
+            gh issue comment "$number" --body "$BODY"
+          else
+            gh issue create --title "$TITLE" --body "$BODY"
+          fi

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import functools
+import itertools
 import os
 import socket
-import time
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -14,13 +15,13 @@ from types import TracebackType
 from typing import Self
 
 import grpc
-import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from quiesce import Backups, Client, Snapshots
 from quiesce.addresses import INTERNAL_PORT_OFFSET
 from quiesce.errors import MembershipChangeRefused, QuiesceError
 from quiesce.rpc import tls
+from quiesce.rpc.credentials import Credentials
 from quiesce.v1 import node_pb2
 from quiesce_core.server import signed_tokens
 from quiesce_core.server.certificates import create_authority, issue_certificate
@@ -32,6 +33,7 @@ CREDENTIAL_VARIABLES = ("QUIESCE_CERTIFICATES", "QUIESCE_CA", "QUIESCE_TOKEN")
 # Options of nodes for tests that rely on who leads. An election then needs 4 to 8 s without a leader. By default it
 # needs 1 to 2 s, and a busy machine can hold a process up for that long.
 STABLE_LEADER = {"election-ticks": "80"}
+_PORTS_PER_PROCESS = 500
 
 
 def use_test_certificate(directory: Path) -> None:
@@ -44,13 +46,28 @@ def use_test_certificate(directory: Path) -> None:
     os.environ.update(zip(CREDENTIAL_VARIABLES, values, strict=True))
 
 
-@contextlib.contextmanager
-def without_test_certificate() -> Iterator[None]:
+def without_test_certificate() -> contextlib.AbstractContextManager[None]:
     """Forget the certificate. Without a context, connections are plain text then."""
-    with pytest.MonkeyPatch.context() as patch:
-        for name in CREDENTIAL_VARIABLES:
-            patch.delenv(name, raising=False)
+    return set_variables(**dict.fromkeys(CREDENTIAL_VARIABLES))
+
+
+@contextlib.contextmanager
+def set_variables(**values: str | None) -> Iterator[None]:
+    """Set environment variables during the block; None removes one. Changes of other variables outlast the block."""
+
+    def assign(assignments: Mapping[str, str | None]) -> None:
+        for name, value in assignments.items():
+            if value is None:
+                os.environ.pop(name, None)
+            else:
+                os.environ[name] = value
+
+    old_values = {name: os.environ.get(name) for name in values}
+    assign(values)
+    try:
         yield
+    finally:
+        assign(old_values)
 
 
 def free_ports(count: int) -> list[int]:
@@ -64,17 +81,34 @@ def free_ports(count: int) -> list[int]:
 
 def free_port_range(count: int) -> int:
     """Return the first of `count` such ports in a row. The internal ports that belong to them are free, too."""
-    # Each test process has 2,400 ports of its own. Otherwise two of them could find the same port free, and one of the
-    # daemons that are started next would fail.
-    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % 4
-    start = 12_000 + worker * 2_400 + os.getpid() * 37 % 1_200
-    for first in range(start, start + 1_200 - count, count):
-        with contextlib.ExitStack() as held, contextlib.suppress(OSError):
-            for port in range(first, first + count):
-                for one in (port, port + INTERNAL_PORT_OFFSET):
-                    held.enter_context(socket.socket()).bind(("127.0.0.1", one))
+    ports, first = _reserve_ports(), 0
+    for port in itertools.islice(ports, _PORTS_PER_PROCESS):
+        if not _is_free(port):
+            first = 0
+            continue
+        first = first if 0 < first < port else port
+        if port - first + 1 == count:
             return first
-    raise RuntimeError("no free ports")
+    raise RuntimeError(f"this process has no {count} free ports in a row")
+
+
+@functools.cache
+def _reserve_ports() -> Iterator[int]:
+    """Yield, in a cycle, ports that no other process of the harness hands out.
+
+    A free port is bound only later, by a daemon. So each process locks a block, by listening on its first port.
+    """
+    for lock_port in range(12_000, 12_000 + INTERNAL_PORT_OFFSET, _PORTS_PER_PROCESS):
+        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", lock_port)):
+            yield from itertools.cycle(range(lock_port + 1, lock_port + _PORTS_PER_PROCESS))
+
+
+def _is_free(port: int) -> bool:
+    with socket.socket() as public, socket.socket() as internal, contextlib.suppress(OSError):
+        public.bind(("127.0.0.1", port))
+        internal.bind(("127.0.0.1", port + INTERNAL_PORT_OFFSET))
+        return True
+    return False
 
 
 def _answers(address: str) -> bool:
@@ -85,16 +119,86 @@ def _answers(address: str) -> bool:
     return False
 
 
-def open_blocking_channel(address: str, *more_options: tuple[str, str]) -> grpc.Channel:
-    """Return a channel for blocking calls that trusts the certificate of the tests."""
+def open_blocking_channel(address: str, *more_options: tuple[str, str], ca: Path | None = None) -> grpc.Channel:
+    """Return a channel for blocking calls that trusts `ca`, or else the certificate of the tests."""
     options = [("grpc.ssl_target_name_override", tls.DNS_NAME), ("grpc.use_local_subchannel_pool", 1), *more_options]
     options.append(("grpc.enable_http_proxy", 0))
-    if ca := get_daemon_credentials()["ca"]:
-        return grpc.secure_channel(address, grpc.ssl_channel_credentials(Path(ca).read_bytes()), options=options)
+    if authority := ca or get_daemon_credentials()["ca"]:
+        return grpc.secure_channel(address, grpc.ssl_channel_credentials(Path(authority).read_bytes()), options=options)
     return grpc.insecure_channel(address, options=options)
 
 
-class Cluster:
+class RunningCluster:
+    """Reaches and observes real daemons, whether options (`Cluster`) or the files of `quiesce init` configure them."""
+
+    # By node id.
+    members: dict[int, str]
+    nodes: dict[int, Daemon]
+    coordinators: list[Daemon]
+    # All addresses, with commas. Clients find the leading coordinator.
+    coordinator_address: str
+
+    @property
+    def credentials(self) -> Credentials:
+        """Credentials with all rights."""
+        return get_daemon_credentials()
+
+    @property
+    def addresses(self) -> str:
+        return ",".join(self.members.values())
+
+    def client(self, *, timeout_s: float = 30.0) -> Client:
+        return Client(self.addresses, timeout_s=timeout_s, **self.credentials)
+
+    def backups(self, *, timeout_s: float = 30.0) -> Backups:
+        return Backups(self.coordinator_address, timeout_s=timeout_s, **self.credentials)
+
+    def snapshots(self) -> Snapshots:
+        return Snapshots(self.coordinator_address, **self.credentials)
+
+    def status(self, node: int, client: Client) -> node_pb2.NodeStatus | None:
+        """Return what a node says of itself; None where it does not answer."""
+        with contextlib.suppress(QuiesceError):
+            return client.admin.status(self.members[node])
+        return None
+
+    def wait_until_serving(self, timeout_s: float = 60) -> None:
+        """Wait until every running node serves, and all agree on a leader."""
+        with self.client(timeout_s=2) as client:
+
+            def serving() -> bool:
+                self.check_alive()
+                running = [node for node, daemon in self.nodes.items() if daemon.running]
+                states = [self.status(node, client) for node in running]
+                known = [state for state in states if state is not None]
+                return (
+                    len(known) == len(running)
+                    and {state.serving for state in known} == {node_pb2.SERVING_STATE_SERVING}
+                    and len({state.leader_id for state in known}) == 1
+                    and known[0].leader_id != 0
+                )
+
+            until(serving, timeout_s, "every node serves, and has the same leader")
+
+    def check_alive(self) -> None:
+        """Fail if a daemon has ended by itself, and show the end of its log."""
+        coordinators = (("coordinator", daemon) for daemon in self.coordinators)
+        for name, daemon in [*coordinators, *((f"node {n}", d) for n, d in self.nodes.items())]:
+            code = daemon.exit_code
+            if code is not None and code >= 0:
+                raise AssertionError(f"{name} ended with code {code}:\n{daemon.tail()}")
+
+    def leader(self) -> int:
+        """Return the id of the leader. Wait for an election if necessary."""
+        with self.client() as client:
+            return until(lambda: client.admin.members().leader_id, 30, "a leader")
+
+    def followers(self) -> list[int]:
+        leader = self.leader()
+        return [node for node in self.members if node != leader]
+
+
+class Cluster(RunningCluster):
     """`size` nodes and a coordinator; a context manager that starts them, waits until they serve, and ends them.
 
     `spare` is how many nodes may join later, `coordinators` how many there are, of which one leads;
@@ -123,25 +227,13 @@ class Cluster:
         self.repository.mkdir(parents=True, exist_ok=True)
         self.await_restore = await_restore
         self._node_options = dict(node_options or {})
-        self._spare = {node: f"127.0.0.1:{ports[node]}" for node in range(size + 1, size + spare + 1)}
-        self.members = {node: f"127.0.0.1:{ports[node]}" for node in range(1, size + 1)}
+        self._ports = ports
+        self.members = {node: self.assign_address(node) for node in range(1, size + 1)}
         listen = [f"127.0.0.1:{port}" for port in (ports[0], *ports[size + spare + 1 : listening])]
-        # For clients, which find the leading coordinator.
         self.coordinator_address = ",".join(listen)
-        identity = {} if await_restore else {"cluster-id": uuid.uuid4().hex, "members": self._members_text()}
-        self.nodes = {
-            node: Daemon(
-                [
-                    "node",
-                    *(["--await-restore"] if await_restore else []),
-                    *_flags({"node-id": str(node), "data": str(self.data(node)), "listen": address, **identity}),
-                    *self._metrics_flags(address),
-                    *_flags(node_options or {}),
-                ],
-                directory / f"node-{node}.log",
-            )
-            for node, address in self.members.items()
-        }
+        identity = {"cluster-id": uuid.uuid4().hex, "members": self._members_text()}
+        arguments = ["--await-restore"] if await_restore else _flags(identity)
+        self.nodes = {node: self._create_node(node, arguments) for node in self.members}
         places = ",".join(f"{name}={directory / name}" for name in repositories)
         defaults = {
             "cluster": self.addresses,
@@ -159,6 +251,23 @@ class Cluster:
         ]
         self.coordinator = self.coordinators[0]
 
+    def assign_address(self, node: int) -> str:
+        """Return the address of a new node. The nemesis overrides this, and `get_wrapper`, to use its own network."""
+        return f"127.0.0.1:{self._ports[node]}"
+
+    def get_wrapper(self, node: int) -> Sequence[str]:
+        """Return the command through which a node starts, such as `nsenter`."""
+        return ()
+
+    def _create_node(self, node: int, arguments: Sequence[str]) -> Daemon:
+        address = self.members[node]
+        options = _flags({"node-id": str(node), "data": str(self.data(node)), "listen": address})
+        return Daemon(
+            ["node", *options, *arguments, *self._metrics_flags(address), *_flags(self._node_options)],
+            self.directory / f"node-{node}.log",
+            through=self.get_wrapper(node),
+        )
+
     def _members_text(self) -> str:
         return ",".join(f"{node}={address}" for node, address in self.members.items())
 
@@ -168,19 +277,6 @@ class Cluster:
     def data(self, node: int) -> Path:
         """Return the data directory of a node."""
         return self.directory / f"node-{node}"
-
-    @property
-    def addresses(self) -> str:
-        return ",".join(self.members.values())
-
-    def client(self, *, timeout_s: float = 30.0) -> Client:
-        return Client(self.addresses, timeout_s=timeout_s, **get_daemon_credentials())
-
-    def backups(self, *, timeout_s: float = 30.0) -> Backups:
-        return Backups(self.coordinator_address, timeout_s=timeout_s, **get_daemon_credentials())
-
-    def snapshots(self) -> Snapshots:
-        return Snapshots(self.coordinator_address, **get_daemon_credentials())
 
     def __enter__(self) -> Self:
         try:
@@ -206,12 +302,8 @@ class Cluster:
 
     def joiner(self, node: int, *, address: str | None = None, join: str | None = None) -> Daemon:
         """Return a further node, not started, that joins this cluster; it may be that its id is not added yet."""
-        self.members[node] = address or self._spare[node]
-        options = {"node-id": str(node), "data": str(self.data(node)), "listen": self.members[node]}
-        options["join"] = join or self.addresses
-        self.nodes[node] = Daemon(
-            ["node", *_flags({**options, **self._node_options})], self.directory / f"node-{node}.log"
-        )
+        self.members[node] = address or self.assign_address(node)
+        self.nodes[node] = self._create_node(node, ["--join", join or self.addresses])
         return self.nodes[node]
 
     def grow(self, node: int, client: Client) -> None:
@@ -251,31 +343,6 @@ class Cluster:
         for daemon in [*self.coordinators, *self.nodes.values()]:
             daemon.kill()
 
-    def status(self, node: int, client: Client) -> node_pb2.NodeStatus | None:
-        """Return what a node says of itself; None where it does not answer."""
-        with contextlib.suppress(QuiesceError):
-            return client.admin.status(self.members[node])
-        return None
-
-    def wait_until_serving(self, timeout_s: float = 60) -> None:
-        """Wait until every running node serves, and all agree on a leader."""
-        deadline = time.monotonic() + timeout_s
-        with self.client(timeout_s=2) as client:
-
-            def serving() -> bool:
-                self.check_alive()
-                running = [node for node, daemon in self.nodes.items() if daemon.running]
-                states = [self.status(node, client) for node in running]
-                known = [state for state in states if state is not None]
-                return (
-                    len(known) == len(running)
-                    and {state.serving for state in known} == {node_pb2.SERVING_STATE_SERVING}
-                    and len({state.leader_id for state in known}) == 1
-                    and known[0].leader_id != 0
-                )
-
-            until(serving, max(0.0, deadline - time.monotonic()), "every node in rotation, one leader")
-
     def wait_until_awaiting_restore(self, timeout_s: float = 30) -> None:
         """Wait until every node waits for a snapshot, and the coordinators take requests."""
         with self.client(timeout_s=2) as client:
@@ -298,23 +365,6 @@ class Cluster:
             return all(map(_answers, self.coordinator_address.split(",")))
 
         until(all_answer, 30, "the coordinators answer")
-
-    def check_alive(self) -> None:
-        """Fail if a daemon has ended by itself, and show the end of its log."""
-        coordinators = (("coordinator", daemon) for daemon in self.coordinators)
-        for name, daemon in [*coordinators, *((f"node {n}", d) for n, d in self.nodes.items())]:
-            code = daemon.exit_code
-            if code is not None and code >= 0:
-                raise AssertionError(f"{name} ended with code {code}:\n{daemon.tail()}")
-
-    def leader(self) -> int:
-        """Return the id of the leader. Wait for an election if necessary."""
-        with self.client() as client:
-            return until(lambda: client.admin.members().leader_id, 30, "a leader")
-
-    def followers(self) -> list[int]:
-        leader = self.leader()
-        return [node for node in self.members if node != leader]
 
 
 def _flags(options: Mapping[str, str]) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import signal
@@ -9,11 +10,12 @@ import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from quiesce.errors import QuiesceError, list_error_classes
 from scripts.harness.launcher import Forked, Launcher
 from scripts.harness.paths import ROOT
+from scripts.harness.waiting import until
 
 # Run by the child itself, not as preexec_fn: gRPC's threads in this process do not go with code between fork and exec.
 _QUIESCE = """
@@ -56,7 +58,7 @@ class Daemon:
         self.arguments = list(arguments)
         self.log = log
         self._directory = directory
-        self._environment = environment
+        self.environment = environment
         self._program = list(program or (python, "-c", _QUIESCE))
         self._through = list(through)
         self._is_plain = not through and not program and python == sys.executable
@@ -79,7 +81,7 @@ class Daemon:
         """Start, or start again."""
         assert not self.running, "still running"
         self.log.parent.mkdir(parents=True, exist_ok=True)
-        environment = {**SMALL_BALLAST, **(os.environ if self._environment is None else self._environment)}
+        environment = {**SMALL_BALLAST, **(os.environ if self.environment is None else self.environment)}
         with self.log.open("ab") as log:
             if self.launcher and self._is_plain and self.launcher.can_start(environment):
                 self._process = self.launcher.start(self.arguments, environment, log, log, directory=self._directory)
@@ -131,6 +133,17 @@ class Daemon:
         """Wait until it ends by itself, and return its error."""
         self.wait(60)
         return self.failure
+
+    def wait_for_result(self) -> dict[str, Any]:
+        """Wait until a command with `--output json` has printed its result, as `quiesce up` does when it serves."""
+
+        def find_result() -> dict[str, Any]:
+            assert self.running, self.tail()
+            # The last line may be incomplete.
+            messages = (json.loads(line) for line in self.log.read_text().split("\n")[:-1] if line.startswith("{"))
+            return next((message for message in messages if message.get("type") == "result"), {})
+
+        return until(find_result, 60, f"quiesce {self.arguments[0]} prints its result")
 
     def tail(self, lines: int = 20) -> str:
         """Return the end of its output, for messages of tests."""

@@ -5,8 +5,7 @@ import shutil
 import sys
 from pathlib import Path
 from typing import NoReturn
-
-import pytest
+from unittest import SkipTest
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "examples"
@@ -19,8 +18,9 @@ WORLD = ROOT / "tests" / "support" / "exports" / "world-without-bags.json.gz"
 def skip_for_missing_tool(reason: str) -> NoReturn:
     """Skip the test because this machine lacks a tool. With CI=true, fail it instead."""
     if os.environ.get("CI"):
-        pytest.fail(f"{reason}, and CI skips no test for lack of a tool", pytrace=False)
-    pytest.skip(reason)
+        raise FileNotFoundError(f"{reason}, and CI skips no test for lack of a tool")
+    # pytest understands it, and the demo runs without pytest.
+    raise SkipTest(reason)
 
 
 def program(name: str, package: str) -> str:

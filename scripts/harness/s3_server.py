@@ -4,23 +4,21 @@ from __future__ import annotations
 
 import os
 import subprocess
-import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-import pytest
 from botocore.session import get_session
 
-from quiesce_core.daemon.child_process import find_free_port
+from scripts.harness.cluster import free_port_range, set_variables
 from scripts.harness.paths import program
+from scripts.harness.waiting import until
 
 KEY, SECRET = "quiesce-tests", "a secret that only tests use"
 BUCKET = "backups"
 # This bucket has object lock.
 LOCKED_BUCKET = "locked-backups"
-_START_S = 60.0
 
 
 class S3Server:
@@ -31,7 +29,7 @@ class S3Server:
         self._program = program
         self._directory = directory
         self._process: subprocess.Popen[bytes] | None = None
-        self.port = find_free_port()
+        self.port = free_port_range(1)
         self.endpoint = f"http://127.0.0.1:{self.port}"
 
     def address(self, prefix: str, endpoint: str = "", bucket: str = BUCKET) -> str:
@@ -88,7 +86,6 @@ class S3Server:
         from obstore.exceptions import BaseError
         from obstore.store import S3Store
 
-        ends = time.monotonic() + _START_S
         store = S3Store(
             BUCKET,
             endpoint=self.endpoint,
@@ -98,25 +95,22 @@ class S3Server:
             client_options={"allow_http": True, "timeout": "5s"},
             retry_config={"max_retries": 0},
         )
-        while True:
-            try:
-                obstore.put(store, "ready", b"x")
-                return
-            except (BaseError, FileNotFoundError):
-                ended = self._process is None or self._process.poll() is not None
-                if ended or time.monotonic() > ends:
-                    log = (self._directory / "log").read_text(errors="replace")
-                    pytest.fail(f"the S3 server does not start: {log[-2000:]}")
-                time.sleep(0.05)
+
+        def stores_object() -> bool:
+            assert self._process is not None
+            assert self._process.poll() is None, (self._directory / "log").read_text(errors="replace")[-2000:]
+            with suppress(BaseError, FileNotFoundError):
+                return bool(obstore.put(store, "ready", b"x"))
+            return False
+
+        until(stores_object, what="the S3 server starts")
 
 
 @contextmanager
 def running_s3(directory: Path, credentials: tuple[str, str] = (KEY, SECRET)) -> Iterator[S3Server]:
     """Run a server in `directory` during the block. The default credentials are in the environment."""
     server = S3Server(program("minio", "conda-forge's package minio-server"), directory, credentials)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("AWS_ACCESS_KEY_ID", KEY)
-        patch.setenv("AWS_SECRET_ACCESS_KEY", SECRET)
+    with set_variables(AWS_ACCESS_KEY_ID=KEY, AWS_SECRET_ACCESS_KEY=SECRET):
         try:
             server.start()
             server.client().create_bucket(Bucket=LOCKED_BUCKET, ObjectLockEnabledForBucket=True)

@@ -3,8 +3,8 @@
 import asyncio
 import inspect
 import time
-from collections.abc import Callable
-from typing import Any, TypeVar
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar, overload
 
 # Callers state how long something may take on a quiet machine. A busy one gets so many times as long.
 PATIENCE = 4
@@ -26,6 +26,14 @@ def until(condition: Callable[[], Result], timeout_s: float = 15, what: str = ""
     return result
 
 
+@overload
+async def async_until(
+    condition: Callable[[], Awaitable[Result | None]], timeout_s: float = ..., what: str = ..., every_s: float = ...
+) -> Result: ...
+@overload
+async def async_until(
+    condition: Callable[[], Result | None], timeout_s: float = ..., what: str = ..., every_s: float = ...
+) -> Result: ...
 async def async_until(
     condition: Callable[[], Any], timeout_s: float = 15, what: str = "", every_s: float = 0.01
 ) -> Any:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -9,54 +10,39 @@ import pytest
 
 from quiesce import Client
 from quiesce.limits import CHANNEL_OPTIONS
-from scripts.harness.cluster import STABLE_LEADER, Cluster, use_test_certificate
+from scripts.harness.cluster import STABLE_LEADER, Cluster, use_test_certificate, without_test_certificate
 from scripts.harness.daemon import Daemon
 from scripts.harness.launcher import Launcher
 from tests.support.e2e.people import DATABASE, make_database
 from tests.support.e2e.production import Production, open_empty_site
 
 PATIENT_OPTIONS = [*CHANNEL_OPTIONS, ("grpc.min_reconnect_backoff_ms", 4_000)]
-# These files take longest, so they start first. Otherwise one of them would run alone at the end.
-FIRST = (
-    "test_console.py",
-    "test_queries.py",
-    "test_replica_verification.py",
-    "test_backup_availability.py",
-    "test_backup_crashes.py",
-    "test_drills.py",
-    "test_hostile_requests.py",
-    "test_transfers.py",
-    "test_backup_drain.py",
-    "test_backup_quorum.py",
-    "test_security.py",
-    "test_tls.py",
-    "test_coordinator_failover.py",
-    "test_node_daemon.py",
-    "test_web.py",
-    "test_snapshot_content.py",
-)
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    items.sort(key=lambda item: FIRST.index(item.path.name) if item.path.name in FIRST else len(FIRST))
+@pytest.fixture(scope="session")
+def launcher() -> Iterator[Launcher]:
+    with contextlib.closing(Launcher()) as running:
+        yield running
 
 
-@pytest.fixture(scope="session", autouse=True)
-def identity(tmp_path_factory: pytest.TempPathFactory) -> None:
+# Not for the session, because the same process also runs other kinds of tests.
+@pytest.fixture(scope="module", autouse=True)
+def identity(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """All daemons use TLS, and the tests present a certificate that gives them all rights."""
-    use_test_certificate(tmp_path_factory.mktemp("certificates"))
+    with without_test_certificate():
+        use_test_certificate(tmp_path_factory.mktemp("certificates"))
+        yield
 
 
-@pytest.fixture(scope="session", autouse=True)
-def launcher() -> Iterator[None]:
+@pytest.fixture(scope="module", autouse=True)
+def forked_starts(launcher: Launcher) -> Iterator[None]:
     """Daemons and commands start from a process that has imported their modules."""
-    Daemon.launcher = Launcher()
+    Daemon.launcher = launcher
     yield
-    Daemon.launcher.close()
     Daemon.launcher = None
 
 
-@pytest.fixture(scope="session", autouse=True)
+@pytest.fixture(scope="module", autouse=True)
 def patient_connections() -> Iterator[None]:
     """Tests make many single calls on new connections. On a busy machine, the usual second to connect is too short."""
     with pytest.MonkeyPatch.context() as patch:

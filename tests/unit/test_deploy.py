@@ -319,14 +319,15 @@ def test_the_dashboard_has_the_form_that_grafana_imports(project_root: Path) -> 
 
 @pytest.mark.parametrize("lock", ["requirements.lock", "deploy/requirements.lock"])
 def test_the_lock_files_have_each_dependency_in_a_version_that_fits(project_root: Path, lock: str) -> None:
-    project = tomllib.loads((project_root / "pyproject.toml").read_text())["project"]
+    pyproject = tomllib.loads((project_root / "pyproject.toml").read_text())
+    project = pyproject["project"]
     client = tomllib.loads((project_root / "quiesce" / "pyproject.toml").read_text())["project"]
     # The server needs the client of its own version, which comes from this repository.
     assert client["version"] == project["version"]
     project["dependencies"].remove(f"quiesce=={client['version']}")
     wanted = [Requirement(text) for text in project["dependencies"] + client["dependencies"]]
     if lock == "requirements.lock":
-        wanted += [Requirement(text) for text in project["optional-dependencies"]["dev"]]
+        wanted += [Requirement(text) for group in pyproject["dependency-groups"].values() for text in group]
     locked = re.findall(r"^([\w.-]+)==(\S+)", (project_root / lock).read_text(), re.MULTILINE)
     versions = {canonicalize_name(name): version for name, version in locked}
     assert [one for one in wanted if versions.get(canonicalize_name(one.name), "0") not in one.specifier] == []

@@ -37,13 +37,6 @@ def test_readme_is_short() -> None:
     assert readme.count("![") == 1
 
 
-def test_each_promise_names_existing_tests() -> None:
-    cells = re.findall(r"(?m)^\| P\d+ .*\| (.*) \|$", (ROOT / "docs/promises.md").read_text())
-    paths = [ROOT / "tests" / name.strip("`") for cell in cells for name in cell.split(", ")]
-    assert paths
-    assert [path for path in paths if not path.exists()] == []
-
-
 @pytest.mark.parametrize(
     "page", ["docs/guide/production.md", "docs/guide/kubernetes.md", "deploy/helm/quiesce/templates/NOTES.txt"]
 )
@@ -72,7 +65,7 @@ def test_the_guide_shows_the_programs_that_the_tests_run(language: str) -> None:
 
 
 def test_generated_pages_are_up_to_date() -> None:
-    assert list(render_stale_pages()) == [], "run `make proto`"
+    assert list(render_stale_pages()) == [], "run `make generate`"
 
 
 def test_limits_page_gets_values_and_needs_every_row() -> None:

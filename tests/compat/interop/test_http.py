@@ -18,7 +18,6 @@ from scripts.harness.orientdb.jars import EngineUnavailable, fetch_jars
 from scripts.harness.paths import ROOT, skip_for_missing_tool
 from tests.compat.interop.http_requests import DIFFERENT, SAME, SQL, render_page
 
-pytestmark = pytest.mark.interop
 PAGE = ROOT / "docs" / "http.md"
 
 _RID = re.compile(r'"#(\d+:\d+)"')

@@ -34,7 +34,7 @@ if "coordinator.archive.archiver" in sys.orig_argv:
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     cluster = Cluster(tmp_path_factory.mktemp("cluster"), size=1)
     (cluster.directory / "sitecustomize.py").write_text(_PLANT_BUG)
-    cluster.coordinator._environment = {**os.environ, "PYTHONPATH": str(cluster.directory)}
+    cluster.coordinator.environment = {**os.environ, "PYTHONPATH": str(cluster.directory)}
     with mount_small_disk(cluster.repository, "16m"), cluster:
         with cluster.client() as client:
             client.create_database("mine")

@@ -47,7 +47,7 @@ from tests.support.e2e.backup import Backup, wait_until_drainable
 from tests.support.e2e.metrics import scrape
 from tests.support.e2e.raw import blocking_channel
 
-pytestmark = [pytest.mark.scenario, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.timeout(600)]
 # The database of the clients. Complete backups are of EMPTY, so that they are short.
 SHOP, EMPTY = "shop", "empty"
 ITEMS = 2_500

@@ -13,7 +13,8 @@ from quiesce.v1 import database_pb2, node_pb2, record_pb2
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot import decode_manifest
 from scripts.harness.cluster import STABLE_LEADER, Cluster
-from tests.support.e2e.raw import collected, leader_of, raw_nodes, refusal, soon, typed, wait_until_all_serve
+from scripts.harness.waiting import async_until
+from tests.support.e2e.raw import collected, leader_of, raw_nodes, refusal, typed, wait_until_all_serve
 
 SERVING, DRAINED = node_pb2.SERVING_STATE_SERVING, node_pb2.SERVING_STATE_DRAINED
 BODIES = [b"%d" % number * 100 for number in range(3_000)]
@@ -73,7 +74,7 @@ async def nobody(pids):
     async def gone():
         return None if alive(pids) else True
 
-    await soon(gone, 10, f"the end of {pids}")
+    await async_until(gone, 10, f"the end of {pids}")
 
 
 async def slowly(cluster, nodes, out_id, epoch, snapshot_id):
@@ -84,7 +85,7 @@ async def slowly(cluster, nodes, out_id, epoch, snapshot_id):
         return children(cluster.nodes[out_id].pid) or None
 
     reading = asyncio.create_task(collected(call))
-    return call, reading, await soon(started, 20, "a worker")
+    return call, reading, await async_until(started, 20, "a worker")
 
 
 async def test_a_worker_ends_with_its_caller_its_lease_and_its_daemon(cluster, nodes):

@@ -24,7 +24,6 @@ from tests.support.e2e.console_scripts import console, run, to_console
 from tests.support.e2e.people import make_database
 from tests.support.terminal import PseudoTerminal
 
-pytestmark = pytest.mark.scenario
 CLASSES = "CREATE CLASS Person EXTENDS V; CREATE PROPERTY Person.name STRING; CREATE CLASS Knows EXTENDS E;"
 
 

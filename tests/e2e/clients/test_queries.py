@@ -20,7 +20,7 @@ from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED
 from scripts.harness.cluster import Cluster
 from scripts.harness.waiting import until
 
-pytestmark = [pytest.mark.scenario, pytest.mark.usefixtures("fixed_window")]
+pytestmark = [pytest.mark.usefixtures("fixed_window")]
 # A scan needs two messages for so many accounts.
 ACCOUNTS = 3_000
 TOTAL = 3_000_000

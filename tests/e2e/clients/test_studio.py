@@ -22,7 +22,7 @@ from scripts.harness.waiting import until
 if TYPE_CHECKING:
     from playwright.sync_api import Browser, Page, Route
 
-pytestmark = [pytest.mark.scenario, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.timeout(600)]
 GUIDE = ROOT / "docs" / "guide" / "web.md"
 FETCH_S = 240
 # Studio is a script of 13 MB. With many other processes, its start has taken more than half a minute.
@@ -201,7 +201,6 @@ def query(page: Page, text: str) -> None:
     page.keyboard.press("Control+Enter")
 
 
-@pytest.mark.guide
 def test_a_query_leads_to_a_record_that_can_be_changed(page: Page, cluster: Cluster) -> None:
     query(page, "SELECT FROM Person ORDER BY name")
     page.get_by_role("link", name=re.compile(r"^#\d+:0$")).first.click()
@@ -222,14 +221,12 @@ def test_a_query_leads_to_a_record_that_can_be_changed(page: Page, cluster: Clus
         assert [row["n"] for row in client.query("shop", "SELECT out().size() AS n FROM Person ORDER BY n")] == [0, 1]
 
 
-@pytest.mark.guide
 def test_the_schema_is_shown(page: Page, studio_address: str) -> None:
     page.goto(f"{studio_address}/studio/index.html#/database/shop/schema")
     page.get_by_role("cell", name="Person", exact=True).first.wait_for()
     page.get_by_role("cell", name="Knows", exact=True).first.wait_for()
 
 
-@pytest.mark.guide
 def test_the_graph_grows_by_the_neighbours_of_a_vertex(page: Page, studio_address: str) -> None:
     page.goto(f"{studio_address}/studio/index.html#/database/shop/graph")
     # Studio fails if a query is faster than its own start.

@@ -21,7 +21,6 @@ from quiesce_tools.cli.console.session import ConsoleSession
 from scripts.harness.cluster import Cluster
 from scripts.harness.waiting import until
 
-pytestmark = pytest.mark.scenario
 CLIENTS = 8
 
 

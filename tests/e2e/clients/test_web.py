@@ -32,7 +32,6 @@ from scripts.harness.paths import EXAMPLES
 from scripts.harness.waiting import until
 from tests.support.e2e.web import HEADERS, SQL, Web
 
-pytestmark = pytest.mark.scenario
 AT = '{"n": 5, "at": 1766534400123, "@fieldTypes": "at=t"}'
 
 

@@ -29,7 +29,7 @@ from tests.support.e2e.small_disks import (
     write_blobs,
 )
 
-pytestmark = [pytest.mark.scenario, pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 # The size of the disks in MiB, and the reserve. 1 GiB is the default of large disks; "" is the default of 5 %.
 SETTINGS = ((60, ""), (64, "16MiB"), (80, ""), (80, "20MiB")) * 2 + ((1_850, "1GiB"), (400, "100MiB"))

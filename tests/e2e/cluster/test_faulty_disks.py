@@ -20,7 +20,7 @@ from scripts.harness.waiting import until
 from tests.support.e2e.people import DATABASE, advanced, check_all, contents, hammer, make_database
 from tests.support.e2e.raw import blocking_channel
 
-pytestmark = [pytest.mark.scenario, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.timeout(240)]
 
 
 @pytest.fixture(scope="session")

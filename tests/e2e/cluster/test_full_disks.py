@@ -18,7 +18,7 @@ from scripts.harness.cluster import Cluster
 from scripts.harness.waiting import until
 from tests.support.e2e.people import DATABASE, advanced, check_all, contents, hammer, person, write_people
 
-pytestmark = [pytest.mark.scenario, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.timeout(240)]
 
 MEBIBYTE = 1 << 20
 RESERVE = 64 * MEBIBYTE

@@ -15,13 +15,13 @@ from quiesce.errors import DatabaseExists, DeadlineExceeded, NotLeader, Overload
 from quiesce.rpc import from_rpc_error
 from quiesce.v1 import database_pb2, node_pb2, record_pb2
 from scripts.harness.cluster import STABLE_LEADER, Cluster
+from scripts.harness.waiting import async_until
 from tests.support.e2e.raw import (
     collected,
     leader_of,
     raw_nodes,
     read_to_end,
     refusal,
-    soon,
     typed,
     wait_until_all_serve,
 )
@@ -67,7 +67,7 @@ async def write(nodes, request):
             return await leader.records.Write(request, timeout=10)
         return None
 
-    return await soon(answer, 60, "an answer to the write")
+    return await async_until(answer, 60, "an answer to the write")
 
 
 async def records(nodes):
@@ -173,6 +173,6 @@ async def test_excess_scan_is_rejected_and_idle_scans_expire(nodes):
             return await collected(leader.records.Scan(request, timeout=30))
         return None
 
-    assert sum(len(message.records) for message in await soon(room, 30, "room for a scan")) >= 8
+    assert sum(len(message.records) for message in await async_until(room, 30, "room for a scan")) >= 8
     for scan in unread:
         assert isinstance(await refusal(read_to_end(scan)), ScanStalled)

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from quiesce import Client
+from quiesce.client.writes import ClientSession
 from quiesce.errors import NotApplied, OutcomeUnknown, SequenceReused, Unavailable
 from quiesce.records import create
 from quiesce.text import clock_ms
@@ -49,19 +50,25 @@ def arrive_late(cluster: Cluster, request: record_pb2.WriteRequest) -> None:
     asyncio.run(send())
 
 
-def test_read_after_lost_response_shows_final_outcome(cluster: Cluster) -> None:
+def test_read_after_lost_response_shows_final_outcome(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    sent: list[tuple[int, int]] = []
+    allocate_sequence = ClientSession.allocate_sequence
+
+    def record_sequence(session: ClientSession) -> int:
+        sent.append((session.session_id, sequence := allocate_sequence(session)))
+        return sequence
+
+    monkeypatch.setattr(ClientSession, "allocate_sequence", record_sequence)
     with Client(cluster.addresses, timeout_s=30) as client, ThreadPoolExecutor(1) as other:
         client.write(SHOP, [create({"n": 0}, class_name="Order")])
         unknown = 0
         for number in range(1, ROUNDS + 1):
             leader = cluster.nodes[cluster.leader()]
-            session = client._async_client._writes._session
-            assert session is not None
-            older_sequence = session._next_sequence
+            sent.clear()
             leader.pause()
             # An older write stays open, so that the cluster has to keep what it knows of the numbers after it.
             older = other.submit(client.write, SHOP, [create({"n": -number}, class_name="Order")], timeout_s=30)
-            until(lambda: session._next_sequence > older_sequence, 10, "the older write has its number", 0.001)  # noqa: B023
+            until(lambda: sent, 10, "the older write has its number", 0.001)
             operations = [create({"n": number}, class_name="Order")]
             try:
                 client.write(SHOP, operations, timeout_s=0.5)
@@ -69,11 +76,9 @@ def test_read_after_lost_response_shows_final_outcome(cluster: Cluster) -> None:
                 unknown += isinstance(error, OutcomeUnknown)
             finally:
                 leader.resume()
+            session_id, sequence = sent[-1]
             request = record_pb2.WriteRequest(
-                database=SHOP,
-                operations=operations,
-                session_id=session.session_id,
-                sequence=session._next_sequence - 1,
+                database=SHOP, operations=operations, session_id=session_id, sequence=sequence
             )
             found = stored(client, number)
             arrive_late(cluster, request)

@@ -27,13 +27,13 @@ from quiesce.rpc import open_channel
 from quiesce.v1 import database_pb2, node_pb2, record_pb2
 from quiesce_core.repository import open_repository
 from scripts.harness.cluster import STABLE_LEADER, Cluster
+from scripts.harness.waiting import async_until
 from tests.support.e2e.raw import (
     collected,
     leader_of,
     raw_nodes,
     read_to_end,
     refusal,
-    soon,
     typed,
     wait_until_all_serve,
 )
@@ -265,7 +265,7 @@ async def test_writes_continue_with_one_node_drained_and_another_dead(nodes, clu
         members = (await typed(nodes[leader_id].node.ListMembers(node_pb2.ListMembersRequest(), timeout=10))).members
         return True if [member.node_id for member in members if not member.active] == [dead_id] else None
 
-    await soon(noticed, 10, "the leader notices the dead node")
+    await async_until(noticed, 10, "the leader notices the dead node")
     for node_id in nodes:
         error = await refusal(nodes[leader_id].node.Drain(drain(node_id), timeout=10))
         assert isinstance(error, ClusterDegraded)

@@ -26,7 +26,6 @@ from scripts.harness.waiting import until
 from tests.support.e2e.console import Step, program, section, steps, with_ports
 from tests.support.e2e.production import DAILY, Host, Production, open_empty_site
 
-pytestmark = pytest.mark.guide
 SERVES_WITHIN_S = 120
 # The loss of the site may cost only writes that are younger than this.
 _RPO_S = 5

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
 import sys
@@ -16,10 +15,11 @@ from zipfile import ZipFile
 import pytest
 
 from scripts.harness.cluster import free_port_range
+from scripts.harness.daemon import Daemon
 from scripts.harness.paths import ROOT
 from tests.support.e2e.console import program, with_ports
 
-pytestmark = [pytest.mark.guide, pytest.mark.xdist_group("wheels"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.xdist_group("wheels"), pytest.mark.timeout(600)]
 PACKAGES = {"quiesce": ("quiesce",), "quiesce_server": ("quiesce_core", "nodes", "coordinator", "quiesce_tools")}
 _PROJECT_FILES = {"quiesce/pyproject.toml", "quiesce/LICENSE", "quiesce/NOTICE"}
 _MATCHES_PROGRAM = """
@@ -57,8 +57,8 @@ def client_environment(wheels: dict[str, Path], tmp_path_factory: pytest.TempPat
 
 
 @dataclass(frozen=True)
-class InstalledCluster:
-    """A running `quiesce up` from the wheels, with TLS and users."""
+class Installation:
+    """An environment with the wheels, whose commands reach the cluster at `first_port`."""
 
     directory: Path
     first_port: int
@@ -80,8 +80,8 @@ class InstalledCluster:
 
 
 @pytest.fixture(scope="module")
-def cluster(wheels: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) -> Iterator[InstalledCluster]:
-    cluster = InstalledCluster(tmp_path_factory.mktemp("server"), free_port_range(4))
+def cluster(wheels: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installation]:
+    cluster = Installation(tmp_path_factory.mktemp("server"), free_port_range(4))
     packages = create_environment(cluster.directory / "venv", "--no-deps", *wheels.values())
     # The dependencies are here already. The file beside them that adds the source tree is read only in their own
     # environment.
@@ -89,15 +89,19 @@ def cluster(wheels: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) -
     # A user's files in the current directory must not hide our packages from child processes.
     for name in ("nodes", "coordinator"):
         (cluster.directory / f"{name}.py").write_text("raise SystemExit('the wrong module')")
-    command = [str(cluster.command), "up", "--data", "cluster", "--first-port", str(cluster.first_port), "-o", "json"]
-    # It also stops if its output is closed first, as here.
-    with subprocess.Popen(command, env=cluster.variables, cwd=cluster.directory, stdout=subprocess.PIPE) as up:
-        try:
-            assert up.stdout is not None
-            assert any(json.loads(line)["type"] == "result" for line in up.stdout)
-            yield cluster
-        finally:
-            up.terminate()
+    up = Daemon(
+        ["up", "--data", "cluster", "--first-port", str(cluster.first_port), "-o", "json"],
+        cluster.directory / "up.log",
+        directory=cluster.directory,
+        environment=cluster.variables,
+        program=[str(cluster.command)],
+    )
+    up.start()
+    try:
+        up.wait_for_result()
+        yield cluster
+    finally:
+        up.stop()
 
 
 @pytest.mark.parametrize(("name", "tag"), [("quiesce", "py3-none-any"), ("quiesce_server", "manylinux")])
@@ -108,7 +112,7 @@ def test_wheel_has_exactly_its_packages(wheels: dict[str, Path], name: str, tag:
     assert paths - {"quiesce_core/_native.abi3.so"} == set(sources) - _PROJECT_FILES
 
 
-def test_cluster_is_backed_up_drilled_and_restored(cluster: InstalledCluster) -> None:
+def test_cluster_is_backed_up_drilled_and_restored(cluster: Installation) -> None:
     cluster.run(cluster.command, "databases", "create", "library")
     cluster.run(cluster.command, "backup")
     cluster.run(cluster.command, "drills", "run")
@@ -122,7 +126,7 @@ def test_client_brings_at_most_10_packages_and_35_mb(client_environment: Path) -
     assert sum(path.stat().st_size for path in library.rglob("*") if path.is_file()) <= 35_000_000
 
 
-def test_readme_program_runs_with_the_client_alone(cluster: InstalledCluster, client_environment: Path) -> None:
+def test_readme_program_runs_with_the_client_alone(cluster: Installation, client_environment: Path) -> None:
     def run_program(text: str) -> str:
         return cluster.run(client_environment / "bin" / "python", "-c", with_ports(text, {"71": cluster.first_port}))
 

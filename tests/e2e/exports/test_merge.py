@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 from pathlib import Path
 
 import pytest
@@ -19,6 +18,7 @@ from scripts.harness.cli import Answer, quiesce
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import Daemon
 from scripts.harness.paths import WORLD
+from scripts.harness.waiting import until
 from tests.support.e2e.people import DATABASE, contents, make_database
 
 
@@ -91,11 +91,7 @@ def test_a_merge_that_is_killed_is_undone_by_one_command(cluster: Cluster, tmp_p
         cities = (str(WORLD), "--include-class=City", "--database", DATABASE, "--merge")
         running = Daemon(["import", *cities, "--cluster", cluster.addresses], tmp_path / "import.log")
         running.start()
-        deadline = time.monotonic() + 120
-        while not any(one.records for one in client.database(DATABASE).clusters if one.importing):
-            assert time.monotonic() < deadline
-            assert running.running, running.tail()
-            time.sleep(0.02)
+        until(lambda: any(part.records for part in client.database(DATABASE).clusters if part.importing), 30)
         running.kill()
         # The unfinished records are hidden, and another merge is refused.
         assert contents(client) == before

@@ -7,7 +7,6 @@ import gzip
 import json
 import os
 import signal
-import time
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +23,7 @@ from scripts.harness.cli import quiesce
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import Daemon
 from scripts.harness.paths import ROOT, SMALL_EXPORTS, WORLD
+from scripts.harness.waiting import until
 from tests.support.comparison import compare_with_database
 
 
@@ -104,13 +104,9 @@ def test_ctrl_c_rolls_back_import(cluster: Cluster, tmp_path: Path) -> None:
     arguments = ["import", str(WORLD), "--include-class=City", "--database", "half", "--cluster", cluster.addresses]
     running = Daemon(arguments, tmp_path / "import.log")
     running.start()
-    deadline = time.monotonic() + 60
     with cluster.client() as client:
         # The import takes only a few seconds, so the pause is short.
-        while not begun(client):
-            assert time.monotonic() < deadline
-            assert running.running, running.tail()
-            time.sleep(0.02)
+        until(lambda: begun(client), every_s=0.02)
     os.kill(running.pid, signal.SIGINT)
     assert running.wait(60) == 130, running.tail()
     assert "Nothing was imported." in running.tail()

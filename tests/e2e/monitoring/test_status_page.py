@@ -26,7 +26,7 @@ from tests.support.e2e.production import (
     wait_for_site_archive,
 )
 from tests.support.e2e.web import (
-    _SECOND_POLICY,
+    SECOND_POLICY,
     create_user,
     log_in,
     page,
@@ -54,7 +54,7 @@ def site(tmp_path: Path) -> Iterator[Production]:
             ):
                 client.command(database, statement)
         create_user(site, "ada", "--role", "admin")
-        site.run("policies", "create", _SECOND_POLICY, "--every", "7d", "--repository", "offsite")
+        site.run("policies", "create", SECOND_POLICY, "--every", "7d", "--repository", "offsite")
         # As the page says.
         site.environment["QUIESCE_KEY_FILE"] = str(site.kit)
         yield site
@@ -88,7 +88,7 @@ def paste_into_shell(page: Page, site: Production, parent: Locator, *, confirm: 
 
 def test_every_control_works_and_each_fault_appears_once(site: Production, page: Page) -> None:
     snapshot_id = site.back_up()
-    offsite_job = site.run_json("policies", "run", _SECOND_POLICY, "--wait")
+    offsite_job = site.run_json("policies", "run", SECOND_POLICY, "--wait")
     submit_password(page, "wrong")
     page.get_by_role("alert").wait_for()
     log_in(page)
@@ -148,7 +148,7 @@ def test_time_line_shows_gaps_and_a_click_opens_its_time(site: Production, page:
 
 
 def test_snapshot_shows_what_differs_and_its_commands_recover_it(site: Production, page: Page) -> None:
-    site.run("policies", "run", _SECOND_POLICY, "--wait")
+    site.run("policies", "run", SECOND_POLICY, "--wait")
     with site.connect_application() as client:
         for statement in (
             "UPDATE Person SET name = 'Oops' WHERE number < 3",
@@ -290,7 +290,7 @@ def use_repositories_view(page: Page, site: Production) -> None:
     today, protection = re.compile("^today"), ["encrypted", "locked for 1 d"]
     expect(default).to_have_text([format_size(stored_bytes), "1", today, *protection, POLICY, "–"])
     copies = f"{POLICY}, from default: 1"
-    expect(offsite).to_have_text([re.compile("iB$"), "2", today, *protection, _SECOND_POLICY, copies])
+    expect(offsite).to_have_text([re.compile("iB$"), "2", today, *protection, SECOND_POLICY, copies])
     expect(get_headline(page)).to_have_text("The newest snapshot is only in offsite.")
     take_screenshot(page, site, "repositories")
 
@@ -298,7 +298,7 @@ def use_repositories_view(page: Page, site: Production) -> None:
 def use_snapshots_view(page: Page, snapshot_id: str) -> None:
     open_view(page, "Snapshots")
     expect(page.get_by_role("row", name="default, offsite")).to_contain_text(POLICY)
-    for policy in (_SECOND_POLICY, POLICY):
+    for policy in (SECOND_POLICY, POLICY):
         page.get_by_role("rowheader", name=policy).get_by_role("link").click()
         page.get_by_role("row", name=re.compile("^people 23 ")).wait_for()
     expect(page.locator(".inside code")).to_contain_text(snapshot_id)
@@ -310,7 +310,7 @@ def use_restore_and_cost_views(page: Page, site: Production, offsite_job_id: str
     paste_into_shell(page, site, page.locator(".next"))
     assert list((site.operator / "restored").glob("node-*"))
     shutil.rmtree(site.operator / "restored")
-    for calendar in (page.locator(".policy", has_text=policy) for policy in (POLICY, _SECOND_POLICY)):
+    for calendar in (page.locator(".policy", has_text=policy) for policy in (POLICY, SECOND_POLICY)):
         calendar.get_by_role("radio").last.check()
         expect(calendar.locator("code")).to_contain_text("quiesce restore")
     page.get_by_role("link", name="steps and cost").first.click()
@@ -330,7 +330,7 @@ def use_restore_and_cost_views(page: Page, site: Production, offsite_job_id: str
 
 
 def use_conditions(page: Page, site: Production) -> None:
-    site.run("policies", "pause", _SECOND_POLICY)
+    site.run("policies", "pause", SECOND_POLICY)
     condition = page.locator(".conditions details", has_text="is paused")
     condition.locator("summary").click()
     take_screenshot(page, site, "paused")
@@ -343,7 +343,7 @@ def lose_repository(page: Page, site: Production) -> None:
     open_view(page, "Restore")
     expect(page.locator(".conditions summary", has_text="Repository offsite")).to_have_count(1)
     # Only the first policy has a snapshot in the other repository.
-    for policy, state in ((_SECOND_POLICY, "unknown"), (POLICY, "made")):
+    for policy, state in ((SECOND_POLICY, "unknown"), (POLICY, "made")):
         expect(page.locator(".policy", has_text=policy).locator("label").last).to_have_attribute("data-status", state)
     expect(get_headline(page)).to_contain_text("Yes, to")
     assert page.locator("main").inner_text().count("offsite") == 1

@@ -138,7 +138,6 @@ def create_hub(client: Client) -> RID:
     return hub
 
 
-@pytest.mark.guide
 @pytest.mark.timeout(1_800)
 def test_each_disaster_in_the_guide_takes_one_command(production: Production) -> None:
     site, commands = production, read_table_commands(0)

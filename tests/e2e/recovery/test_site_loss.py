@@ -80,7 +80,6 @@ def test_nodes_without_data_wait_for_restore_and_keep_users(production: Producti
         write_person(client, 101)
 
 
-@pytest.mark.guide
 @pytest.mark.timeout(400)
 def test_lost_site_recovers_with_three_commands(production: Production) -> None:
     recover_site(production, write_and_back_up(production, 100), 4, 5, 6)

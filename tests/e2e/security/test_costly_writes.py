@@ -31,7 +31,7 @@ from tests.support.e2e.metrics import value
 from tests.support.e2e.users import channel_to
 from tests.support.nodes import entries
 
-pytestmark = [pytest.mark.scenario, pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
 @contextlib.contextmanager

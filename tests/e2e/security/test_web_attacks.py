@@ -37,7 +37,7 @@ from scripts.harness.waiting import until
 from tests.support.e2e.bystanders import DATABASE, Bystanders
 from tests.support.http_requests import FIELD_NAMES, JSON_VALUES, TEXTS, HttpRequest, generate_requests, list_routes
 
-pytestmark = [pytest.mark.scenario, pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 _PASSWORD, _OWNER, _ATTACKER = "correct horse", "127.0.0.5", "127.0.0.9"
 _GENERATE_ONLY: dict[str, Any] = {"phases": [Phase.generate], "suppress_health_check": list(HealthCheck)}
 

@@ -127,9 +127,9 @@ def main(arguments: list[str]) -> int:
         prog="python -m tests.robustness.deaths", description=(__doc__ or "").partition("\n\n")[0]
     )
     parser.add_argument("names", nargs="*", help="only points, or victims, whose name contains one of these")
-    parser.add_argument("--sample", type=int, help="only so many, others each time")
+    parser.add_argument("--sample", type=int, help="only so many")
     parser.add_argument("--storm", type=int, metavar="DEATHS", help="so many at random moments instead")
-    parser.add_argument("--seed", type=int, default=None, help="of the storm (random)")
+    parser.add_argument("--seed", type=int, default=None, help="of the sample or the storm (random)")
     options = parser.parse_args(arguments)
     certificates = tempfile.TemporaryDirectory(prefix="deaths-")
     use_test_certificate(Path(certificates.name))
@@ -143,7 +143,7 @@ def main(arguments: list[str]) -> int:
         if not options.names or any(name in f"{case.label} {case.point}" for name in options.names)
     ]
     if options.sample:
-        cases = random.sample(cases, min(options.sample, len(cases)))
+        cases = random.Random(options.seed).sample(cases, min(options.sample, len(cases)))
     print(f"deaths: {len(cases)} of {len(all_cases())}", flush=True)
     began = time.monotonic()
     print(f"{'who dies':<36}{'at':<40}{'the job':<12}{'attempts':>8}  replica back")

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from scripts.harness.daemon import Daemon
+from scripts.harness.cluster import Cluster
 from scripts.harness.s3_proxy import Proxy, running_proxy
 from scripts.harness.s3_server import LOCKED_BUCKET, S3Server, running_s3
 from tests.robustness.nemesis.network import CLIENTS, Network
@@ -18,7 +18,7 @@ COORDINATOR = "127.0.0.1:7200"
 # The name of the bucket in the coordinator's configuration.
 ARCHIVE_REPOSITORY = "archive"
 # A backup that a fault has hit must end soon, so that the next one can begin.
-_COORDINATOR_OPTIONS = ("--attempts", "1", "--checkpoint-timeout", "10s")
+_COORDINATOR_OPTIONS = {"listen": COORDINATOR, "attempts": "1", "checkpoint-timeout": "10s"}
 # Outside of faults, too, the bucket loses, cuts or refuses this share of all requests.
 USUAL_FAILURE_SHARE = 0.02
 
@@ -41,23 +41,21 @@ def open_bucket(directory: Path, network: Network) -> Iterator[FailingBucket]:
         yield FailingBucket(server, proxy, *addresses)
 
 
+def build_coordinator_options(bucket: FailingBucket | None) -> dict[str, str]:
+    return _COORDINATOR_OPTIONS | ({"repositories": f"{ARCHIVE_REPOSITORY}={bucket.address}"} if bucket else {})
+
+
 class BackupSite:
     """The coordinator, its default repository in a directory, and the bucket if the run has an archive."""
 
-    def __init__(self, directory: Path, nodes: list[str], recorder: Recorder, bucket: FailingBucket | None) -> None:
+    def __init__(self, cluster: Cluster, recorder: Recorder, bucket: FailingBucket | None) -> None:
         self.bucket = bucket
-        self.repository = directory / "repository"
+        self.repository = cluster.repository
         self._recorder = recorder
-        options = ["--repository", str(self.repository), *_COORDINATOR_OPTIONS]
-        options += ["--repositories", f"{ARCHIVE_REPOSITORY}={bucket.address}"] if bucket else []
-        self.coordinator = Daemon(
-            ["coordinator", "--listen", COORDINATOR, "--cluster", ",".join(nodes), *options],
-            directory / "coordinator.log",
-        )
+        self.coordinator = cluster.coordinator
 
     async def keep_running(self) -> None:
         """Start the coordinator whenever it has ended, until cancelled."""
-        self.repository.mkdir()
         self.coordinator.start()
         try:
             while True:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from random import Random
 
+from scripts.harness.waiting import PATIENCE, async_until
 from tests.robustness.nemesis.backup_site import BackupSite
 from tests.robustness.nemesis.monitor import NodeMonitor
 from tests.robustness.nemesis.network import Network
@@ -67,11 +68,11 @@ class FaultContext:
                 raise FaultIneffective(f"{sender} still reaches {receiver}")
 
     async def until(self, true: Callable[[], bool], timeout_s: float, what: str) -> None:
-        deadline = self.recorder.seconds() + timeout_s
-        while not true():
-            if self.recorder.seconds() > deadline:
-                raise FaultIneffective(f"not within {timeout_s:g} s: {what}")
-            await asyncio.sleep(0.05)
+        """Wait for the effect of a fault. The limit is exact, because the fault lasts as long as the wait."""
+        try:
+            await async_until(true, timeout_s / PATIENCE, what, every_s=0.05)
+        except TimeoutError as error:
+            raise FaultIneffective(str(error)) from None
 
     async def until_deposed(self, node: int, since_s: float, *, asked: bool = True) -> None:
         """Wait until another node is the leader.

@@ -3,51 +3,56 @@
 from __future__ import annotations
 
 import asyncio
-import uuid
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from quiesce.errors import NodeRemoved
-from scripts.harness.daemon import Daemon
+from scripts.harness.cluster import Cluster
 from tests.robustness.nemesis.network import Network
 
 PORT = 7100
 
 
-class Nodes:
-    """The daemons by node id. They run with the default settings of the product.
+class NamespacedCluster(Cluster):
+    """A cluster with a network namespace for each node.
 
     Node ids are never reused, but places are. The network has one more place than there are nodes, so that a new node
     can join before an old one leaves.
     """
 
-    def __init__(self, directory: Path, network: Network, places: Sequence[str], count: int) -> None:
+    def __init__(self, directory: Path, network: Network, size: int, coordinator_options: Mapping[str, str]) -> None:
         self.network = network
-        self._directory = directory
-        # The present members, and then the addresses, places and daemons of all nodes, including removed ones.
-        self.ids: list[int] = []
-        self.addresses: dict[int, str] = {}
         self.places: dict[int, str] = {}
-        self.daemons: dict[int, Daemon] = {}
-        self._free = list(places)
+        self.free_places = list(network.places[:-1])
+        super().__init__(directory, size=size, coordinator_options=coordinator_options)
+
+    def assign_address(self, node: int) -> str:
+        self.places[node] = self.free_places.pop(0)
+        return f"{self.network.address(self.places[node])}:{PORT}"
+
+    def get_wrapper(self, node: int) -> Sequence[str]:
+        return self.network.within(self.places[node])
+
+
+class Nodes:
+    """Kills, pauses and replaces the nodes of a cluster, and remembers that, so that any other end is noticed."""
+
+    def __init__(self, cluster: NamespacedCluster) -> None:
+        self._cluster = cluster
+        # The present members, and then the addresses, places and daemons of all nodes, including removed ones.
+        self.ids = list(cluster.members)
+        self.addresses, self.places, self.daemons = cluster.members, cluster.places, cluster.nodes
         # Nodes that this test has killed, ended or not started yet; removed nodes, which end by themselves; and paused
         # nodes.
         self._ended: set[int] = set()
         self._leaving: set[int] = set()
         self.stopped: set[int] = set()
-        for node in range(1, count + 1):
-            self._settle(node)
-        members = ",".join(f"{node}={address}" for node, address in self.addresses.items())
-        initial = ["--cluster-id", uuid.uuid4().hex, "--members", members]
-        for node in self.ids:
-            self.daemons[node] = self._daemon(node, initial)
 
     def new(self) -> int:
         """Return a new node at a free place. It joins the cluster when it is started."""
-        others = ",".join(self.addresses[node] for node in self.ids)
         node = max(self.addresses) + 1
-        self._settle(node)
-        self.daemons[node] = self._daemon(node, ["--join", others])
+        self._cluster.joiner(node, join=",".join(self.addresses[member] for member in self.ids))
+        self.ids.append(node)
         self._ended.add(node)
         return node
 
@@ -68,19 +73,7 @@ class Nodes:
                 raise TimeoutError(f"node {node} was removed and goes on, {daemon.exit_code=}:\n{daemon.tail()}")
             await asyncio.sleep(0.2)
         self.ids.remove(node)
-        self._free.append(self.places[node])
-
-    def _settle(self, node: int) -> None:
-        place = self._free.pop(0)
-        self.places[node] = place
-        self.addresses[node] = f"{self.network.address(place)}:{PORT}"
-        self.ids.append(node)
-
-    def _daemon(self, node: int, more: Sequence[str]) -> Daemon:
-        data = str(self._directory / f"node-{node}")
-        arguments = ["node", "--node-id", str(node), "--data", data, "--listen", self.addresses[node], *more]
-        log = self._directory / f"node-{node}.log"
-        return Daemon(arguments, log, through=self.network.within(self.places[node]))
+        self._cluster.free_places.append(self.places[node])
 
     async def start(self, nodes: Iterable[int]) -> None:
         for node in nodes:

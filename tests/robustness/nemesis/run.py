@@ -10,7 +10,7 @@ from random import Random
 
 from quiesce import AsyncClient
 from quiesce.errors import QuiesceError
-from tests.robustness.nemesis.backup_site import BackupSite, FailingBucket
+from tests.robustness.nemesis.backup_site import BackupSite, FailingBucket, build_coordinator_options
 from tests.robustness.nemesis.convergence import agreed_contents
 from tests.robustness.nemesis.fault_context import FaultContext
 from tests.robustness.nemesis.faults.schedule import steps
@@ -18,7 +18,7 @@ from tests.robustness.nemesis.history import Operation
 from tests.robustness.nemesis.monitor import NodeMonitor
 from tests.robustness.nemesis.nemesis import Nemesis
 from tests.robustness.nemesis.network import Network
-from tests.robustness.nemesis.nodes import Nodes
+from tests.robustness.nemesis.nodes import NamespacedCluster, Nodes
 from tests.robustness.nemesis.recorder import Recorder
 from tests.robustness.nemesis.recovery_points import RecoveryPointCheck
 from tests.robustness.nemesis.report import report, too_little
@@ -59,11 +59,12 @@ async def run(
 
     With a bucket, the cluster has continuous backup, and so many `points` of its archive are checked.
     """
-    cluster = Nodes(directory, network, network.places[:-1], nodes)
+    daemons = NamespacedCluster(directory, network, nodes, build_coordinator_options(bucket))
+    cluster = Nodes(daemons)
     recorder = Recorder(directory / "nemesis.log")
     watch = NodeMonitor(cluster, recorder, DATABASE)
     world = WorkloadContext(seed, cluster, recorder, watch)
-    site = BackupSite(directory, world.addresses, recorder, bucket)
+    site = BackupSite(daemons, recorder, bucket)
     archive = RecoveryPointCheck(world, bucket, directory, points) if bucket else None
     workloads: list[Workload] = [
         RegisterWorkload(world),

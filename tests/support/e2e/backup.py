@@ -14,7 +14,7 @@ from quiesce.errors import (
 from quiesce.v1 import backup_pb2, node_pb2
 from quiesce.v1.backup_pb2 import JobProgress
 from quiesce_core.schema.system import SYSTEM
-from scripts.harness.cluster import Cluster
+from scripts.harness.cluster import RunningCluster
 from scripts.harness.waiting import PATIENCE, until
 from tests.support.e2e.people import DATABASE, contents
 
@@ -28,7 +28,7 @@ SLOW = 20_000
 class Backup(threading.Thread):
     """A backup that runs beside the test."""
 
-    def __init__(self, cluster: Cluster, **wanted: Any) -> None:
+    def __init__(self, cluster: RunningCluster, **wanted: Any) -> None:
         super().__init__(daemon=True)
         self.cluster = cluster
         self.wanted = wanted
@@ -71,7 +71,7 @@ class Backup(threading.Thread):
         return self.job
 
 
-def serving(cluster: Cluster, node: int) -> Callable[[], bool]:
+def serving(cluster: RunningCluster, node: int) -> Callable[[], bool]:
     """Return a function that returns whether this node serves."""
 
     def ask() -> bool:
@@ -82,7 +82,7 @@ def serving(cluster: Cluster, node: int) -> Callable[[], bool]:
     return ask
 
 
-def wait_until_drainable(cluster: Cluster) -> None:
+def wait_until_drainable(cluster: RunningCluster) -> None:
     """Wait until the coordinator would drain a replica. It connects to a restarted node up to a second late."""
 
     def would_drain() -> bool:

@@ -7,7 +7,6 @@ Test each new feature on it. A host is a loopback address with a directory that 
 
 from __future__ import annotations
 
-import itertools
 import json
 import os
 import shutil
@@ -18,7 +17,10 @@ from pathlib import Path
 from typing import Any
 
 from quiesce import Client
+from quiesce.rpc.credentials import Credentials
+from quiesce_core.server.daemon_certificate import DaemonCertificate
 from scripts.harness.cli import Answer, quiesce
+from scripts.harness.cluster import RunningCluster, free_port_range
 from scripts.harness.daemon import Daemon
 from scripts.harness.s3_server import LOCKED_BUCKET, S3Server, running_s3
 from scripts.harness.waiting import until
@@ -29,7 +31,6 @@ NAME, POLICY, DATABASES = "shop", "nightly", ("orders", "people")
 # A daily schedule that is due half a day from now. `--every 1d` is due at midnight UTC, also in the middle of a test.
 DAILY = ("--cron", f"0 {(time.gmtime().tm_hour + 12) % 24} * * *")
 _OFFSITE_CREDENTIALS = ("offsite-tests", "another secret that only tests use")
-_SUBNETS = itertools.count(1)
 
 
 class Host:
@@ -65,7 +66,7 @@ class Host:
             daemon.kill()
 
 
-class Production:
+class Production(RunningCluster):
     """A site with hosts and the machine of an operator, and two S3 servers elsewhere. At first the site is empty."""
 
     # Outside of the site. Only a cluster that is given its URL calls it.
@@ -84,8 +85,9 @@ class Production:
             directory / "ca.crt",
             "",
         )
-        # All of 127.0.0.0/8 is this machine, so the hosts can use the default ports.
-        self.subnet = f"127.{1 + os.getpid() % 250}.{(os.getpid() // 250 + next(_SUBNETS)) % 256}"
+        # All of 127.0.0.0/8 is this machine, so the hosts can use the default ports. The subnet is derived from a
+        # port, because no other site gets the same one.
+        self.subnet = "127.{}.{}".format(*divmod(free_port_range(1), 256))
         credentials = directory / "credentials"
         credentials.write_text(s3.format_profile("default") + offsite_s3.format_profile("offsite"))
         self.environment = {
@@ -96,6 +98,11 @@ class Production:
     @property
     def daemons(self) -> list[Daemon]:
         return [daemon for host in self.hosts.values() for daemon in host.daemons.values()]
+
+    @property
+    def credentials(self) -> Credentials:
+        """Those of a daemon of the cluster that was installed last."""
+        return DaemonCertificate(min([*self.hosts.values()][-1].config.rglob("tls.crt")).parent).credentials
 
     def format_host_options(self, *numbers: int) -> list[str]:
         """Return `--host` for the hosts with these numbers in the subnet."""
@@ -150,6 +157,11 @@ class Production:
         for host, directory in zip(hosts, directories, strict=True):
             host.install(directory)
             self.hosts[host.address] = host
+        self.members = {node: f"{host.address}:7101" for node, host in enumerate(hosts, 1)}
+        self.nodes = {node: host.daemons["node"] for node, host in enumerate(hosts, 1)}
+        coordinator_hosts = [host for host in hosts if "coordinator" in host.daemons]
+        self.coordinators = [host.daemons["coordinator"] for host in coordinator_hosts]
+        self.coordinator_address = ",".join(f"{host.address}:7100" for host in coordinator_hosts)
         return [daemon for host in hosts for daemon in host.daemons.values()]
 
     def start(self, *daemons: Daemon) -> None:

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import functools
 import json
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from typing import Any, Self, TypeVar, cast
 
@@ -18,7 +16,7 @@ from quiesce.rpc.credentials import Metadata, build_auth_metadata
 from quiesce.v1 import database_pb2_grpc, node_pb2, node_pb2_grpc, record_pb2_grpc
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from scripts.harness.cluster import Cluster, open_blocking_channel
-from scripts.harness.waiting import PATIENCE
+from scripts.harness.waiting import async_until
 
 T = TypeVar("T")
 
@@ -91,7 +89,7 @@ class RawNode:
             status = await self.status()
             return status if status is not None and status.serving in states else None
 
-        return await soon(reached, within_s, f"{self.address} in one of the states {states}")
+        return await async_until(reached, within_s, f"{self.address} in one of the states {states}")
 
     async def leads(self, within_s: float = 20) -> node_pb2.NodeStatus:
         """Wait until it leads."""
@@ -100,7 +98,7 @@ class RawNode:
             status = await self.status()
             return status if status is not None and status.role == node_pb2.NODE_ROLE_LEADER else None
 
-        return await soon(reached, within_s, f"{self.address} leads")
+        return await async_until(reached, within_s, f"{self.address} leads")
 
 
 @contextlib.asynccontextmanager
@@ -123,7 +121,7 @@ async def leader_of(nodes: Mapping[int, RawNode], *, within_s: float = 60) -> in
                 return node_id
         return None
 
-    return await soon(found, within_s, "a leader")
+    return await async_until(found, within_s, "a leader")
 
 
 async def wait_until_all_serve(nodes: Mapping[int, RawNode]) -> None:
@@ -133,17 +131,7 @@ async def wait_until_all_serve(nodes: Mapping[int, RawNode]) -> None:
         leaders = {(await node.is_in(node_pb2.SERVING_STATE_SERVING, within_s=60)).leader_id for node in nodes.values()}
         return leaders.pop() if len(leaders) == 1 and 0 not in leaders else None
 
-    await soon(find_common_leader, 60, "all nodes name the same leader")
-
-
-async def soon(found: Callable[[], Awaitable[T | None]], within_s: float, what: str) -> T:
-    """Return the first result that is not None; fail when there is none in time. A busy machine gets more time."""
-    within_s *= PATIENCE
-    deadline = time.monotonic() + within_s
-    while (result := await found()) is None:
-        assert time.monotonic() < deadline, f"not within {within_s:g} s: {what}"
-        await asyncio.sleep(0.05)
-    return result
+    await async_until(find_common_leader, 60, "all nodes name the same leader")
 
 
 async def typed(call: Awaitable[T]) -> T:

@@ -1,4 +1,4 @@
-"""The production fixture with continuous backup, and a counter whose history the test knows."""
+"""The cheapest cluster with continuous backup: one node, and rows whose history the test knows."""
 
 from __future__ import annotations
 

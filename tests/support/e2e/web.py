@@ -45,8 +45,8 @@ class Web:
         return list(content["result"])
 
 
-_PASSWORD, _SECOND_POLICY = "a password of the tests", "weekly"
-_WAIT_MS = 90_000
+PASSWORD, SECOND_POLICY = "a password of the tests", "weekly"
+WAIT_MS = 90_000
 # Collects the kinds of controls that the page has shown, and those that were used.
 _TRACK_CONTROLS = """
 const CONTROLS = "a, button, input, select, textarea, summary";
@@ -82,8 +82,8 @@ def page(site: Production) -> Iterator[Page]:
             page = browser.new_page(
                 viewport={"width": 1280, "height": 720}, permissions=["clipboard-read", "clipboard-write"]
             )
-            page.set_default_timeout(_WAIT_MS)
-            expect.set_options(timeout=_WAIT_MS)
+            page.set_default_timeout(WAIT_MS)
+            expect.set_options(timeout=WAIT_MS)
             script_errors: list[str] = []
             page.on("pageerror", lambda error: script_errors.append(str(error)))
             page.add_init_script(_TRACK_CONTROLS)
@@ -101,7 +101,7 @@ def create_user(site: Production, name: str, *options: str) -> None:
 
     def try_create() -> bool:
         arguments = ("users", "create", name, *options, "--password-file", "-")
-        answer = quiesce(*arguments, script=_PASSWORD, environment=site.environment, timeout_s=120)
+        answer = quiesce(*arguments, script=PASSWORD, environment=site.environment, timeout_s=120)
         return answer.code == 0 or answer.failure is UserExists
 
     until(try_create, 180, "the user exists", every_s=3)
@@ -123,7 +123,7 @@ def log_in(page: Page, user: str = "ada") -> None:
 
     def try_log_in() -> bool:
         with page.expect_response(lambda response: response.request.method == "POST") as answer:
-            submit_password(page, _PASSWORD, user)
+            submit_password(page, PASSWORD, user)
         return answer.value.ok
 
     until(try_log_in, 180, "the user is logged in", every_s=3)

@@ -2,18 +2,21 @@
 
 import sys
 from pathlib import Path
+from unittest import SkipTest
 
 import pytest
 
 from scripts import install_tools
 from scripts.harness.paths import program
+from tests.support.guarantees import ALL, CI, QUICK, Proof, find_gaps
+from tests.support.shards import run_shards
 from tests.support.skipped import summarize_skips
 
 
-@pytest.mark.parametrize(("ci", "outcome"), [("", pytest.skip.Exception), ("true", pytest.fail.Exception)])
+@pytest.mark.parametrize(("ci", "outcome"), [("", SkipTest), ("true", FileNotFoundError)])
 def test_missing_tool_fails_only_in_ci(ci: str, outcome: type[BaseException], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CI", ci)
-    with pytest.raises((pytest.skip.Exception, pytest.fail.Exception), match="needs no-such-tool") as raised:
+    with pytest.raises((SkipTest, FileNotFoundError), match="needs no-such-tool") as raised:
         program("no-such-tool", "no package")
     assert raised.type is outcome
 
@@ -41,3 +44,25 @@ def test_summary_counts_skips_of_all_reports_by_reason(tmp_path: Path) -> None:
     reports = [write_report("unit", "needs root", "needs minio"), write_report("scenarios", "needs minio")]
     assert summarize_skips(reports) == "Skipped 3: needs minio (2); needs root (1)"
     assert summarize_skips([write_report("complete")]) == "No test was skipped."
+
+
+def test_shards_continue_after_a_failure_and_begin_again_after_success(tmp_path: Path) -> None:
+    runs = tmp_path / "runs"
+    shards = {"bad": ["-c", "exit(1)"], "good": ["-c", f"open({str(runs)!r}, 'a').write('x')"]}
+    assert run_shards(shards, [], tmp_path) == run_shards(shards, [], tmp_path) == ["bad"]
+    shards["bad"] = ["-c", "pass"]
+    assert (run_shards(shards, [], tmp_path), runs.read_text()) == ([], "x")
+    assert (run_shards(shards, [], tmp_path), runs.read_text()) == ([], "xx")
+
+
+def test_promise_needs_a_quick_scenario_and_a_fault_in_ci() -> None:
+    quick, faulty = Proof("P3", QUICK, "e2e/promises/a.py", "", ""), Proof("P3", CI, "e2e/b.py", "", "a kill")
+    assert not list(find_gaps(["P3"], [quick, faulty]))
+    for proofs in (
+        [quick],
+        [faulty],
+        [quick, faulty._replace(command=ALL)],
+        [quick, faulty._replace(path="unit/b.py")],
+        [quick, faulty, quick._replace(promise="P99")],
+    ):
+        assert len(list(find_gaps(["P3"], proofs))) == 1

@@ -1,0 +1,88 @@
+"""The promises about getting data back, and about what the status says of it."""
+
+from __future__ import annotations
+
+import json
+from concurrent.futures import ThreadPoolExecutor, wait
+
+import pytest
+
+from quiesce import Client, errors
+from quiesce.records.changes import format_statement_id
+from quiesce.text import clock_ms, format_exact_time
+from scripts.harness.cli import refused
+from scripts.harness.waiting import until
+from tests.support.e2e.people import contents
+from tests.support.e2e.production import Production, turn_on_in_production, wait_for_site_archive
+
+
+@pytest.fixture(scope="module", autouse=True)
+def continuous_backup(site: Production) -> None:
+    turn_on_in_production(site)
+
+
+def read_field(application: Client, database: str, field: str) -> list[object]:
+    return [record.get(field) for record in application.scan(database, class_name="Person")]
+
+
+@pytest.mark.promise("P16")
+def test_one_record_is_read_from_a_snapshot_and_recovered(site: Production, application: Client) -> None:
+    wanted, other, *_ = application.scan("orders", class_name="Person")
+    application.command("orders", f"DELETE FROM [{wanted.rid}, {other.rid}]")
+    query = ("--database", "orders", "-c", f"SELECT name FROM {wanted.rid}")
+    assert str(wanted["name"]) in site.run("console", "--snapshot", "latest", *query)
+
+    site.run("recover", "latest", "--database", "orders", "--record", str(wanted.rid), "--yes")
+    records = contents(application, "orders")
+    assert records[wanted.rid][1] == wanted.body
+    assert other.rid not in records
+
+
+@pytest.mark.promise("P17")
+def test_time_between_two_writes_restores_exactly(site: Production, application: Client, database: str) -> None:
+    application.command(database, "UPDATE Person SET name = 'good' WHERE number < 5")
+    good_time, good_records = format_exact_time(clock_ms()), contents(application, database)
+    wait_for_site_archive(site)
+    application.command(database, "DELETE FROM Person WHERE number > 2")
+
+    site.run("recover", "--at", good_time, "--database", database, "--as", "past", "--yes")
+    assert contents(application, "past") == good_records
+    refused(site.try_run("diff", "--at", "1 day ago", "--database", database), errors.OutsideRecoveryWindow)
+
+
+@pytest.mark.promise("P20")
+def test_undo_keeps_later_writes_and_names_conflicts(site: Production, application: Client, database: str) -> None:
+    names = read_field(application, database, "name")
+    [mistake] = application.command(database, "UPDATE Person SET name = 'wrong'").statement_ids
+    application.command(database, "UPDATE Person SET name = 'corrected' WHERE number = 0")
+    application.command(database, "UPDATE Person SET visits = 0")
+    undo = ("undo", format_statement_id(mistake), "--yes")
+    refused(site.try_run(*undo), errors.UndoConflict, "`name`")
+
+    visits = [0] * len(names)
+    with ThreadPoolExecutor(1) as threads:
+        undoing = threads.submit(site.run, *undo, "--on-conflict", "skip", "--allow-steps")
+        while not wait([undoing], 0.05).done:
+            number = sum(visits) % len(visits)
+            application.command(database, "UPDATE Person SET visits += 1 WHERE number = ?", number)
+            visits[number] += 1
+        undoing.result()
+    assert read_field(application, database, "name") == ["corrected", *names[1:]]
+    assert read_field(application, database, "visits") == visits
+
+
+@pytest.mark.promise("P19", fault="a node is killed")
+def test_status_and_doctor_report_a_fault_and_its_end(site: Production) -> None:
+    def read_reports() -> list[bool]:
+        checks = json.loads(site.try_run("doctor", "--output", "json").output)["checks"]
+        return [
+            ("node-down", "3") in {(entry["kind"], entry["subject"]) for entry in entries}
+            for entries in (site.read_status()["conditions"], checks)
+        ]
+
+    site.nodes[3].kill()
+    try:
+        until(lambda: all(read_reports()), 30, "both report the node")
+    finally:
+        site.start(site.nodes[3])
+    until(lambda: not any(read_reports()), 30, "both report its return")

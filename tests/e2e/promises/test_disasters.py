@@ -1,0 +1,53 @@
+"""The promises about deletion and loss. Each test has a cluster of its own."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from pathlib import Path
+
+import pytest
+
+from quiesce import errors
+from quiesce_core.repository import open_repository
+from scripts.harness.cluster import Cluster
+from tests.support.e2e.production import DAILY, NAME, POLICY, Production
+from tests.support.e2e.shop import Shop
+from tests.support.e2e.site_data import read_databases, write_and_back_up, write_person
+
+
+@pytest.mark.promise("P11", "P15", fault="all hosts and the operator's machine are lost")
+def test_bucket_and_kit_bring_back_a_new_cluster(production: Production) -> None:
+    expected = write_and_back_up(production, 100)
+    with production.connect_application() as old_client:
+        write_person(old_client, 101)
+        production.lose_site()
+        restore = production.run_json("init", "--from-kit", str(production.kit))["next_command"]
+        production.deploy(NAME)
+        production.run(*shlex.split(restore)[1:])
+        with pytest.raises(errors.WrongCluster):
+            write_person(old_client, 102)
+    # The application has the token and the authority of the lost site.
+    with production.connect_application() as client:
+        assert read_databases(client) == expected
+    production.run("policies", "resume", POLICY)
+    write_and_back_up(production, 103)
+
+
+@pytest.mark.promise("P9")
+def test_retention_explains_its_plan_and_deletes_nothing_else(tmp_path: Path) -> None:
+    """The buckets of the production fixture are locked, so this cluster has a directory."""
+    with Cluster(tmp_path, size=1) as cluster:
+        run = Shop(cluster).run
+        run("policies", "create", POLICY, *DAILY)
+        pinned, _, newest = (
+            json.loads(run("policies", "run", POLICY, "--wait", "-o", "json").splitlines()[-1])["snapshot"]["id"]
+            for _ in range(3)
+        )
+        run("snapshots", "pin", pinned, "--reason", "an audit")
+        run("policies", "update", POLICY, "--keep-last", "1")
+        plan = run("snapshots", "prune", "--policy", POLICY, "--dry-run")
+        assert "pinned: an audit" in plan
+        assert "last 1 of 1" in plan
+        run("snapshots", "prune", "--policy", POLICY, "--yes")
+        assert open_repository(cluster.repository).list_snapshot_ids() == {pinned, newest}

@@ -1,0 +1,102 @@
+"""The promises about what callers send."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any
+
+import grpc
+import pytest
+
+from quiesce import Client, create, errors
+from quiesce.limits import MESSAGE_BYTES
+from quiesce.v1.record_pb2 import OpenViewRequest, Operation, WriteRequest
+from quiesce_core.orientdb.compare import compare_exports
+from scripts.harness.cli import refused
+from scripts.harness.cluster import open_blocking_channel
+from scripts.harness.paths import EXAMPLES
+from tests.support.e2e.people import contents, person
+from tests.support.e2e.production import Production
+from tests.support.e2e.site_data import create_token
+
+
+@pytest.mark.promise("P10")
+@pytest.mark.parametrize("version", ["1.3", "3.2.34"])
+def test_export_of_orientdb_comes_back_without_loss(site: Production, version: str) -> None:
+    original, name = EXAMPLES / f"all-types-{version}.json.gz", f"version{version[0]}"
+    site.run("import", str(original), "--database", name)
+    site.run("export", name, f"{name}.json.gz")
+    assert compare_exports(original, site.operator / f"{name}.json.gz").listed == []
+
+
+@pytest.mark.promise("P12", fault="a duplicate key, and a truncated export")
+def test_bad_input_is_named_and_leaves_nothing_behind(site: Production, application: Client, database: str) -> None:
+    before = contents(application, database)
+    with pytest.raises(errors.DuplicateKey, match=r"Person\.number"):
+        application.write(database, [create(person(number), class_name="Person") for number in (500, 5)])
+    assert contents(application, database) == before
+
+    (site.operator / "cut.json.gz").write_bytes((EXAMPLES / "all-types-3.2.34.json.gz").read_bytes()[:-200])
+    refused(site.try_run("import", "cut.json.gz", "--database", "cut"), errors.MalformedExport, "cut.json.gz")
+    application.create_database("cut")
+
+
+@pytest.mark.promise("P13", fault="a request above the size limit, and one with millions of operations")
+def test_huge_requests_are_refused_and_the_nodes_serve(site: Production, application: Client, database: str) -> None:
+    head = WriteRequest(database=database).SerializeToString()
+    empty_operation = WriteRequest(operations=[Operation()]).SerializeToString()
+    metadata = (("authorization", f"Bearer {site.application_token}"),)
+    for count in (MESSAGE_BYTES, 4_000_000):
+        for address in site.members.values():
+            with open_blocking_channel(address, ca=site.application_ca) as channel:
+                write: Any = channel.unary_unary("/quiesce.v1.Records/Write")
+                with pytest.raises(grpc.RpcError) as refusal:
+                    write(head + empty_operation * count, metadata=metadata, timeout=60)
+            assert refusal.value.code() not in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.UNKNOWN)
+            print("XXX", refusal.value.code(), refusal.value.details())
+    assert all(daemon.running for daemon in site.daemons)
+    application.write(database, [create(person(20), class_name="Person")])
+
+
+@pytest.mark.promise("P14", fault="calls without a token, and without the right")
+def test_nothing_is_read_changed_or_deleted_without_the_right(site: Production, database: str) -> None:
+    with Client(site.addresses, ca=site.application_ca, token="") as stranger, pytest.raises(errors.NotAuthenticated):
+        contents(stranger, database)
+    reader, operator = create_token(site, "rita", "reader"), create_token(site, "olga", "operator")
+    console = ("console", "--yes", "--database", database, "-c")
+    refused(site.try_run(*console, "SELECT FROM Person", **operator), errors.NotAllowed)
+    refused(site.try_run(*console, "DELETE FROM Person", **reader), errors.NotAllowed)
+    refused(site.try_run("backup", **reader), errors.NotAllowed)
+    assert "Person 19" in site.run(*console, "SELECT FROM Person", **reader)
+
+
+@pytest.mark.promise("P18")
+def test_statement_has_the_meaning_of_orientdb_or_is_refused(application: Client, database: str) -> None:
+    """tests/compat/interop asks the real OrientDB."""
+    application.command(database, "UPDATE Person REMOVE name WHERE number BETWEEN 3 AND 4")
+    rows = application.query(
+        database, "SELECT number FROM Person WHERE name IS NULL OR number > 18 ORDER BY number DESC"
+    )
+    assert [row["number"] for row in rows] == [19, 4, 3]
+    with pytest.raises(errors.InvalidStatement, match="MATCH"):
+        list(application.query(database, "MATCH {class: Person, as: p} RETURN p"))
+
+
+@pytest.mark.promise("P22", fault="a reader opens views on every node until it is refused")
+def test_greedy_reader_leaves_views_for_the_application(site: Production, application: Client, database: str) -> None:
+    metadata = (("authorization", f"Bearer {create_token(site, 'greedy', 'reader')['QUIESCE_TOKEN']}"),)
+    request, views = OpenViewRequest(database=database).SerializeToString(), []
+
+    def open_views(channel: Any) -> None:
+        for _ in range(1_000):
+            views.append(channel.unary_stream("/quiesce.v1.Records/OpenView")(request, metadata=metadata))
+            next(views[-1])
+
+    with contextlib.ExitStack() as channels:
+        for address in site.members.values():
+            with pytest.raises(grpc.RpcError) as refusal:
+                open_views(channels.enter_context(open_blocking_channel(address, ca=site.application_ca)))
+            assert refusal.value.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
+        with application.transaction(database) as transaction:
+            assert transaction.command("UPDATE Person SET seen = true").count == 20
+        assert not views[0].done(), "the application had to wait until the reader's views expired"
