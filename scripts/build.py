@@ -30,8 +30,7 @@ PIP = (sys.executable, "-m", "pip", "install", "--retries", "2")
 BIN = Path(sys.prefix) / "bin"
 LOCK = Path("requirements.lock")
 UV = (BIN / "uv", "pip", "install")
-# uv takes the versions from the constraints, and verifies their hashes.
-LOCKED_UV = (*UV, "--constraints", LOCK)
+LOCKED_UV = (*UV, "--require-hashes", "--constraints", LOCK)
 OFFLINE = "This needs PyPI. Connect this machine to the network, or set PIP_INDEX_URL to a mirror. "
 
 began = time.monotonic()

@@ -1,6 +1,6 @@
 """Lists the tests of each promise in docs/promises.md, from their markers. With `--check`, it changes nothing.
 
-Both fail if `make test` has no scenario for a promise, or if a promise concerns a fault that no scenario of `.ci/run` causes.
+Both fail if a promise has no scenario in `make test`, or concerns a fault that no scenario of `.ci/run` causes.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """`make test-all`: all unit, integration and e2e tests and 40 deaths, in shards of at most 20 minutes.
 
-After a failure or an interruption, the next run skips the shards that have passed. After a complete run, it begins again.
+After a failure or an interruption, the next run skips the shards that have passed. After success, it runs all again.
 """
 
 from __future__ import annotations

@@ -15,6 +15,7 @@ from quiesce_core.orientdb.compare import compare_exports
 from scripts.harness.cli import refused
 from scripts.harness.cluster import open_blocking_channel
 from scripts.harness.paths import EXAMPLES
+from scripts.harness.waiting import until
 from tests.support.e2e.people import contents, person
 from tests.support.e2e.production import Production
 from tests.support.e2e.site_data import create_token
@@ -37,7 +38,7 @@ def test_bad_input_is_named_and_leaves_nothing_behind(site: Production, applicat
     assert contents(application, database) == before
 
     (site.operator / "cut.json.gz").write_bytes((EXAMPLES / "all-types-3.2.34.json.gz").read_bytes()[:-200])
-    refused(site.try_run("import", "cut.json.gz", "--database", "cut"), errors.MalformedExport, "cut.json.gz")
+    refused(site.try_run("import", "cut.json.gz", "--database", "cut"), errors.TruncatedExport, "cut.json.gz")
     application.create_database("cut")
 
 
@@ -46,14 +47,17 @@ def test_huge_requests_are_refused_and_the_nodes_serve(site: Production, applica
     head = WriteRequest(database=database).SerializeToString()
     empty_operation = WriteRequest(operations=[Operation()]).SerializeToString()
     metadata = (("authorization", f"Bearer {site.application_token}"),)
-    for count in (MESSAGE_BYTES, 4_000_000):
-        for address in site.members.values():
-            with open_blocking_channel(address, ca=site.application_ca) as channel:
-                write: Any = channel.unary_unary("/quiesce.v1.Records/Write")
-                with pytest.raises(grpc.RpcError) as refusal:
-                    write(head + empty_operation * count, metadata=metadata, timeout=60)
-            assert refusal.value.code() not in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.UNKNOWN)
-            print("XXX", refusal.value.code(), refusal.value.details())
+
+    def send_to_leader(count: int) -> grpc.StatusCode | None:
+        with open_blocking_channel(site.members[site.leader()], ca=site.application_ca) as channel:
+            write: Any = channel.unary_unary("/quiesce.v1.Records/Write")
+            with pytest.raises(grpc.RpcError) as refusal:
+                write(head + empty_operation * count, metadata=metadata, timeout=60, wait_for_ready=True)
+        # A node that has lost the leadership does not read the request.
+        return None if refusal.value.code() == grpc.StatusCode.UNAVAILABLE else refusal.value.code()
+
+    assert until(lambda: send_to_leader(MESSAGE_BYTES)) == grpc.StatusCode.RESOURCE_EXHAUSTED
+    assert until(lambda: send_to_leader(4_000_000)) == grpc.StatusCode.INVALID_ARGUMENT
     assert all(daemon.running for daemon in site.daemons)
     application.write(database, [create(person(20), class_name="Person")])
 
@@ -78,7 +82,7 @@ def test_statement_has_the_meaning_of_orientdb_or_is_refused(application: Client
         database, "SELECT number FROM Person WHERE name IS NULL OR number > 18 ORDER BY number DESC"
     )
     assert [row["number"] for row in rows] == [19, 4, 3]
-    with pytest.raises(errors.InvalidStatement, match="MATCH"):
+    with pytest.raises(errors.StatementNotSupported, match="MATCH"):
         list(application.query(database, "MATCH {class: Person, as: p} RETURN p"))
 
 
@@ -89,7 +93,9 @@ def test_greedy_reader_leaves_views_for_the_application(site: Production, applic
 
     def open_views(channel: Any) -> None:
         for _ in range(1_000):
-            views.append(channel.unary_stream("/quiesce.v1.Records/OpenView")(request, metadata=metadata))
+            views.append(
+                channel.unary_stream("/quiesce.v1.Records/OpenView")(request, metadata=metadata, wait_for_ready=True)
+            )
             next(views[-1])
 
     with contextlib.ExitStack() as channels:
