@@ -87,7 +87,7 @@ from quiesce_core.snapshot.pages import OWNER_PAGE_BITS, PAGE_POSITIONS, SEGMENT
 _log = structlog.get_logger("restore")
 _IGNORED_FILES = frozenset(("lost+found", LOCK_FILE))
 # For less data, the start of another worker takes longer than it saves.
-_BYTES_PER_WORKER = 64 << 20
+BYTES_PER_WORKER = 64 << 20
 # One process reads the snapshot for all. It cannot keep more of them busy.
 _MAX_DEFAULT_WORKERS = 4
 
@@ -187,7 +187,7 @@ def load_store(
     load.progress.node_id = node_id
     accounts = load.accounts if with_users else []
     max_workers = workers or min(len(os.sched_getaffinity(0)), _MAX_DEFAULT_WORKERS)
-    worker_count = min(max_workers, 1 + snapshot.totals.bytes_raw // _BYTES_PER_WORKER)
+    worker_count = min(max_workers, 1 + snapshot.totals.bytes_raw // BYTES_PER_WORKER)
     with closing(RestoreWorkers(worker_count, load.report_progress)) as pool:
         loader = StoreLoader(data.store, manifest.source.next_database if manifest.source else 1, pool)
         with closing(loader):

@@ -82,7 +82,7 @@ Outcomes = Sequence[tuple[int, Outcome]]
 OnMembership = Callable[[int, Membership | None, Outcomes], None]
 _NEVER = 1 << 64
 # Waiting batches are merged up to this size: a store write costs more per batch than per byte.
-_MERGED_BYTES = 1 << 20
+MERGED_BYTES = 1 << 20
 _STOP_TIMEOUT_S = 10.0
 
 
@@ -204,7 +204,7 @@ class Applier:
     def _apply_queued_batches(self, batch: _EntryBatch) -> None:
         """Apply a batch, together with the batches that follow it in the queue."""
         entries, size = list(batch.entries), batch.size
-        while size < _MERGED_BYTES and not self._queue.empty():
+        while size < MERGED_BYTES and not self._queue.empty():
             item = self._queue.get()
             if not isinstance(item, _EntryBatch):
                 self._deferred.append(item)

@@ -26,9 +26,9 @@ from quiesce.v1.peer_pb2 import PeerHello, ReceivedState, StateChunk, StateInsta
 from quiesce_core.base.throttle import Throttle
 
 _log = structlog.get_logger(__name__)
-_PAUSE_AFTER_FAILURE_S = 2.0
+PAUSE_AFTER_FAILURE_S = 2.0
 # Each attempt for a follower with a full disk makes a new checkpoint.
-_PAUSE_AFTER_DISK_FULL_S = 8.0
+PAUSE_AFTER_DISK_FULL_S = 8.0
 # Maximum number of earlier checkpoints that a follower may resume from.
 _MAX_EARLIER_CHECKPOINTS = 8
 # RocksDB writes these files once and never changes them.
@@ -164,7 +164,7 @@ class CheckpointSender:
                 self._options.on_fatal(error)
             _log.error("checkpoint for a follower failed", error=str(error))
             # Pause before the next attempt: the follower asks with every heartbeat.
-            await asyncio.sleep(_PAUSE_AFTER_FAILURE_S)
+            await asyncio.sleep(PAUSE_AFTER_FAILURE_S)
             self._on_removed(None)
             return
         _log.info(
@@ -200,7 +200,7 @@ class CheckpointSender:
             async with self._slots:
                 installed = await self._stream_checkpoint(peer_id, checkpoint, message)
             if not installed:
-                await asyncio.sleep(_PAUSE_AFTER_FAILURE_S)
+                await asyncio.sleep(PAUSE_AFTER_FAILURE_S)
             return installed
         finally:
             checkpoint.active_transfers -= 1
@@ -249,7 +249,7 @@ class CheckpointSender:
             if isinstance(error, DiskFull):
                 # It would hold old tables for ever. A later checkpoint may be smaller, because of a drop.
                 await self._remove_checkpoint(checkpoint)
-                await asyncio.sleep(_PAUSE_AFTER_DISK_FULL_S)
+                await asyncio.sleep(PAUSE_AFTER_DISK_FULL_S)
             return False
         self.pacer.record_installed(peer_id, self._get_match_index(self._hello.from_node_id))
         _log.info("checkpoint sent", to=peer_id, **checkpoint.log_fields, sent=sent_bytes)

@@ -36,7 +36,7 @@ from quiesce.v1.peer_pb2 import (
 
 _log = structlog.get_logger(__name__)
 # The link to a removed node stays open for this long, because the queue may still contain the entry that removes it.
-_REMOVED_LINK_GRACE_S = 10.0
+REMOVED_LINK_GRACE_S = 10.0
 # Maximum number of links to nodes that are not known as members. The oldest is closed first.
 _MAX_NON_MEMBERS = 8
 # Timeout for asking a leader what this node has acknowledged, and pause before the next question.
@@ -254,7 +254,7 @@ class Peers:
             self._spawn_task(link.stop())
 
     async def _close_link_after_grace(self, node: int) -> None:
-        await asyncio.sleep(_REMOVED_LINK_GRACE_S)
+        await asyncio.sleep(REMOVED_LINK_GRACE_S)
         if (link := self._links.pop(node, None)) is not None:
             await link.stop()
 
@@ -404,7 +404,7 @@ class PeerService:
 
 
 _BATCH_BYTES = MEBIBYTE
-_WRITE_TIMEOUT_S = 10.0
+WRITE_TIMEOUT_S = 10.0
 _MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.1, 1.0
 # After this time without a connection, the log says so.
 _WARN_AFTER_S = 10.0
@@ -494,7 +494,7 @@ class PeerLink:
                         while not self._queue and not self._probe_pending and not call.ended.done():
                             self._wakeup.clear()
                             await self._wakeup.wait()
-                        await call.send(self._dequeue_batch(), timeout_s=_WRITE_TIMEOUT_S)
+                        await call.send(self._dequeue_batch(), timeout_s=WRITE_TIMEOUT_S)
                         backoff_s = _MIN_BACKOFF_S
             except Exception as error:  # noqa: BLE001 - without this task, the peer would be cut off for ever
                 if not isinstance(error, QuiesceError):

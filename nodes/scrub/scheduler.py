@@ -35,8 +35,8 @@ from quiesce_core.snapshot.containers import seal_json, unseal_json_as
 
 # The start of a worker costs a few tenths of a second. A restart of the node loses one step.
 STEP_S = 60.0
-_POLL_S = 0.5
-_MAX_RETRY_PAUSE_S = 60.0
+POLL_S = 0.5
+MAX_RETRY_PAUSE_S = 60.0
 _RESULT_LOST = "its last result is lost, while the node counts as diverged"
 _log = structlog.get_logger("scrub")
 
@@ -76,7 +76,7 @@ class Scrubber:
         self._period_ms = period_ms
         self._list_addresses = list_addresses
         self._has_clients = has_clients
-        self._retry_pause_s = min(period_ms / 20_000, _MAX_RETRY_PAUSE_S)
+        self._retry_pause_s = min(period_ms / 20_000, MAX_RETRY_PAUSE_S)
         self._progress_path = data.scrub / "progress"
         self._saved_progress = self._load_progress()
         self._progress = self._saved_progress or self._build_first_progress()
@@ -102,7 +102,7 @@ class Scrubber:
             while True:
                 try:
                     if not await self._advance_pass():
-                        await asyncio.sleep(_POLL_S)
+                        await asyncio.sleep(POLL_S)
                 except QuiesceError as error:
                     # The message may have paths and output of the worker, which the status must not show.
                     self._obstacle, self._failure = (
@@ -150,7 +150,7 @@ class Scrubber:
         self._obstacle = ""
         reader = asyncio.create_task(_read_report(worker, max(self._period_ms, DAY_MS) / 1000))
         try:
-            while not (await asyncio.wait([reader], timeout=_POLL_S))[0]:
+            while not (await asyncio.wait([reader], timeout=POLL_S))[0]:
                 if self._lacks_space():
                     self._failure = "a step was given up, because the disk had too little free space"
                     return
@@ -224,7 +224,7 @@ class Scrubber:
     async def _leave_service_while_damaged(self) -> None:
         """Have this node recorded as diverged. It then serves no reads, and does not lead: a leader sends its store."""
         while True:
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(POLL_S)
             if self._progress.damage and self._can_leave_service():
                 request = RecordVerificationRequest(diverged_nodes=[self._identity.node_id], only_first=True)
                 try:

@@ -33,7 +33,7 @@ from quiesce.v1.node_pb2 import SpaceHolder
 
 _POLL_INTERVAL_S = 1.0
 # Each compaction also rewrites live data. So drops that follow each other share one.
-_RECLAIM_INTERVAL_S = 10.0
+RECLAIM_INTERVAL_S = 10.0
 # No compaction writes this much. With more free space beyond the reserve, the tables are not examined.
 _AMPLE_BYTES = 16 << 30
 # Younger views are not worth a report.
@@ -122,7 +122,7 @@ class Compactor:
         engine = self._store.engine
         try:
             self._collect_dropped_ranges(engine)
-            if self._dropped and time.monotonic() - self._reclaimed_at_s >= _RECLAIM_INTERVAL_S:
+            if self._dropped and time.monotonic() - self._reclaimed_at_s >= RECLAIM_INTERVAL_S:
                 self._compact_dropped_ranges(engine)
         except QuiesceError:
             # A state transfer may have replaced the engine meanwhile.

@@ -12,7 +12,7 @@ from quiesce.v1.peer_pb2 import AuditState
 # A daemon repeats a request until it gets an answer. The ids of the last requests show which were applied already.
 _MAX_REQUEST_IDS = 100
 # After a long pause many entries may be too old. Other commands must not wait until all of them are deleted.
-_MAX_DELETES_PER_COMMAND = 1_000
+MAX_DELETES_PER_COMMAND = 1_000
 
 
 def append_entries(working: WorkingState, request: AppendAuditEntriesRequest) -> None:
@@ -56,7 +56,7 @@ def _delete_old_entries(
     working: WorkingState, chain_id: int, state: AuditState, request: AppendAuditEntriesRequest
 ) -> None:
     chain = state.chains[chain_id]
-    for _ in range(_MAX_DELETES_PER_COMMAND):
+    for _ in range(MAX_DELETES_PER_COMMAND):
         if chain.deleted_through == chain.last_number:
             return
         key = keys.audit_key(chain_id, chain.deleted_through + 1)

@@ -14,7 +14,7 @@ from quiesce.indexing import IndexPlan
 # An index, its new keys, and the record id of each key.
 _AddedKeys = tuple[IndexPlan, list[bytes], list[bytes]]
 # The rule of the levels before the budget of work: the size of all keys of a write, and what each adds to its length.
-_MAX_KEY_BYTES = 64 << 20
+MAX_KEY_BYTES = 64 << 20
 _KEY_OVERHEAD_BYTES = 64
 
 
@@ -40,8 +40,8 @@ class IndexChanges:
             return
         size = sum(sum(map(len, key_list)) + _KEY_OVERHEAD_BYTES * len(key_list) for key_list in key_lists)
         previous_bytes, self._bytes = self._bytes, self._bytes + size
-        if previous_bytes and self._bytes > _MAX_KEY_BYTES:
-            raise BatchTooLarge(size=self._bytes, unit="bytes of index keys", limit=_MAX_KEY_BYTES)
+        if previous_bytes and self._bytes > MAX_KEY_BYTES:
+            raise BatchTooLarge(size=self._bytes, unit="bytes of index keys", limit=MAX_KEY_BYTES)
 
     def replace_entries(self, index: IndexPlan, rid: bytes, old_keys: list[bytes], new_keys: list[bytes]) -> None:
         """Record that the entries of a record in an index change from `old_keys` to `new_keys`."""

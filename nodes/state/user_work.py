@@ -15,7 +15,7 @@ from quiesce.limits import UNAPPLIED_WORK
 from quiesce.v1.peer_pb2 import Command
 
 # Cheaper writes are not counted, which saves a key in the store. The limit of waiting proposals bounds their work.
-_MIN_COUNTED_WORK = 100_000
+MIN_COUNTED_WORK = 100_000
 _RETRY_MS = 100
 
 
@@ -45,7 +45,7 @@ class UserWork:
 
     def add_work(self, command: Command, work: int) -> None:
         """Count the work of a write, whether it has succeeded or not."""
-        if work >= _MIN_COUNTED_WORK and command.work_limit:
+        if work >= MIN_COUNTED_WORK and command.work_limit:
             total = self._totals[command.user] = self._totals.get(command.user, 0) + work
             self._pending.put(META, keys.WORK_PREFIX + command.user.encode(), keys.WORK_VALUE.pack(total))
 

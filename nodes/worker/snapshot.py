@@ -55,7 +55,7 @@ from quiesce_core.snapshot.pages import DELTAS_LEVEL
 # Maximum number of segments that wait for compression or packing. A segment has 4 MiB, or one record.
 _MAX_PENDING = 4
 # More may wait after a segment whose base is being fetched, up to so many bytes. Each counts with a minimum.
-_MAX_PENDING_BYTES, _MIN_SEGMENT_BYTES = PARALLEL_BATCHES * BATCH_BYTES, 1 << 10
+MAX_PENDING_BYTES, _MIN_SEGMENT_BYTES = PARALLEL_BATCHES * BATCH_BYTES, 1 << 10
 # A pack of deltas is filled beside a pack of full segments. It is smaller, to save memory.
 _DELTA_PACK_BYTES = 8 << 20
 # Digest, number of records, raw length and checksum of a segment.
@@ -301,7 +301,7 @@ class SegmentPipeline:
         self._pending.append(pending)
         self._pending_bytes += pending.memory_bytes
         while len(self._pending) > _MAX_PENDING and (
-            not self._pending[0].needs_base or self._pending_bytes > _MAX_PENDING_BYTES
+            not self._pending[0].needs_base or self._pending_bytes > MAX_PENDING_BYTES
         ):
             self._pack_next_segment()
 

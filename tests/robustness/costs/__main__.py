@@ -11,11 +11,8 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 from unittest import mock
 
 from nodes.state import commands
@@ -24,7 +21,7 @@ from quiesce_core.schema import write_budget
 from tests.robustness.costs.cases import GROUPS, KNOWN_CASES, READS, Case
 from tests.support.nodes.changes import set_change_log
 from tests.support.nodes.entries import Replica, entry
-from tests.support.nodes.records_node import FakeCallContext, FakeRecordsNode
+from tests.support.nodes.records_node import FakeCallContext, FakeRecordsNode, InlineExecutor
 from tests.support.nodes.restored import new_replica
 
 # A case is given up after this much processor time.
@@ -34,15 +31,6 @@ _PARENTS = 8
 
 class OutOfPatience(BaseException):
     """The state machine must not catch this."""
-
-
-class InlineExecutor(ThreadPoolExecutor):
-    """Works in the calling thread, where the clock counts and a signal can end the work."""
-
-    def submit(self, work: Callable[..., Any], /, *arguments: Any, **_: Any) -> Future[Any]:
-        future = Future[Any]()
-        future.set_result(work(*arguments))
-        return future
 
 
 @dataclass(frozen=True)

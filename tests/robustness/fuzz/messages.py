@@ -6,33 +6,39 @@ import base64
 import json
 import random
 from contextlib import suppress
+from unittest import mock
 
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 
+from quiesce.errors import InvalidRequest, RequestTooLarge
 from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Record, ScanResponse, WriteRequest
 from quiesce_core import _native
-from quiesce_core.server.admission import _build_message_shape
+from quiesce_core.server import admission
 from quiesce_core.snapshot.pages import PAGE_POSITIONS
 from scripts.harness.reference_segments import decode_segment, encode_page
 from tests.support.nodes import raft_messages as raft
 
-_WRITE_SHAPE = _build_message_shape(WriteRequest.DESCRIPTOR)
+_parse_write = admission.make_bounded_parser("/quiesce.v1.Records/Write", WriteRequest.FromString)
 _TEXTS = _native.RecordTexts(separator=b"", apart=[], wanted=None, moved=[], careful=lambda *_: b"")
 _PAGE = 3
+
+
+def _admit_write(data: bytes, max_elements: int) -> WriteRequest | None:
+    with mock.patch.object(admission, "REQUEST_ELEMENTS", max_elements), suppress(InvalidRequest, RequestTooLarge):
+        return _parse_write(data)
+    return None
 
 
 def _check_write(data: bytes) -> None:
     sizes = _native.created_sizes(data)
     created = _native.created_records(data, "A", bytes(6), 7)
-    try:
-        _WRITE_SHAPE.exceeds(data, len(data))
-        request = WriteRequest.FromString(data)
-    except (ValueError, DecodeError):
+    # The guard counts the elements only if a request has more bytes than the limit.
+    if (request := _admit_write(data, max(0, len(data) - 1))) is None:
         return
     # A request that passes the guard has no elements that the guard has missed.
     if count := _count_elements(request):
-        assert _WRITE_SHAPE.exceeds(data, count - 1)
+        assert _admit_write(data, count - 1) is None
     bodies = [operation.create.body for operation in request.operations]
     assert sizes in (None, list(map(len, bodies)))
     assert created is None or [(value or b"")[5:] for value in created[0].values()] == bodies
@@ -73,8 +79,8 @@ def _check_segment(data: bytes) -> None:
 def _check_raft_messages(data: bytes) -> None:
     """The first byte selects the receiver and the sender. `_SEPARATOR` is between the messages."""
     receiver, sender = divmod(sum(data[:1]) % 25, 5)
-    core = raft.cluster()[receiver + 1]
-    committed = raft.committed(core)
+    core = raft.start_cores()[receiver + 1]
+    committed = raft.read_committed_entries(core)
     for message in data[1:].split(_SEPARATOR):
         with suppress(ValueError):
             _native.describe_snapshot(message)
@@ -84,7 +90,7 @@ def _check_raft_messages(data: bytes) -> None:
         core.tick()
         while core.ready() is not None:
             core.advance()
-    assert raft.committed(core)[: len(committed)] == committed
+    assert raft.read_committed_entries(core)[: len(committed)] == committed
 
 
 def _check_columns(data: bytes) -> None:
@@ -126,7 +132,7 @@ def _build_seeds() -> list[bytes]:
         # A number that Python's parser accepts and prost refuses.
         b"\x18" + b"\x80" * 9 + b"\x02" + b"\x12\x00" * 9,
         # A delete replaces the create in the same operation.
-        raft.data(2, operation[2:] + raft.data(3, b"")),
+        raft.encode_bytes_field(2, operation[2:] + raft.encode_bytes_field(3, b"")),
     ]
     scan = ScanResponse(
         index=9, records=[Record(cluster=4, position=5, version=6, kind=RECORD_KIND_DOCUMENT, body=body)]
@@ -138,10 +144,10 @@ def _build_seeds() -> list[bytes]:
         b'\4{"@class":"A","a":0,"b":"AQ==","c":1.50e2,"f":"NaN","s":"\\ud83d\\ude00","x":"#1:2","@fieldTypes":"f=f,z=l"}',
         b'\4{"l":[1,null],"d":{"a b":1},"o":[true],"z":{},"@fieldTypes":"l==[l;],d=={a%20b:s}"}',
     ]
-    rng, cores = random.Random(1), raft.cluster()
+    rng, cores = random.Random(1), raft.start_cores()
     for pair in range(25):
         receiver, sender = (number + 1 for number in divmod(pair, 5))
-        messages = (raft.random_message(rng, cores[receiver], sender, receiver) for _ in range(4))
+        messages = (raft.generate_message(rng, cores[receiver], sender, receiver) for _ in range(4))
         seeds.append(bytes([3, pair]) + _SEPARATOR.join(messages))
     return seeds
 

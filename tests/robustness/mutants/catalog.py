@@ -60,7 +60,7 @@ self._effects.send(ready.persisted_messages) or ready.commit_first or new_term
     Mutant(
         "change-committed-in-memory-only",
         breaks="the remaining half of a pair cannot elect itself after a crash",
-        kill="pytest tests/unit/nodes/raft/test_membership.py -k remaining_node_of",
+        kill="pytest tests/integration/nodes/raft/test_membership.py -k remaining_node_of",
         where="nodes.raft.node:RaftNode._persist_ready",
         changes={"ready.must_sync or ready.commit_first": "ready.must_sync"},
     ),
@@ -134,7 +134,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "checkpoint-lacks-a-table",
         breaks="RocksDB deletes a file before the checkpoint has a link to it",
-        kill="pytest tests/unit/nodes/store/test_store.py -k rocksdb_deletes",
+        kill="pytest tests/integration/nodes/store/test_store.py -k rocksdb_deletes",
         where="nodes.store.engine:Engine._link_files",
         changes={"find_manifest(self.directory) == manifest and manifest.stat().st_size == manifest_bytes": "True"},
     ),
@@ -163,7 +163,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "the-store-stops-for-a-checkpoint",
         breaks="clients wait while a backup's checkpoint is flushed and synced",
-        kill="pytest tests/unit/nodes/state/test_state.py -k not_synced",
+        kill="pytest tests/integration/nodes/state/test_state.py -k not_synced",
         where="nodes.state.replicated_state:Checkpoints.create",
         changes={"store.create_checkpoint(directory, durable=False)": "store.create_checkpoint(directory)"},
     ),
@@ -222,7 +222,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "scrub-skips-the-records",
         breaks="a changed byte in a page without writes is never found",
-        kill="pytest tests/unit/nodes/scrub/test_scrub.py -k remembers",
+        kill="pytest tests/integration/nodes/scrub/test_scrub.py -k remembers",
         where="nodes.offline.check_content:ContentCheck.check_record_clusters",
         changes={"self._check_records(begin, end, sums_entries=False)": "pass"},
     ),
@@ -328,7 +328,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "segments-have-no-limit",
         breaks="a worker needs gigabytes of memory for a page with large records",
-        kill="pytest tests/unit/nodes/store/test_store.py -k large_records",
+        kill="pytest tests/integration/nodes/store/test_store.py -k large_records",
         where="nodes.store.checkpoint_reader:SnapshotReader.iter_page_segments",
         changes={"SEGMENT_BYTES": "1 << 40"},
     ),
@@ -402,7 +402,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "watch-skips-trimmed-changes",
         breaks="a watch, and so the archive, lacks changes without a word",
-        kill="pytest tests/unit/nodes/service/test_changes.py -k trimmed_position",
+        kill="pytest tests/integration/nodes/service/test_changes.py -k trimmed_position",
         where="nodes.store.change_log:ChangeLogView.read_changes",
         changes={"after < state.complete_after": "False"},
     ),

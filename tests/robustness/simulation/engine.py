@@ -7,12 +7,11 @@ from __future__ import annotations
 
 import bisect
 import random
-import weakref
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from nodes.store.engine import FAMILIES, META, Engine
+from nodes.store.engine import FAMILIES, META, Cursor, Engine
 from nodes.store.keys import APPLIED, APPLIED_VALUE
 from quiesce.errors import DamagedStore, DirectoryInUse
 from tests.robustness.simulation.disk import OpaqueDirectory, SimulatedDisk
@@ -159,7 +158,6 @@ class SimulatedEngine(Engine):
     def __init__(self, disk: SimulatedDisk, directory: Path) -> None:
         self.directory = directory
         self._disk = disk
-        self._cursors = weakref.WeakSet()
         image = disk.names.get(directory)
         if image is None:
             disk.operation("create", directory)
@@ -189,6 +187,9 @@ class SimulatedEngine(Engine):
 
     def open_iterator(self, family: str, end: bytes) -> Any:
         return SimulatedIterator(self.image.newest[family], end)
+
+    def open_cursor(self, family: str, end: bytes) -> Cursor:
+        return Cursor(self.open_iterator(family, end))
 
     def create_snapshots(self) -> Mapping[str, Any]:
         return self.image.newest

@@ -20,11 +20,11 @@ _SMALL_LIMITS: list[tuple[ModuleType, str, tuple[int, ...]]] = [
     (replicated_state, "FLUSH_BYTES", (1, 300)),
     (replicated_state, "FLUSH_INDEX_BYTES", (1, 60)),
     (replicated_state, "SYNC_ENTRIES", (1, 20)),
-    (applier, "_MERGED_BYTES", (0, 300)),
+    (applier, "MERGED_BYTES", (0, 300)),
     # Some writes of two records are above these budgets, depending on the stored records and the indexes.
     (write_budget, "WRITE_WORK", (186_000, 262_000)),
     (user_work, "UNAPPLIED_WORK", (1, 50_000)),
-    (user_work, "_MIN_COUNTED_WORK", (0, 20_000)),
+    (user_work, "MIN_COUNTED_WORK", (0, 20_000)),
 ]
 _DEFAULT_LIMITS = {(module, name): getattr(module, name) for module, name, _ in _SMALL_LIMITS}
 

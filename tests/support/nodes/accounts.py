@@ -21,12 +21,12 @@ def create_user(name: str) -> Command:
     return command(change_account=ChangeAccount(account=Account(user=user, password_hash=HASHES[0].decode())))
 
 
-def create_encrypted(directory: Path) -> Repository:
+def create_encrypted_repository(directory: Path) -> Repository:
     create_repository(str(directory), {"test": KEY}, 1)
     return open_repository(directory)
 
 
-def copy(source: Repository, target: Repository) -> bool:
+def copy_first_snapshot(source: Repository, target: Repository) -> bool:
     return copy_snapshot(source, target, source.read_manifest("s1"), lambda _done, _total: None)
 
 

@@ -9,11 +9,11 @@ from tests.support.nodes import entries
 from tests.support.nodes.entries import Replica, command, create, dump_store
 
 
-def step(records: int = 1_000, size: int = 1 << 20) -> Command:
+def checksum_step(records: int = 1_000, size: int = 1 << 20) -> Command:
     return command(compute_checksums=ComputeChecksums(records=records, bytes=size))
 
 
-def check(replica: Replica) -> None:
+def assert_checksums_match(replica: Replica) -> None:
     rows = {family: dict(pairs) for family, pairs in dump_store(replica.state.store).items()}
     check_checksums("the store", rows["records"], rows["meta"])
 
@@ -24,6 +24,6 @@ def add_people(replica: Replica, count: int) -> int:
     return replica.write(*(create("Person", n=n) for n in range(count))).write.written[0].cluster
 
 
-def verification(index: int, diverged: tuple[int, ...] = (), cleared: tuple[int, ...] = ()) -> Command:
+def record_verification(index: int, diverged: tuple[int, ...] = (), cleared: tuple[int, ...] = ()) -> Command:
     request = RecordVerificationRequest(index=index, diverged_nodes=diverged, cleared_nodes=cleared)
     return command(record_verification=request)

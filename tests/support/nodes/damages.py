@@ -9,7 +9,7 @@ from nodes.store import keys
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS, Batch, Engine
 
 
-def change(node: Path, alter: Callable[[Engine, Batch], None]) -> None:
+def alter_store(node: Path, alter: Callable[[Engine, Batch], None]) -> None:
     """Write to a store behind the back of its state: RocksDB will find nothing wrong."""
     engine = Engine(node / "store" / "store-1")
     batch = engine.create_batch()
@@ -19,11 +19,11 @@ def change(node: Path, alter: Callable[[Engine, Batch], None]) -> None:
     engine.close()
 
 
-def first(engine: Engine, family: str, prefix: bytes = b"") -> tuple[bytes, bytes]:
+def read_first_row(engine: Engine, family: str, prefix: bytes = b"") -> tuple[bytes, bytes]:
     return next(engine.scan(family, prefix, b"\xff" * 18))
 
 
-def put(family: str, key: bytes, value: bytes | None) -> Callable[[Engine, Batch], None]:
+def set_row(family: str, key: bytes, value: bytes | None) -> Callable[[Engine, Batch], None]:
     def alter(engine: Engine, batch: Batch) -> None:
         engine.select_column_family(batch, family)
         if value is None:
@@ -35,56 +35,56 @@ def put(family: str, key: bytes, value: bytes | None) -> Callable[[Engine, Batch
 
 
 def lost_record(engine: Engine, batch: Batch) -> None:
-    put(RECORDS, first(engine, RECORDS)[0], None)(engine, batch)
+    set_row(RECORDS, read_first_row(engine, RECORDS)[0], None)(engine, batch)
 
 
 def lost_entry(engine: Engine, batch: Batch) -> None:
-    put(INDEXES, first(engine, INDEXES)[0], None)(engine, batch)
+    set_row(INDEXES, read_first_row(engine, INDEXES)[0], None)(engine, batch)
 
 
 def other_entry(engine: Engine, batch: Batch) -> None:
-    key, value = first(engine, INDEXES)
-    put(INDEXES, key, keys.ENTRY_RID.pack(*keys.ENTRY_RID.unpack(value)[:1], 41))(engine, batch)
+    key, value = read_first_row(engine, INDEXES)
+    set_row(INDEXES, key, keys.ENTRY_RID.pack(*keys.ENTRY_RID.unpack(value)[:1], 41))(engine, batch)
 
 
 def surplus_entry(engine: Engine, batch: Batch) -> None:
-    key, value = first(engine, INDEXES)
-    put(INDEXES, key + b"more\x00", value)(engine, batch)
+    key, value = read_first_row(engine, INDEXES)
+    set_row(INDEXES, key + b"more\x00", value)(engine, batch)
 
 
 def record_without_header(engine: Engine, batch: Batch) -> None:
-    put(RECORDS, first(engine, RECORDS)[0], b"\x00")(engine, batch)
+    set_row(RECORDS, read_first_row(engine, RECORDS)[0], b"\x00")(engine, batch)
 
 
 def another_body(engine: Engine, batch: Batch) -> None:
-    key, value = first(engine, RECORDS)
-    put(RECORDS, key, value[:5] + b'{"name":"nobody"}')(engine, batch)
+    key, value = read_first_row(engine, RECORDS)
+    set_row(RECORDS, key, value[:5] + b'{"name":"nobody"}')(engine, batch)
 
 
 def record_of_a_strange_cluster(engine: Engine, batch: Batch) -> None:
-    put(RECORDS, keys.RECORD.pack(1, 99, 0), first(engine, RECORDS)[1])(engine, batch)
+    set_row(RECORDS, keys.RECORD.pack(1, 99, 0), read_first_row(engine, RECORDS)[1])(engine, batch)
 
 
 def wrong_count(engine: Engine, batch: Batch) -> None:
-    key, value = first(engine, META, keys.COUNTERS_PREFIX)
+    key, value = read_first_row(engine, META, keys.COUNTERS_PREFIX)
     following, count = keys.COUNTERS_VALUE.unpack(value)
-    put(META, key, keys.COUNTERS_VALUE.pack(following - 1, count + 1))(engine, batch)
+    set_row(META, key, keys.COUNTERS_VALUE.pack(following - 1, count + 1))(engine, batch)
 
 
 def page_of_the_future(engine: Engine, batch: Batch) -> None:
-    put(PAGES, first(engine, PAGES)[0], keys.STAMP.pack(1 << 40))(engine, batch)
+    set_row(PAGES, read_first_row(engine, PAGES)[0], keys.STAMP.pack(1 << 40))(engine, batch)
 
 
 def lost_session(engine: Engine, batch: Batch) -> None:
-    put(META, first(engine, META, keys.SESSION_PREFIX)[0], None)(engine, batch)
+    set_row(META, read_first_row(engine, META, keys.SESSION_PREFIX)[0], None)(engine, batch)
 
 
 def outcome_that_is_none(engine: Engine, batch: Batch) -> None:
-    put(META, first(engine, META, keys.OUTCOME_PREFIX)[0], b"\xff\xff\xff")(engine, batch)
+    set_row(META, read_first_row(engine, META, keys.OUTCOME_PREFIX)[0], b"\xff\xff\xff")(engine, batch)
 
 
 def ids_to_be_given(engine: Engine, batch: Batch) -> None:
-    put(META, keys.NEXT_DATABASE, (1).to_bytes(4, "big"))(engine, batch)
+    set_row(META, keys.NEXT_DATABASE, (1).to_bytes(4, "big"))(engine, batch)
 
 
 # The scrub must find each of these, too.
@@ -104,7 +104,7 @@ INCONSISTENCIES = [
 ]
 
 
-def flip(path: Path, bit: int) -> None:
+def flip_bit(path: Path, bit: int) -> None:
     """Change one bit of a copy: never of a file that another name has as well."""
     data = bytearray(path.read_bytes())
     data[bit // 8] ^= 1 << bit % 8

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from nodes.data_directory import DataDirectory, NodeIdentity, write_identity
-from nodes.offline.salvage import _read_unapplied_entries
+from nodes.offline.check_files import read_entries_after
 from nodes.raft import CommittedEntry, initialise_log
 from nodes.raft.log import INITIAL_INDEX, HardState, StoredEntry
 from nodes.raft.recovery import align_log_with_store, recover_log
@@ -83,9 +83,6 @@ def read_tree(directory: Path) -> dict[str, bytes]:
     }
 
 
-__all__ = ["MEMBERS", "make_survivor_node", "read_tree", "to_stored_entry", "write"]
-
-
 _SEGMENT_BYTES = 4096
 
 
@@ -127,7 +124,7 @@ def commands() -> list[list[peer_pb2.Command]]:
 
 
 def make_killed_node(directory: Path) -> KilledNode:
-    """Make it."""
+    """Create the directory of a node that was killed while it had a lease and a checkpoint."""
     live = directory / "live"
     data = DataDirectory(live)
     live.mkdir(parents=True)
@@ -173,7 +170,7 @@ def start_state(directory: Path) -> ReplicatedState:
         recovered = recover_log(directory / "raft", segment_bytes=_SEGMENT_BYTES)
         try:
             applied = align_log_with_store(recovered, state.applied, str(directory / "store"))
-            state.apply(_read_unapplied_entries(recovered, applied, directory / "raft"))
+            state.apply(read_entries_after(recovered, applied))
         finally:
             recovered.log.close()
     except BaseException:

@@ -249,7 +249,7 @@ def extract_field(bodies: Iterable[bytes], field: str) -> list[Any]:
 PERSON = 6
 
 
-def stamps(replica: Replica) -> dict[tuple[int, int], int]:
+def read_page_stamps(replica: Replica) -> dict[tuple[int, int], int]:
     found = {}
     for key, value in replica.state.store.engine.scan(PAGES, b"", keys.get_prefix_end(b"")):
         _, cluster, page = keys.RECORD.unpack(key)

@@ -1,4 +1,4 @@
-"""A cluster in one process, over real connections on loopback, with a small dictionary as its state."""
+"""A Raft group in one process: real logs and connections, but a dictionary as its state, and no service for clients."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from quiesce.addresses import to_internal_address
 from quiesce.errors import MembershipChanging, NoLeader, NotLeader, QuiesceError
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
 from quiesce.v1.peer_pb2 import Command, Failure, LogEntry, Membership, MembershipChange, Outcome, PeerHello, RaftBatch
+from scripts.harness.waiting import async_until
 
 CLUSTER_ID = "c1"
 
@@ -119,12 +120,14 @@ def command(key: str, padding: int = 0) -> Command:
 
 def free_address(node_id: int) -> str:
     """Return an address with a free internal port. Nothing listens on the port for clients."""
+    # On 127.0.0.1, another test or an outgoing connection could take the port while the node is stopped.
+    host = f"127.{os.getpid() >> 8 & 255}.{os.getpid() & 255}.{node_id + 1}"
     with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{node_id}@{probe.getsockname()[1]}"
+        probe.bind((host, 0))
+        return f"{host}:{node_id}@{probe.getsockname()[1]}"
 
 
-class InProcessNode:
+class RaftMember:
     def __init__(
         self,
         node_id: int,
@@ -158,17 +161,19 @@ class InProcessNode:
         await self.consensus.stop()
 
 
-async def send(node: InProcessNode, sender: int, *messages: bytes, cluster_id: str = CLUSTER_ID) -> None:
-    """Send messages as a peer does, and raise the refusal, if any."""
+async def send(
+    node: RaftMember, sender: int, *messages: bytes, cluster_id: str = CLUSTER_ID, wait_s: float = 30
+) -> None:
+    """Send messages as a peer does, and raise the refusal if one arrives within `wait_s`."""
     caller = PeerHello(cluster_id=cluster_id, from_node_id=sender)
     async with open_peer_call(node.id, node.server.address, PeerHello.METHOD_SEND_MESSAGES, caller) as call:
         await call.send(RaftBatch(messages=messages), timeout_s=10)
-        await asyncio.wait([call.ended], timeout=0.1)
+        await asyncio.wait([call.ended], timeout=wait_s)
         if call.ended.done():
             await call.receive_response(RaftBatch, timeout_s=10)
 
 
-class InProcessCluster:
+class RaftGroup:
     def __init__(
         self,
         root: Path,
@@ -182,12 +187,13 @@ class InProcessCluster:
         # Members that are not started with the others.
         self.late = late
         self.failures: list[BaseException] = []
-        quick = {"tick_ms": 10, "election_ticks": 20, "on_fatal": self.failures.append}
+        # One slow fsync must not cost the leader its quorum. A single node has none to lose.
+        quick = {"tick_ms": 10, "election_ticks": 20 if size == 1 else 80, "on_fatal": self.failures.append}
         self.options = ConsensusOptions(**{**quick, **options})
         self.members = {node: free_address(node) for node in range(1, size + 1)}
-        self.nodes: dict[int, InProcessNode] = {}
+        self.nodes: dict[int, RaftMember] = {}
 
-    async def __aenter__(self) -> InProcessCluster:
+    async def __aenter__(self) -> RaftGroup:
         for node in self.members:
             initialise_log(self.root / str(node) / "raft", voters=list(self.members))
         for node in self.members:
@@ -201,13 +207,13 @@ class InProcessCluster:
         initial_members = [Membership.Node(node_id=node, address=address) for node, address in self.members.items()]
         await self.propose(Command(time_ms=1, adopt_membership=Membership(nodes=initial_members)))
 
-    async def join(self, node_id: int) -> InProcessNode:
+    async def join(self, node_id: int) -> RaftMember:
         """Start a node that knows nothing."""
         self.members[node_id] = free_address(node_id)
         initialise_log(self.root / str(node_id) / "raft", index=0, term=0, voters=[])
         return await self.start(node_id, {node_id: self.members[node_id]})
 
-    async def add(self, node_id: int) -> InProcessNode:
+    async def add(self, node_id: int) -> RaftMember:
         """Start a node, and have it added."""
         node = await self.join(node_id)
         await self.change(add=Membership.Node(node_id=node_id, address=self.members[node_id]))
@@ -223,8 +229,8 @@ class InProcessCluster:
             await self.stop(node)
         assert self.failures == []
 
-    async def start(self, node_id: int, members: dict[int, str] | None = None) -> InProcessNode:
-        node = InProcessNode(node_id, members or self.members, self.root, self.options, self.state)
+    async def start(self, node_id: int, members: dict[int, str] | None = None) -> RaftMember:
+        node = RaftMember(node_id, members or self.members, self.root, self.options, self.state)
         await node.start()
         self.nodes[node_id] = node
         return node
@@ -232,16 +238,18 @@ class InProcessCluster:
     async def stop(self, node_id: int) -> None:
         await self.nodes.pop(node_id).stop()
 
-    async def leader(self) -> InProcessNode:
+    async def leader(self) -> RaftMember:
         """Return the leader once all running nodes that it knows follow it."""
-        while True:
-            statuses = {node.id: node.consensus.get_status() for node in self.nodes.values()}
-            leaders = [node for node, status in statuses.items() if status.role == NODE_ROLE_LEADER]
-            if len(leaders) == 1:
-                known = {*statuses[leaders[0]].voters, *statuses[leaders[0]].learners} & statuses.keys()
-                if leaders[0] in known and all(statuses[node].leader_id == leaders[0] for node in known):
-                    return self.nodes[leaders[0]]
-            await asyncio.sleep(0.01)
+        return await async_until(self._find_leader, what="a leader is elected")
+
+    def _find_leader(self) -> RaftMember | None:
+        statuses = {node.id: node.consensus.get_status() for node in self.nodes.values()}
+        leaders = [node for node, status in statuses.items() if status.role == NODE_ROLE_LEADER]
+        if len(leaders) == 1:
+            known = {*statuses[leaders[0]].voters, *statuses[leaders[0]].learners} & statuses.keys()
+            if leaders[0] in known and all(statuses[node].leader_id == leaders[0] for node in known):
+                return self.nodes[leaders[0]]
+        return None
 
     async def write(self, key: str, padding: int = 0) -> Outcome:
         """Propose until a leader takes it; only errors that say that nothing has happened are retried."""
@@ -251,17 +259,20 @@ class InProcessCluster:
         return await self._retry(lambda leader: leader.propose(proposed_command, timeout_s=10))
 
     async def _retry(self, ask: Callable[[Consensus], Awaitable[Outcome]]) -> Outcome:
-        while True:
+        async def ask_leader() -> Outcome | None:
             try:
                 return await ask((await self.leader()).consensus)
             except (NotLeader, NoLeader, MembershipChanging):
-                await asyncio.sleep(0.01)
+                return None
+
+        return await async_until(ask_leader, what="a leader accepts the proposal")
 
     async def wait_until_settled(self) -> None:
-        """Wait until all running nodes have applied the same."""
-        while True:
-            reached = {node.state.applied for node in self.nodes.values()}
+        """Wait until all running nodes have applied the same entries."""
+
+        def is_settled() -> bool:
+            positions = {node.state.applied for node in self.nodes.values()}
             commits = {node.consensus.get_status().commit_index for node in self.nodes.values()}
-            if len(reached) == 1 and commits == {next(iter(reached))[0]}:
-                return
-            await asyncio.sleep(0.01)
+            return len(positions) == 1 and commits == {index for index, _ in positions}
+
+        await async_until(is_settled, what="all nodes have applied the same entries")

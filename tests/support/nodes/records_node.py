@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 from nodes.service.records import RecordsService
@@ -26,6 +26,7 @@ class FakeCallContext:
 
     def __init__(self, *, reading: bool = True) -> None:
         self.written: list[Any] = []
+        self._done_callbacks: list[Callable[[Any], None]] = []
         self.answered = asyncio.Event()
         self.reading = asyncio.Event()
         if reading:
@@ -40,8 +41,13 @@ class FakeCallContext:
     def peer(self) -> str:
         return "ipv4:127.0.0.1:50000"
 
-    def add_done_callback(self, _: Callable[[Any], None]) -> None:
-        pass
+    def add_done_callback(self, callback: Callable[[Any], None]) -> None:
+        self._done_callbacks.append(callback)
+
+    def finish(self) -> None:
+        """End the call, as gRPC does when the answer has been sent."""
+        for callback in self._done_callbacks:
+            callback(self)
 
     async def write(self, message: Any) -> None:
         self.written.append(message)
@@ -104,3 +110,12 @@ class FakeRecordsNode:
         request = record_pb2.ScanRequest(database="people", cluster=6, view=view)
         await self.service.Scan(request, call)
         return sum(len(record_pb2.ScanResponse.FromString(one).records) for one in call.written)
+
+
+class InlineExecutor(ThreadPoolExecutor):
+    """Works in the calling thread, so that its clock, its signals and its virtual time apply to the work."""
+
+    def submit(self, work: Callable[..., Any], /, *arguments: Any, **_: Any) -> Future[Any]:
+        future = Future[Any]()
+        future.set_result(work(*arguments))
+        return future

@@ -215,7 +215,7 @@ def check_byte_flips(root: Path, check: Callable[[Path], None]) -> int:
     return count
 
 
-changes = st.lists(
+RECORD_CHANGES = st.lists(
     st.tuples(
         st.sampled_from([1, 2]),
         st.sampled_from([3, 9]),
@@ -226,6 +226,6 @@ changes = st.lists(
 )
 
 
-def verified_content(store: MemoryStore, names: tuple[str, ...] = (), index: int = 0) -> str:
+def compute_verified_content_id(store: MemoryStore, names: tuple[str, ...] = (), index: int = 0) -> str:
     at = ManifestPosition(store.term, index or store.index, 5, 5)
     return compute_content_id(CheckpointWalk(store, None, Throttle(0), lambda _: None), at, names)

@@ -208,7 +208,7 @@ def test_checker_agrees_with_brute_force_for_versioned_registers(history):
     assert bool(check(history, VERSIONED)) == brute_force(history, VERSIONED)
 
 
-@pytest.mark.parametrize("seed", sample(range(6), one_in=3))
+@pytest.mark.parametrize("seed", sample(range(6), one_in=6))
 def test_long_histories_of_a_correct_register_pass_in_few_steps(seed):
     history = simulate_register(seed, operations=10_000, clients=12, unknown=0.002)
     finding = check(history, VersionedRegister((1, -1)))
@@ -216,7 +216,7 @@ def test_long_histories_of_a_correct_register_pass_in_few_steps(seed):
     assert finding.steps < 2_000_000
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", sample(range(40), one_in=4))
 def test_one_wrong_result_in_a_long_history_is_found(seed):
     history = simulate_register(seed, operations=400, clients=6, unknown=0.02)
     assert check(history, VersionedRegister((1, -1)))

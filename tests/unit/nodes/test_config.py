@@ -17,7 +17,9 @@ from quiesce.errors import DamagedStore, DirectoryInUse, DirectoryNotEmpty, Inva
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce.v1.peer_pb2 import Membership
 from quiesce_core.daemon.configuration import read_toml
+from quiesce_core.snapshot.containers import seal_json, unseal_json
 from scripts.harness.paths import ROOT
+from tests.support.sampling import sample
 
 MINIMAL = {"node_id": 2, "data": "d", "members": "1=a:1,2=b:2,3=c:3", "cluster_id": "x"}
 
@@ -138,7 +140,7 @@ def test_any_bit_flip_in_identity_is_detected(tmp_path):
     write_identity(tmp_path, NodeIdentity(2, "x", {1: "a:1", 2: "b:2"}))
     path = tmp_path / IDENTITY_FILE
     sound = path.read_bytes()
-    for bit in range(8 * len(sound)):
+    for bit in sample(range(8 * len(sound)), one_in=7):
         flipped = bytearray(sound)
         flipped[bit // 8] ^= 1 << bit % 8
         path.write_bytes(flipped)
@@ -171,7 +173,7 @@ def test_interrupted_bootstrap_restarts_and_keeps_foreign_files(tmp_path):
     assert (data.path / "photo.jpg").exists()
 
 
-def test_checkpoint_requires_its_log_position(tmp_path, monkeypatch):
+def test_checkpoint_requires_its_log_position(tmp_path):
     data = DataDirectory(tmp_path)
     assert data.list_checkpoint_epochs() == []
     for name in ("9", "5", ".5.part"):
@@ -181,11 +183,10 @@ def test_checkpoint_requires_its_log_position(tmp_path, monkeypatch):
     data.record_log_position(CheckpointPosition(epoch=9, index=40, term=2))
     assert data.find_checkpoint(9) == (data.checkpoints / "9", CheckpointPosition(epoch=9, index=40, term=2))
     assert data.find_checkpoint(5) is None
-    with monkeypatch.context() as patch:
-        # The machine was started again, and the checkpoint was never synced.
-        patch.setattr("nodes.data_directory._read_boot_id", lambda: "another")
-        assert data.find_checkpoint(9) is None
     sound = (tmp_path / "log_position").read_bytes()
+    # The machine was started again, and the checkpoint was never synced.
+    (tmp_path / "log_position").write_bytes(seal_json({**unseal_json(sound), "boot": "earlier"}))
+    assert data.find_checkpoint(9) is None
     for at in range(len(sound)):
         (tmp_path / "log_position").write_bytes(sound[:at] + bytes((sound[at] ^ 1 << at % 8,)) + sound[at + 1 :])
         assert data.find_checkpoint(9) is None

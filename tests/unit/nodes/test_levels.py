@@ -13,7 +13,8 @@ from nodes import levels
 from nodes.levels import compute_next_level
 from nodes.service.requests import Proposer
 from nodes.service.writes import WriteHandler
-from nodes.store import metadata
+from nodes.store import keys
+from nodes.store.engine import META
 from nodes.store.metadata import STORE_FORMAT
 from quiesce.errors import DatabaseReplaced, InvalidRequest, LevelTooLow, NodeBelowLevel, NotLeader, UpgradeRequired
 from quiesce.records import RID, create
@@ -23,7 +24,7 @@ from quiesce.v1.record_pb2 import WriteRequest
 from scripts.harness.paths import ROOT
 from tests.support.nodes.entries import Replica, command, tick
 
-# The commands of version 0.1.0. Never add one: newer commands need a level in `levels._COMMAND_LEVELS`.
+# The commands of version 0.1.0. Never add one: newer commands need a level in nodes/levels.py.
 FIRST_COMMANDS = {
     "open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "drain",
     "renew_drain", "undrain", "checkpoint", "advance_clock", "change_membership", "adopt_membership",
@@ -74,11 +75,13 @@ def test_a_node_below_the_level_does_not_start_and_installs_nothing(
     newer, older = Replica(tmp_path / "newer", 1), Replica(tmp_path / "older", 2)
     older.apply_ok(tick(1))
     newer.apply_ok(raise_to(2))
+    # An older version need not know the format of a newer store.
+    engine = newer.state.store.engine
+    engine.add_changes(batch := engine.create_batch(), {META: {keys.FORMAT: b"next"}})
+    engine.write(batch)
     newer.state.create_checkpoint(tmp_path / "copy")
     newer.state.close()
     monkeypatch.setattr(levels, "LEVEL", 1)
-    # An older version need not know the format of a newer store.
-    monkeypatch.setattr(metadata, "_FORMAT_WITH_LEVEL", STORE_FORMAT)
     with pytest.raises(NodeBelowLevel, match=r"up to 1, and the cluster has level 2.*Install version 0\.2\.0"):
         Replica(newer.directory, 1)
     with pytest.raises(NodeBelowLevel):
@@ -141,8 +144,9 @@ async def test_command_above_cluster_level_is_not_proposed() -> None:
 
 def test_each_new_command_has_a_level() -> None:
     kinds = {field.name for field in Command.DESCRIPTOR.oneofs_by_name["command"].fields}
-    assert kinds - FIRST_COMMANDS - {"raise_level"} == set(levels._COMMAND_LEVELS)
-    assert max(levels._COMMAND_LEVELS.values()) <= levels.LEVEL
+    required = {kind: levels.get_required_level(Command(**{kind: {}})) for kind in kinds - {"raise_level"}}
+    assert {kind for kind, level in required.items() if not level} == FIRST_COMMANDS
+    assert max(required.values()) <= levels.LEVEL
 
 
 def test_version_list_starts_with_current_version() -> None:

@@ -5,12 +5,13 @@ import asyncio
 import pytest
 
 from nodes.data_directory import NodeIdentity, read_identity, write_identity
-from nodes.membership import addresses
 from nodes.membership.addresses import AddressReconciler
 from nodes.state import ReplicatedState
 from quiesce.errors import InvalidConfiguration, MembershipChangeRefused, NodeRemoved, NoLeader
 from quiesce.v1.peer_pb2 import Command
+from scripts.harness.waiting import async_until
 from tests.support.nodes.entries import adopt, change, entry, readdress
+from tests.support.virtual_time import in_virtual_time
 
 MEMBERS = {1: "n:1", 2: "n:2", 3: "n:3"}
 
@@ -52,25 +53,14 @@ class FakeNode:
     def create_reconciler(self, configured=MEMBERS):
         return AddressReconciler(read_identity(self.directory), configured, self.directory, self.state)
 
-    def run(self, addresses, until):
-        async def main():
-            work = asyncio.ensure_future(addresses.run(self, self))
-            async with asyncio.timeout(60):
-                while not until():
-                    assert not work.done(), work.result()
-                    await asyncio.sleep(0.01)
-            work.cancel()
-
-        asyncio.run(main())
+    @in_virtual_time
+    async def run(self, reconciler, condition):
+        work = asyncio.ensure_future(reconciler.run(self, self))
+        await async_until(lambda: work.done() or condition(), every_s=0.5)
+        assert work.cancel(), work.result()
 
     def get_replicated_addresses(self):
         return {node.node_id: node.address for node in self.state.membership.nodes}
-
-
-@pytest.fixture(autouse=True)
-def soon(monkeypatch):
-    monkeypatch.setattr(addresses, "_POLL_INTERVAL_S", 0.01)
-    monkeypatch.setattr(addresses, "_REFUSAL_PAUSE_S", 0.01)
 
 
 def test_first_leader_replicates_initial_members(tmp_path):

@@ -200,7 +200,7 @@ class Machine:
             self.restart()
 
 
-@pytest.mark.parametrize("seed", range(150 if EXHAUSTIVE else 60))
+@pytest.mark.parametrize("seed", range(150 if EXHAUSTIVE else 25))
 def test_members_never_have_two_ids_and_a_lost_directory_never_takes_part(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

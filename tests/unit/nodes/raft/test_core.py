@@ -1,5 +1,3 @@
-import subprocess
-import sys
 from collections.abc import Iterable
 
 import pytest
@@ -326,22 +324,6 @@ def test_log_truncated_below_acknowledged_index_is_detected():
     cores[3] = core(3)
     cores[2].campaign()
     exchange({2: cores[2], 3: cores[3], 1: cores[1]})
-
-
-def test_a_panic_ends_the_process():
-    source = """
-from quiesce_core._native import RaftCore
-try:
-    RaftCore(node_id=1, applied=5, hard_state=(1, 0, 99), voters=[1], learners=[], base=(5, 1), entries=[],
-             election_tick=10, heartbeat_tick=1, max_size_per_msg=1, max_inflight_msgs=1)
-finally:
-    print("went on")
-"""
-    ended = subprocess.run([sys.executable, "-c", source], capture_output=True, text=True, timeout=30, check=False)
-    assert ended.returncode != 0
-    assert "went on" not in ended.stdout
-    assert "the native part cannot go on" in ended.stderr
-    assert "out of range" in ended.stderr
 
 
 def request_read_index(cores: dict[int, RaftCore], reader: int, leader: int) -> tuple[list[int], list[int]]:

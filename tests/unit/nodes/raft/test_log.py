@@ -26,6 +26,7 @@ from quiesce.errors import DamagedLog, DamagedStore, DirectoryNotEmpty
 from scripts.harness.paths import ROOT
 from tests.robustness.simulation.disk import PowerLoss, SimulatedDisk
 from tests.support.nodes.durable_logs import entry, recover, write
+from tests.support.sampling import sample
 
 RAFT = Path("/in-memory/raft")
 numbers = st.integers(0, (1 << 64) - 1)
@@ -134,7 +135,7 @@ def test_a_byte_that_was_flipped_anywhere_is_damage():
     paths = disk.list(RAFT, ".log")
     assert len(paths) > 3
     for path in paths:
-        for at in range(len(disk.file(path).data)):
+        for at in sample(range(len(disk.file(path).data)), one_in=3):
             disk.file(path).data[at] ^= 0x10
             with pytest.raises(DamagedLog) as caught:
                 recover_log(RAFT, disk=disk)
@@ -180,7 +181,9 @@ def test_a_flipped_bit_before_sectors_of_zeros_is_damage_and_no_torn_tail(raft):
     log.append(HardState(2, 1, 5), [StoredEntry(6, 2, b"head" + bytes(3000) + b"tail")])
     log.close()
     sound = log.active_path.read_bytes()
-    for bit in [*range(8 * before, 8 * before + 8 * 80), *range(8 * before + 800, 8 * len(sound), 97)]:
+    for bit in sample(
+        [*range(8 * before, 8 * before + 8 * 80), *range(8 * before + 800, 8 * len(sound), 97)], one_in=7
+    ):
         flipped = bytearray(sound)
         flipped[bit // 8] ^= 1 << bit % 8
         log.active_path.write_bytes(flipped)

@@ -4,10 +4,13 @@ import random
 from collections.abc import Sequence
 from pathlib import Path
 
+import pytest
+
 from nodes.raft.log import HardState, StoredEntry, initialise_log
 from nodes.raft.node import PeerMessages, Proposal, RaftNode, pack_proposals
 from nodes.raft.options import ConsensusOptions
 from nodes.raft.recovery import recover_log, recover_raft_state
+from quiesce.errors import LogRolledBack
 from quiesce_core._native import RaftCore
 from tests.robustness.simulation.disk import SimulatedDisk
 from tests.robustness.simulation.durable import DurableState
@@ -45,6 +48,9 @@ class RecordingEffects:
 
     def install_checkpoint(self, directory, done):
         raise AssertionError("it was to be refused")
+
+    def query_acknowledged_index(self, leader):
+        pass
 
     def on_leader_changed(self):
         pass
@@ -258,3 +264,19 @@ def test_checkpoint_without_this_member_is_not_installed():
     answers = []
     made.install_checkpoint(Path("arrived"), message, index, answers.append)
     assert (answers, sent.discarded) == ([False], [Path("arrived")])
+
+
+def test_follower_detects_that_its_log_lacks_acknowledged_entries():
+    follower, _ = replica(1, [1, 2, 3], [])
+    follower.process_events([PeerMessages(2, [append(2, 2, after=(5, 1), commit=5)], 0)])
+    follower.check_log_has_acknowledged_entries(leader=2, term=2, index=6)
+    # A later leader may have replaced the entries of an earlier term.
+    follower.check_log_has_acknowledged_entries(leader=2, term=1, index=7)
+    with pytest.raises(LogRolledBack):
+        follower.check_log_has_acknowledged_entries(leader=2, term=2, index=7)
+    # The leader sends the missing entry again before it confirms the index of its heartbeat.
+    follower.process_events([PeerMessages(2, [commits(2, 2, 7)], 0)])
+    follower.process_events([PeerMessages(2, [append(2, 2, after=(6, 2), commit=5)], 0)])
+    assert follower.core.status().last_index == 7
+    with pytest.raises(LogRolledBack):
+        follower.check_log_has_acknowledged_entries(leader=2, term=2, index=7)

@@ -13,7 +13,6 @@ from unittest import mock
 import pytest
 
 from nodes.levels import LEVEL, set_and_check_level
-from nodes.service import batching
 from nodes.service.records import RecordsService
 from nodes.store import StoreView
 from quiesce.errors import DamagedStore, InvalidRequest, NotLeader, Overloaded, SessionExpired
@@ -52,7 +51,7 @@ from tests.support.nodes.entries import (
     put,
     write,
 )
-from tests.support.nodes.records_node import FakeCallContext, FakeRecordsNode, new_scheduler
+from tests.support.nodes.records_node import FakeCallContext, FakeRecordsNode, InlineExecutor, new_scheduler
 from tests.support.virtual_time import in_virtual_time
 
 Part = CombineRequest.Part
@@ -228,14 +227,17 @@ def log(tmp_path: Path) -> FakeLog:
     return FakeLog(replica)
 
 
+def create_service(log: Any, threads: ThreadPoolExecutor) -> RecordsService:
+    node = FakeRecordsNode(log.replica, threads)
+    return RecordsService(
+        node.calls, log, log, node.scheduler, ClientLatencies(), scan_stall_s=1.0, authorizer=log.authorizer
+    )
+
+
 async def execute_batch(log: FakeLog, *parts: Part, limit: int = 0) -> list[CombineResponse.Part]:
     """Return the answers in the order of the requests."""
     with ThreadPoolExecutor(1) as threads:
-        node = FakeRecordsNode(log.replica, threads)
-        both: Any = log
-        service = RecordsService(
-            node.calls, both, both, node.scheduler, ClientLatencies(), scan_stall_s=1.0, authorizer=log.authorizer
-        )
+        service = create_service(log, threads)
         call: Any = FakeCallContext()
         found = service.Combine(CombineRequest(parts=parts, max_response_bytes=limit), call)
         parts_ = [part async for answer in found for part in answer.parts]
@@ -243,15 +245,18 @@ async def execute_batch(log: FakeLog, *parts: Part, limit: int = 0) -> list[Comb
     return sorted(parts_, key=lambda part: part.place)
 
 
-@pytest.mark.parametrize("small_bytes", [100, 0], ids=["together", "alone"])
-async def test_writes_without_operations_count_against_their_user(log: FakeLog, small_bytes: int) -> None:
+@pytest.mark.parametrize("is_combined", [True, False], ids=["together", "alone"])
+async def test_writes_without_operations_count_against_their_user(log: FakeLog, is_combined: bool) -> None:
     with (
         mock.patch.object(log, "check_session_owner"),
         mock.patch.object(log, "propose_writes", side_effect=log.propose_writes) as propose,
-        mock.patch.object(batching, "_SMALL_WRITE_BYTES", small_bytes),
     ):
         for database in ("people", SYSTEM):
-            await execute_batch(log, Part(write=WriteRequest(database=database, session_id=1, sequence=1)))
+            request = WriteRequest(database=database, session_id=1, sequence=1)
+            if is_combined:
+                await execute_batch(log, Part(write=request))
+            else:
+                await create_service(log, InlineExecutor()).Write(request, FakeCallContext())
     flags = [(call.kwargs["may_use_reserve"], call.kwargs["is_control"]) for call in propose.call_args_list]
     assert flags == [(True, False), (True, True)]
 

@@ -305,6 +305,7 @@ def test_follower_uses_reserve_only_if_that_helps(leader: DiskState, accepted: b
     assert (watermark.get_transfer_threshold() < watermark.free) is accepted
 
 
+@in_virtual_time
 async def test_start_waits_for_free_space() -> None:
     stop = asyncio.Event()
     left = [10, 10, 400]

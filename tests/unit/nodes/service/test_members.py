@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from nodes.service import members
 from nodes.service.members import ClusterMembers
 from nodes.service.serving import MemberProgress
 from nodes.state import membership
@@ -83,12 +82,6 @@ class FakeLeader:
     async def add_without_id(self, address: str) -> list[int]:
         answer = await self.members.add(AddNodeRequest(address=address), 2)
         return [member.node_id for member in answer.members]
-
-
-@pytest.fixture(autouse=True)
-def patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(members, "_TIMEOUT_S", 0.05)
-    monkeypatch.setattr(members, "_POLL_INTERVAL_S", 0.01)
 
 
 @pytest.mark.parametrize(

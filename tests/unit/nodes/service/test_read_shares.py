@@ -14,11 +14,12 @@ from unittest import mock
 import pytest
 
 from nodes.service import records, views
-from nodes.store import StoreView
-from nodes.store.engine import INDEXES, RECORDS
+from nodes.store import StoreView, keys
+from nodes.store.engine import INDEXES, RECORDS, get_from_snapshot
 from quiesce.errors import ReadTooCostly
 from quiesce.v1.record_pb2 import CombineRequest, GetRequest
 from quiesce_core.server.shares import PRINCIPAL, CallerClass, Principal
+from scripts.harness.waiting import async_until
 from tests.robustness.costs.cases import Case
 from tests.support.nodes.records_node import IDS, FakeCallContext, FakeRecordsNode
 from tests.support.nodes.restored import new_replica
@@ -46,11 +47,15 @@ async def test_read_does_not_seek_over_the_same_tombstones_again(
 ) -> None:
     case = Case(command, operations=50, records=50, classes=10, indexes=1, deleted=deleted)
     node.replica.apply_ok(*case.prepare())
-    view, family = await node.open_view(), RECORDS if command == "scan" else INDEXES
-    rows = view._iterators[family] = mock.Mock(wraps=view._iterators[family])
-    with mock.patch.object(node, "open_view", return_value=view):
+    spies: dict[str, mock.Mock] = {}
+
+    def open_spied_view(snapshots: Any, iterators: dict[str, Any], *arguments: Any) -> StoreView:
+        spies.update({family: mock.Mock(wraps=iterator) for family, iterator in iterators.items()})
+        return StoreView(snapshots, dict(spies), *arguments)
+
+    with mock.patch("nodes.store.store.StoreView", open_spied_view):
         response = await read(node, case)
-    assert rows.seek.call_count <= 2
+    assert spies[RECORDS if command == "scan" else INDEXES].seek.call_count <= 2
     assert command == "scan" or [len(match.records) for match in response.matches] == [int(not deleted)] * 50
 
 
@@ -72,22 +77,23 @@ async def test_read_ends_at_its_processor_time(
 async def test_slow_reads_leave_a_thread_to_others_and_end_with_their_calls(node: FakeRecordsNode) -> None:
     case, may_continue = Case("lookup", operations=50, records=50, indexes=1), threading.Event()
     node.replica.apply_ok(*case.prepare())
-    read_record, thread_ids = StoreView._read_indexed_record, []
+    read_keys = []
 
-    def read_slowly(*arguments: Any) -> bytes:
-        thread_ids.append(threading.get_ident())
-        assert may_continue.wait(30)
-        return read_record(*arguments)
+    def read_slowly(snapshot: Any, key: bytes, directory: Path) -> bytes | None:
+        if len(key) == keys.RECORD.size:
+            read_keys.append(key)
+            assert may_continue.wait(30)
+        return get_from_snapshot(snapshot, key, directory)
 
-    with mock.patch.object(StoreView, "_read_indexed_record", read_slowly):
+    with mock.patch("nodes.store.view.get_from_snapshot", read_slowly):
         lookups = [asyncio.create_task(read(node, case, "flooder")) for _ in range(views.READ_THREADS)]
-        await asyncio.sleep(0)
+        await async_until(lambda: read_keys)
         await read(node, Case("scan"))
         assert all(lookup.cancel() for lookup in lookups)
         await asyncio.wait(lookups)
         may_continue.set()
         await asyncio.to_thread(node.threads.shutdown)
-    assert len(thread_ids) <= 2
+    assert len(read_keys) <= 2
 
 
 async def test_slow_inline_reads_wait_for_those_of_other_users(node: FakeRecordsNode) -> None:
@@ -101,10 +107,16 @@ async def test_slow_inline_reads_wait_for_those_of_other_users(node: FakeRecords
     await asyncio.wait([delayed])
 
 
-async def test_slow_combined_gets_move_to_threads(node: FakeRecordsNode, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_combined_gets_are_answered_although_their_time_on_the_event_loop_ends(
+    node: FakeRecordsNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     node.replica.apply_ok(*Case("get", records=2).prepare())
-    monkeypatch.setattr(views, "_INLINE_S", 0)
+    limit_time = StoreView.limit_time
+
+    def expire_short_limit(view: StoreView, seconds: float) -> None:
+        limit_time(view, seconds if seconds >= records.READ_PROCESSOR_S else 0)
+
+    monkeypatch.setattr(StoreView, "limit_time", expire_short_limit)
     request = CombineRequest(parts=[{"get": GetRequest(database=name, ids=IDS)} for name in ("unknown", "people")])
-    with mock.patch.object(node.threads, "submit", wraps=node.threads.submit) as submit:
-        [(unknown, people)] = [answer.parts async for answer in node.service.Combine(request, FakeCallContext())]
-    assert (unknown.error.reason, len(people.get.records), submit.call_count) == ("UNKNOWN_DATABASE", 2, 1)
+    [(unknown, people)] = [answer.parts async for answer in node.service.Combine(request, FakeCallContext())]
+    assert (unknown.error.reason, len(people.get.records)) == ("UNKNOWN_DATABASE", 2)

@@ -6,6 +6,7 @@ import asyncio
 import threading
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -36,9 +37,12 @@ async def test_a_file_system_that_hangs_blocks_one_thread_at_most(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     responds = threading.Event()
-    monkeypatch.setattr(
-        snapshots, "_try_repository_write", lambda location, _: (location == "/other" or responds.wait(30)) and None
-    )
+
+    def open_slowly(location: str, **_: object) -> Mock:
+        assert location == "/other" or responds.wait(30)
+        return Mock()
+
+    monkeypatch.setattr(snapshots, "open_repository", open_slowly)
     node = runner()
     first = asyncio.create_task(node.check_repository(str(tmp_path)))
     await asyncio.sleep(0)

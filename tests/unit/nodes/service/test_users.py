@@ -9,6 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest import mock
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import example, given, settings
@@ -130,12 +131,11 @@ async def test_old_password_is_rejected_if_changed_during_verification(
     replica = Replica(tmp_path)
     replica.apply_ok(change("ada", 0))
 
-    def matches(*_: object) -> bool:
+    def change_password(*_: object) -> None:
         # The administrator is faster.
         replica.apply_ok(command(change_account={"account": account, "expected_version": account.version}))
-        return True
 
-    monkeypatch.setattr(users, "_verify_password", matches)
+    monkeypatch.setattr(users, "Argon2id", Mock(wraps=users.Argon2id, verify_phc_encoded=change_password))
     leader: Any = FakeLeader(replica)
     service, context = UsersService(leader, leader, leader, replica.state), cast("Any", FakeContext())
     CALLER.set(Caller("ada", ALL_RIGHTS))
@@ -352,7 +352,12 @@ def test_a_list_has_only_the_databases_of_the_caller() -> None:
 async def test_cancelled_log_in_keeps_its_slot_until_its_hash_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     admission, hashed, finish = AdmissionController(""), list[str](), threading.Event()
     hasher, context = users.PasswordHasher(admission), cast("Any", FakeCallContext())
-    monkeypatch.setattr(users, "_verify_password", lambda password, _: hashed.append(password) or finish.wait(60))  # type: ignore[func-returns-value]
+
+    def verify_slowly(password: bytes, _hash: str) -> None:
+        hashed.append(password.decode())
+        finish.wait(60)
+
+    monkeypatch.setattr(users, "Argon2id", Mock(verify_phc_encoded=verify_slowly))
 
     async def log_in(address: str) -> asyncio.Task[bool]:
         task = asyncio.create_task(hasher.verify(address, "", Principal.from_address(address), context))

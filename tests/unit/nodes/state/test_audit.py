@@ -87,7 +87,7 @@ def test_one_user_cannot_push_out_the_entries_of_others(tmp_path: Path) -> None:
 
 
 def test_old_entries_are_deleted_by_log_time_in_small_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(audit, "_MAX_DELETES_PER_COMMAND", 2)
+    monkeypatch.setattr(audit, "MAX_DELETES_PER_COMMAND", 2)
     replica = Replica(tmp_path)
     replica.apply_ok(append("1", "a", "b", "c", time_ms=1_000))
     replica.apply_ok(append("2", "d", time_ms=2_000, delete_before_ms=1_000))

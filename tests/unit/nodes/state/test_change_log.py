@@ -285,7 +285,7 @@ def test_salvage_deletes_the_change_log(replica: LoggingReplica) -> None:
 @given(st.lists(COMMANDS, min_size=4, max_size=12))
 def test_replay_of_any_commands_gives_the_store(sent: list[Command]) -> None:
     with tempfile.TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(commands, "_DETERMINISTIC_EXCEPTIONS", ())
+        patch.setattr(commands, "UnexpectedFault", lambda detail: pytest.fail(f"a command raised {detail}"))
         replica = LoggingReplica(Path(directory))
         with contextlib.closing(replica.state):
             replica.apply_ok(*prelude())

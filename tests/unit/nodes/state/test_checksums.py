@@ -19,9 +19,10 @@ from quiesce.v1.verify_pb2 import RecordVerificationRequest
 from quiesce_core._native import record_hash, segment_checksum
 from scripts.harness.reference_segments import encode_page
 from tests.support.nodes import entries
-from tests.support.nodes.checksums import add_people, check, step, verification
+from tests.support.nodes.checksums import add_people, assert_checksums_match, checksum_step, record_verification
 from tests.support.nodes.entries import Replica, body, command, create, delete, dump_store, fill, update
 from tests.support.nodes.hostile_commands import COMMANDS, prelude
+from tests.support.sampling import examples
 
 
 @pytest.fixture
@@ -59,25 +60,27 @@ def test_steps_survive_restarts_and_writes_on_both_sides(replica: Replica) -> No
     for number in range(4):
         assert not replica.state.store.state.has_checksums
         changes = (update(cluster, position, body("Person", round=number)) for position in range(10))
-        replica.apply_ok(entries.write(create("Person"), *changes), step(records=4), entries.write(create("Person")))
+        replica.apply_ok(
+            entries.write(create("Person"), *changes), checksum_step(records=4), entries.write(create("Person"))
+        )
         replica.reopen()
-        check(replica)
+        assert_checksums_match(replica)
         if replica.state.store.state.has_checksums:
             break
     assert replica.state.store.state.has_checksums
     before = dump_store(replica.state.store)
-    replica.apply_ok(step())
+    replica.apply_ok(checksum_step())
     assert dump_store(replica.state.store) == before
 
 
 def test_a_step_ends_after_its_bytes(replica: Replica) -> None:
     cluster = add_people(replica, 10)
-    replica.apply_ok(step(size=1))
+    replica.apply_ok(checksum_step(size=1))
     assert replica.state.store.state.checksummed_from == keys.RECORD.pack(1, cluster, 9)
 
 
 def test_checksums_follow_batches_imports_and_drops(replica: Replica) -> None:
-    replica.apply_ok(step())
+    replica.apply_ok(checksum_step())
     cluster = add_people(replica, 5)
     imported = [(3, 2, body(n=3)), (2000, 1, body(n=4))]
     for change in (
@@ -94,35 +97,37 @@ def test_checksums_follow_batches_imports_and_drops(replica: Replica) -> None:
         command(drop_database=db.DropDatabaseRequest(name="copy")),
     ):
         replica.apply_ok(change)
-        check(replica)
+        assert_checksums_match(replica)
 
 
 def test_a_failed_write_changes_no_checksum(replica: Replica) -> None:
     cluster = add_people(replica, 2)
-    replica.apply_ok(step())
+    replica.apply_ok(checksum_step())
     replica.apply_refused(entries.write(create("Person"), delete(cluster, 0), delete(cluster, 99)))
 
 
-@settings(max_examples=25, deadline=None, suppress_health_check=list(HealthCheck))
-@given(st.lists(st.lists(COMMANDS | st.integers(1, 3).map(step), min_size=1, max_size=4), min_size=3, max_size=8))
+@settings(max_examples=examples(60), deadline=None, suppress_health_check=list(HealthCheck))
+@given(
+    st.lists(st.lists(COMMANDS | st.integers(1, 3).map(checksum_step), min_size=1, max_size=4), min_size=3, max_size=8)
+)
 def test_checksums_follow_random_commands(log: list[list[Command]]) -> None:
     with tempfile.TemporaryDirectory() as directory:
         replica = Replica(Path(directory))
         try:
-            for commands in (*([first] for first in prelude()), [step(2)], *log, [step()]):
+            for commands in (*([first] for first in prelude()), [checksum_step(2)], *log, [checksum_step()]):
                 replica(*commands)
-                check(replica)
+                assert_checksums_match(replica)
         finally:
             replica.state.close()
 
 
 def test_only_a_later_checkpoint_clears_a_diverged_node(replica: Replica) -> None:
     replica.apply_ok(entries.adopt(1, 2, 3))
-    replica.apply_ok(verification(1, diverged=(2, 9)))
+    replica.apply_ok(record_verification(1, diverged=(2, 9)))
     replica.reopen()
-    replica.apply_ok(verification(1, cleared=(2,)))
+    replica.apply_ok(record_verification(1, cleared=(2,)))
     assert list_diverged_members(replica.state.store.state) == [2]
-    replica.apply_ok(verification(3, cleared=(2,)))
+    replica.apply_ok(record_verification(3, cleared=(2,)))
     assert list_diverged_members(replica.state.store.state) == []
 
 
@@ -134,12 +139,12 @@ def test_only_one_node_takes_itself_out_of_service(replica: Replica) -> None:
 
 
 def test_one_voter_always_keeps_serving(replica: Replica) -> None:
-    replica.apply_ok(entries.adopt(1, 2, 3), verification(1, diverged=(1, 2)))
-    assert replica.apply_refused(verification(2, diverged=(3,)))[0] == "CLUSTER_DEGRADED"
+    replica.apply_ok(entries.adopt(1, 2, 3), record_verification(1, diverged=(1, 2)))
+    assert replica.apply_refused(record_verification(2, diverged=(3,)))[0] == "CLUSTER_DEGRADED"
 
 
 def test_removed_nodes_and_salvaged_clusters_are_not_diverged(replica: Replica) -> None:
-    replica.apply_ok(entries.adopt(1, 2, 3), verification(1, diverged=(1, 2)), entries.change(remove=2))
+    replica.apply_ok(entries.adopt(1, 2, 3), record_verification(1, diverged=(1, 2)), entries.change(remove=2))
     assert list_diverged_members(replica.state.store.state) == [1]
     replica.state.start_new_cluster(100, 2, Membership(nodes=[Membership.Node(node_id=1, address="n:1")]))
     assert list_diverged_members(replica.state.store.state) == []

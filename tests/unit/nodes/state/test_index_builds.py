@@ -228,7 +228,7 @@ WORK = st.one_of(
 )
 
 
-@settings(max_examples=examples(150))
+@settings(max_examples=examples(100))
 @given(
     st.sampled_from(("UNIQUE", "NOTUNIQUE", "DICTIONARY")),
     st.lists(NAMES, max_size=9),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, example, given, settings
@@ -103,12 +104,15 @@ def test_native_validation_matches_reference(operations: list[record_pb2.Operati
 def test_ordinary_writes_run_in_native_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     replica = Replica(tmp_path)
     replica.apply_ok(new_database(), alter(new_class("Item")), write(create("Item")))
+    create_natively, native_results = writes.created_records, []
 
-    def apply(*_: object) -> None:
-        raise AssertionError
+    def record_result(*arguments: Any) -> object:
+        native_results.append(create_natively(*arguments))
+        return native_results[-1]
 
-    monkeypatch.setattr(writes._WriteApplier, "apply", apply)
+    monkeypatch.setattr(writes, "created_records", record_result)
     # They fill the rest of one page, and a part of the next one.
     [outcome] = replica.apply_ok(write(*[create("Item", n=number) for number in range(2_000)]))
+    assert any(native_results)
     assert outcome.write.written[-1] == record_pb2.Record(cluster=6, position=2_000, version=1, kind=DOCUMENT)
     assert replica.read_bodies(6)[1:] == [body("Item", n=number) for number in range(2_000)]

@@ -27,11 +27,12 @@ from tests.support.nodes.entries import (
     new_database,
     new_index,
     put,
-    stamps,
+    read_page_stamps,
     update,
     write,
 )
 from tests.support.nodes.restored import new_replica
+from tests.support.sampling import examples
 
 ADA, BOB = body("Person", name="Ada"), body("Person", name="Bob")
 
@@ -41,7 +42,7 @@ def open_people(directory: Path, level: int = 3) -> Replica:
     replica = new_replica(directory, level)
     name = db.PropertyDefinition(name="name", type="STRING", mandatory=True)
     replica.apply_ok(
-        checksums.step(),
+        checksums.checksum_step(),
         new_database(),
         alter(new_class("Person", properties=[name]), new_index("Person", "name")),
     )
@@ -61,17 +62,17 @@ def test_put_keeps_index_count_stamp_and_checksum(people: Replica) -> None:
     assert (written.position, written.version) == (0, 7)
     assert people.read_bodies(PERSON) == [ADA, BOB]
     assert [position for _, _, position in people.read_index("Person.name")] == [0, 1]
-    assert stamps(people)[PERSON, 0] == people.state.applied[0]
+    assert read_page_stamps(people)[PERSON, 0] == people.state.applied[0]
     with people.state.store.open_view() as view:
         cluster = view.get_database("people").clusters[PERSON]
     assert (cluster.records, cluster.next_position) == (2, 2)
-    checksums.check(people)
+    checksums.assert_checksums_match(people)
 
 
 def test_put_takes_a_key_that_another_put_releases(people: Replica) -> None:
     people.apply_ok(write(put(PERSON, 0, BOB), put(PERSON, 1, ADA, 1)))
     assert people.read_bodies(PERSON) == [BOB, ADA]
-    checksums.check(people)
+    checksums.assert_checksums_match(people)
 
 
 def test_put_is_refused_without_a_trace(people: Replica) -> None:
@@ -92,7 +93,7 @@ def test_put_is_refused_without_a_trace(people: Replica) -> None:
         assert people.apply_refused(write(operation))[0] == reason
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=examples(50), deadline=None)
 @given(st.lists(st.sampled_from(["update", "update", "delete", "drop", "restart"]), max_size=12))
 def test_a_record_never_has_a_version_twice(actions: list[str]) -> None:
     with tempfile.TemporaryDirectory() as directory:

@@ -29,10 +29,11 @@ from tests.support.nodes.entries import (
     new_class,
     new_database,
     new_index,
-    stamps,
+    read_page_stamps,
     update,
     write,
 )
+from tests.support.sampling import examples
 
 
 @pytest.fixture
@@ -219,14 +220,14 @@ def test_abstract_class_holds_no_records(people: Replica) -> None:
 def test_pages_are_stamped_with_the_last_entry_that_touched_them(people: Replica) -> None:
     people.write(*[create_in(3, b"{}") for _ in range(1025)])
     first = people.state.applied[0]
-    assert stamps(people) == {(3, 0): first, (3, 1): first}
+    assert read_page_stamps(people) == {(3, 0): first, (3, 1): first}
     people.write(delete(3, 1024))
     second = people.state.applied[0]
-    assert stamps(people) == {(3, 0): first, (3, 1): second}
+    assert read_page_stamps(people) == {(3, 0): first, (3, 1): second}
     people.write(update(3, 1023, b"{}"))
-    assert stamps(people) == {(3, 0): second + 1, (3, 1): second}
+    assert read_page_stamps(people) == {(3, 0): second + 1, (3, 1): second}
     people(write(update(3, 0, b"{}"), delete(3, 77_777)))
-    assert stamps(people) == {(3, 0): second + 1, (3, 1): second}
+    assert read_page_stamps(people) == {(3, 0): second + 1, (3, 1): second}
 
 
 def test_subclass_records_are_in_the_indexes_of_the_superclass(people: Replica) -> None:
@@ -449,7 +450,7 @@ def read_state(replica: Replica) -> tuple[dict[tuple[int, int], tuple[int, str]]
     return records, matches
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 @given(batches=st.lists(st.lists(OPERATIONS, min_size=1, max_size=6), min_size=1, max_size=8))
 def test_batches_match_the_model(
     tmp_path_factory: pytest.TempPathFactory, batches: list[list[tuple[Any, ...]]]

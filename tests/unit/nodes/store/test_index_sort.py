@@ -1,5 +1,6 @@
 """The external sort of index entries gives the same as a sort in memory, however the runs and blocks fall."""
 
+import io
 import random
 from pathlib import Path
 
@@ -48,14 +49,10 @@ def test_entries_are_sorted_and_duplicates_are_found(
 
 
 def test_changed_temporary_file_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    write_runs = index_sort._write_runs
+    class DamagedFile(io.BytesIO):
+        def read(self, size: int | None = -1) -> bytes:
+            return super().read(size)[:-1] + b"\xff"
 
-    def write_and_damage(file, batches):
-        runs = write_runs(file, batches)
-        file.seek(-1, 1)
-        file.write(b"\xff")
-        return runs
-
-    monkeypatch.setattr(index_sort, "_write_runs", write_and_damage)
+    monkeypatch.setattr(index_sort, "TemporaryFile", lambda **_: DamagedFile())
     with pytest.raises(DiskFailed, match="has changed"):
         sort("UNIQUE", [[1], [2]], tmp_path)

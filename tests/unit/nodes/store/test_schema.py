@@ -341,11 +341,11 @@ def test_many_short_index_keys_are_too_many_below_level_3(replica: Replica, monk
     """Each takes time, however short it is: a batch of 36 KB with a thousand records and indexes took ten seconds."""
     indexes = [
         Change(create_index=db.IndexDefinition(name=f"i{n}", type="NOTUNIQUE", class_name="A", fields=[FIELD]))
-        for n in range(400)
+        for n in range(40)
     ]
+    monkeypatch.setattr(index_changes, "MAX_KEY_BYTES", index_changes.MAX_KEY_BYTES // 100)
     replica.apply_ok(alter(new_class("A"), *indexes))
     replica.apply_ok(write(*[create("A", k=n) for n in range(100)]))
-    monkeypatch.setattr(index_changes, "_MAX_KEY_BYTES", index_changes._MAX_KEY_BYTES // 10)
     reason, fields = replica.apply_refused(write(*[create("A", k=n) for n in range(300)]))
     assert (reason, fields["unit"]) == ("BATCH_TOO_LARGE", "bytes of index keys")
 

@@ -18,13 +18,14 @@ from quiesce.errors import DamagedObject
 from quiesce_core.repository import Repository, open_repository, verify_snapshot
 from quiesce_core.snapshot import Manifest, SegmentRow, TableSummary
 from tests.support.nodes.snapshots import (
+    RECORD_CHANGES,
     MemoryStore,
     build_sample_store,
-    changes,
+    compute_verified_content_id,
     make_checkpoint,
     take_snapshot,
-    verified_content,
 )
+from tests.support.sampling import examples
 
 
 def true_content_id(store: MemoryStore) -> str:
@@ -39,8 +40,8 @@ def publish_with_rows(repository: Repository, manifest: Manifest, rows: list[Seg
     repository.publish_manifest(replace(manifest, table=table, records_checksum=checksum))
 
 
-@settings(max_examples=40, deadline=None)
-@given(changes, changes, st.booleans(), st.booleans())
+@settings(max_examples=examples(100), deadline=None)
+@given(RECORD_CHANGES, RECORD_CHANGES, st.booleans(), st.booleans())
 def test_wrong_base_or_stamp_never_corrupts_snapshot(
     other_history: list[tuple[int, int, int, bytes | None]],
     own_history: list[tuple[int, int, int, bytes | None]],
@@ -59,7 +60,7 @@ def test_wrong_base_or_stamp_never_corrupts_snapshot(
     with tempfile.TemporaryDirectory() as directory:
         repository = open_repository(Path(directory), create=True)
         take_snapshot(other, repository, "base")
-        assert verified_content(store) == true_content_id(store)
+        assert compute_verified_content_id(store) == true_content_id(store)
         assert take_snapshot(store, repository, "next")[0].content_id == true_content_id(store)
 
 
@@ -86,8 +87,8 @@ def test_record_corrupted_on_disk_is_not_backed_up(tmp_path: Path) -> None:
     assert take_snapshot(store, tmp_path, "s2", databases=("atlas",))[0].totals.records == 160
 
 
-@settings(max_examples=30, deadline=None)
-@given(st.data(), changes, st.sampled_from([(1, 1, b"damaged"), (7, 1, b"{}"), None]), st.booleans())
+@settings(max_examples=examples(75), deadline=None)
+@given(st.data(), RECORD_CHANGES, st.sampled_from([(1, 1, b"damaged"), (7, 1, b"{}"), None]), st.booleans())
 def test_damaged_record_never_reaches_an_incremental_snapshot(
     data: st.DataObject,
     history: list[tuple[int, int, int, bytes | None]],
@@ -108,7 +109,7 @@ def test_damaged_record_never_reaches_an_incremental_snapshot(
         del store.records[key]
         store.records |= {key: damaged} if damaged else {}
         with pytest.raises(TallyMismatch):
-            verified_content(store)
+            compute_verified_content_id(store)
         with contextlib.suppress(TallyMismatch):
             assert take_snapshot(store, repository, "next")[0].content_id == right_content_id
             assert not page_has_write

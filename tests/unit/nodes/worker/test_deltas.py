@@ -89,7 +89,7 @@ def test_bases_are_fetched_in_batches(tmp_path: Path, monkeypatch: pytest.Monkey
 
 
 def test_segments_wait_for_their_bases_in_bounded_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshot_module, "_MAX_PENDING_BYTES", 10_000)
+    monkeypatch.setattr(snapshot_module, "MAX_PENDING_BYTES", 10_000)
     store, objects, pages_ahead = build_store(10, 200), WatchedStore(tmp_path), []
     take_snapshot(store, tmp_path, "s1")
     change_each_page(store, 0)

@@ -22,7 +22,14 @@ from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.snapshot import ManifestPosition, PackBuilder, containers
 from quiesce_tools.cli.main import run
 from scripts.harness.reference_segments import PAGE_POSITIONS
-from tests.support.nodes.snapshots import MemoryStore, build_sample_store, changes, take_snapshot, verified_content
+from tests.support.nodes.snapshots import (
+    RECORD_CHANGES,
+    MemoryStore,
+    build_sample_store,
+    compute_verified_content_id,
+    take_snapshot,
+)
+from tests.support.sampling import examples
 
 _PAGES = 2 * 2 * 4
 
@@ -419,8 +426,8 @@ def test_page_with_different_stamp_is_read_at_any_log_position(tmp_path: Path) -
     assert verify_snapshot(open_repository(tmp_path), "s2").manifest == manifest
 
 
-@settings(max_examples=40, deadline=None)
-@given(st.lists(changes, min_size=1, max_size=3), st.sampled_from([(), ("world",), ("atlas", "world")]))
+@settings(max_examples=examples(100), deadline=None)
+@given(st.lists(RECORD_CHANGES, min_size=1, max_size=3), st.sampled_from([(), ("world",), ("atlas", "world")]))
 def test_verified_content_id_equals_snapshot_content_id(
     rounds: list[list[tuple[int, int, int, bytes | None]]], names: tuple[str, ...]
 ) -> None:
@@ -431,11 +438,11 @@ def test_verified_content_id_equals_snapshot_content_id(
             for database, cluster, position, body in round_:
                 store.put(database, cluster, position, body)
             manifest, _ = take_snapshot(store, repository, f"s{number}", databases=names)
-            assert manifest.content_id == verified_content(store, names)
+            assert manifest.content_id == compute_verified_content_id(store, names)
 
 
 def test_verification_refuses_wrong_log_position_and_unknown_database() -> None:
     with pytest.raises(DamagedStore, match="not at the log position"):
-        verified_content(build_sample_store(), index=3)
+        compute_verified_content_id(build_sample_store(), index=3)
     with pytest.raises(UnknownDatabase):
-        verified_content(build_sample_store(), ("moon",))
+        compute_verified_content_id(build_sample_store(), ("moon",))

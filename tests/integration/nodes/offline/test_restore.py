@@ -8,6 +8,7 @@ import os
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import click
 import msgspec
@@ -192,20 +193,20 @@ def test_a_store_that_does_not_read_back_as_the_snapshot_is_refused(
 def test_workers_give_the_same_store_or_an_error(
     repository: Repository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, killed_in: int | None
 ) -> None:
-    monkeypatch.setattr(node_module, "_BYTES_PER_WORKER", 1)
+    monkeypatch.setattr(node_module, "BYTES_PER_WORKER", 1)
     monkeypatch.setattr("nodes.store.loader.MIN_TABLE_BYTES", 1)
-    start_process, processes = restore_workers._start_process, []
+    start_process, processes = subprocess.Popen, []
 
-    def record_process() -> object:
-        processes.append((worker := start_process()).process)
-        return worker
+    def record_process(*arguments: Any, **options: Any) -> subprocess.Popen[bytes]:
+        processes.append(start_process(*arguments, **options))
+        return processes[-1]
 
     def kill_worker(progress: RestoreProgress) -> None:
         if progress.step == killed_in:
             for process in processes:
                 process.kill()
 
-    monkeypatch.setattr(restore_workers, "_start_process", record_process)
+    monkeypatch.setattr(subprocess, "Popen", record_process)
     with contextlib.nullcontext() if killed_in is None else pytest.raises(RestoreWorkerFailed, match="code -9"):
         restore_node(tmp_path / "n1", repository, "s1", 1, "new", MEMBERS, kill_worker, workers=2)
     assert [process.poll() for process in processes] == [-9]

@@ -45,6 +45,7 @@ from tests.support.nodes.entries import (
 )
 from tests.support.nodes.entries import alter as alter_schema
 from tests.support.nodes.rows import read_page_records
+from tests.support.sampling import examples
 
 # --- determinism
 
@@ -84,7 +85,7 @@ def generate_entries(seed: int) -> list[Entry]:
     return entries
 
 
-@settings(max_examples=5, deadline=None)
+@settings(max_examples=examples(15), deadline=None)
 @given(seed=st.integers(0, 10_000))
 def test_grouping_and_restarts_change_nothing(tmp_path_factory: pytest.TempPathFactory, seed: int) -> None:
     entries = generate_entries(seed)

@@ -9,7 +9,8 @@ from nodes.raft.peers import DiskState, PeerClocks, PeerLink
 from nodes.raft.transport import IncomingCall, PeerServer
 from quiesce.addresses import to_internal_address
 from quiesce.v1.peer_pb2 import PeerHello, RaftBatch
-from tests.support.nodes.raft_group import InProcessCluster, InProcessNode, free_address
+from scripts.harness.waiting import async_until
+from tests.support.nodes.raft_group import RaftGroup, RaftMember, free_address
 
 
 class StalledPeer:
@@ -28,7 +29,7 @@ class StalledPeer:
 
 
 async def test_link_reconnects_to_stalled_peer(monkeypatch):
-    monkeypatch.setattr("nodes.raft.peers._WRITE_TIMEOUT_S", 0.3)
+    monkeypatch.setattr("nodes.raft.peers.WRITE_TIMEOUT_S", 0.3)
     peer, lost = StalledPeer(), []
     address = free_address(2)
     server = PeerServer(2, to_internal_address(address))
@@ -45,9 +46,12 @@ async def test_link_reconnects_to_stalled_peer(monkeypatch):
         on_refused=lambda _: None,
     )
     sender.start()
-    while not peer.heard.is_set():
+
+    def send_and_check() -> bool:
         sender.enqueue(bytes(1 << 20))
-        await asyncio.sleep(0.05)
+        return peer.heard.is_set()
+
+    await async_until(send_and_check, every_s=0.05)
     assert peer.streams >= 2
     assert lost
     await sender.stop()
@@ -155,23 +159,23 @@ def test_quorum_time_catches_up_after_long_downtime(clocks: PeerClocks) -> None:
     assert clocks.get_quorum_time_ms(THREE, 1, NOW_MS + WEEK_MS) == NOW_MS + WEEK_MS
 
 
-class SkewedClockCluster(InProcessCluster):
+class SkewedClockGroup(RaftGroup):
     """The clock of node 1 is a week ahead. It does not matter which node leads."""
 
-    async def start(self, node_id: int) -> InProcessNode:
+    async def start(self, node_id: int) -> RaftMember:
         mine = replace(self.options, clock=lambda: (NOW_MS + (WEEK_MS if node_id == 1 else 0)) / 1000)
-        node = InProcessNode(node_id, self.members, self.root, mine)
+        node = RaftMember(node_id, self.members, self.root, mine)
         await node.start()
         self.nodes[node_id] = node
         return node
 
 
 async def test_any_leader_knows_quorum_time(tmp_path: Path) -> None:
-    async with SkewedClockCluster(tmp_path) as cluster:
+    async with SkewedClockGroup(tmp_path) as group:
         for leader_id in THREE:
-            leader = await cluster.leader()
+            leader = await group.leader()
             if leader.id != leader_id:
                 await leader.consensus.transfer_leadership(leader_id, timeout_s=10)
-                leader = await cluster.leader()
+                leader = await group.leader()
             # The others' clocks stand still here, and this process's monotonic one does not.
             assert 0 <= leader.consensus.get_quorum_time_ms() - NOW_MS < 60_000

@@ -57,6 +57,7 @@ from tests.support.nodes.entries import (
     write,
 )
 from tests.support.nodes.rows import read_page_records
+from tests.support.sampling import examples
 
 
 @pytest.fixture
@@ -471,7 +472,7 @@ def test_batch_removes_a_range_before_it_puts(tmp_path: Path) -> None:
         assert list(engine.scan(RECORDS, b"", keys.get_prefix_end(b""))) == [(b"m", b"1")]
 
 
-@settings(deadline=None, max_examples=200)
+@settings(deadline=None, max_examples=examples(300))
 @given(
     rows=st.lists(
         st.tuples(

@@ -6,8 +6,8 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
-from datetime import timedelta
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 import uvloop
@@ -143,10 +143,8 @@ async def test_caller_certificate_is_verified(
     server.set_handlers({PeerHello.METHOD_MEET: answers.meet})
     if name == "www":
         monkeypatch.setattr(certificates, "DNS_NAME", "www.example.com")
-    if name == "expired":
-        monkeypatch.setattr(certificates, "_CLOCK_SKEW", timedelta(days=3))
     authority = tmp_path / "other" if name == "foreign" else tmp_path
-    issue_certificate(authority, name, tmp_path / "caller", days=-1 if name == "expired" else 1)
+    issue_certificate(authority, name, tmp_path / "caller", days=-0.01 if name == "expired" else 1)
     use(tmp_path / "caller")
     if name == "none":
         monkeypatch.delenv("QUIESCE_CERTIFICATES", raising=False)
@@ -205,15 +203,14 @@ async def test_call_to_hanging_node_times_out(monkeypatch: pytest.MonkeyPatch) -
                 await call.receive_response(StateInstalled, timeout_s=10)
 
 
-async def test_connection_of_vanished_caller_times_out(server: PeerServer) -> None:
-    # The kernel ends a connection if nothing confirms the signs of life that the server sends.
-    _, writer = await connect(server)
-    writer.write(GREETING)
-    await async_until(lambda: server._calls)
-    [call] = server._calls
-    accepted = call._writer.get_extra_info("socket")
-    assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == transport.PEER_SILENCE_S * 1000
-    writer.close()
+async def test_connection_of_vanished_caller_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    # The kernel ends a connection if nothing confirms the keepalives. Connections inherit the listener's timeout.
+    server = PeerServer(2, to_internal_address(free_address(2)))
+    listener = transport.open_listening_socket(server.address)
+    monkeypatch.setattr(transport, "open_listening_socket", lambda _: listener)
+    await server.start()
+    assert listener.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == transport.PEER_SILENCE_S * 1000
+    await server.stop()
 
 
 @pytest.mark.parametrize(
@@ -238,6 +235,7 @@ async def test_caller_without_valid_hello_is_disconnected(
     writer.write(sent)
     assert await reader.read() == b""
     writer.close()
+    monkeypatch.undo()
     assert await send_bootstrap_request(server)
 
 
@@ -293,12 +291,14 @@ def test_strangers_are_counted_before_their_handshake(
         runner.run(attack())
 
 
-def test_a_message_after_the_connection_was_closed_fails_with_a_typed_error() -> None:
+def test_a_message_after_the_connection_was_closed_fails_with_a_typed_error(monkeypatch: pytest.MonkeyPatch) -> None:
     async def send_late() -> None:
         server = PeerServer(2, to_internal_address(free_address(2)))
         await server.start()
+        reader, writer = await connect(server)
+        monkeypatch.setattr(asyncio, "open_connection", AsyncMock(return_value=(reader, writer)))
         async with open_peer_call(2, server.address, PeerHello.METHOD_SEND_MESSAGES, CALLER) as call:
-            call._writer.transport.abort()
+            writer.transport.abort()
             await asyncio.sleep(0)
             with pytest.raises(Unavailable):
                 await call.send(RaftBatch(), timeout_s=1)

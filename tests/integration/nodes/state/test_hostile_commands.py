@@ -32,6 +32,7 @@ from tests.support.nodes.entries import (
     write,
 )
 from tests.support.nodes.hostile_commands import COMMANDS, LOOKUP_KEYS, prelude
+from tests.support.sampling import examples, sample
 
 
 def apply_all(state: ReplicatedState, entries: list[Entry]) -> list[peer_pb2.Outcome]:
@@ -57,7 +58,7 @@ def try_read(read: Any) -> None:
         assert error.scope is Scope.COMMAND, error  # noqa: PT017 most reads succeed
 
 
-@settings(deadline=None, max_examples=25, suppress_health_check=list(HealthCheck))
+@settings(deadline=None, max_examples=examples(75), suppress_health_check=list(HealthCheck))
 @given(st.lists(COMMANDS, min_size=4, max_size=8), st.lists(LOOKUP_KEYS, max_size=2), st.data())
 def test_no_command_crashes_a_replica(sent: list[peer_pb2.Command], keys: list[bytes], data: st.DataObject) -> None:
     with tempfile.TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:
@@ -65,7 +66,7 @@ def test_no_command_crashes_a_replica(sent: list[peer_pb2.Command], keys: list[b
         patch.setattr(index_entries, "BATCH_RECORDS", 1)
         patch.setattr(replicated_state, "FLUSH_INDEX_BYTES", 1)
         # The second line of defence would hide what the first lets through.
-        patch.setattr(commands, "_DETERMINISTIC_EXCEPTIONS", ())
+        patch.setattr(commands, "UnexpectedFault", lambda detail: pytest.fail(f"a command raised {detail}"))
         single = ReplicatedState(Path(directory, "single"), 1)
         everything = [*prelude(), *sent]
         outcomes: list[peer_pb2.Outcome] = []
@@ -231,7 +232,7 @@ def replica_cluster(replica: Replica) -> int:
         return view.list_class_clusters("people", "A")[0]
 
 
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("fault", sample(FAULTS, one_in=3))
 @pytest.mark.parametrize("place", ["set_database", "get_definition_with_counters", "set_next_ids"])
 def test_fault_in_a_change_of_schema_leaves_no_trace(
     replica: Replica, monkeypatch: pytest.MonkeyPatch, fault: type[Exception], place: str

@@ -7,7 +7,6 @@ import contextlib
 import resource
 import shutil
 import tempfile
-from argparse import Namespace
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 
@@ -25,17 +24,17 @@ from nodes.scrub.scheduler import Scrubber
 from nodes.scrub.worker import run_scrub_step
 from nodes.service.watermark import Watermark
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS, Batch, Engine
-from nodes.worker.priority import YieldingThrottle
 from quiesce.errors import DiskFailed
 from quiesce.text import DAY_MS
 from quiesce.v1.database_pb2 import IndexField
 from quiesce.v1.peer_pb2 import Command
 from scripts.harness.waiting import async_until
 from tests.support.nodes import damages, entries
-from tests.support.nodes.checksums import add_people, step, verification
+from tests.support.nodes.checksums import add_people, checksum_step, record_verification
 from tests.support.nodes.directories import make_killed_node
 from tests.support.nodes.entries import Replica
 from tests.support.nodes.hostile_commands import COMMANDS, prelude
+from tests.support.sampling import examples
 
 PERIOD_MS = 8 * DAY_MS
 
@@ -68,7 +67,7 @@ def test_steps_visit_each_key_of_a_sound_store_once(node: Path, tmp_path: Path) 
 @pytest.mark.parametrize("alter", [alter for alter, _ in damages.INCONSISTENCIES])
 def test_scrub_finds_what_the_check_finds(node: Path, tmp_path: Path, alter: Callable[[Engine, Batch], None]) -> None:
     copy = shutil.copytree(node / "store/store-1", tmp_path / "store/store-1")
-    damages.change(tmp_path, alter)
+    damages.alter_store(tmp_path, alter)
     logged: list[str] = []
     with contextlib.closing(Engine(copy)) as engine:
         report = run_scrub_step(engine, ScrubPosition(), lambda: False, logged.append)
@@ -77,13 +76,13 @@ def test_scrub_finds_what_the_check_finds(node: Path, tmp_path: Path, alter: Cal
     assert "Person " not in report.damage + "".join(logged), "neither the status nor the log may have data"
 
 
-@settings(max_examples=15, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=examples(30), deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(COMMANDS, min_size=10, max_size=30), st.integers(1, 12))
 def test_changes_between_steps_are_no_damage(commands: list[Command], steps_per_command: int) -> None:
     with tempfile.TemporaryDirectory() as directory:
         replica, position = Replica(Path(directory)), ScrubPosition()
         with contextlib.closing(replica.state):
-            for command in (*prelude(), step(records=2), *commands):
+            for command in (*prelude(), checksum_step(records=2), *commands):
                 replica(command)
                 for _ in range(steps_per_command):
                     report = run_shortest_step(replica.state.store.engine, position)
@@ -165,7 +164,7 @@ class ScrubbedNode:
 
     def __init__(self, directory: Path) -> None:
         self.replica, self.data = Replica(directory), DataDirectory(directory)
-        self.replica.apply_ok(step())
+        self.replica.apply_ok(checksum_step())
         add_people(self.replica, 30)
         self.watermark = Watermark(lambda: 1 << 40, 1 << 20)
         self.now_ms = 100 * DAY_MS
@@ -196,7 +195,7 @@ class ScrubbedNode:
 
     def change_record(self) -> None:
         engine = self.replica.state.store.engine
-        key, value = damages.first(engine, RECORDS)
+        key, value = damages.read_first_row(engine, RECORDS)
         batch = engine.create_batch()
         engine.add_changes(batch, {RECORDS: {key: value.replace(b'"n"', b'"m"')}})
         engine.write(batch)
@@ -206,7 +205,7 @@ class ScrubbedNode:
 def scrubbed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ScrubbedNode]:
     scrubbed = ScrubbedNode(tmp_path)
     monkeypatch.setattr(scheduler, "clock_ms", lambda: scrubbed.now_ms)
-    monkeypatch.setattr(scheduler, "_POLL_S", 0.02)
+    monkeypatch.setattr(scheduler, "POLL_S", 0.02)
     yield scrubbed
     scrubbed.replica.state.close()
 
@@ -278,7 +277,7 @@ async def test_damaged_block_is_found_although_the_progress_is_lost(scrubbed: Sc
     engine.flush()
     for table in engine.directory.glob("*.sst"):
         if b"records" in table.read_bytes():
-            damages.flip(table, 24)
+            damages.flip_bit(table, 24)
     scrubbed.data.scrub.mkdir()
     (scrubbed.data.scrub / "progress").write_bytes(b"{")
     async with scrubbed.start() as scrubber:
@@ -286,7 +285,7 @@ async def test_damaged_block_is_found_although_the_progress_is_lost(scrubbed: Sc
 
 
 def mark_diverged(scrubbed: ScrubbedNode) -> None:
-    scrubbed.replica.apply_ok(entries.adopt(1, 2, 3), verification(1, diverged=(1,)))
+    scrubbed.replica.apply_ok(entries.adopt(1, 2, 3), record_verification(1, diverged=(1,)))
 
 
 def test_diverged_node_counts_as_damaged_if_its_progress_is_lost(scrubbed: ScrubbedNode) -> None:
@@ -315,14 +314,13 @@ def test_lack_of_file_descriptors_is_no_damage(scrubbed: ScrubbedNode, tmp_path:
     for _ in range(19):
         scrubbed.replica.write(entries.create("Person"))
         engine.flush()
-    options = Namespace(checkpoint=tmp_path / "checkpoint", position=tmp_path / "position", seconds=600)
-    options.position.write_text("{}")
-    scrubbed.replica.state.create_checkpoint(options.checkpoint, durable=False)
+    scrubbed.replica.state.create_checkpoint(tmp_path / "checkpoint", durable=False)
     limits, failed_operations, report = resource.getrlimit(resource.RLIMIT_NOFILE), set[str](), None
     for limit in range(limits[0]):
         resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limits[1]))
         try:
-            report = worker._check_checkpoint(options, YieldingThrottle(0), print)
+            with contextlib.closing(worker.MeteredEngine(tmp_path / "checkpoint", lambda _: None)) as checkpoint:
+                report = run_scrub_step(checkpoint, ScrubPosition(), lambda: False, print)
             break
         except DiskFailed as error:
             failed_operations.add(error.fields["operation"])
@@ -340,7 +338,7 @@ async def test_failing_step_is_repeated_and_makes_the_scrub_overdue(
 ) -> None:
     (tmp_path / "sitecustomize.py").write_text(_FAILING_READS.format(attempts=str(attempts := tmp_path / "attempts")))
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    monkeypatch.setattr(scheduler, "_MAX_RETRY_PAUSE_S", 0.01)
+    monkeypatch.setattr(scheduler, "MAX_RETRY_PAUSE_S", 0.01)
     attempts.touch()
     async with scrubbed.start() as scrubber:
         scrubbed.now_ms += PERIOD_MS + 1

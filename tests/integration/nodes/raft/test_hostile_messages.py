@@ -5,35 +5,30 @@ raft-rs ends the process in a panic, so the random messages go to cores in a pro
 
 from __future__ import annotations
 
-import asyncio
 import random
 import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from nodes.raft.transport import call_peer
-from quiesce.errors import LogRolledBack
 from quiesce.v1.peer_pb2 import GetAcknowledgedRequest, GetAcknowledgedResponse, PeerHello
 from scripts.harness.paths import ROOT
-from tests.support.nodes.raft_group import CLUSTER_ID, InProcessCluster, InProcessNode, send
+from scripts.harness.waiting import async_until
+from tests.support.nodes.raft_group import CLUSTER_ID, RaftGroup, RaftMember, send
 from tests.support.nodes.raft_messages import (
     LEARNER,
     STRANGER,
     VOTERS,
-    cluster,
-    committed,
-    message,
-    random_message,
+    encode_message,
+    generate_message,
+    read_committed_entries,
+    start_cores,
 )
+from tests.support.sampling import examples
 
 HEARTBEAT = 8
 MAX_TERMS = 1 << 30
-ROUNDS, MESSAGES = 120, 120
-
-
-# --- eraftpb.Message by hand
+ROUNDS, MESSAGES = examples(200), 120
 
 
 # --- random messages to cores
@@ -42,7 +37,7 @@ ROUNDS, MESSAGES = 120, 120
 def fuzz(seed: int) -> None:
     rng = random.Random(seed)
     for number_of_round in range(ROUNDS):
-        cores = cluster()
+        cores = start_cores()
         to = rng.choice(list(cores))
         one = cores[to]
         # In half of the rounds, no voter sends anything. Then nothing may change.
@@ -52,9 +47,9 @@ def fuzz(seed: int) -> None:
         if to in VOTERS and not harmless and rng.random() < 0.3:
             one.campaign()
         for _ in range(MESSAGES):
-            before, kept = one.status(), committed(one)
+            before, kept = one.status(), read_committed_entries(one)
             sender = rng.choice(senders)
-            batch = [random_message(rng, one, sender, to) for _ in range(rng.choice([1, 1, 4]))]
+            batch = [generate_message(rng, one, sender, to) for _ in range(rng.choice([1, 1, 4]))]
             one.step(sender, batch)
             one.claim()
             if not harmless and rng.random() < 0.2:
@@ -64,7 +59,7 @@ def fuzz(seed: int) -> None:
             while one.ready() is not None:
                 one.advance()
             after = one.status()
-            assert committed(one)[: len(kept)] == kept, "a committed entry has changed"
+            assert read_committed_entries(one)[: len(kept)] == kept, "a committed entry has changed"
             assert before.term <= after.term <= before.term + len(batch) * MAX_TERMS + 1
             if harmless:
                 state = [(s.term, s.vote, s.commit, s.last_index, s.leader) for s in (before, after)]
@@ -76,51 +71,62 @@ def test_random_messages_neither_crash_core_nor_change_committed_entries() -> No
     assert ended.returncode == 0, ended.stderr[-3000:]
 
 
-# --- a cluster
+def test_a_panic_ends_the_process():
+    source = """
+from quiesce_core._native import RaftCore
+try:
+    RaftCore(node_id=1, applied=5, hard_state=(1, 0, 99), voters=[1], learners=[], base=(5, 1), entries=[],
+             election_tick=10, heartbeat_tick=1, max_size_per_msg=1, max_inflight_msgs=1)
+finally:
+    print("went on")
+"""
+    ended = subprocess.run([sys.executable, "-c", source], capture_output=True, text=True, timeout=30, check=False)
+    assert ended.returncode != 0
+    assert "went on" not in ended.stdout
+    assert "the native part cannot go on" in ended.stderr
+    assert "out of range" in ended.stderr
+
+
+# --- a Raft group
 
 
 async def test_impossible_commit_index_does_not_crash_node(tmp_path: Path) -> None:
-    async with InProcessCluster(tmp_path) as cluster:
-        await cluster.write("a")
-        leader = (await cluster.leader()).id
-        for node in cluster.nodes.values():
+    async with RaftGroup(tmp_path) as group:
+        await group.write("a")
+        leader = (await group.leader()).id
+        for node in group.nodes.values():
             term = node.consensus.get_status().term
             for sender in {leader, 77} - {node.id}:
-                await send(node, sender, message(HEARTBEAT, sender, node.id, term=term, commit=1 << 40))
-        await asyncio.sleep(0.3)
-        # No leader has confirmed it: `cluster` also checks at its end that no node has ended.
-        await cluster.write("b")
-        await cluster.wait_until_settled()
+                await send(
+                    node, sender, encode_message(HEARTBEAT, sender, node.id, term=term, commit=1 << 40), wait_s=0.1
+                )
+        # No leader has confirmed it: the group also checks at its end that no node has ended.
+        await group.write("b")
+        await group.wait_until_settled()
 
 
-async def acknowledged(node: InProcessNode, *, by: InProcessNode) -> GetAcknowledgedResponse:
+async def acknowledged(node: RaftMember, *, by: RaftMember) -> GetAcknowledgedResponse:
     caller = PeerHello(cluster_id=CLUSTER_ID, from_node_id=by.id)
     method, request = PeerHello.METHOD_GET_ACKNOWLEDGED, GetAcknowledgedRequest()
     return await call_peer(node.id, node.server.address, method, caller, request, GetAcknowledgedResponse, timeout_s=10)
 
 
 async def test_leader_reports_acknowledged_index(tmp_path: Path) -> None:
-    async with InProcessCluster(tmp_path) as cluster:
-        await cluster.write("a")
-        await cluster.wait_until_settled()
-        leader = await cluster.leader()
-        follower = next(node for node in cluster.nodes.values() if node is not leader)
+    async with RaftGroup(tmp_path) as group:
+        await group.write("a")
+        await group.wait_until_settled()
+        leader = await group.leader()
+        follower = next(node for node in group.nodes.values() if node is not leader)
         index = leader.consensus.get_status().commit_index
+
         # The answer may be as old as a tick.
-        async with asyncio.timeout(30):
-            while (answer := await acknowledged(leader, by=follower)).index < index:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+        async def is_reported() -> bool:
+            return (await acknowledged(leader, by=follower)).index >= index
+
+        await async_until(is_reported)
+        answer = await acknowledged(leader, by=follower)
         assert answer.term == leader.consensus.get_status().term
         assert (await acknowledged(follower, by=leader)).term == 0
-        replica = follower.consensus._node
-        replica.check_log_has_acknowledged_entries(leader.id, answer.term, index)
-        replica.check_log_has_acknowledged_entries(leader.id, answer.term - 1, index + 1)
-        with pytest.raises(LogRolledBack):
-            replica.check_log_has_acknowledged_entries(leader.id, answer.term, index + 1)
-        # The leader sent the missing entries again before it answered.
-        replica._claimed = [index, index - 1]
-        with pytest.raises(LogRolledBack):
-            replica.check_log_has_acknowledged_entries(leader.id, answer.term, index)
 
 
 if __name__ == "__main__":

@@ -24,7 +24,14 @@ from quiesce_core.repository.removal import remove_snapshot, select_intact_snaps
 from quiesce_core.repository.users import put_user_table, read_user_table
 from quiesce_core.snapshot import Manifest, encode_manifest
 from quiesce_tools.cli.main import run
-from tests.support.nodes.accounts import HASHES, KEY, copy, create_encrypted, create_user, read_accounts
+from tests.support.nodes.accounts import (
+    HASHES,
+    KEY,
+    copy_first_snapshot,
+    create_encrypted_repository,
+    create_user,
+    read_accounts,
+)
 from tests.support.nodes.directories import make_survivor_node, read_tree
 from tests.support.nodes.entries import Replica, alter, create, new_class, new_database
 from tests.support.nodes.restored import back_up, new_replica
@@ -51,7 +58,7 @@ def plain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Repository:
 def encrypted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Repository:
     (tmp_path / "key").write_text(KEY)
     monkeypatch.setenv("QUIESCE_KEY_FILE", str(tmp_path / "key"))
-    return create_encrypted(tmp_path / "encrypted")
+    return create_encrypted_repository(tmp_path / "encrypted")
 
 
 def list_user_tables(repository: Repository) -> list[Path]:
@@ -119,11 +126,11 @@ def test_a_partial_snapshot_has_no_users(replica: Replica, encrypted: Repository
 def test_only_an_encrypted_copy_keeps_the_users(
     replica: Replica, encrypted: Repository, plain: Repository, tmp_path: Path
 ) -> None:
-    manifest, second = back_up(replica, encrypted, "s1"), create_encrypted(tmp_path / "second")
+    manifest, second = back_up(replica, encrypted, "s1"), create_encrypted_repository(tmp_path / "second")
     for target in (plain, second):
-        assert copy(encrypted, target)
-        assert not copy(encrypted, target)
-        assert not copy(target, encrypted)
+        assert copy_first_snapshot(encrypted, target)
+        assert not copy_first_snapshot(encrypted, target)
+        assert not copy_first_snapshot(target, encrypted)
         verify_snapshot(target, "s1")
     assert not has_hashes(plain)
     assert manifest.user_table is not None
@@ -133,7 +140,7 @@ def test_only_an_encrypted_copy_keeps_the_users(
 
 def test_a_forged_plain_manifest_attracts_no_users(replica: Replica, encrypted: Repository, plain: Repository) -> None:
     manifest = back_up(replica, encrypted, "s1")
-    copy(encrypted, plain)
+    copy_first_snapshot(encrypted, plain)
     plain.objects.replace(storage.format_manifest_name("s1"), encode_manifest(manifest))
     repair_repository(plain, encrypted, 1, 1)
     assert not has_hashes(plain)
@@ -163,8 +170,8 @@ def test_a_user_table_is_collected_after_its_last_snapshot(replica: Replica, enc
 def test_a_damaged_user_table_is_found_and_repaired(
     replica: Replica, encrypted: Repository, tmp_path: Path, capsys: Capture, is_missing: bool
 ) -> None:
-    manifest, second = back_up(replica, encrypted, "s1"), create_encrypted(tmp_path / "second")
-    copy(encrypted, second)
+    manifest, second = back_up(replica, encrypted, "s1"), create_encrypted_repository(tmp_path / "second")
+    copy_first_snapshot(encrypted, second)
     [path] = list_user_tables(encrypted)
     data = path.read_bytes()
     path.unlink()

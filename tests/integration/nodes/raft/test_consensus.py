@@ -1,5 +1,6 @@
 import asyncio
 import threading
+import time
 from pathlib import Path
 
 import pytest
@@ -9,7 +10,7 @@ from hypothesis import strategies as st
 from nodes.raft.applier import CommittedEntry
 from nodes.raft.consensus import choose_next_leader
 from nodes.raft.disk import Disk
-from nodes.raft.node import AppendedProposals, PeerProgress, Proposal, pack_proposals
+from nodes.raft.node import AppendedProposals, PeerProgress, Proposal, RaftNode, pack_proposals
 from quiesce.addresses import to_client_address
 from quiesce.errors import (
     BatchTooLarge,
@@ -28,66 +29,51 @@ from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER
 from quiesce.v1.peer_pb2 import Command, LogEntry
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, CallerClass, Principal
 from scripts.harness.waiting import async_until
-from tests.support.nodes.raft_group import CLUSTER_ID, InProcessCluster, command, send
+from tests.support.nodes.raft_group import CLUSTER_ID, RaftGroup, command, send
 
 SMALL = {"segment_bytes": 4096, "compact_bytes": 16384, "keep_bytes": 4096}
 
 
 async def test_proposal_is_applied_and_readable_on_every_node(tmp_path):
-    async with InProcessCluster(tmp_path) as cluster:
-        leader = await cluster.leader()
+    async with RaftGroup(tmp_path) as group:
+        leader = await group.leader()
         outcomes = await asyncio.gather(
             *(leader.consensus.propose(command(f"k{number % 10}"), timeout_s=5) for number in range(200))
         )
         newest = max(outcome.log_position.index for outcome in outcomes)
         assert newest < 200  # many shared an entry
-        for node in cluster.nodes.values():
+        for node in group.nodes.values():
             reads = await asyncio.gather(*(node.consensus.await_read_barrier(timeout_s=5) for _ in range(50)))
             assert min(reads) >= newest
             assert node.state.values == {f"k{number}": 20 for number in range(10)}
-        await cluster.wait_until_settled()
+        await group.wait_until_settled()
         status = leader.consensus.get_status()
         assert status.role == NODE_ROLE_LEADER
         assert set(status.peers) == {1, 2, 3}
 
 
-async def test_small_proposals_are_batched_under_load(tmp_path, monkeypatch):
-    monkeypatch.setattr("nodes.raft.consensus._BATCHING_PERIOD_S", 60.0)
-    async with InProcessCluster(tmp_path, size=1) as cluster:
-        consensus = (await cluster.leader()).consensus
-        post, posted = consensus._post, []
+async def test_small_proposals_are_batched_under_load(tmp_path):
+    async with RaftGroup(tmp_path, size=1) as group:
+        consensus = (await group.leader()).consensus
 
-        def note(event):
-            posted.append(event)
-            post(event)
+        async def propose_slowly() -> int:
+            # The event loop is busy with a request. Meanwhile, the last proposal could get an entry of its own.
+            time.sleep(0.005)  # noqa: ASYNC251
+            return (await consensus.propose(command("k"), timeout_s=30)).log_position.index
 
-        async def at_once(count: int) -> int:
-            """Return how many of some proposals did not wait. Then wait until all are applied."""
-            posted.clear()
-            proposals = [asyncio.create_task(consensus.propose(command("k"), timeout_s=5)) for _ in range(count)]
-            await asyncio.sleep(0)
-            direct = len(posted)
-            await asyncio.gather(*proposals)
-            assert len(posted) == count
-            return direct
-
-        consensus._post = note
-        assert await at_once(8) == 8
-        assert await at_once(20) == 8
-        assert await at_once(2) == 0
-        # This one waits in vain.
-        assert await at_once(1) == 0
-        assert await at_once(8) == 8
+        indexes = await asyncio.gather(*(propose_slowly() for _ in range(60)))
+        assert len(set(indexes)) < 20
+        assert await propose_slowly() > max(indexes), "a single proposal after the load needs no second one"
 
 
 async def test_a_follower_names_the_leader_and_a_transfer_changes_it(tmp_path):
-    async with InProcessCluster(tmp_path) as cluster:
-        leader = await cluster.leader()
-        follower = next(node for node in cluster.nodes.values() if node is not leader)
+    async with RaftGroup(tmp_path) as group:
+        leader = await group.leader()
+        follower = next(node for node in group.nodes.values() if node is not leader)
         assert follower.consensus.get_status().role == NODE_ROLE_FOLLOWER
         with pytest.raises(NotLeader) as caught:
             await follower.consensus.propose(command("a"), timeout_s=1)
-        assert caught.value.fields["leader_address"] == to_client_address(cluster.members[leader.id])
+        assert caught.value.fields["leader_address"] == to_client_address(group.members[leader.id])
         with pytest.raises(UnknownNode):
             await leader.consensus.transfer_leadership(9, timeout_s=1)
 
@@ -97,154 +83,151 @@ async def test_a_follower_names_the_leader_and_a_transfer_changes_it(tmp_path):
         try:
             await leader.consensus.propose(command("b"), timeout_s=5)
         except (NotLeader, NoLeader):
-            await cluster.write("b")
+            await group.write("b")
         assert await done == follower.id
-        assert await cluster.leader() is follower
-        await cluster.write("c")
-        await cluster.wait_until_settled()
+        assert await group.leader() is follower
+        await group.write("c")
+        await group.wait_until_settled()
         assert leader.state.values == {"b": 1, "c": 1}
         # With equal logs, the lower id would win.
-        full, healthy = sorted(cluster.nodes.keys() - {follower.id})
+        full, healthy = sorted(group.nodes.keys() - {follower.id})
         follower.consensus.get_peers_with_full_disk = lambda: {full}
         await async_until(lambda: follower.consensus.get_status().peers[healthy].active)
         assert await follower.consensus.transfer_leadership(0, timeout_s=5) == healthy
 
 
 async def test_a_node_knows_the_levels_of_the_connected_nodes(tmp_path):
-    async with InProcessCluster(tmp_path, level=7) as cluster:
-        leader = await cluster.leader()
+    async with RaftGroup(tmp_path, level=7) as group:
+        leader = await group.leader()
 
         async def until_known(nodes):
-            while True:
-                if leader.consensus.get_supported_levels() == dict.fromkeys(nodes, 7):
-                    return
-                await asyncio.sleep(0.01)
+            await async_until(lambda: leader.consensus.get_supported_levels() == dict.fromkeys(nodes, 7))
 
         await until_known([1, 2, 3])
         # It may come back with another version.
-        await cluster.stop(next(node for node in cluster.members if node != leader.id))
-        await until_known(cluster.nodes)
+        await group.stop(next(node for node in group.members if node != leader.id))
+        await until_known(group.nodes)
 
 
 async def test_impossible_leadership_transfer_fails_fast(tmp_path):
-    async with InProcessCluster(tmp_path) as cluster:
-        await cluster.wait_until_settled()
-        leader = await cluster.leader()
-        dead, other = (node for node in cluster.members if node != leader.id)
-        await cluster.stop(dead)
+    async with RaftGroup(tmp_path) as group:
+        await group.wait_until_settled()
+        leader = await group.leader()
+        dead, other = (node for node in group.members if node != leader.id)
+        await group.stop(dead)
         with pytest.raises(DeadlineExceeded):
             await leader.consensus.transfer_leadership(dead, timeout_s=1000)
-        assert await cluster.leader() is leader
-        await cluster.write("goes on")
-        await cluster.stop(other)
+        assert await group.leader() is leader
+        await group.write("goes on")
+        await group.stop(other)
         # The leader finds out that it has no majority before it would give up, or after.
         with pytest.raises((NoLeader, DeadlineExceeded)):
             await leader.consensus.transfer_leadership(other, timeout_s=1000)
 
 
-async def test_stopping_leader_does_not_wait_for_a_successor_that_has_stopped(tmp_path):
-    async with InProcessCluster(tmp_path) as cluster:
-        await cluster.wait_until_settled()
-        leader = await cluster.leader()
-        successor = next(node for node in cluster.members if node != leader.id)
-        await cluster.stop(successor)
+async def test_stopping_leader_does_not_wait_for_a_successor_that_has_stopped(tmp_path, monkeypatch):
+    async with RaftGroup(tmp_path) as group:
+        await group.wait_until_settled()
+        leader = await group.leader()
+        successor = next(node for node in group.members if node != leader.id)
+        await group.stop(successor)
         # Without ticks, raft-rs never gives up the transfer. So only the failed link can end it.
-        leader.consensus._node.tick = lambda: None
+        monkeypatch.setattr(RaftNode, "tick", lambda _: None)
         with pytest.raises(Unavailable, match=f"node {successor}"):
             await asyncio.wait_for(leader.consensus.transfer_leadership(successor, timeout_s=1000, leaving=True), 30)
 
 
 async def test_writes_survive_the_loss_of_a_leader_and_a_restart_of_all(tmp_path):
-    async with InProcessCluster(tmp_path) as cluster:
+    async with RaftGroup(tmp_path) as group:
         for number in range(10):
-            await cluster.write(f"k{number}")
-        first = await cluster.leader()
-        await cluster.stop(first.id)
-        second = await cluster.leader()
+            await group.write(f"k{number}")
+        first = await group.leader()
+        await group.stop(first.id)
+        second = await group.leader()
         assert second.id != first.id
         assert second.consensus.get_status().term > 1
-        await cluster.write("more")
-        back = await cluster.start(first.id)
+        await group.write("more")
+        back = await group.start(first.id)
         await back.consensus.await_read_barrier(timeout_s=5)
         assert back.state.values["more"] == 1
 
-        for node in list(cluster.nodes):
-            await cluster.stop(node)
-        for node in cluster.members:
-            await cluster.start(node)
-        await cluster.write("k0")
-        await cluster.wait_until_settled()
-        for node in cluster.nodes.values():
+        for node in list(group.nodes):
+            await group.stop(node)
+        for node in group.members:
+            await group.start(node)
+        await group.write("k0")
+        await group.wait_until_settled()
+        for node in group.nodes.values():
             assert node.state.values == {**{f"k{number}": 1 for number in range(1, 10)}, "k0": 2, "more": 1}
 
 
 async def test_lagging_follower_gets_a_state_transfer(tmp_path):
-    async with InProcessCluster(tmp_path, **SMALL) as cluster:
-        leader = await cluster.leader()
-        behind = next(node for node in cluster.members if node != leader.id)
-        await cluster.write("early")
-        await cluster.wait_until_settled()
-        end = cluster.nodes[behind].consensus.get_status().last_index
-        await cluster.stop(behind)
+    async with RaftGroup(tmp_path, **SMALL) as group:
+        leader = await group.leader()
+        behind = next(node for node in group.members if node != leader.id)
+        await group.write("early")
+        await group.wait_until_settled()
+        end = group.nodes[behind].consensus.get_status().last_index
+        await group.stop(behind)
         number = 0
-        while (await cluster.leader()).consensus.get_status().first_index <= end + 1:
-            await cluster.write(f"k{number % 20}", padding=200)
+        while (await group.leader()).consensus.get_status().first_index <= end + 1:
+            await group.write(f"k{number % 20}", padding=200)
             number += 1
-        node = await cluster.start(behind)
+        node = await group.start(behind)
         assert node.state.position[0] <= end
-        await cluster.wait_until_settled()
-        assert node.state.values == cluster.nodes[leader.id].state.values
+        await group.wait_until_settled()
+        assert node.state.values == group.nodes[leader.id].state.values
         # Its log starts after the checkpoint, and continues from there.
         assert node.consensus.get_status().first_index > end + 1
-        await cluster.write("late")
+        await group.write("late")
         await node.consensus.await_read_barrier(timeout_s=5)
         assert node.state.values["late"] == 1
-        await cluster.stop(behind)
-        again = await cluster.start(behind)
+        await group.stop(behind)
+        again = await group.start(behind)
         await again.consensus.await_read_barrier(timeout_s=5)
         assert again.state.values["late"] == 1
-        for one in cluster.members:
+        for one in group.members:
             assert not list((tmp_path / str(one) / "raft" / "incoming").glob("*"))
 
 
 @pytest.mark.long
 async def test_the_largest_commands_reach_a_follower_that_has_to_catch_up(tmp_path):
-    async with InProcessCluster(tmp_path) as cluster:
-        leader = await cluster.leader()
-        behind = next(node for node in cluster.members if node != leader.id)
-        await cluster.stop(behind)
-        await asyncio.gather(*(cluster.write(f"k{number}", padding=3 << 20) for number in range(4)))
-        await cluster.write("big", padding=17 << 20)
+    async with RaftGroup(tmp_path) as group:
+        leader = await group.leader()
+        behind = next(node for node in group.members if node != leader.id)
+        await group.stop(behind)
+        await asyncio.gather(*(group.write(f"k{number}", padding=3 << 20) for number in range(4)))
+        await group.write("big", padding=17 << 20)
         with pytest.raises(BatchTooLarge):
-            await cluster.write("bigger", padding=23 << 20)
-        await cluster.start(behind)
-        await cluster.write("small")
-        await cluster.wait_until_settled()
-        assert len(cluster.nodes[behind].state.values) == 6
+            await group.write("bigger", padding=23 << 20)
+        await group.start(behind)
+        await group.write("small")
+        await group.wait_until_settled()
+        assert len(group.nodes[behind].state.values) == 6
 
 
 async def test_node_restarts_from_compacted_log(tmp_path):
-    async with InProcessCluster(tmp_path, size=1, **SMALL) as cluster:
-        node = await cluster.leader()
+    async with RaftGroup(tmp_path, size=1, **SMALL) as group:
+        node = await group.leader()
         number = 0
         while node.consensus.get_status().first_index < 40:
-            await cluster.write(f"k{number % 7}", padding=300)
+            await group.write(f"k{number % 7}", padding=300)
             number += 1
         values = dict(node.state.values)
         assert node.consensus.get_status().log_bytes < 3 * SMALL["compact_bytes"]
-        await cluster.stop(1)
-        node = await cluster.start(1)
-        await cluster.leader()
+        await group.stop(1)
+        node = await group.start(1)
+        await group.leader()
         await node.consensus.await_read_barrier(timeout_s=5)
         assert node.state.values == values
 
 
 async def test_writes_and_reads_fail_without_majority(tmp_path):
-    async with InProcessCluster(tmp_path) as cluster:
-        leader = await cluster.leader()
-        for node in list(cluster.nodes):
+    async with RaftGroup(tmp_path) as group:
+        leader = await group.leader()
+        for node in list(group.nodes):
             if node != leader.id:
-                await cluster.stop(node)
+                await group.stop(node)
         with pytest.raises(OutcomeUnknown):
             await leader.consensus.propose(command("a"), timeout_s=30)
         with pytest.raises(NoLeader):
@@ -252,16 +235,16 @@ async def test_writes_and_reads_fail_without_majority(tmp_path):
         with pytest.raises((NoLeader, DeadlineExceeded)):
             await leader.consensus.await_read_barrier(timeout_s=0.1)
         assert leader.state.values == {}
-        for node in cluster.members:
+        for node in group.members:
             if node != leader.id:
-                await cluster.start(node)
-        await cluster.write("c")
-        assert (await cluster.leader()).state.values["c"] == 1
+                await group.start(node)
+        await group.write("c")
+        assert (await group.leader()).state.values["c"] == 1
 
 
 async def test_a_node_whose_state_machine_hangs_makes_no_progress(tmp_path):
-    async with InProcessCluster(tmp_path, size=1) as cluster:
-        node = await cluster.leader()
+    async with RaftGroup(tmp_path, size=1) as group:
+        node = await group.leader()
         await asyncio.wait_for(node.consensus.await_progress(), 10)
         entered, released = threading.Event(), threading.Event()
         node.state.gate = lambda: (entered.set(), released.wait())
@@ -276,8 +259,8 @@ async def test_a_node_whose_state_machine_hangs_makes_no_progress(tmp_path):
 
 
 async def test_user_who_floods_the_proposals_leaves_capacity_for_others(tmp_path):
-    async with InProcessCluster(tmp_path, size=1, waiting_proposals=64, waiting_bytes=64_000) as cluster:
-        consensus = (await cluster.leader()).consensus
+    async with RaftGroup(tmp_path, size=1, waiting_proposals=64, waiting_bytes=64_000) as group:
+        consensus = (await group.leader()).consensus
 
         async def propose_as(principal: Principal, key: str, padding: int) -> None:
             PRINCIPAL.set(principal)
@@ -304,9 +287,9 @@ async def test_user_who_floods_the_proposals_leaves_capacity_for_others(tmp_path
 
 
 async def test_node_of_another_cluster_is_refused(tmp_path):
-    async with InProcessCluster(tmp_path, size=1) as cluster:
+    async with RaftGroup(tmp_path, size=1) as group:
         with pytest.raises(WrongCluster) as caught:
-            await send(cluster.nodes[1], 2, cluster_id="another")
+            await send(group.nodes[1], 2, cluster_id="another")
         assert caught.value.fields["actual"] == CLUSTER_ID
 
 
@@ -321,26 +304,27 @@ class FailingSyncDisk(Disk):
 
 async def test_a_failed_fsync_is_fatal_and_acknowledges_nothing(tmp_path):
     disk = FailingSyncDisk()
-    async with InProcessCluster(tmp_path, size=1, disk=disk) as cluster:
-        node = await cluster.leader()
+    async with RaftGroup(tmp_path, size=1, disk=disk) as group:
+        node = await group.leader()
         disk.dead = True
         with pytest.raises(DeadlineExceeded):
             await node.consensus.propose(command("a"), timeout_s=0.3)
-        assert [type(error) for error in cluster.failures] == [DiskFailed]
+        await async_until(lambda: group.failures)
+        assert [type(error) for error in group.failures] == [DiskFailed]
         assert node.state.values == {}
-        cluster.failures.clear()
+        group.failures.clear()
 
 
 async def test_a_node_of_low_priority_does_not_lead_while_another_can(tmp_path):
-    async with InProcessCluster(tmp_path) as cluster:
-        await cluster.wait_until_settled()
-        low = (await cluster.leader()).id
-        cluster.nodes[low].consensus.set_priority(-1)
-        await cluster.nodes[low].consensus.transfer_leadership(0, timeout_s=5)
-        leader = await cluster.leader()
-        await cluster.wait_until_settled()
-        await cluster.stop(leader.id)
-        assert (await cluster.leader()).id not in (low, leader.id)
+    async with RaftGroup(tmp_path) as group:
+        await group.wait_until_settled()
+        low = (await group.leader()).id
+        group.nodes[low].consensus.set_priority(-1)
+        await group.nodes[low].consensus.transfer_leadership(0, timeout_s=5)
+        leader = await group.leader()
+        await group.wait_until_settled()
+        await group.stop(leader.id)
+        assert (await group.leader()).id not in (low, leader.id)
 
 
 class HangingDisk(Disk):
@@ -355,8 +339,8 @@ class HangingDisk(Disk):
 
 async def test_abandoned_proposals_count_against_the_limit(tmp_path: Path) -> None:
     disk = HangingDisk()
-    async with InProcessCluster(tmp_path, size=1, waiting_proposals=50, disk=disk) as cluster:
-        node = await cluster.leader()
+    async with RaftGroup(tmp_path, size=1, waiting_proposals=50, disk=disk) as group:
+        node = await group.leader()
         await node.consensus.propose(command("a"), timeout_s=5)
         disk.free.clear()
         refused = 0
@@ -367,9 +351,7 @@ async def test_abandoned_proposals_count_against_the_limit(tmp_path: Path) -> No
         disk.free.set()
         # The bound, and what the Raft thread had taken before the disk hung.
         assert 100 <= refused < 200
-        async with asyncio.timeout(20):
-            while node.state.values.get("b", 0) < 200 - refused:  # noqa: ASYNC110 - no event reports it
-                await asyncio.sleep(0.01)
+        await async_until(lambda: node.state.values.get("b", 0) >= 200 - refused)
         # There is room again.
         await node.consensus.propose(command("c"), timeout_s=5)
         assert node.state.values["b"] == 200 - refused

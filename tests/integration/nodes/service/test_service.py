@@ -21,19 +21,15 @@ from nodes.service.requests import (
 from nodes.service.serving import CaughtUp, GateState, LeaseGranted, ServingGate
 from nodes.store.keys import RECORD, RECORD_HEADER
 from nodes.store.view import pack_record_range
-from nodes.worker.process import SNAPSHOT, WorkerProcess
-from quiesce import __version__
 from quiesce.errors import (
     AwaitingRestore,
     DamagedStore,
     DiskFailed,
     InvalidRequest,
-    LeaseLost,
     MaxResponseBytesExceeded,
     NoLeader,
     OutOfService,
     Overloaded,
-    SnapshotWorkerFailed,
     WrongCluster,
 )
 from quiesce.rpc import from_rpc_error, open_channel
@@ -310,27 +306,6 @@ async def test_a_cancelled_stream_closes_the_view_only_when_no_thread_is_in_it()
             await streaming
     assert closed_inside == [False]
     assert view.closed
-
-
-@pytest.mark.parametrize(
-    ("running", "detail"),
-    [(__version__, "(?!.* was installed)"), ("0.0.1", f"{__version__} was installed.* so restart the node;")],
-)
-async def test_failed_worker_error_has_its_last_log_line(monkeypatch, running, detail):
-    monkeypatch.setattr("nodes.worker.process.__version__", running)
-    worker = await WorkerProcess.start(2, ["--nonsense"], SNAPSHOT, lambda: True)
-    with pytest.raises(SnapshotWorkerFailed, match=rf"node 2 ended with code 2: {detail}.*required"):
-        async for _ in worker.iter_reports():
-            pass
-
-
-async def test_killed_worker_reports_the_reason():
-    worker = await WorkerProcess.start(2, ["--help"], SNAPSHOT, lambda: True)
-    worker.kill(LeaseLost(epoch=7))
-    with pytest.raises(LeaseLost):
-        async for _ in worker.iter_reports():
-            pass
-    await worker.wait_terminated()
 
 
 def restore_request(**more):

@@ -5,6 +5,7 @@ import contextlib
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -30,12 +31,14 @@ from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.v1 import change_pb2_grpc, node_pb2, node_pb2_grpc
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.change_pb2 import WatchRequest
-from quiesce.v1.peer_pb2 import Command, DivergedNodes
+from quiesce.v1.peer_pb2 import Command
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import AdmissionController
 from tests.support.nodes.changes import LIMIT_BYTES, LoggingReplica, set_change_log, trim
+from tests.support.nodes.checksums import record_verification
 from tests.support.nodes.entries import (
     BLOB,
+    adopt,
     alter,
     body,
     command,
@@ -50,6 +53,7 @@ from tests.support.nodes.entries import (
     write,
 )
 from tests.support.nodes.records_node import FakeCallContext
+from tests.support.virtual_time import in_virtual_time
 
 CLUSTER_ID = "c1"
 PERSON = 6
@@ -108,13 +112,16 @@ def replica(tmp_path: Path) -> Iterator[LoggingReplica]:
 
 
 @pytest.fixture
+def max_watches() -> int:
+    return changes.WATCHES
+
+
+@pytest.fixture
 async def nodes(
-    replica: LoggingReplica, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    max_watches: int, replica: LoggingReplica, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[list[WatchedNode]]:
     """The leader, and a follower that applies the log only for a read barrier, and is cut off at first."""
-    monkeypatch.setattr(changes, "_POLL_INTERVAL_S", 0.005)
-    monkeypatch.setattr(changes, "_ARCHIVER_POLL_INTERVAL_S", 0.005)
-    monkeypatch.setattr(changes, "_PROGRESS_INTERVAL_S", 0.05)
+    monkeypatch.setattr(changes, "WATCHES", max_watches)
     follower = LoggingReplica(tmp_path / "2", 2)
     with ThreadPoolExecutor(2) as threads:
         nodes = [WatchedNode(replica, threads), WatchedNode(follower, threads)]
@@ -167,14 +174,12 @@ async def test_watch_has_the_transactions_of_its_database(replica: LoggingReplic
     assert "City" in [definition.name for definition in third.schema.definition.classes]
 
 
-async def test_resume_from_each_token_loses_nothing(
-    replica: LoggingReplica, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_resume_from_each_token_loses_nothing(replica: LoggingReplica, client: AsyncClient) -> None:
     """etcd#15220: progress was out of step with events."""
-    monkeypatch.setattr(changes, "_READ_BYTES", 1)
     events, seen = client.watch("people", after=token_of(replica), progress=True), []
     for pair in ("ab", "cd"):
-        replica.apply_ok(*(write(create("Person", name=name)) for name in pair), new_database(pair))
+        # Each of these writes fills an answer, so an answer ends in the middle of a log entry.
+        replica.apply_ok(*(write(create("Person", name=name, text="x" * 600_000)) for name in pair), new_database(pair))
         while not seen or not seen[-1].is_progress or seen[-1].token != token_of(replica):
             seen += await take(events, 1)
     replica.apply_ok(write(create("Person", name="e")))
@@ -281,11 +286,11 @@ async def test_wrong_watches_get_typed_errors(replica: LoggingReplica, client: A
         await take(client.watch("people", after=token), 1)
 
 
+@pytest.mark.parametrize("max_watches", [1])
 @pytest.mark.parametrize("cause", ["stopping", "diverged"])
 async def test_watches_are_limited_and_end_with_their_node(
     replica: LoggingReplica, nodes: list[WatchedNode], cause: str
 ) -> None:
-    nodes[0].service._watches.capacity = 1
     service, request, calls = nodes[0].service, WatchRequest(database="people"), [FakeCallContext(), FakeCallContext()]
     watch = asyncio.create_task(service.Watch(request, calls[0]))
     await calls[0].answered.wait()
@@ -296,8 +301,7 @@ async def test_watches_are_limited_and_end_with_their_node(
     if cause == "stopping":
         nodes[0].gate.step(Stopping())
     else:
-        replica.state._working.set_diverged(DivergedNodes(named_at={1: 1}))
-        replica.apply_ok(tick(1))
+        replica.apply_ok(adopt(1, 2, 3), record_verification(1, diverged=(1,)))
     for stream in (watch, archiver):
         with pytest.raises(OutOfService):
             await asyncio.wait_for(stream, 120)
@@ -364,12 +368,12 @@ class TrimmingLeader:
                 pass
 
 
+@in_virtual_time
 async def test_leader_follows_the_smallest_disk_and_frees_a_full_one(
     replica: LoggingReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(changes, "_MAINTENANCE_INTERVAL_S", 0.005)
+    monkeypatch.setattr(changes, "time", SimpleNamespace(monotonic=asyncio.get_running_loop().time))
     monkeypatch.setattr(changes, "CHANGE_LOG_FULL_DISK_BYTES", 1)
-    monkeypatch.setattr(changes, "_FULL_DISK_GRACE_S", 1e9)
     _, size_bytes = append_changes(replica, [1] * 20)
     leader: Any = TrimmingLeader(replica)
     trimmer = ChangeLogTrimmer(
@@ -381,7 +385,7 @@ async def test_leader_follows_the_smallest_disk_and_frees_a_full_one(
     leader.peer_limits = [12 * size_bytes]
     await leader.wait_for("trim_changes")
     assert len(replica.read_changes()) == 10
-    monkeypatch.setattr(changes, "_FULL_DISK_GRACE_S", 0)
+    # The disk stays full beyond the grace period.
     await leader.wait_for("trim_changes")
     assert replica.read_changes() == []
     running.cancel()

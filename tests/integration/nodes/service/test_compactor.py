@@ -62,7 +62,7 @@ class Node:
 
 @pytest.fixture
 def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
-    monkeypatch.setattr(compactor, "_RECLAIM_INTERVAL_S", 0)
+    monkeypatch.setattr(compactor, "RECLAIM_INTERVAL_S", 0)
     node = Node(tmp_path)
     assert node.has_junk()
     yield node

@@ -28,9 +28,9 @@ from quiesce_core.snapshot import MalformedObject
 from scripts.harness.reference_segments import encode_segments
 from tests.support.nodes.damages import (
     INCONSISTENCIES,
-    change,
-    flip,
-    put,
+    alter_store,
+    flip_bit,
+    set_row,
 )
 from tests.support.nodes.directories import KilledNode, make_killed_node, start_state
 from tests.support.nodes.entries import dump_store
@@ -112,7 +112,7 @@ def test_all_damage_is_listed_not_only_the_first(node: Path) -> None:
 
 
 def test_many_findings_are_counted_and_some_listed(node: Path) -> None:
-    change(node, lambda engine, batch: engine.delete_range(batch, PAGES, b"", b"\xff" * 18))
+    alter_store(node, lambda engine, batch: engine.delete_range(batch, PAGES, b"", b"\xff" * 18))
     seen = run_check(node)
     assert seen.findings.count == 119
     assert len(seen.findings.listed) == 100
@@ -120,7 +120,7 @@ def test_many_findings_are_counted_and_some_listed(node: Path) -> None:
 
 @pytest.mark.parametrize(("alter", "said"), INCONSISTENCIES)
 def test_inconsistent_content_is_found(node: Path, alter: Callable[[Engine, Batch], None], said: list[str]) -> None:
-    change(node, alter)
+    alter_store(node, alter)
     texts = list_findings(node)
     for words in said:
         assert any(words in text for text in texts), texts
@@ -128,7 +128,7 @@ def test_inconsistent_content_is_found(node: Path, alter: Callable[[Engine, Batc
 
 
 def test_log_of_another_store_is_found(node: Path) -> None:
-    change(node, put(META, keys.APPLIED, keys.APPLIED_VALUE.pack(40, 9, 0)))
+    alter_store(node, set_row(META, keys.APPLIED, keys.APPLIED_VALUE.pack(40, 9, 0)))
     assert any("entry 40 has term 2" in text for text in list_findings(node))
 
 
@@ -320,10 +320,10 @@ def test_bit_flips_in_node_metadata_files(killed: KilledNode, tmp_path: Path) ->
         sound = path.read_bytes()
         step = 1 if len(sound) < 100 else 5 if len(sound) < 1000 else 61
         for bit in range(0, 8 * len(sound), step):
-            flip(path, bit)
+            flip_bit(path, bit)
             with pytest.raises((QuiesceError, MalformedObject)):
                 refused(path)
-            flip(path, bit)
+            flip_bit(path, bit)
 
 
 def test_bit_flips_in_log(killed: KilledNode, tmp_path: Path) -> None:
@@ -331,12 +331,12 @@ def test_bit_flips_in_log(killed: KilledNode, tmp_path: Path) -> None:
     rng = random.Random(3)
     for path in sorted((node / "raft").glob("*.log")):
         for bit in rng.sample(range(8 * path.stat().st_size), FLIPS):
-            flip(path, bit)
+            flip_bit(path, bit)
             findings = Findings()
             _, recovered = check_raft_log(node / "raft", findings)
             assert recovered is None
             assert [finding.location for finding in findings.listed] == [str(path)], f"bit {bit} of {path.name}"
-            flip(path, bit)
+            flip_bit(path, bit)
 
 
 def test_bit_flips_in_tables_and_wals(killed: KilledNode, truth: object, tmp_path: Path) -> None:
@@ -349,7 +349,7 @@ def test_bit_flips_in_tables_and_wals(killed: KilledNode, truth: object, tmp_pat
         size = 8 * (killed.path / name).stat().st_size
         bit = rng.randrange(size) if number % 2 else rng.randrange(max(0, size - 8 * 1100), size)
         node = copy_node(killed, tmp_path / str(number))
-        flip(node / name, bit)
+        flip_bit(node / name, bit)
         what = f"bit {bit} of {name}"
         found = check_data_directory(DataDirectory(node), deep=True, progress=lambda *_: None).findings
         # Filters and properties of tables are not examined: if nothing was found, the node must start with everything.

@@ -24,7 +24,14 @@ from quiesce_core.repository.check import check_repository, repair_repository
 from quiesce_core.snapshot import encode_manifest
 from quiesce_tools.cli.main import run
 from scripts.harness.archives import read_plain_text, read_timeline, write_archive
-from tests.support.nodes.accounts import HASHES, KEY, copy, create_encrypted, create_user, read_accounts
+from tests.support.nodes.accounts import (
+    HASHES,
+    KEY,
+    copy_first_snapshot,
+    create_encrypted_repository,
+    create_user,
+    read_accounts,
+)
 from tests.support.repository.archived import ArchivedReplica
 
 Capture = pytest.CaptureFixture[str]
@@ -50,7 +57,7 @@ def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Archived
     (tmp_path / "key").write_text(KEY)
     monkeypatch.setenv("QUIESCE_KEY_FILE", str(tmp_path / "key"))
     monkeypatch.setenv("QUIESCE_PLAIN_REPOSITORIES", str(tmp_path / "plain"))
-    create_encrypted(tmp_path / "repository")
+    create_encrypted_repository(tmp_path / "repository")
     with closing(ArchivedReplica(tmp_path)) as source:
         source.apply_ok(*map(create_user, ("unchanged", "deleted", "once", "twice")))
         source.back_up("s1")
@@ -68,7 +75,7 @@ def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Archived
 def plain(source: ArchivedReplica, tmp_path: Path) -> Archive:
     """A plain copy."""
     archive = Archive(open_repository(tmp_path / "plain", create=True), "c1")
-    copy(source.repository, archive.repository)
+    copy_first_snapshot(source.repository, archive.repository)
     copy_archive(source.archive, archive)
     return archive
 
@@ -91,7 +98,7 @@ def has_hashes(data: bytes) -> bool:
 
 
 def test_encrypted_copy_restores_the_last_users(source: ArchivedReplica, tmp_path: Path, capsys: Capture) -> None:
-    copy(source.repository, second := create_encrypted(tmp_path / "second"))
+    copy_first_snapshot(source.repository, second := create_encrypted_repository(tmp_path / "second"))
     copy_archive(source.archive, Archive(second, "c1"))
     assert restore(second, capsys) == (get_accounts(source), [])
 
@@ -183,7 +190,7 @@ def test_forged_frame_creates_no_user(source: ArchivedReplica, plain: Archive, c
 def test_copy_through_a_plain_repository_gives_no_stale_user(
     source: ArchivedReplica, plain: Archive, tmp_path: Path, capsys: Capture, plain_part: str, names: list[str]
 ) -> None:
-    second = create_encrypted(tmp_path / "second")
-    copy(plain.repository if plain_part == "snapshot" else source.repository, second)
+    second = create_encrypted_repository(tmp_path / "second")
+    copy_first_snapshot(plain.repository if plain_part == "snapshot" else source.repository, second)
     copy_archive(plain if plain_part == "changes" else source.archive, Archive(second, "c1"))
     assert list(restore(second, capsys)[0]) == names

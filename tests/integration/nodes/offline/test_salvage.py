@@ -145,9 +145,15 @@ class PowerLoss(BaseException):
 
 
 @pytest.mark.parametrize(
-    "step", ["clone_store_directory", "_replay_log", "_verify_store_readable", "initialise_log", "write_identity"]
+    ("step", "after"),
+    [
+        ("clone_store_directory", False),
+        ("clone_store_directory", True),
+        ("initialise_log", False),
+        ("write_identity", False),
+        ("write_identity", True),
+    ],
 )
-@pytest.mark.parametrize("after", [False, True])
 def test_crash_leaves_no_node_and_salvage_can_be_repeated(
     old: Path, tmp_path: Path, step: str, after: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

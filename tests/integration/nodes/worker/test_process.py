@@ -10,7 +10,8 @@ import signal
 import subprocess
 import sys
 import threading
-import time
+from asyncio.subprocess import Process
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ from nodes.store import Store
 from nodes.worker.messages import OrderReader, encode_order, parse_content_id_line, parse_snapshot_line
 from nodes.worker.priority import ProcessorShare, YieldingThrottle
 from nodes.worker.process import SNAPSHOT, WorkerProcess
+from quiesce import __version__
 from quiesce.errors import (
     DamagedStore,
     LeaseLost,
@@ -39,7 +41,7 @@ from quiesce_core.repository import RecoveryPoint, open_repository, verify_snaps
 from quiesce_core.snapshot import decode_manifest
 from quiesce_core.snapshot.checksums import digest_definitions
 from scripts.harness.reference_segments import decode_segment, encode_page
-from scripts.harness.waiting import until
+from scripts.harness.waiting import async_until, until
 from tests.support.nodes.snapshots import list_object_files, make_checkpoint
 
 _RECORDS = 3000
@@ -74,7 +76,7 @@ def read_messages(process: subprocess.Popen[str]) -> list[SnapshotProgress | Qui
     return lines
 
 
-def test_worker_produces_manifest_draft(checkpoint: Path, repository: Path) -> None:
+def test_worker_produces_a_draft_whose_pages_the_next_worker_reuses(checkpoint: Path, repository: Path) -> None:
     process = start(checkpoint, repository)
     lines = read_messages(process)
     assert process.returncode == 0
@@ -90,16 +92,17 @@ def test_worker_produces_manifest_draft(checkpoint: Path, repository: Path) -> N
     open_repository(repository).publish_manifest(manifest)
     assert verify_snapshot(open_repository(repository), "s1").records == _RECORDS
 
+    point = RecoveryPoint(open_repository(repository), manifest)
+    [(row, _, segment)] = point.read_segments([point.table.rows[2]])
+    assert (row.cluster, row.page, row.stamp) == (3, 1, 1000)
+    records = decode_segment(1, segment)
+    assert records[5] == (1029, 1, 1, b'{"n":1029,"text":"%s"}' % (b"x" * 200))
+    assert [raw for raw, _ in encode_page(1, records)] == [segment]
 
-def test_second_snapshot_reuses_all_pages(checkpoint: Path, repository: Path) -> None:
-    first = read_messages(start(checkpoint, repository))[-1]
-    assert isinstance(first, SnapshotProgress)
-    open_repository(repository).publish_manifest(decode_manifest(first.manifest_draft))
-    again = read_messages(start(checkpoint, repository, "--snapshot-id=s2", "--node-id=3"))[-1]
-    assert isinstance(again, SnapshotProgress)
-    assert (again.bytes_uploaded, again.pages_reused) == (0, 4)
-    found = decode_manifest(again.manifest_draft)
-    assert found.content_id == decode_manifest(first.manifest_draft).content_id
+    second = read_messages(start(checkpoint, repository, "--snapshot-id=s2", "--node-id=3"))[-1]
+    assert isinstance(second, SnapshotProgress)
+    assert (second.bytes_uploaded, second.pages_reused) == (0, 4)
+    assert decode_manifest(second.manifest_draft).content_id == manifest.content_id
 
 
 @pytest.mark.parametrize(
@@ -190,19 +193,6 @@ def test_worker_exits_when_parent_is_killed(checkpoint: Path, repository: Path) 
     daemon.communicate()
     until(lambda: not Path(f"/proc/{pid}").exists() or "State:\tZ" in Path(f"/proc/{pid}/status").read_text())
     assert has_no_leftovers(repository)
-
-
-def test_page_bytes_match_store_records(checkpoint: Path, repository: Path) -> None:
-    last = read_messages(start(checkpoint, repository))[-1]
-    assert isinstance(last, SnapshotProgress)
-    opened = open_repository(repository)
-    manifest = decode_manifest(last.manifest_draft)
-    point = RecoveryPoint(opened, manifest)
-    [(row, _, segment)] = point.read_segments([point.table.rows[2]])
-    assert (row.cluster, row.page, row.stamp) == (3, 1, 1000)
-    records = decode_segment(1, segment)
-    assert records[5] == (1029, 1, 1, b'{"n":1029,"text":"%s"}' % (b"x" * 200))
-    assert [raw for raw, _ in encode_page(1, records)] == [segment]
 
 
 def test_verification_computes_content_id_and_writes_nothing(checkpoint: Path, repository: Path) -> None:
@@ -296,8 +286,9 @@ def test_order_reader_joins_partial_lines_and_skips_invalid_ones(monkeypatch: py
         orders.feed(text[first : first + 3])
     assert throttle.has_clients is False
     assert heard == [5, 7, 9]
-    orders.feed(b"x" * 10**6)
-    assert len(orders._partial_line) <= 1_000
+    orders.feed(b" " * 10**6 + b'{"rate_limit": 1}')
+    orders.feed(b"\n" + encode_order(rate_limit=2))
+    assert heard[3:] == [2], "an endless line must not stay in memory"
 
 
 class FakeWorker:
@@ -364,69 +355,82 @@ def replace_worker(directory: Path, monkeypatch: pytest.MonkeyPatch, script: str
     monkeypatch.setattr("nodes.worker.process.sys.executable", str(fake))
 
 
-async def until_closed(worker: WorkerProcess[SnapshotProgress]) -> None:
-    """Wait until the pipes of an ended worker are closed. Otherwise a later test fails because of a ResourceWarning."""
-    assert worker._process.stdout is not None
-    await asyncio.wait_for(asyncio.gather(worker._process.stdout.read(), worker._stderr_task), _DEADLINE_S)
+@pytest.fixture
+async def processes(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[Process]]:
+    """The processes of the workers that a test starts."""
+    start_process, started = asyncio.create_subprocess_exec, []
+
+    async def record_process(*arguments: Any, **options: Any) -> Process:
+        started.append(await start_process(*arguments, **options))
+        return started[-1]
+
+    monkeypatch.setattr(asyncio, "create_subprocess_exec", record_process)
+    yield started
+    # A pipe that stays open would fail a later test with a ResourceWarning.
+    for process in started:
+        await asyncio.wait_for(asyncio.gather(process.stdout.read(), process.wait()), _DEADLINE_S)
+        await async_until(process.stderr.at_eof)
 
 
 async def test_worker_killed_during_replacement_is_not_restarted(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    processes: list[Process], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     replace_worker(
-        tmp_path, monkeypatch, f"trap '' TERM; echo x >> {tmp_path}/started; while kill -0 $PPID; do sleep 0.1; done"
+        tmp_path,
+        monkeypatch,
+        f"cd {tmp_path}; trap 'touch stopping; trap - TERM' TERM; touch started; "
+        "while kill -0 $PPID; do sleep 0.1; done",
     )
     monkeypatch.setattr(ProcessorShare, "is_starved", lambda _: True)
     worker = await WorkerProcess.start(2, [], SNAPSHOT, lambda: True)
     until((tmp_path / "started").exists)
     reading = asyncio.ensure_future(anext(worker.iter_reports()))
-    await asyncio.sleep(0.5)
+    await asyncio.sleep(0)
+    # This blocks the event loop, so the replacement cannot end before the kill.
+    until((tmp_path / "stopping").exists)
     worker.kill(LeaseLost(epoch=7))
     with pytest.raises(LeaseLost):
         await asyncio.wait_for(reading, _DEADLINE_S)
-    assert worker._process.returncode is not None
-    await until_closed(worker)
-    assert (tmp_path / "started").read_text() == "x\n"
+    assert processes[0].returncode is not None
+    assert len(processes) == 1
 
 
-async def test_rate_is_not_sent_to_exited_worker(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_rate_is_not_sent_to_exited_worker(processes: list[Process], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("nodes.worker.process.sys.executable", "/bin/sleep")
     # It knows nothing of a module to run, and ends.
     worker = await WorkerProcess.start(2, [], SNAPSHOT, lambda: True)
-    await worker._process.wait()
+    await processes[0].wait()
     assert not worker.change_rate(5)
-    await until_closed(worker)
 
 
-async def test_worker_hears_when_clients_leave_and_return(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_worker_hears_when_clients_leave_and_return(
+    processes: list[Process], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     replace_worker(tmp_path, monkeypatch, "exec head -n 3")
-    monkeypatch.setattr("nodes.worker.process._CLIENTS_POLL_S", 0.001)
     answers = iter([True, False, False, True, True])
-    worker = await WorkerProcess.start(2, [], SNAPSHOT, lambda: next(answers, False))
-    assert worker._process.stdout is not None
-    orders = await asyncio.wait_for(worker._process.stdout.read(), _DEADLINE_S)
+    await WorkerProcess.start(2, [], SNAPSHOT, lambda: next(answers, False))
+    assert processes[0].stdout is not None
+    orders = await asyncio.wait_for(processes[0].stdout.read(), _DEADLINE_S)
     assert [json.loads(line)["has_clients"] for line in orders.splitlines()] == [False, True, False]
-    await worker._process.wait()
-    await until_closed(worker)
 
 
-async def test_unread_rate_messages_do_not_accumulate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unread_rate_messages_do_not_accumulate(
+    processes: list[Process], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     replace_worker(tmp_path, monkeypatch, "exec sleep 60")
     worker = await WorkerProcess.start(2, [], SNAPSHOT, lambda: True)
     try:
         told = [worker.change_rate(number) for number in range(50_000)]
         assert told[0]
         assert not told[-1]
-        assert worker._process.stdin is not None
-        assert worker._process.stdin.transport.get_write_buffer_size() < 1_000
+        assert processes[0].stdin is not None
+        assert processes[0].stdin.transport.get_write_buffer_size() < 1_000
     finally:
-        began = time.monotonic()
         worker.kill(SnapshotWorkerFailed(node_id=2, code=-1, detail="the test has ended"))
         await worker.wait_terminated()
-        await until_closed(worker)
-        assert time.monotonic() - began < 60
 
 
+@pytest.mark.usefixtures("processes")
 async def test_cancelled_waiter_does_not_cancel_termination(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     replace_worker(tmp_path, monkeypatch, "exec sleep 60")
     worker = await WorkerProcess.start(2, [], SNAPSHOT, lambda: True)
@@ -435,4 +439,26 @@ async def test_cancelled_waiter_does_not_cancel_termination(tmp_path: Path, monk
     await asyncio.sleep(0)
     waiter.cancel()
     await worker.wait_terminated()
-    await until_closed(worker)
+
+
+@pytest.mark.parametrize(
+    ("running", "detail"),
+    [(__version__, "(?!.* was installed)"), ("0.0.1", f"{__version__} was installed.* so restart the node;")],
+)
+@pytest.mark.usefixtures("processes")
+async def test_failed_worker_error_has_its_last_log_line(monkeypatch, running, detail):
+    monkeypatch.setattr("nodes.worker.process.__version__", running)
+    worker = await WorkerProcess.start(2, ["--nonsense"], SNAPSHOT, lambda: True)
+    with pytest.raises(SnapshotWorkerFailed, match=rf"node 2 ended with code 2: {detail}.*required"):
+        async for _ in worker.iter_reports():
+            pass
+
+
+@pytest.mark.usefixtures("processes")
+async def test_killed_worker_reports_the_reason():
+    worker = await WorkerProcess.start(2, ["--help"], SNAPSHOT, lambda: True)
+    worker.kill(LeaseLost(epoch=7))
+    with pytest.raises(LeaseLost):
+        async for _ in worker.iter_reports():
+            pass
+    await worker.wait_terminated()

@@ -3,20 +3,22 @@
 The model is the content of the store after each log entry, read without the change log.
 """
 
+import asyncio
 import contextlib
 import random
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
-from nodes.service.changes import _read_answer
+from nodes.service.changes import ChangesService
 from nodes.service.records import generate_scan_responses
 from nodes.service.views import get_online_database
 from quiesce.client.results import Scan
-from quiesce.client.watch import WatchEvent, _build_event
+from quiesce.client.watch import WatchEvent, build_watch_request, stream_events
 from quiesce.errors import DatabaseImporting, UnknownClass, UnknownDatabase
 from quiesce.records import RID, Record
 from quiesce.records.changes import ChangePosition, WatchToken
@@ -26,32 +28,52 @@ from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.record_pb2 import ScanRequest
 from tests.support.nodes import entries
 from tests.support.nodes.changes import LoggingReplica, trim
+from tests.support.nodes.records_node import FakeCallContext, FakeRecordsNode, InlineExecutor
+from tests.support.sampling import EXHAUSTIVE
+from tests.support.virtual_time import JumpingLoop
 
 NAME, CLASSES = "people", "ABC"
+KINDS = {*db.SchemaChange.DESCRIPTOR.fields_by_name, "drop_database", "publish_recovered"}
 
 
 class StoreClient:
-    """`scan` and `watch` with the code of node and client, without a network. A watch reads one change at a time."""
+    """`scan` and `watch` with the code of node and client, without a network."""
 
-    def __init__(self, replica: LoggingReplica) -> None:
-        self._replica = replica
+    def __init__(self, replica: LoggingReplica, loop: asyncio.AbstractEventLoop) -> None:
+        node = FakeRecordsNode(replica, InlineExecutor())
+        self._replica, self._loop, self._cluster_id = replica, loop, node.calls.cluster_id
+        self._service: Any = ChangesService(
+            node.calls, AsyncMock(), replica.state, Mock(), node.scheduler, get_limit_bytes=Mock(), stall_s=60
+        )
 
     def scan(self, database: str, **target: Any) -> Scan:
         request = ScanRequest(database=database, **target or {"whole_database": True})  # type: ignore[arg-type]
-        token = WatchToken("c1", self._replica.position).to_message()
+        token = WatchToken(self._cluster_id, self._replica.position).to_message()
         with self._replica.state.store.open_view() as view:
             batches = list(generate_scan_responses(view, request, get_online_database(view, database), token))
         return Scan(batch for batch in batches)
 
     def watch(self, database: str, *, after: WatchToken, progress: bool) -> Iterator[WatchEvent]:
+        calls: Any = SimpleNamespace(new_retry_state=lambda *_: None, stream_with_retries=self._stream_until_idle)
+        events = stream_events(calls, build_watch_request(database, after), progress=progress)
         while True:
-            answer, step = _read_answer(self._replica.state.store, WatchRequest(database=database), after, 1)
-            after = WatchToken("c1", step.position)
-            yield from (_build_event(after, change) for change in WatchResponse.FromString(answer).changes[-1:])
-            if step.is_database_gone:
-                raise UnknownDatabase(database=database)
-            if progress:
-                yield WatchEvent(after, 0)
+            yield self._loop.run_until_complete(anext(events))
+
+    async def _stream_until_idle(self, _method: object, request: WatchRequest, _retries: object) -> AsyncIterator[Any]:
+        """Yield the answers that the node has now. Then the stream ends, and the client opens the next one."""
+        call = FakeCallContext()
+        try:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._service.Watch(request, call), 0.001)
+        except UnknownDatabase:
+            # The last changes of a dropped database come first. The next stream reports the error again.
+            if not WatchResponse.FromString(call.written[-1]).changes:
+                raise
+        for answer in call.written:
+            yield WatchResponse.FromString(answer)
+
+    def read_classes(self) -> list[dict[RID, Record]]:
+        return [self.read_records(class_name=name) for name in CLASSES]
 
     def read_records(self, **target: Any) -> dict[RID, Record]:
         try:
@@ -81,7 +103,7 @@ def draw_schema_change(rng: random.Random, database: db.Database) -> db.SchemaCh
         "preserve": {"section": "note", "json": b"%d" % rng.randrange(9)},
         "reserve_ids": {"cluster": 6, "next_position": rng.randrange(99)},
     }
-    kind = rng.choice([*kinds, "create_class", "create_cluster", "alter_class"])
+    kind = rng.choice([*kinds, "create_class", "create_cluster", "alter_class", "create_property", "alter_property"])
     return db.SchemaChange(**{kind: kinds[kind]})
 
 
@@ -115,23 +137,30 @@ def test_example_of_the_guide_keeps_a_right_copy(tmp_path: Path, project_root: P
     exec(example, program)  # noqa: S102
     program["time"] = SimpleNamespace(sleep=lambda _: None)
     rng, applied_kinds = random.Random(1), Counter[str | None]()
-    with contextlib.closing((replica := LoggingReplica(tmp_path)).state):
-        client = StoreClient(replica)
+    with (
+        contextlib.closing((replica := LoggingReplica(tmp_path)).state),
+        asyncio.Runner(loop_factory=JumpingLoop) as runner,
+    ):
+        client = StoreClient(replica, runner.get_loop())
         copies, model = program["follow"](client, NAME), {replica.position: client.read_records()}
-        for _ in range(2_500):
+        classes = client.read_classes()
+        for step in range(5_000):
+            if not EXHAUSTIVE and step >= 1_000 and applied_kinds.keys() >= KINDS:
+                break
             for command in draw_commands(rng, replica, model[replica.position]):
-                before, classes_before = replica.position, [client.read_records(class_name=name) for name in CLASSES]
-                replica(command)
+                before, classes_before = replica.position, classes
+                if not replica(command)[0].HasField("failure"):
+                    classes = client.read_classes()
                 model[replica.position] = client.read_records()
                 for change in () if command.HasField("trim_changes") else replica.read_changes(before):
                     kinds = {edit.WhichOneof("change") for edit in command.alter_schema.changes}
                     applied_kinds.update([*kinds, command.WhichOneof("command")])
                     if not change.clusters and not change.schema.rescan:
-                        assert [client.read_records(class_name=name) for name in CLASSES] == classes_before, command
+                        assert classes == classes_before, command
                     if kinds and kinds <= {"create_class", "create_property", "create_index", "drop_index"}:
                         assert not change.schema.rescan, "a scan is expensive"
             # The program is sometimes up to date, and sometimes far behind.
             for _ in range(rng.choice((0, 0, 0, 1, 8))):
                 records, token = next(copies)
                 assert records == model[ChangePosition(token.position.log_index) if token else replica.position]
-    assert applied_kinds.keys() >= {*db.SchemaChange.DESCRIPTOR.fields_by_name, "drop_database", "publish_recovered"}
+    assert applied_kinds.keys() >= KINDS

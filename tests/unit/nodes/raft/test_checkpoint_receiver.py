@@ -1,325 +1,21 @@
-"""State transfers between the nodes of a cluster in one process, while clients write."""
+"""The follower's side of a state transfer, with interruptions, rival leaders and disk faults."""
 
 import asyncio
 import contextlib
-import math
 import os
 import random
-import threading
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
 
 import pytest
-import structlog
 
-from nodes.raft.applier import CheckpointMetadata
-from nodes.raft.checkpoint_receiver import CheckpointReceiver, CheckpointStagingArea, CheckpointWriter
+from nodes.raft.checkpoint_receiver import CheckpointReceiver, CheckpointStagingArea
 from nodes.raft.checkpoint_sender import find_shared_files, list_files, read_missing_chunks, sum_file_sizes
 from nodes.raft.disk import Disk
 from nodes.raft.options import ConsensusOptions
-from nodes.service.pacing import ProposalPacer
-from quiesce.errors import DiskFailed, DiskFull, DiskOutOfSpace, InvalidRequest, NotLeader, Overloaded, UserThrottled
+from quiesce.errors import DiskFailed, DiskFull, DiskOutOfSpace, InvalidRequest, NotLeader, Overloaded
 from quiesce.v1.peer_pb2 import ReceivedState, StateChunk, StateOffer
 from scripts.harness.waiting import async_until
-from tests.support.nodes.raft_group import DictStateMachine, InProcessCluster, command
-
-KIB = 1024
-LATE = 3
-TABLE, TABLES = 100 * KIB, 15
-OPTIONS = {
-    # On a busy machine too, one leader for the whole test.
-    "election_ticks": 100,
-    "segment_bytes": 4 * KIB,
-    "compact_bytes": 16 * KIB,
-    "keep_bytes": 4 * KIB,
-    "hold_bytes": 8 << 20,
-    "checkpoint_chunk_bytes": 10 * KIB,
-    "checkpoint_rate": 1 << 20,
-}
-
-
-class TableStateMachine(DictStateMachine):
-    """A dictionary with tables that never change, as a store has; their checkpoints are links."""
-
-    def __init__(self, directory: Path) -> None:
-        super().__init__(directory)
-        (directory / "tables").mkdir(exist_ok=True)
-
-    def fill(self) -> None:
-        for number in range(TABLES):
-            (self.directory / "tables" / f"{number:06d}.sst").write_bytes(os.urandom(TABLE))
-
-    def tables(self) -> dict[str, bytes]:
-        return {path.name: path.read_bytes() for path in (self.directory / "tables").iterdir()}
-
-    def create_checkpoint(self, directory: Path) -> CheckpointMetadata:
-        made = super().create_checkpoint(directory)
-        for path in (self.directory / "tables").iterdir():
-            os.link(path, directory / path.name)
-        return made
-
-    def install_checkpoint(self, directory: Path) -> None:
-        super().install_checkpoint(directory)
-        for path in directory.glob("*.sst"):
-            path.rename(self.directory / "tables" / path.name)
-
-
-class LogCapture:
-    """The log events about checkpoints."""
-
-    def __init__(self) -> None:
-        self.entries: list[dict[str, Any]] = []
-
-    def __call__(self, logger: object, method: str, entry: dict[str, object]) -> dict[str, object]:
-        self.entries.append(entry)
-        raise structlog.DropEvent
-
-    def of(self, event: str) -> list[dict[str, Any]]:
-        return [entry for entry in self.entries if entry["event"] == event]
-
-
-@pytest.fixture
-def logged() -> Iterator[LogCapture]:
-    found = LogCapture()
-    before = structlog.get_config()
-    # The tests wait for log events, so all levels are logged.
-    structlog.configure(processors=[found], wrapper_class=structlog.make_filtering_bound_logger(0))
-    yield found
-    structlog.configure(**before)
-
-
-@contextlib.asynccontextmanager
-async def write_continuously(cluster: InProcessCluster, pause_s: float, padding: int) -> AsyncIterator[list[int]]:
-    """Write all the time; any failure fails the test. The list is of the sizes that the leader's log has had."""
-    sizes: list[int] = []
-    ended = asyncio.Event()
-    leader = await cluster.leader()
-
-    pacer = ProposalPacer({}, leader.consensus.get_write_limit)
-
-    async def propose(_: float) -> None:
-        await cluster.nodes[leader.id].consensus.propose(command(f"k{len(sizes) % 20}", padding), timeout_s=20)
-
-    async def write() -> None:
-        while not ended.is_set():
-            with contextlib.suppress(UserThrottled):
-                await pacer.propose("", propose, size=padding, timeout_s=30, alone=False)
-            sizes.append(leader.consensus.get_status().log_bytes)
-            await asyncio.sleep(pause_s)
-
-    task = asyncio.create_task(write())
-    yield sizes
-    ended.set()
-    await task
-
-
-async def fill_and_compact_leader(cluster: InProcessCluster) -> int:
-    """Fill the leader and have it forget the begin of its log; return its id."""
-    leader = await cluster.leader()
-    leader.state.fill()
-    while leader.consensus.get_status().first_index < 40:
-        await cluster.write("k0", padding=500)
-    return leader.id
-
-
-def count_complete_tables(cluster: InProcessCluster, node: int) -> int:
-    return len(list((cluster.root / str(node) / "raft" / "incoming").glob("*/*.sst")))
-
-
-async def test_transfer_resumes_after_receiver_restart_and_disconnect(tmp_path, logged):
-    async with InProcessCluster(tmp_path, state=TableStateMachine, late=[LATE], **OPTIONS) as cluster:
-        leader = await fill_and_compact_leader(cluster)
-        async with write_continuously(cluster, 0.01, 100):
-            await cluster.start(LATE)
-            await async_until(lambda: count_complete_tables(cluster, LATE) >= 4)
-            await cluster.stop(LATE)
-            node = await cluster.start(LATE)
-            await async_until(lambda: count_complete_tables(cluster, LATE) >= 8)
-            receiving = node.consensus._service.checkpoints._receiving
-            assert receiving is not None
-            receiving.cancel()
-            await async_until(lambda: logged.of("checkpoint sent"))
-        await cluster.wait_until_settled()
-        assert node.state.tables() == cluster.nodes[leader].state.tables()
-        assert node.state.values == cluster.nodes[leader].state.values
-        assert len(logged.of("checkpoint made")) == 1
-        offers = logged.of("checkpoint offered")
-        assert [offer["files"] >= minimum for offer, minimum in zip(offers, (0, 4, 8), strict=True)] == [True] * 3
-        # Nothing that was there came again.
-        sent = logged.of("checkpoint sent")[0]
-        assert sent["sent"] == sent["bytes"] - offers[-1]["received_bytes"]
-        # Nothing is left of it on either side.
-        await async_until(lambda: not [*tmp_path.glob("*/raft/incoming/*"), *tmp_path.glob("*/raft/outgoing/*")])
-
-
-class StallingThrottle:
-    """A rate at which two transfers in a row are overtaken by the log, each after five tables more."""
-
-    def __init__(self, logged: LogCapture) -> None:
-        self.logged = logged
-        self.left = 0
-        self.rounds = 0
-
-    def reserve_bytes(self, size_bytes: int) -> float:
-        rounds = len(self.logged.of("checkpoint superseded")) + 1
-        if rounds > self.rounds:
-            self.rounds, self.left = rounds, 5 * TABLE
-        self.left -= size_bytes
-        return 0.0 if self.left > 0 or rounds > 2 else 60.0
-
-
-async def test_follower_catches_up_during_writes_despite_superseded_checkpoints(tmp_path, logged):
-    options = {**OPTIONS, "hold_bytes": 192 * KIB, "memory_bytes": 1024 * KIB}
-    async with InProcessCluster(tmp_path, state=TableStateMachine, late=[LATE], **options) as cluster:
-        leader = await fill_and_compact_leader(cluster)
-        cluster.nodes[leader].consensus._checkpoints._throttle = StallingThrottle(logged)
-        async with write_continuously(cluster, 0.002, 3000) as sizes:
-            node = await cluster.start(LATE)
-            await async_until(lambda: logged.of("checkpoint sent"))
-            await async_until(lambda: node.state.applied[0] + 50 > cluster.nodes[leader].state.applied[0])
-            assert max(sizes) < options["memory_bytes"]
-        await cluster.wait_until_settled()
-        assert node.state.tables() == cluster.nodes[leader].state.tables()
-        # It went on each time with the tables that it had.
-        offers = logged.of("checkpoint offered")
-        assert [offer["files"] >= minimum for offer, minimum in zip(offers, (0, 4, 9), strict=False)] == [True] * 3
-
-
-class RewritingStateMachine(TableStateMachine):
-    """The worst store: no table of a checkpoint is in the next one."""
-
-    def create_checkpoint(self, directory: Path) -> CheckpointMetadata:
-        made = DictStateMachine.create_checkpoint(self, directory)
-        for name, data in self.tables().items():
-            (directory / name).write_bytes(data)
-        return made
-
-
-async def test_transfer_ends_although_writes_are_faster(tmp_path, logged):
-    options = {**OPTIONS, "hold_bytes": 192 * KIB, "memory_bytes": 1024 * KIB, "checkpoint_chunk_bytes": 50 * KIB}
-    async with InProcessCluster(tmp_path, state=RewritingStateMachine, late=[LATE], **options) as cluster:
-        leader = cluster.nodes[await fill_and_compact_leader(cluster)]
-        # Four writes fill the log. So they are faster than the transfer even if each fsync takes 0.3 s.
-        async with write_continuously(cluster, 0.01, 48 * KIB) as sizes:
-            node = await cluster.start(LATE)
-            await async_until(lambda: node.state.applied[0] or len(logged.of("checkpoint superseded")) > 30, 120)
-            assert node.state.applied[0]
-            await async_until(lambda: not leader.consensus.list_state_transfers(), 120)
-            assert leader.consensus.get_write_limit() == math.inf
-            assert max(sizes) < options["memory_bytes"]
-        await cluster.wait_until_settled()
-        assert node.state.values == leader.state.values
-
-
-@pytest.mark.long
-async def test_follower_whose_disk_fills_in_each_attempt_slows_no_write(tmp_path, logged, monkeypatch):
-    def refuse(*_: object) -> None:
-        raise DiskFull(node_id=LATE, path="p", free=1, reserve=2)
-
-    monkeypatch.setattr(CheckpointWriter, "_finish_checkpoint", refuse)
-    monkeypatch.setattr("nodes.raft.checkpoint_sender._PAUSE_AFTER_DISK_FULL_S", 0)
-    monkeypatch.setattr("nodes.raft.checkpoint_sender._PAUSE_AFTER_FAILURE_S", 0)
-    async with InProcessCluster(tmp_path, state=TableStateMachine, late=[LATE], **OPTIONS) as cluster:
-        leader = cluster.nodes[await fill_and_compact_leader(cluster)]
-        await cluster.start(LATE)
-        await async_until(lambda: len(logged.of("checkpoint not sent")) >= 3)
-        assert leader.consensus.get_write_limit() == math.inf
-
-
-@pytest.mark.long
-async def test_leader_names_the_obstacle_of_a_transfer_until_it_ends(tmp_path, monkeypatch):
-    monkeypatch.setattr("nodes.raft.checkpoint_sender._PAUSE_AFTER_DISK_FULL_S", 0)
-    monkeypatch.setattr("nodes.raft.checkpoint_sender._PAUSE_AFTER_FAILURE_S", 0)
-    reserve_bytes = [1 << 60]
-    options = {**OPTIONS, "get_reserve_bytes": lambda: reserve_bytes[0]}
-    async with InProcessCluster(tmp_path, late=[LATE], **options) as cluster:
-        leader = await cluster.leader()
-        while leader.consensus.get_status().first_index < 40:
-            await cluster.write("k0", padding=500)
-        await cluster.start(LATE)
-        await async_until(lambda: any(transfer.obstacle for transfer in leader.consensus.list_state_transfers()))
-        [transfer] = leader.consensus.list_state_transfers()
-        assert (transfer.node_id, transfer.write_limit, "free" in transfer.obstacle) == (LATE, 0, True)
-        reserve_bytes[0] = 0
-        await cluster.wait_until_settled()
-        await async_until(lambda: not leader.consensus.list_state_transfers())
-
-
-async def test_released_checkpoint_is_replaced_and_follower_keeps_its_files(tmp_path, logged):
-    async with InProcessCluster(tmp_path, state=TableStateMachine, late=[LATE], **OPTIONS) as cluster:
-        leader = cluster.nodes[await fill_and_compact_leader(cluster)]
-        leader.consensus._checkpoints._throttle = StallingThrottle(logged)
-        node = await cluster.start(LATE)
-        for number, tables in enumerate((4, 9)):
-            await async_until(lambda tables=tables: count_complete_tables(cluster, LATE) >= tables)
-            checkpoint_id = logged.of("checkpoint made")[number]["checkpoint"]
-            assert await leader.consensus.release_outgoing_checkpoint(checkpoint_id)
-            await async_until(lambda name=checkpoint_id: not list(tmp_path.glob(f"*/raft/outgoing/{name}")))
-        await cluster.wait_until_settled()
-        assert node.state.tables() == leader.state.tables()
-        assert logged.of("checkpoint offered")[-1]["files"] >= 9
-
-
-async def test_log_stays_small_while_follower_is_down(tmp_path):
-    async with InProcessCluster(tmp_path, late=[LATE], **OPTIONS) as cluster:
-        leader = await cluster.leader()
-        sizes = []
-        for number in range(400):
-            await cluster.write(f"k{number % 20}", padding=500)
-            sizes.append(leader.consensus.get_status().log_bytes)
-        assert sum(sizes) / len(sizes) > OPTIONS["keep_bytes"]
-        assert max(sizes) < OPTIONS["compact_bytes"] + 4 * OPTIONS["segment_bytes"]
-
-
-async def test_log_is_retained_for_slow_follower_up_to_limit(tmp_path):
-    options = {**OPTIONS, "hold_bytes": 48 * KIB, "memory_bytes": 96 * KIB}
-    async with InProcessCluster(tmp_path, state=TableStateMachine, **options) as cluster:
-        await cluster.wait_until_settled()
-        leader = await cluster.leader()
-        slow = next(node for node in cluster.nodes.values() if node is not leader)
-        released = threading.Event()
-        slow.state.gate = released.wait
-        sizes, behind = [], []
-        for number in range(400):
-            await leader.consensus.propose(command(f"k{number % 20}", 1000), timeout_s=20)
-            sizes.append(leader.consensus.get_status().log_bytes)
-            behind.append(slow.consensus.get_status().log_bytes)
-        # The slow one takes no more than it may, and the leader keeps no more for it than it may.
-        assert 80 * KIB < max(behind) < options["memory_bytes"] + 8 * KIB
-        assert 40 * KIB < max(sizes) < options["hold_bytes"] + 4 * options["segment_bytes"]
-        released.set()
-        await cluster.wait_until_settled()
-        assert slow.state.values == leader.state.values
-
-
-async def test_leader_with_stalled_store_respects_log_limit(tmp_path):
-    # On a busy machine a follower may need a checkpoint, and the log is kept as long as that.
-    options = {**OPTIONS, "memory_bytes": 96 * KIB, "apply_bytes": 8 * KIB, "checkpoint_keep_s": 3.0}
-    async with InProcessCluster(tmp_path, state=TableStateMachine, **options) as cluster:
-        await cluster.wait_until_settled()
-        leader = await cluster.leader()
-        released = threading.Event()
-        leader.state.gate = released.wait
-        tasks, sizes = [], []
-        for number in range(250):
-            propose = leader.consensus.propose(command(f"k{number % 20}", 1000), timeout_s=30)
-            tasks.append(asyncio.create_task(propose))
-            await asyncio.sleep(0.001)
-            sizes.append(leader.consensus.get_status().log_bytes)
-        # Proposals that already wait at the limit are still appended.
-        assert options["memory_bytes"] - 8 * KIB < max(sizes) < options["memory_bytes"] + 64 * KIB
-        released.set()
-        outcomes = await asyncio.gather(*tasks, return_exceptions=True)
-        refused = [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
-        assert Overloaded in {type(outcome) for outcome in refused}
-        # Then the log shrinks again without further help.
-        await async_until(
-            lambda: leader.consensus.get_status().log_bytes < options["compact_bytes"] + 4 * options["segment_bytes"]
-        )
-        await cluster.write("k0")
-        await cluster.wait_until_settled()
-
 
 ID = "a" * 32
 
@@ -519,9 +215,15 @@ async def test_installation_continues_after_caller_is_cancelled(tmp_path):
         await world.send_offer(sender)
     assert world.count_received_bytes() == 12_500
     world.install_result.set_result(True)
-    await async_until(lambda: world.receiver._installing is None)
+
+    async def accepts_offer() -> bool:
+        with contextlib.suppress(Overloaded):
+            await world.send_offer(sender)
+            return True
+        return False
+
+    await async_until(accepts_offer)
     assert world.count_received_bytes() == 0
-    await world.send_offer(sender)
     assert len(world.installed) == 1
 
 

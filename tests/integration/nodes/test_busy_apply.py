@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -13,7 +15,7 @@ from nodes import daemon
 from nodes.config import parse_node_config
 from nodes.levels import BUDGET_LEVEL
 from nodes.service import serving
-from nodes.state import user_work
+from nodes.state import ReplicatedState, user_work
 from quiesce import AsyncClient, create
 from quiesce.errors import BatchTooLarge
 from quiesce.records import expect
@@ -37,8 +39,12 @@ async def run_node(
         await async_until(lambda: running.done() or monitor.is_ready())
         node = monitor.node
         assert node is not None
-        await async_until(lambda: node._state.level.level >= BUDGET_LEVEL)
         async with AsyncClient(address, insecure=True, timeout_s=60) as client:
+
+            async def has_budgets() -> bool:
+                return (await client.admin.status(1)).cluster_level.level >= BUDGET_LEVEL
+
+            await async_until(has_budgets)
             yield node, client
     finally:
         running.cancel()
@@ -52,6 +58,13 @@ async def test_burst_is_throttled_and_stalled_node_is_not_ready(
     monkeypatch.setattr(write_budget, "WRITE_WORK", 1_000_000)
     monkeypatch.setattr(user_work, "UNAPPLIED_WORK", 5_000_000)
     monkeypatch.setattr(serving, "APPLY_STALL_S", 0.3)
+    apply_entries, apply_lock = ReplicatedState.apply, threading.Lock()
+
+    def apply_under_lock(*arguments: Any, **options: Any) -> Any:
+        with apply_lock:
+            return apply_entries(*arguments, **options)
+
+    monkeypatch.setattr(ReplicatedState, "apply", apply_under_lock)
     async with run_node(tmp_path / "node", monkeypatch) as (node, client):
         await client.create_database("people")
         await client.create_class("people", "A")
@@ -68,7 +81,7 @@ async def test_burst_is_throttled_and_stalled_node_is_not_ready(
         assert any(sample.name == "quiesce_apply_seconds_total" and sample.value for sample in samples)
 
         await async_until(node.is_ready)
-        with node._state._lock:
+        with apply_lock:
             waiting = asyncio.ensure_future(client.write("people", small))
             await async_until(lambda: not node.is_ready())
         await waiting

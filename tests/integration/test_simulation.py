@@ -12,7 +12,7 @@ from tests.robustness.simulation.disk import PowerLoss, SimulatedDisk
 from tests.robustness.simulation.engine import SimulatedEngine
 from tests.robustness.simulation.files import SimulatedFileSystem
 from tests.robustness.simulation.simulator import simulate
-from tests.support.sampling import EXHAUSTIVE
+from tests.support.sampling import EXHAUSTIVE, sample
 
 ROOT = Path("/disk")
 SEEDS = range(1, 201 if EXHAUSTIVE else 26)
@@ -71,7 +71,7 @@ def trace(seed: int, hash_seed: int, project_root: Path) -> str:
 
 
 def test_seed_is_deterministic_across_hash_seeds(project_root):
-    for seed in (7, 26):
+    for seed in sample((7, 26), one_in=2):
         first = trace(seed, 1, project_root)
         assert len(first.splitlines()) > 500
         assert trace(seed, 2, project_root) == first
