@@ -18,7 +18,7 @@ from scripts.harness.paths import ROOT
 from tests.support.graph_export import write_graph_export
 from tests.support.sampling import EXHAUSTIVE
 
-pytest_plugins = ["tests.support.repository.fixtures"]
+pytest_plugins = ["tests.support.cleanup", "tests.support.repository.fixtures"]
 
 # Every scenario has these.
 _CHEAP_FIXTURES = ("identity", "forked_starts", "patient_connections")

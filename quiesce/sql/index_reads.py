@@ -25,13 +25,13 @@ from quiesce.sql.stored_values import RowDecoder
 # Returns those rows that match the condition of the query.
 RowFilter: TypeAlias = Callable[[list[Row]], list[Row]]
 # A node reads a page of this size without a thread.
-_FIRST_PAGE_ENTRIES = 256
+FIRST_PAGE_ENTRIES = 256
 _BATCH_RECORDS = 1_000
 # The entries after the last row show whether its ties have ended. A second page would need a view, and a new start.
 _TIE_ENTRIES = 5
 # With more entries than this, an index for the order of a query is preferred to an index for its condition. With more
 # ties than this, a scan is preferred, because it keeps only the best rows.
-_MAX_CANDIDATES_TO_SORT = 10_000
+MAX_CANDIDATES_TO_SORT = 10_000
 # The records that are kept to put them into the order of a scan.
 _MAX_BUFFERED_BYTES = 16 << 20
 
@@ -72,8 +72,8 @@ class ClassReader:
                 return
             if self._row_count and not is_sorted:
                 # If many records match, this reaches the LIMIT before the index could list their ids.
-                yield from self._scan(limit=_FIRST_PAGE_ENTRIES)
-            rids = self._list_rids(choice.filters, _MAX_CANDIDATES_TO_SORT if choice.order else INDEX_CANDIDATES)
+                yield from self._scan(limit=FIRST_PAGE_ENTRIES)
+            rids = self._list_rids(choice.filters, MAX_CANDIDATES_TO_SORT if choice.order else INDEX_CANDIDATES)
             if rids is not None:
                 yield from (self._select_rows(filter(None, batch)) for batch in fetch_batches(self._view.get, rids))
                 return
@@ -151,7 +151,7 @@ class ClassReader:
         return self._view.look_up(source.index.name, [decode_key(fields, key)[0] for key, _ in source.ranges])
 
     def _read_only_page(self, source: IndexRanges) -> Sequence[Record] | None:
-        page = next(self._read_pages(source, INDEX_CANDIDATES, first_entries=_FIRST_PAGE_ENTRIES))
+        page = next(self._read_pages(source, INDEX_CANDIDATES, first_entries=FIRST_PAGE_ENTRIES))
         return page.records if page.is_last else None
 
     def _list_rids(self, filters: Sequence[IndexRanges], max_entries: int) -> list[RID] | None:
@@ -198,7 +198,7 @@ class ClassReader:
                 if missing_count == 0 and ties is None:
                     ties = _build_tie_range(order, key)
             if (
-                -missing_count > _MAX_CANDIDATES_TO_SORT
+                -missing_count > MAX_CANDIDATES_TO_SORT
                 or len(rows) > INDEX_CANDIDATES
                 or size_bytes > _MAX_BUFFERED_BYTES
             ):

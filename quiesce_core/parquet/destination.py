@@ -31,7 +31,7 @@ _MANIFEST_START_BYTES = 64
 _MARKER_TEXT = b"This export is not complete. Quiesce is still writing it, or was interrupted.\n"
 # The marker sorts before the parts, so it also stops a reader that needs only the first file.
 _EXPORT_FILE = re.compile(r"[\w-]+/(INCOMPLETE|part-\d+)-[0-9a-f]{12}\.parquet", re.ASCII)
-_PARALLEL_REQUESTS = 16
+PARALLEL_REQUESTS = 16
 
 
 class _Directory:
@@ -211,6 +211,6 @@ class ExportDestination:
 
 def _run_parallel(request: Callable[[str], None], names: Iterable[str]) -> None:
     """Send a request for each name. A node ends a scan that waits too long, and a database may have many classes."""
-    with ThreadPoolExecutor(_PARALLEL_REQUESTS, thread_name_prefix="parquet") as pool:
+    with ThreadPoolExecutor(PARALLEL_REQUESTS, thread_name_prefix="parquet") as pool:
         # After an error, `map` cancels the requests that have not begun.
         list(pool.map(request, names))

@@ -13,7 +13,7 @@ from quiesce_core._native import ColumnBuilder
 from quiesce_core.parquet.datasets import CLASS_COLUMN, JSON_COLUMN, RID_COLUMN, VERSION_COLUMN, PropertyColumn
 
 # The description of each row group stays in memory until its file ends.
-_MAX_ROW_GROUPS = 16
+MAX_ROW_GROUPS = 16
 _ARROW_TYPES = {
     "BOOLEAN": pa.bool_(),
     "BYTE": pa.int8(),
@@ -75,7 +75,7 @@ class ParquetEncoder:
 
     def append(self, run: bytes) -> None:
         """Add a run of records from `split_scan`."""
-        if self._content.tell() >= PARQUET_FILE_BYTES or self._row_groups >= _MAX_ROW_GROUPS:
+        if self._content.tell() >= PARQUET_FILE_BYTES or self._row_groups >= MAX_ROW_GROUPS:
             self.finish()
             self._open_file()
         self.builder.append(run)

@@ -44,7 +44,7 @@ TaskGroups = Sequence[Sequence[PartTask]]
 # The live records that one write may be planned from. Decoded, they take several times as much memory.
 _MAX_READ_BYTES = 2 * BATCH_BYTES
 # Many links of bags may change few records. This limits their memory.
-_MAX_ATOMIC_TASKS = 10 * BATCH_OPERATIONS
+MAX_ATOMIC_TASKS = 10 * BATCH_OPERATIONS
 _MAX_PAUSE_S = 0.2
 # More than an operation has in a request besides its body, and a record in the store.
 _OVERHEAD_BYTES = 128
@@ -140,7 +140,7 @@ class PartWriter:
 
     async def fits_one_write(self, schema: DatabaseSchema) -> bool:
         """Return whether one write can hold all changes of the draft. `schema` has the classes that they need."""
-        if self._sheet.count_needed() > _MAX_ATOMIC_TASKS:
+        if self._sheet.count_needed() > MAX_ATOMIC_TASKS:
             return False
         tasks: list[PartTask] = []
         size_bytes = 0

@@ -21,7 +21,6 @@ from quiesce.records import RID, Record, RecordKind, encode_document
 from quiesce.sql.execution import run_command, run_query
 from quiesce.sql.parser import parse_statement
 from quiesce.sql.syntax import get_returning
-from quiesce.sql.times import TIME_ZONE_SECTION
 from quiesce.v1.database_pb2 import Database
 from quiesce_core.orientdb.survey import survey_export
 from scripts.harness.orientdb.engine import EngineFailed, OrientDbEngine
@@ -35,7 +34,7 @@ from tests.compat.interop.sql_rows import (
     format_row,
     run_on_orientdb,
 )
-from tests.support.client.memory_database import MemoryDatabase
+from tests.support.cluster.database import SqlDatabase
 
 CHANGE_COUNT = int(os.environ.get("CHANGES") or 200)
 FIRST_SEED = int(os.environ.get("SEED") or 1)
@@ -56,8 +55,8 @@ class DatabasePair:
             self.run_on_engine(statement)
         engine.export_file(name, directory / "schema.json.gz")
         survey = survey_export(directory / "schema.json.gz")
-        self.memory = MemoryDatabase()
-        self.memory.message = Database(name=name, clusters=survey.clusters, classes=survey.schema.classes)
+        self.memory = SqlDatabase()
+        self.memory.load_records({}, Database(clusters=survey.clusters, classes=survey.schema.classes))
         self.memory.run(UPSERT_INDEX)
 
     def read_engine_records(self) -> dict[RID, Record]:
@@ -75,7 +74,7 @@ class DatabasePair:
             statement: Any = parse_statement(text)
             result = run_command(self.memory, statement)
         except (InvalidStatement, StatementNotSupported, UnfitValue, UnknownRecord) as error:
-            assert self.memory.records == before, text
+            assert self.memory.read_all() == before, text
             statement, refusal = None, str(error)
         try:
             engine_rows = self.run_on_engine(text)
@@ -84,7 +83,7 @@ class DatabasePair:
         after = self.read_engine_records()
         if statement is None:
             return "refused", refusal, after
-        expected, stored = describe_records(after, before), describe_records(self.memory.records, before)
+        expected, stored = describe_records(after, before), describe_records(self.memory.read_all(), before)
         if get_returning(statement) is None:
             expected["count"], stored["count"] = run_on_orientdb(statement, engine_rows), result.count
         else:
@@ -100,7 +99,7 @@ class DatabasePair:
             if expected.get(key) != stored.get(key)
         )
         self.memory.load_records(before)
-        differences = find_change_differences(statement, partial(run_query, self.memory), self.memory.catalog())
+        differences = find_change_differences(statement, partial(run_query, self.memory), self.memory.catalog)
         return "documented" if differences else "different", f"{sorted(differences)}{details}", after
 
 
@@ -157,7 +156,7 @@ def test_metadata_is_that_of_the_engine(pair: DatabasePair) -> None:
 
 def test_times_follow_the_time_zone_of_the_database(pair: DatabasePair) -> None:
     pair.run_on_engine("ALTER DATABASE TIMEZONE 'Europe/Rome'")
-    pair.memory.message.preserved[TIME_ZONE_SECTION] = b'"Europe/Rome"'
+    pair.memory.set_time_zone("Europe/Rome")
     records: dict[RID, Record] = {}
     for text in (
         "INSERT INTO D SET k = 1",

@@ -33,7 +33,7 @@ from tests.compat.interop.sql_differences import RunSelect, find_known_differenc
 from tests.compat.interop.sql_generator import INDEXES
 from tests.compat.interop.sql_pair import load_databases
 from tests.compat.interop.sql_rows import format_engine_row, format_row
-from tests.support.client.memory_database import MemoryDatabase
+from tests.support.cluster.database import SqlDatabase
 
 QUERY_COUNT = int(os.environ.get("QUERIES") or 300)
 FIRST_SEED = int(os.environ.get("SEED") or 1)
@@ -82,9 +82,8 @@ def compare_queries(
         random, rids = Random(seed), load_databases(engine, cluster, directory, name, seed)
         generator, clauses = IndexQueryGenerator(random, rids), ClauseQueryGenerator(random, rids)
         generators = (generator.index_query, generator.query, generator.query, clauses.clause_query)
-        memory = MemoryDatabase()
-        memory.message = client.database(name)
-        memory.load_records({record.rid: record for record in client.scan(name)})
+        memory = SqlDatabase()
+        memory.load_records({record.rid: record for record in client.scan(name)}, client.database(name))
         for statement in INDEXES:
             client.command(name, statement)
         run_select, run_indexed = partial(run_query, memory), partial(client.query, name)

@@ -101,7 +101,7 @@ class InProcess:
             self._patch.setattr(writer, "_MAX_PAUSE_S", 0)
             self._has_small_writes = bool(seed % 3)
             if self._has_small_writes:
-                self._patch.setattr(writer, "_MAX_ATOMIC_TASKS", 3)
+                self._patch.setattr(writer, "MAX_ATOMIC_TASKS", 3)
                 self._patch.setattr(worksheet, "RECOVERY_STEP_RECORDS", 2)
             yield
 

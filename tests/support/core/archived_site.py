@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -10,9 +10,9 @@ import pytest
 
 from quiesce.records import RID
 from quiesce.records.changes import ChangePosition
+from quiesce.sql.record_writes import RecordWrite
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
 from quiesce.v1.peer_pb2 import Command
-from quiesce.v1.record_pb2 import Operation
 from quiesce.v1.recovery_pb2 import OnConflict, RecoverRequest, RecoveryReport
 from quiesce_core.recovery.history import read_history
 from quiesce_core.recovery.undo import undo_statement
@@ -20,7 +20,7 @@ from quiesce_core.recovery.undo_selection import resolve_undo
 from quiesce_core.repository.archive import Archive
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.repository.targets import find_snapshot
-from tests.support.core.replica_client import ADA, BOB, CY, NAME, Site
+from tests.support.core.site import ADA, BOB, CY, NAME, Site
 from tests.support.nodes.changes import read_changes, set_change_log
 
 START_MS = 1_700_000_000_000
@@ -35,6 +35,7 @@ class ArchivedSite(Site):
         self.between_writes: Callable[[], object] = lambda: None
         self._last_statement_id = 0
         self.last_request = RecoverRequest()
+        self.cluster.log.before_apply = self._set_time_and_user
         self.replica.apply_ok(set_change_log(time_ms=START_MS))
         self.archive = Archive(self.repository, "c1")
         self._end = self.archive.start(self.position, START_MS)
@@ -44,16 +45,19 @@ class ArchivedSite(Site):
     def position(self) -> ChangePosition:
         return self.replica.state.store.state.position
 
-    def build_write(self, operations: Sequence[Operation], statement_id: int) -> Command:
+    def write_records(self, writes: Sequence[RecordWrite], statement_id: int) -> Sequence[tuple[RID, int]]:
         if statement_id and statement_id == self._last_statement_id:
             self.between_writes()
         self._last_statement_id = statement_id
-        self.time_ms += 1_000
-        command = super().build_write(operations, statement_id)
-        command.time_ms, command.user = self.time_ms, self.user
-        return command
+        return super().write_records(writes, statement_id)
 
-    def run(self, action: str | Callable[[], object]) -> int:
+    def _set_time_and_user(self, command: Command) -> None:
+        if command.HasField("write"):
+            self.time_ms += 1_000
+            command.user = self.user
+        command.time_ms, command.clock_lead_ms, command.clock_jumped = self.time_ms, 0, False
+
+    def run(self, action: str | Callable[[], object]) -> int:  # type: ignore[override]
         """Run a statement or a function. Return the id of its first statement, or 0 if nothing has changed."""
         before = self.position
         self.sql(action) if isinstance(action, str) else action()
@@ -88,7 +92,7 @@ class ArchivedSite(Site):
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[ArchivedSite]:
+def site(tmp_path: Path) -> ArchivedSite:
     """Ada knows Bob. Names are unique."""
     site = ArchivedSite(tmp_path)
     site.sql(
@@ -99,8 +103,7 @@ def site(tmp_path: Path) -> Iterator[ArchivedSite]:
         *(f"CREATE VERTEX Person SET name = '{name}', age = 30" for name in ("Ada", "Bob", "Cy")),
         f"CREATE EDGE Knows FROM {ADA} TO {BOB}",
     )
-    yield site
-    site.close()
+    return site
 
 
 def read_documents(site: ArchivedSite) -> dict[RID, Any]:

@@ -12,7 +12,7 @@ from typing import Any
 from nodes.state import ReplicatedState
 from nodes.store import keys
 from nodes.store.engine import FAMILIES, PAGES
-from nodes.store.store import Store
+from nodes.store.store import Store, StoreFileSystem
 from quiesce.errors import NotApplied, build_error_from_reason
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import node_pb2, peer_pb2, record_pb2
@@ -175,10 +175,10 @@ def tick(time_ms: int) -> peer_pb2.Command:
 class Replica:
     """A replicated state, and a log that grows by itself."""
 
-    def __init__(self, directory: Path, node_id: int = 1) -> None:
+    def __init__(self, directory: Path, node_id: int = 1, files: StoreFileSystem | None = None) -> None:
         self.directory = directory
         self.node_id = node_id
-        self.state = ReplicatedState(directory, node_id)
+        self.state = ReplicatedState(directory, node_id, files)
         self.log: list[Entry] = []
 
     def __call__(self, *commands: peer_pb2.Command) -> list[peer_pb2.Outcome]:

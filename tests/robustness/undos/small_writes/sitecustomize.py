@@ -5,5 +5,5 @@ import sys
 if "coordinator.recovery" in sys.orig_argv:
     from quiesce_core.recovery import worksheet, writer
 
-    writer._MAX_ATOMIC_TASKS = 3
+    writer.MAX_ATOMIC_TASKS = 3
     worksheet.RECOVERY_STEP_RECORDS = 2  # type: ignore[attr-defined]

@@ -16,7 +16,7 @@ from quiesce.limits import ASSERTIONS
 from quiesce.sql.execution import run_query
 from quiesce.sql.parser import parse_statement
 from quiesce.v1.drill_pb2 import Assertion
-from tests.support.core.replica_client import Site
+from tests.support.core.site import Site
 
 
 @pytest.fixture(scope="module")

@@ -21,7 +21,7 @@ from quiesce.v1.recovery_pb2 import RecoverRequest
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.repository import Repository
 from tests.support.core.archived_site import ArchivedSite
-from tests.support.core.replica_client import NAME
+from tests.support.core.site import NAME
 from tests.support.nodes.changes import read_changes
 
 

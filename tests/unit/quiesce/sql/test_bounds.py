@@ -11,16 +11,16 @@ from quiesce.sql.parser import parse_script, parse_statement
 from quiesce.sql.queries import MemoryLimits, QueryExecutor
 from quiesce.sql.scripts import run_script
 from quiesce.sql.syntax import Select
-from tests.support.client.memory_database import MemoryDatabase, MemoryView, run_before_next_write
+from tests.support.cluster.database import SqlDatabase, run_before_next_write
 
 TEXT = f"'{'x' * 1_000}'"
 
 
 @pytest.fixture
-def memory(monkeypatch: pytest.MonkeyPatch) -> MemoryDatabase:
+def memory(monkeypatch: pytest.MonkeyPatch) -> SqlDatabase:
     for module in (rows, link_cache):
         monkeypatch.setattr(module, "COMPUTED_BYTES", 10_000)
-    database = MemoryDatabase()
+    database = SqlDatabase()
     database.run("insert into V (k) values (0), (1), (2), (3)")
     database.run("create edge from (select from V) to (select from V)")
     database.run("update V set links = out()")
@@ -42,12 +42,12 @@ def memory(monkeypatch: pytest.MonkeyPatch) -> MemoryDatabase:
     ],
     ids=range(9),
 )
-def test_values_of_a_row_are_limited(memory: MemoryDatabase, script: str) -> None:
+def test_values_of_a_row_are_limited(memory: SqlDatabase, script: str) -> None:
     with pytest.raises(StatementTooLarge, match="values of one row"):
         run_script(memory, parse_script(script))
 
 
-def test_each_row_has_its_own_limit(memory: MemoryDatabase) -> None:
+def test_each_row_has_its_own_limit(memory: SqlDatabase) -> None:
     assert [row["k"] for row in memory.run(f"select out.k as k, {TEXT} + 1 from E")] == sorted([0, 1, 2, 3] * 4)
 
 
@@ -74,11 +74,11 @@ def test_large_results_are_delivered_before_the_batch_is_complete() -> None:
     ],
     ids=range(4),
 )
-def test_computed_values_count_for_the_memory_of_a_query(memory: MemoryDatabase, text: str) -> None:
+def test_computed_values_count_for_the_memory_of_a_query(memory: SqlDatabase, text: str) -> None:
     select = parse_statement(text)
     assert isinstance(select, Select)
     with pytest.raises(StatementTooLarge, match="ordering, grouping"):
-        list(QueryExecutor(MemoryView(memory), MemoryLimits(body_bytes=10_000)).execute_select(select))
+        list(QueryExecutor(memory.hold_view(), MemoryLimits(body_bytes=10_000)).execute_select(select))
 
 
 @pytest.mark.parametrize(
@@ -97,17 +97,15 @@ def test_deepest_statement_runs(opening: str, closing: str) -> None:
             break
         except InvalidStatement:
             depth -= 10
-    assert len(run_script(MemoryDatabase(), statements).rows) == 1
+    assert len(run_script(SqlDatabase(), statements).rows) == 1
 
 
 def test_depth_of_a_value_is_limited() -> None:
     with pytest.raises(StatementTooLarge, match="levels"):
-        MemoryDatabase().run("insert into V set a = 1" + f", a = {'[' * 50}a{']' * 50}" * 5)
+        SqlDatabase().run("insert into V set a = 1" + f", a = {'[' * 50}a{']' * 50}" * 5)
 
 
-def test_update_that_enlarges_records_uses_more_batches(
-    memory: MemoryDatabase, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_update_that_enlarges_records_uses_more_batches(memory: SqlDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(changes, "BATCH_BYTES", 2_000)
     run_before_next_write(memory, lambda: memory.run("update V set k = 10 where k = 3"))
     result = run_script(memory, parse_script(f"update V set k += 1, a = {TEXT}"))

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import cProfile
-from dataclasses import replace
 from decimal import Decimal
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from nodes.levels import LEVEL
 from quiesce.errors import (
     BatchTooLarge,
     DuplicateKey,
@@ -21,16 +22,22 @@ from quiesce.errors import (
     UnknownClass,
     UnknownRecord,
 )
-from quiesce.records import RID, Document, LinkBag, LinkSet, Long, encode_document, update
+from quiesce.records import RID, Document, LinkBag, LinkSet, Long, update
 from quiesce.sql import changes
 from quiesce.sql.execution import run_command
 from quiesce.sql.parser import parse_statement
-from tests.support.client.memory_database import MemoryDatabase, run_before_next_write
+from tests.support.cluster import InProcessCluster
+from tests.support.cluster.database import SqlDatabase, run_before_next_write
 
 
 @pytest.fixture
-def memory() -> MemoryDatabase:
-    found = MemoryDatabase()
+def level() -> int:
+    return LEVEL
+
+
+@pytest.fixture
+def memory(level: int) -> SqlDatabase:
+    found = SqlDatabase(InProcessCluster(level=level))
     for text in (
         "create class Person extends V",
         "create property Person.age integer",
@@ -44,18 +51,18 @@ def memory() -> MemoryDatabase:
     return found
 
 
-def create_person(memory: MemoryDatabase, name: str, **more: Any) -> RID:
+def create_person(memory: SqlDatabase, name: str, **more: Any) -> RID:
     fields = "".join(f", {key} = {value}" for key, value in more.items())
     rid: RID = memory.run(f"create vertex Person set name = '{name}'{fields}")[0]["@rid"]
     return rid
 
 
-def read_person(memory: MemoryDatabase, name: str) -> dict[str, Any]:
+def read_person(memory: SqlDatabase, name: str) -> dict[str, Any]:
     row: dict[str, Any] = memory.run(f"select from Person where name = '{name}'")[0]
     return row
 
 
-def test_values_get_the_types_of_the_schema(memory: MemoryDatabase) -> None:
+def test_values_get_the_types_of_the_schema(memory: SqlDatabase) -> None:
     memory.run(
         "insert into Person set name = 'Ada', age = '36', size = 7, tags = ['a', 'b', 'a'], at = {'x': 1},"
         " friends = ['#6:0']"
@@ -73,7 +80,7 @@ def test_values_get_the_types_of_the_schema(memory: MemoryDatabase) -> None:
         memory.run("insert into Nobody set a = 1")
 
 
-def test_update(memory: MemoryDatabase) -> None:
+def test_update(memory: SqlDatabase) -> None:
     create_person(memory, "Ada", age=36, list="[1, 2]", map="{'a': {'b': 1}}", tags="['x', 'y']")
     create_person(memory, "Bob", age=7)
     assert memory.run("update Person set age = age + 1, double = age * 2 where age > 10") == 1
@@ -95,11 +102,11 @@ def test_update(memory: MemoryDatabase) -> None:
         memory.run("update Person set link = #6:0, link.name = 'x'")
 
 
-def test_edge_is_listed_in_both_vertices(memory: MemoryDatabase) -> None:
+def test_edge_is_listed_in_both_vertices(memory: SqlDatabase) -> None:
     ada, bob = create_person(memory, "Ada"), create_person(memory, "Bob")
-    writes = memory.writes
+    writes = memory.answers["Write"]
     edge = memory.run(f"create edge Knows from {ada} to {bob} set since = 1999")[0]
-    assert memory.writes == writes + 1
+    assert memory.answers["Write"] == writes + 1
     assert (edge["out"], edge["in"], edge["since"]) == (ada, bob, 1999)
     assert read_person(memory, "Ada")["out_Knows"] == [edge["@rid"]] == read_person(memory, "Bob")["in_Knows"]
     assert memory.run("select out('Knows').name as n, in().name as b from Person order by name") == [
@@ -111,7 +118,7 @@ def test_edge_is_listed_in_both_vertices(memory: MemoryDatabase) -> None:
     assert memory.run("select count(*) from Knows") == [{"count(*)": 0}]
 
 
-def test_deleting_a_vertex_deletes_its_edges(memory: MemoryDatabase) -> None:
+def test_deleting_a_vertex_deletes_its_edges(memory: SqlDatabase) -> None:
     ada, bob = create_person(memory, "Ada"), create_person(memory, "Bob")
     memory.run("create edge Knows from (select from Person) to (select from Person)")
     assert memory.run("select count(*) from Knows") == [{"count(*)": 4}]
@@ -123,18 +130,18 @@ def test_deleting_a_vertex_deletes_its_edges(memory: MemoryDatabase) -> None:
     assert left["out_Knows"] == left["in_Knows"] != []
     assert type(left["out_Knows"]) is LinkBag
     assert memory.run(f"delete vertex {bob}") == 1
-    assert memory.records == {}
+    assert memory.read_all() == {}
     assert memory.run(f"delete vertex {ada}") == 0
 
 
-def test_legacy_edge_sets_are_supported(memory: MemoryDatabase) -> None:
+def test_legacy_edge_sets_are_supported(memory: SqlDatabase) -> None:
     ada, bob = create_person(memory, "Ada"), create_person(memory, "Bob")
     memory.run(f"create edge Knows from {ada} to {bob}")
     for vertex, name in ((ada, "out_Knows"), (bob, "in_Knows")):
-        record = memory.records[vertex]
+        record = memory.read_all()[vertex]
         document = record.document()
         document[name] = LinkSet(document[name])
-        memory.records[vertex] = replace(record, body=encode_document(document))
+        memory.write([update(vertex, document)])
     memory.run(f"create edge Knows from {ada} to {bob}")
     assert memory.run("select out('Knows').name as names from Person where name = 'Ada'") == [{"names": ["Bob", "Bob"]}]
     assert memory.run("delete vertex Person where name = 'Ada'") == 1
@@ -143,7 +150,7 @@ def test_legacy_edge_sets_are_supported(memory: MemoryDatabase) -> None:
 
 
 @pytest.mark.parametrize("class_name", ["Person", "Goods"])
-def test_a_field_named_like_an_edge_field_is_an_ordinary_field(memory: MemoryDatabase, class_name: str) -> None:
+def test_a_field_named_like_an_edge_field_is_an_ordinary_field(memory: SqlDatabase, class_name: str) -> None:
     """Vertices (Person) and other records (Goods) can have fields such as `in_stock`."""
     memory.run("create class Goods")
     memory.run(f"insert into {class_name} set name = 'x', in_stock = 3, out_date = '2020', in_tags = [], out_size = 1")
@@ -155,7 +162,7 @@ def test_a_field_named_like_an_edge_field_is_an_ordinary_field(memory: MemoryDat
     assert memory.run(f"select both().size() as n, bothE().size() as m from {class_name}") == [{"n": 0, "m": 0}]
 
 
-def test_a_link_of_a_record_that_is_not_a_vertex_is_not_an_edge(memory: MemoryDatabase) -> None:
+def test_a_link_of_a_record_that_is_not_a_vertex_is_not_an_edge(memory: SqlDatabase) -> None:
     ada = create_person(memory, "Ada")
     memory.run("create class Goods")
     [goods] = memory.run(f"insert into Goods set out_owner = {ada}")
@@ -166,7 +173,7 @@ def test_a_link_of_a_record_that_is_not_a_vertex_is_not_an_edge(memory: MemoryDa
     assert (after["out_owner"], after["@version"]) == (ada, 1)
 
 
-def test_content_keeps_the_graph_and_defaults(memory: MemoryDatabase) -> None:
+def test_content_keeps_the_graph_and_defaults(memory: SqlDatabase) -> None:
     ada, bob = create_person(memory, "Ada"), create_person(memory, "Bob")
     memory.run("create property Person.level integer (default 1)")
     [edge] = memory.run(f"create edge Knows from {ada} to {bob} set since = 1")
@@ -180,7 +187,7 @@ def test_content_keeps_the_graph_and_defaults(memory: MemoryDatabase) -> None:
 
 
 @pytest.mark.parametrize("value", ["5", "0", "['a']", "''"])
-def test_an_edge_does_not_overwrite_an_ordinary_field(memory: MemoryDatabase, value: str) -> None:
+def test_an_edge_does_not_overwrite_an_ordinary_field(memory: SqlDatabase, value: str) -> None:
     memory.run("create class stock extends E")
     ada, bob = create_person(memory, "Ada"), create_person(memory, "Bob", in_stock=value)
     before = read_person(memory, "Bob")
@@ -189,7 +196,7 @@ def test_an_edge_does_not_overwrite_an_ordinary_field(memory: MemoryDatabase, va
     assert (read_person(memory, "Bob"), read_person(memory, "Ada").get("out_stock")) == (before, None)
 
 
-def test_an_edge_needs_vertices(memory: MemoryDatabase) -> None:
+def test_an_edge_needs_vertices(memory: SqlDatabase) -> None:
     ada = create_person(memory, "Ada")
     with pytest.raises(UnknownRecord):
         memory.run(f"create edge Knows from {ada} to #6:99")
@@ -202,7 +209,7 @@ def test_an_edge_needs_vertices(memory: MemoryDatabase) -> None:
         memory.run(f"delete vertex {edge}")
 
 
-def test_condition_is_rechecked_after_a_concurrent_change(memory: MemoryDatabase) -> None:
+def test_condition_is_rechecked_after_a_concurrent_change(memory: SqlDatabase) -> None:
     ada, bob = create_person(memory, "Ada", age=1), create_person(memory, "Bob", age=1)
 
     def others() -> None:
@@ -215,7 +222,7 @@ def test_condition_is_rechecked_after_a_concurrent_change(memory: MemoryDatabase
     assert (read_person(memory, "Ada")["age"], read_person(memory, "Bob")["age"]) == (6, 100)
 
 
-def test_create_edge_retries_if_its_vertices_have_changed(memory: MemoryDatabase) -> None:
+def test_create_edge_retries_if_its_vertices_have_changed(memory: SqlDatabase) -> None:
     ada, bob = create_person(memory, "Ada"), create_person(memory, "Bob")
     run_before_next_write(memory, lambda: memory.run(f"create edge Knows from {bob} to {ada}"))
     memory.run(f"create edge Knows from {ada} to {bob}")
@@ -223,15 +230,15 @@ def test_create_edge_retries_if_its_vertices_have_changed(memory: MemoryDatabase
     assert len(read_person(memory, "Ada")["in_Knows"]) == len(read_person(memory, "Ada")["out_Knows"]) == 1
 
 
-@pytest.mark.parametrize(("level", "writes"), [(3, 2), (2, 3)])
-def test_unrelated_edges_conflict_only_below_level_3(memory: MemoryDatabase, level: int, writes: int) -> None:
+@pytest.mark.parametrize(("level", "attempts"), [(3, 2), (2, 3)])
+def test_unrelated_edges_conflict_only_below_level_3(memory: SqlDatabase, attempts: int) -> None:
     ada, bob, cy, dan = (create_person(memory, name) for name in ("Ada", "Bob", "Cy", "Dan"))
-    memory.level, memory.writes = level, 0
+    memory.cluster.log.before_apply = proposed = Mock()
     run_before_next_write(memory, lambda: memory.run(f"create edge Knows from {cy} to {dan}"))
     [edge] = memory.run(f"create edge Knows from {ada} to {bob}")
-    assert memory.writes == writes
+    assert proposed.call_count == attempts
     assert read_person(memory, "Ada")["out_Knows"] == read_person(memory, "Bob")["in_Knows"] == [edge["@rid"]]
-    assert memory.records[edge["@rid"]]["out"] == ada
+    assert memory.read_all()[edge["@rid"]]["out"] == ada
 
 
 @pytest.mark.parametrize(
@@ -246,27 +253,27 @@ def test_unrelated_edges_conflict_only_below_level_3(memory: MemoryDatabase, lev
         "update (select from Person where state = 'old') set state = 'lost'",
     ],
 )
-def test_a_record_that_no_longer_matches_is_left_alone(memory: MemoryDatabase, statement: str) -> None:
+def test_a_record_that_no_longer_matches_is_left_alone(memory: SqlDatabase, statement: str) -> None:
     ada, bob = create_person(memory, "Ada"), create_person(memory, "Bob")
     [edge] = memory.run(f"create edge Knows from {ada} to {bob} set state = 'old'")
     memory.run(f"update {ada} set state = 'old'")
     run_before_next_write(memory, lambda: memory.run(f"update [{ada}, {edge['@rid']}] set state = 'keep'"))
     assert memory.run(statement) == 0
-    assert [record.get("state") for record in memory.records.values()] == ["keep", None, "keep"]
+    assert [record.get("state") for record in memory.read_all().values()] == ["keep", None, "keep"]
 
 
 def test_own_batches_do_not_change_what_delete_vertex_matches(
-    memory: MemoryDatabase, monkeypatch: pytest.MonkeyPatch
+    memory: SqlDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     memory.run("insert into Person (age) values (1), (2), (3)")
     memory.run("create edge Knows from (select from Person) to (select from Person)")
     monkeypatch.setattr(changes, "BATCH_RECORDS", 1)
     assert memory.run("delete vertex Person where out().size() = 3") == 3
-    assert memory.records == {}
+    assert memory.read_all() == {}
 
 
 def test_a_vertex_with_too_many_edges_for_one_write_is_deleted(
-    memory: MemoryDatabase, monkeypatch: pytest.MonkeyPatch
+    memory: SqlDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(changes, "MAX_DETACHED_EDGES", 2)
     hub = create_person(memory, "Hub")
@@ -274,12 +281,10 @@ def test_a_vertex_with_too_many_edges_for_one_write_is_deleted(
     memory.run(f"create edge Knows from {hub} to (select from Person)")
     result = run_command(memory, parse_statement(f"delete vertex {hub} where @version = 2"))
     assert (result.count, result.batches) == (1, 3)
-    assert [record["in_Knows"] for record in memory.records.values()] == [[]] * 4
+    assert [record["in_Knows"] for record in memory.read_all().values()] == [[]] * 4
 
 
-def test_statements_halve_writes_that_the_cluster_refuses(
-    memory: MemoryDatabase, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_statements_halve_writes_that_the_cluster_refuses(memory: SqlDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
     hub = create_person(memory, "Hub")
     memory.run(f"insert into Person (age) values {', '.join(['(1)'] * 11)}")
     memory.run(f"create edge Knows from {hub} to (select from Person where age = 1)")
@@ -293,14 +298,14 @@ def test_statements_halve_writes_that_the_cluster_refuses(
     monkeypatch.setattr(memory, "write", write_within_budget)
     assert memory.run("update Person set age = age + 1 where age > 0") == 11
     assert memory.run(f"delete vertex {hub}") == 1
-    assert [(record["age"], record["in_Knows"]) for record in memory.records.values()] == [(2, [])] * 11
+    assert [(record["age"], record["in_Knows"]) for record in memory.read_all().values()] == [(2, [])] * 11
     limit = 0
     for statement in ("update Person set age = 3", "delete vertex Person"):
         with pytest.raises(BatchTooLarge):
             memory.run(statement)
 
 
-def test_delete_vertex_is_linear_in_its_edges(memory: MemoryDatabase) -> None:
+def test_delete_vertex_is_linear_in_its_edges(memory: SqlDatabase) -> None:
     def count_calls(edges: int) -> int:
         hub = create_person(memory, "Hub")
         memory.run(f"insert into Person (age) values {', '.join([f'({edges})'] * edges)}")
@@ -312,14 +317,14 @@ def test_delete_vertex_is_linear_in_its_edges(memory: MemoryDatabase) -> None:
     assert count_calls(200) < 5 * count_calls(50)
 
 
-def test_limit_of_delete_edge_counts_only_edges_between_the_vertices(memory: MemoryDatabase) -> None:
+def test_limit_of_delete_edge_counts_only_edges_between_the_vertices(memory: SqlDatabase) -> None:
     ada, bob, cy = (create_person(memory, name) for name in ("Ada", "Bob", "Cy"))
     memory.run(f"create edge Knows from {ada} to [{bob}, {cy}, {cy}]")
     assert memory.run(f"delete edge Knows from {ada} to {cy} limit 1") == 1
     assert memory.run(f"select out() as ends from {ada}") == [{"ends": [bob, cy]}]
 
 
-def test_only_from_and_to_give_the_ends_of_a_new_edge(memory: MemoryDatabase) -> None:
+def test_only_from_and_to_give_the_ends_of_a_new_edge(memory: SqlDatabase) -> None:
     ada, bob = create_person(memory, "Ada"), create_person(memory, "Bob")
     [edge] = memory.run(f"create edge Knows from {ada} to {bob} content {{'out': '{bob}', 'in': 5, 'since': 1}}")
     assert (edge["out"], edge["in"], edge["since"]) == (ada, bob, 1)
@@ -327,13 +332,13 @@ def test_only_from_and_to_give_the_ends_of_a_new_edge(memory: MemoryDatabase) ->
         memory.run(f"create edge Knows from {ada} to {bob} set out = {bob}")
 
 
-def test_a_record_that_a_target_repeats_is_changed_once(memory: MemoryDatabase) -> None:
+def test_a_record_that_a_target_repeats_is_changed_once(memory: SqlDatabase) -> None:
     ada = create_person(memory, "Ada", age=1)
     assert memory.run(f"update [{ada}, {ada}] set age = age + 1") == 1
     assert read_person(memory, "Ada")["age"] == 2
 
 
-def test_conflict_retries_are_limited(memory: MemoryDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_conflict_retries_are_limited(memory: SqlDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(changes, "MAX_CONFLICT_RETRIES", 2)
     ada = create_person(memory, "Ada")
     quiet: list[int] = []
@@ -344,19 +349,17 @@ def test_conflict_retries_are_limited(memory: MemoryDatabase, monkeypatch: pytes
             memory.run("update Person set seen = 1")
             quiet.clear()
 
-    memory.before_write = other
+    memory.before_sql_write = other
     with pytest.raises(StaleVersion):
         memory.run(f"update {ada} set age = 1")
 
 
-def test_failure_between_batches_reports_partly_applied(
-    memory: MemoryDatabase, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failure_between_batches_reports_partly_applied(memory: SqlDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(changes, "BATCH_RECORDS", 2)
     memory.run(f"insert into Person (age) values {', '.join(f'({n})' for n in range(5))}")
-    memory.writes = 0
+    memory.answers["Write"] = 0
     result = run_command(memory, parse_statement("update Person set age = age + 1"))
-    assert (result.count, result.batches, memory.writes) == (5, 3, 3)
+    assert (result.count, result.batches, memory.answers["Write"]) == (5, 3, 3)
     left = [2]
 
     def fail() -> None:
@@ -364,7 +367,7 @@ def test_failure_between_batches_reports_partly_applied(
         if left[0] < 0:
             raise Unavailable(addresses="x", seconds=1, detail="gone")
 
-    memory.before_write = fail
+    memory.before_sql_write = fail
     with pytest.raises(PartlyApplied) as caught:
         memory.run("update Person set age = 0")
     assert caught.value.fields["applied"] == "4"
@@ -375,17 +378,17 @@ def test_failure_between_batches_reports_partly_applied(
         if left[0] < 0:
             raise KeyboardInterrupt
 
-    memory.before_write = interrupt
+    memory.before_sql_write = interrupt
     with pytest.raises(PartlyApplied, match="interrupted"):
         memory.run("update Person set age = 0")
-    memory.before_write = fail
+    memory.before_sql_write = fail
     # Where nothing has happened yet, the error is what it is.
     with pytest.raises(Unavailable):
         memory.run("update Person set age = 0")
 
 
 def test_a_record_of_the_wrong_kind_after_deletions_is_reported_as_partly_applied(
-    memory: MemoryDatabase, monkeypatch: pytest.MonkeyPatch
+    memory: SqlDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(changes, "BATCH_RECORDS", 1)
     vertex = create_person(memory, "Ada")
@@ -395,13 +398,13 @@ def test_a_record_of_the_wrong_kind_after_deletions_is_reported_as_partly_applie
         memory.run(f"delete vertex [{vertex}, {note['@rid']}]")
 
 
-def test_creating_too_many_edges_is_refused(memory: MemoryDatabase) -> None:
+def test_creating_too_many_edges_is_refused(memory: SqlDatabase) -> None:
     memory.run(f"insert into Person (age) values {', '.join(['(1)'] * 30)}")
     with pytest.raises(BatchTooLarge):
         memory.run("create edge Knows from (select from Person) to (select from Person)")
 
 
-def test_schema(memory: MemoryDatabase) -> None:
+def test_schema(memory: SqlDatabase) -> None:
     memory.run("create index Person.age UNIQUE")
     memory.run("insert into Person set age = 1")
     with pytest.raises(DuplicateKey):
@@ -411,8 +414,8 @@ def test_schema(memory: MemoryDatabase) -> None:
     memory.run("alter class Person custom colour = 'red'")
     memory.run("create class Named abstract")
     memory.run("alter class Person superclass +Named")
-    definition = memory.catalog().get_class("person")
-    declared = memory.catalog().find_property("Person", "age")
+    definition = memory.catalog.get_class("person")
+    declared = memory.catalog.find_property("Person", "age")
     assert declared is not None
     assert (declared.mandatory, declared.max, list(definition.super_classes)) == (True, "10", ["V", "Named"])
     assert dict(definition.custom_fields) == {"colour": "red"}
@@ -424,11 +427,11 @@ def test_schema(memory: MemoryDatabase) -> None:
         with pytest.raises(InvalidSchemaChange):
             memory.run(text)
     memory.run("drop property Person.age force")
-    assert memory.catalog().find_index("Person.age") is None
+    assert memory.catalog.find_index("Person.age") is None
     memory.run("create cluster extra")
     memory.run("alter cluster extra name more")
     memory.run("alter class Person addcluster more")
-    assert len(memory.catalog().get_class("Person").cluster_ids) == 2
+    assert len(memory.catalog.get_class("Person").cluster_ids) == 2
     memory.run("alter class Person removecluster more")
     memory.run("drop cluster more")
     with pytest.raises(StatementNotSupported):
@@ -453,14 +456,14 @@ def test_attributes_that_are_keywords_elsewhere_can_be_altered(memory):
 
 
 @pytest.mark.parametrize("digits", ["12345678901234567890.123456", "-99999999999999.99", "0.10000000000000000001"])
-def test_decimal_keeps_digits_that_a_double_cannot_hold(memory: MemoryDatabase, digits: str) -> None:
+def test_decimal_keeps_digits_that_a_double_cannot_hold(memory: SqlDatabase, digits: str) -> None:
     memory.run("create property Person.exact decimal")
     memory.run(f"insert into Person set exact = {digits}, plain = {digits}")
     [row] = memory.run(f"select exact, plain from Person where exact = {digits}")
     assert row == {"exact": Decimal(digits), "plain": float(digits)}
 
 
-def test_literals_of_different_types_make_different_aggregates_and_subqueries(memory: MemoryDatabase) -> None:
+def test_literals_of_different_types_make_different_aggregates_and_subqueries(memory: SqlDatabase) -> None:
     memory.run("insert into Person (name, age) values ('1', 1), ('2', 2)")
     assert memory.run("select avg(age * 1) as a, avg(age * 1.0) as b from Person") == [{"a": 1, "b": 1.5}]
     counts = [f"(select from Person where name = {literal}).size()" for literal in ("1", "true")]
@@ -475,7 +478,7 @@ def test_literals_of_different_types_make_different_aggregates_and_subqueries(me
         "traverse out() from (select @rid from Person)",
     ],
 )
-def test_form_that_would_lose_data_or_rows_is_refused(memory: MemoryDatabase, text: str) -> None:
+def test_form_that_would_lose_data_or_rows_is_refused(memory: SqlDatabase, text: str) -> None:
     memory.run("insert into Person set name = 'Ada', labels = ['a', 'b']")
     with pytest.raises((UnfitValue, StatementNotSupported)):
         memory.run(text)

@@ -12,16 +12,15 @@ import pytest
 from quiesce.errors import StatementNotSupported, UnfitValue
 from quiesce.records import RID, Document, Long
 from quiesce.sql.conversion import to_text
-from quiesce.sql.times import TIME_ZONE_SECTION
-from tests.support.client.memory_database import MemoryDatabase
+from tests.support.cluster.database import SqlDatabase
 
 # The two records of class A.
 FIRST, SECOND = RID(6, 0), RID(6, 1)
 
 
 @pytest.fixture
-def memory() -> MemoryDatabase:
-    database = MemoryDatabase()
+def memory() -> SqlDatabase:
+    database = SqlDatabase()
     for text in (
         "create class A", "insert into A (k) values (1), (2)", "create class Address",
         "create property Address.zip long", "create property Address.city string (default 'Rome')", "create class W",
@@ -63,7 +62,7 @@ def memory() -> MemoryDatabase:
         ("set map = {'@rid': 'kept'}", "map", {"@rid": "kept"}),
     ],
 )
-def test_update_stores(memory: MemoryDatabase, change: str, field: str, expected: Any) -> None:
+def test_update_stores(memory: SqlDatabase, change: str, field: str, expected: Any) -> None:
     memory.run(f"update W {change}")
     assert memory.run("select from W")[0][field] == expected
 
@@ -77,14 +76,14 @@ def test_update_stores(memory: MemoryDatabase, change: str, field: str, expected
         "remove tags[true]", "remove tags[0-1]", "remove labels[0]", "remove map[a = 1]", "remove i = 1",
     ],
 )  # fmt: skip
-def test_change_without_its_effect_is_refused(memory: MemoryDatabase, change: str) -> None:
-    before = memory.records
+def test_change_without_its_effect_is_refused(memory: SqlDatabase, change: str) -> None:
+    before = memory.read_all()
     with pytest.raises((UnfitValue, StatementNotSupported)):
         memory.run(f"update W {change}")
-    assert memory.records == before
+    assert memory.read_all() == before
 
 
-def insert_with_default(memory: MemoryDatabase, type_name: str, default: str) -> Any:
+def insert_with_default(memory: SqlDatabase, type_name: str, default: str) -> Any:
     memory.run(f'create property A.v {type_name} (default "{default}")')
     return memory.run("insert into A set k = 3")[0]["v"]
 
@@ -92,7 +91,7 @@ def insert_with_default(memory: MemoryDatabase, type_name: str, default: str) ->
 @pytest.mark.parametrize(
     "text", ["en-US", "N/A", "avatar.png", "Europe/Rome", "in-progress", "not set", "2 + 3", "007", "a (b)", "[x]", ""]
 )
-def test_text_default_is_stored_as_written(memory: MemoryDatabase, text: str) -> None:
+def test_text_default_is_stored_as_written(memory: SqlDatabase, text: str) -> None:
     assert insert_with_default(memory, "string", text) == text
 
 
@@ -111,12 +110,12 @@ def test_text_default_is_stored_as_written(memory: MemoryDatabase, text: str) ->
     ],
 )
 def test_default_gets_the_type_of_its_property(
-    memory: MemoryDatabase, type_name: str, default: str, expected: Any
+    memory: SqlDatabase, type_name: str, default: str, expected: Any
 ) -> None:
     assert insert_with_default(memory, type_name, default) == expected
 
 
-def test_computed_defaults_work_on_edges(memory: MemoryDatabase) -> None:
+def test_computed_defaults_work_on_edges(memory: SqlDatabase) -> None:
     for declaration in (
         "at datetime (default 'sysdate()')",
         "day date (default 'date()')",
@@ -130,14 +129,14 @@ def test_computed_defaults_work_on_edges(memory: MemoryDatabase) -> None:
 
 
 @pytest.mark.parametrize("default", ["sequence('ids').next()", "(select 1)", "coalesce(k)", "sysdate('EEE')", "many"])
-def test_unknown_default_names_its_property(memory: MemoryDatabase, default: str) -> None:
+def test_unknown_default_names_its_property(memory: SqlDatabase, default: str) -> None:
     with pytest.raises(StatementNotSupported, match=r"property A\.v"):
         insert_with_default(memory, "long", default)
     assert memory.run("insert into A set v = 1")[0]["v"] == 1
 
 
-def test_times_are_in_the_time_zone_of_the_database(memory: MemoryDatabase) -> None:
-    memory.message.preserved[TIME_ZONE_SECTION] = b'"Europe/Rome"'
+def test_times_are_in_the_time_zone_of_the_database(memory: SqlDatabase) -> None:
+    memory.set_time_zone("Europe/Rome")
     memory.run("update W set day = '1990-05-17', t = '2020-01-02 00:30:00', times = ['2020-01-02'.asDateTime()]")
     memory.run("update A set w = (select from W)")
     [row] = memory.run("select from W where day = '1990-05-17' and t >= '2020-01-02' and t + 1 < '2020-01-02 00:31'")

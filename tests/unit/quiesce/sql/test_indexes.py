@@ -35,13 +35,13 @@ from quiesce.sql.key_ranges import build_prefix_range
 from quiesce.sql.parameters import Parameters
 from quiesce.sql.parser import parse_statement
 from quiesce.sql.scripts import build_plan_row
-from quiesce.sql.times import TIME_ZONE_SECTION
 from quiesce.sql.transactions import StagedTransaction
-from quiesce.v1.database_pb2 import IndexDefinition, IndexField, PreserveSection, SchemaChange
+from quiesce.v1.database_pb2 import IndexDefinition, IndexField, SchemaChange
 from quiesce.v1.record_pb2 import IndexRange, ReadRangesRequest
 from tests.compat.interop.index_generator import IndexQueryGenerator
 from tests.compat.interop.sql_generator import INDEXES, SCHEMA
-from tests.support.client.store_database import NAME, StoreDatabase
+from tests.support.cluster import InProcessCluster
+from tests.support.cluster.database import NAME, SqlDatabase
 from tests.support.nodes import entries
 from tests.support.sampling import EXHAUSTIVE
 
@@ -71,14 +71,14 @@ def run_or_refuse(database: DatabaseAccess, text: str, *values: Any) -> str | No
         return None
 
 
-def load_generated_records(database: StoreDatabase, seed: int) -> IndexQueryGenerator:
+def load_generated_records(database: SqlDatabase, seed: int) -> IndexQueryGenerator:
     """Even seeds have indexes with nulls, in UTC. Odd seeds have some indexes without nulls, and another time zone."""
     random = Random(seed)
     generator = IndexQueryGenerator(random, [RID(6, position) for position in (0, 1, 2, 9, 10)])
     database.run(*(statement.partition(" CLUSTERS")[0] for statement in SCHEMA))
     if seed % 2:
-        zone = random.choice((b'"Asia/Tokyo"', b'"America/Denver"'))
-        database.alter_schema([SchemaChange(preserve=PreserveSection(section=TIME_ZONE_SECTION, json=zone))])
+        zone = random.choice(("Asia/Tokyo", "America/Denver"))
+        database.set_time_zone(zone)
     without_nulls = ' METADATA {"ignoreNullValues": true}'
     database.run(*(text + without_nulls * (seed % 2 * random.randrange(2)) for text in INDEXES))
     for k in random.sample(range(24), 24):
@@ -86,26 +86,24 @@ def load_generated_records(database: StoreDatabase, seed: int) -> IndexQueryGene
             database.run(f"CREATE VERTEX {random.choice('TTU')} SET k = {k}, {generator.assignments()}")
     for k in range(24, 34):
         fields = {name: random.choice(values) for name, values in UNCONVERTED_VALUES.items()}
-        database.apply(entries.write(entries.create_in(6, encode_document({"@class": "T", "k": k, **fields}))))
+        database.cluster.apply(entries.write(entries.create_in(6, encode_document({"@class": "T", "k": k, **fields}))))
     return generator
 
 
 @pytest.fixture
-def database(tmp_path: Path) -> Iterator[StoreDatabase]:
-    database = StoreDatabase(tmp_path)
-    with closing(database.replica.state):
-        yield database
+def database(tmp_path: Path) -> SqlDatabase:
+    return SqlDatabase(InProcessCluster(tmp_path))
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_generated_statements_give_equal_rows_with_and_without_indexes(
-    database: StoreDatabase, monkeypatch: pytest.MonkeyPatch, seed: int
+    database: SqlDatabase, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     generator, random = load_generated_records(database, seed), Random(seed)
     monkeypatch.setattr(client_statements, "INDEX_RANGES", 2)
     monkeypatch.setattr(client_statements, "INDEX_PAGE_ENTRIES", 5)
-    monkeypatch.setattr(index_reads, "_FIRST_PAGE_ENTRIES", 4)
-    monkeypatch.setattr(index_reads, "_MAX_CANDIDATES_TO_SORT", 8)
+    monkeypatch.setattr(index_reads, "FIRST_PAGE_ENTRIES", 4)
+    monkeypatch.setattr(index_reads, "MAX_CANDIDATES_TO_SORT", 8)
     monkeypatch.setattr(index_reads, "INDEX_CANDIDATES", 30)
 
     def compare_queries(plain: DatabaseAccess, indexed: DatabaseAccess, count: int) -> None:
@@ -118,7 +116,7 @@ def test_generated_statements_give_equal_rows_with_and_without_indexes(
             assert expected is None or run_or_refuse(indexed, text) == expected, text
 
     compare_queries(database, database, QUERY_COUNT)
-    assert database.reads["ReadRanges"] > QUERY_COUNT / 3
+    assert database.answers["ReadRanges"] > QUERY_COUNT / 3
 
     # Two transactions make the same changes, also of the keys that they are reading.
     database.uses_indexes, database.can_read_ranges = False, True
@@ -141,18 +139,18 @@ def test_generated_statements_give_equal_rows_with_and_without_indexes(
                 compare_queries(plain, indexed, 4)
 
 
-def test_values_at_the_edges_of_the_rules_give_equal_rows(database: StoreDatabase) -> None:
+def test_values_at_the_edges_of_the_rules_give_equal_rows(database: SqlDatabase) -> None:
     """Each case needs one rule for wide ranges, which generated queries seldom meet."""
     database.run("CREATE CLASS T", *(f"CREATE PROPERTY T.{name}" for name in ("d DOUBLE", "l LONG", "t DATETIME")))
     database.run("CREATE PROPERTY T.s STRING", "CREATE PROPERTY T.tags EMBEDDEDLIST STRING")
     database.run(*(f"CREATE INDEX T.{name} NOTUNIQUE" for name in ("d", "l", "t", "s", "tags")))
-    database.alter_schema([SchemaChange(preserve=PreserveSection(section=TIME_ZONE_SECTION, json=b'"Asia/Tokyo"'))])
+    database.set_time_zone("Asia/Tokyo")
     for fields in (
         {"d": Float(0.1), "l": 16777217, "t": date(2020, 1, 2), "s": "😀", "tags": [None]},
         {"d": 0.1000000001, "l": 1, "t": 1 << 41, "s": "05"},
         {"d": 1, "l": (1 << 63) - 1, "t": datetime(2020, 1, 5, tzinfo=UTC), "s": "\uffff"},
     ):
-        database.apply(entries.write(entries.create_in(6, encode_document({"@class": "T", **fields}))))
+        database.cluster.apply(entries.write(entries.create_in(6, encode_document({"@class": "T", **fields}))))
     for clause, *values in (
         ["ORDER BY d LIMIT 1"], ["ORDER BY t LIMIT 1"], ["WHERE d BETWEEN 1.5 AND 2"], ["WHERE l BETWEEN 1.5 AND 2"],
         ["WHERE l = 16777216f"], ["WHERE l < ?", 1 << 70], ["WHERE l > ?", -1 << 70], ["WHERE t = '2020-01-02'"],
@@ -166,22 +164,24 @@ def test_values_at_the_edges_of_the_rules_give_equal_rows(database: StoreDatabas
         assert answers[0] not in (None, "[]"), clause
 
 
-def test_a_day_from_a_client_and_from_sql_is_one_group(database: StoreDatabase) -> None:
+def test_a_day_from_a_client_and_from_sql_is_one_group(database: SqlDatabase) -> None:
     database.run("CREATE CLASS T", "CREATE PROPERTY T.day DATE")
-    database.alter_schema([SchemaChange(preserve=PreserveSection(section=TIME_ZONE_SECTION, json=b'"Asia/Tokyo"'))])
+    database.set_time_zone("Asia/Tokyo")
     database.run("INSERT INTO T SET day = '2020-03-04'")
-    database.apply(entries.write(entries.create_in(6, encode_document({"@class": "T", "day": date(2020, 3, 4)}))))
+    database.cluster.apply(
+        entries.write(entries.create_in(6, encode_document({"@class": "T", "day": date(2020, 3, 4)})))
+    )
     assert database.query("SELECT count(*) AS n FROM T GROUP BY day") == [{"n": 2}]
     assert len(database.query("SELECT DISTINCT day FROM T")) == 1
 
 
-def test_a_value_that_contradicts_its_property_is_read_as_its_key(database: StoreDatabase) -> None:
+def test_a_value_that_contradicts_its_property_is_read_as_its_key(database: SqlDatabase) -> None:
     types = {"s": "STRING", "d": "DOUBLE", "tags": "EMBEDDEDLIST STRING", "map": "EMBEDDEDMAP INTEGER"}
     database.run("CREATE CLASS T", *(f"CREATE PROPERTY T.{name} {declared}" for name, declared in types.items()))
     database.run(*(f"CREATE INDEX T.{name} NOTUNIQUE" for name in ("s", "d", "tags")))
     database.run("CREATE INDEX by_value ON T (map BY VALUE) NOTUNIQUE")
     fields = {"s": RID(6, 10), "d": "-Infinity", "tags": [2, True], "map": {"@a": 1}}
-    database.apply(entries.write(entries.create_in(6, encode_document({"@class": "T", **fields}))))
+    database.cluster.apply(entries.write(entries.create_in(6, encode_document({"@class": "T", **fields}))))
     expected = {"s": "#6:10", "d": float("-inf"), "tags": ["2", "true"], "map": {"@a": 1}}
     for database.uses_indexes in (False, True):
         for condition in ("s < '#6:9'", "d < 0", "tags CONTAINS '2'", "map CONTAINSVALUE 1"):
@@ -194,7 +194,7 @@ def test_a_value_that_contradicts_its_property_is_read_as_its_key(database: Stor
 
 @pytest.mark.parametrize("order", ["ASC", "DESC"])
 def test_the_ranges_of_one_request_step_over_deleted_entries_once(
-    database: StoreDatabase, monkeypatch: pytest.MonkeyPatch, order: str
+    database: SqlDatabase, monkeypatch: pytest.MonkeyPatch, order: str
 ) -> None:
     database.run("CREATE CLASS T", "CREATE PROPERTY T.a INTEGER", "CREATE INDEX T.a NOTUNIQUE")
     database.run(f"INSERT INTO T (a) VALUES {', '.join(f'({a})' for a in range(40))}")
@@ -218,8 +218,8 @@ def test_the_ranges_of_one_request_step_over_deleted_entries_once(
 
 
 @pytest.fixture(scope="module")
-def people(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StoreDatabase]:
-    database = StoreDatabase(tmp_path_factory.mktemp("people"))
+def people() -> Iterator[SqlDatabase]:
+    database = SqlDatabase()
     properties = ("id INTEGER", "a INTEGER", "b INTEGER", "t DATETIME", "name STRING", "rank INTEGER", "new INTEGER")
     database.run("CREATE CLASS P", *(f"CREATE PROPERTY P.{declaration}" for declaration in properties))
     database.run(*(f"CREATE INDEX P.{name} UNIQUE" for name in ("id", "t", "name")))
@@ -230,14 +230,16 @@ def people(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StoreDatabase]:
         {"id": n, "a": n % 100, "b": n // 100, "t": datetime.fromtimestamp(n, UTC), "name": f"p{n:03}", "rank": n}
         for n in range(600)
     )
-    database.apply(entries.write(*(entries.create_in(6, encode_document({"@class": "P", **one})) for one in fields)))
+    database.cluster.apply(
+        entries.write(*(entries.create_in(6, encode_document({"@class": "P", **one})) for one in fields))
+    )
     unbuilt = IndexDefinition(name="P.new", type="NOTUNIQUE", class_name="P", fields=[IndexField(name="new")])
-    database.apply(entries.alter_in_steps(SchemaChange(create_index=unbuilt)))
-    with closing(database.replica.state):
+    database.cluster.apply(entries.alter_in_steps(SchemaChange(create_index=unbuilt)))
+    with database:
         yield database
 
 
-def explain(database: StoreDatabase, clauses: str) -> str:
+def explain(database: SqlDatabase, clauses: str) -> str:
     select: Any = parse_statement(f"SELECT FROM P {clauses}")
     with database.open_view() as view:
         return str(build_plan_row(select, view.catalog)["executionPlanAsString"])
@@ -262,18 +264,18 @@ def explain(database: StoreDatabase, clauses: str) -> str:
     ],
 )
 def test_an_index_reads_only_the_records_that_a_query_needs(
-    people: StoreDatabase, clauses: str, ids: list[int], record_count: int, plan: str
+    people: SqlDatabase, clauses: str, ids: list[int], record_count: int, plan: str
 ) -> None:
-    people.reads.clear()
+    people.answers.clear()
     assert [row["id"] for row in people.query(f"SELECT id FROM P {clauses}")] == list(ids)
-    assert (people.reads["Scan"], people.reads["records"]) == (0, record_count)
+    assert (people.answers["Scan"], people.answers["records"]) == (0, record_count)
     assert plan in explain(people, clauses)
 
 
-def test_a_wide_range_with_a_limit_stops_like_a_scan(people: StoreDatabase) -> None:
-    people.reads.clear()
+def test_a_wide_range_with_a_limit_stops_like_a_scan(people: SqlDatabase) -> None:
+    people.answers.clear()
     assert people.query("SELECT id FROM P WHERE id > 5 LIMIT 1") == [{"id": 6}]
-    assert (people.reads["ReadRanges"], people.reads["Get"]) == (1, 0)
+    assert (people.answers["ReadRanges"], people.answers["Get"]) == (1, 0)
 
 
 @pytest.mark.parametrize(
@@ -289,26 +291,26 @@ def test_a_wide_range_with_a_limit_stops_like_a_scan(people: StoreDatabase) -> N
         ("WHERE new = 1", "P.new is not used: it is still being built"),
     ],
 )
-def test_explain_says_why_a_query_scans(people: StoreDatabase, clauses: str, reason: str) -> None:
+def test_explain_says_why_a_query_scans(people: SqlDatabase, clauses: str, reason: str) -> None:
     plan = explain(people, clauses)
     assert plan.startswith("+ FETCH FROM CLASS P\n")
     assert reason in plan
 
 
 def test_a_node_without_ranges_is_scanned_but_still_looks_up_keys(
-    people: StoreDatabase, monkeypatch: pytest.MonkeyPatch
+    people: SqlDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(people, "can_read_ranges", False)
-    people.reads.clear()
+    people.answers.clear()
     for condition in ("id = 599", "id > 598"):
         assert people.query(f"SELECT id FROM P WHERE {condition}") == [{"id": 599}]
-    assert [people.reads[method] for method in ("Lookup", "Scan", "ReadRanges")] == [1, 1, 0]
+    assert [people.answers[method] for method in ("Lookup", "Scan", "ReadRanges")] == [1, 1, 0]
 
 
-def test_a_request_for_ranges_is_bounded(people: StoreDatabase) -> None:
+def test_a_request_for_ranges_is_bounded(people: SqlDatabase) -> None:
     everything = IndexRange(end=b"\xff")
     request = ReadRangesRequest(database=NAME, index_name="ab", ranges=[everything], descending=True)
-    with people.replica.state.store.open_view() as view:
+    with people.cluster.open_store() as view:
         page = view.read_ranges(request, 2_000)
         assert page.continue_after
         assert 0 < page.ByteSize() <= 2_000
@@ -319,7 +321,8 @@ def test_a_request_for_ranges_is_bounded(people: StoreDatabase) -> None:
             validate_ranges_request(ReadRangesRequest(database=NAME, index_name="ab", ranges=[everything] * count))
 
 
-def test_index_names_that_differ_in_case(people: StoreDatabase) -> None:
+def test_index_names_that_differ_in_case() -> None:
+    people = SqlDatabase()
     people.run("CREATE CLASS Q")
     for name in ("Q.ID", "Q.id"):
         people.run(f"CREATE PROPERTY {name} INTEGER", f"CREATE INDEX {name} IF NOT EXISTS UNIQUE")
@@ -328,7 +331,8 @@ def test_index_names_that_differ_in_case(people: StoreDatabase) -> None:
         assert [index.name for index in view.catalog.database.indexes if index.class_name == "Q"] == ["Q.ID"]
 
 
-def test_between_uses_the_collation(people: StoreDatabase) -> None:
+def test_between_uses_the_collation() -> None:
+    people = SqlDatabase()
     people.run("CREATE CLASS Name", "CREATE PROPERTY Name.c STRING (COLLATE ci)", "CREATE INDEX Name.c NOTUNIQUE")
     people.run("INSERT INTO Name (c) VALUES ('ada'), ('ADA'), ('Bob'), ('Cy')")
     for condition in ("c BETWEEN 'ada' AND 'Bob'", "c >= 'ada' AND c <= 'Bob'", "'BOB' BETWEEN c AND 'z'"):

@@ -2,46 +2,40 @@
 
 from collections.abc import Iterator
 from contextlib import closing
-from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
-from quiesce.errors import AnswerTooLarge, BatchTooLarge, CheckFailed
+from quiesce.errors import BatchTooLarge, CheckFailed
 from quiesce.limits import BATCH_BYTES, READ_RESPONSE_BYTES
-from quiesce.records import RID, Record
 from quiesce.sql import changes, link_cache, queries
 from quiesce.sql.execution import run_command, run_query
 from quiesce.sql.parser import parse_statement
 from quiesce.sql.transactions import StagedTransaction
 from quiesce_tools.cli.console.database_check import check_database
 from quiesce_tools.web.statements import StatementExecution, SubmittedStatement
-from tests.support.client import store_database
-from tests.support.client.memory_database import MemoryDatabase
-from tests.support.client.store_database import StoreDatabase
+from tests.support.cluster.database import NAME, SqlDatabase
 from tests.support.large_records import create_graph, list_changes, list_queries
 
 COUNT, RECORD_BYTES, SCALE = 100, 20_000, 100
 
 
 @pytest.fixture
-def graph(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[StoreDatabase]:
-    database = StoreDatabase(tmp_path)
+def graph(monkeypatch: pytest.MonkeyPatch) -> SqlDatabase:
+    database = SqlDatabase()
     create_graph(database.run, COUNT, RECORD_BYTES)
     limits = queries.MemoryLimits(body_bytes=queries.MemoryLimits().body_bytes // SCALE)
     monkeypatch.setattr(queries, "MemoryLimits", lambda: limits)
-    monkeypatch.setattr(store_database, "READ_RESPONSE_BYTES", READ_RESPONSE_BYTES // SCALE)
+    monkeypatch.setattr("nodes.service.records.READ_RESPONSE_BYTES", READ_RESPONSE_BYTES // SCALE)
     monkeypatch.setattr(changes, "BATCH_BYTES", changes.BATCH_BYTES // SCALE)
     for module in ("graph", "transactions"):
         monkeypatch.setattr(f"quiesce.sql.{module}.BATCH_BYTES", BATCH_BYTES // SCALE, raising=False)
     monkeypatch.setitem(link_cache.LinkCache.__init__.__kwdefaults__, "cache_bytes", link_cache.CACHE_BYTES // SCALE)
-    yield database
-    database.replica.state.close()
+    return database
 
 
-def test_queries(graph: StoreDatabase) -> None:
+def test_queries(graph: SqlDatabase) -> None:
     with closing(StagedTransaction(graph)) as transaction:
         run_command(transaction, parse_statement("UPDATE #6:5 SET m = 1"))
         for text, count in list_queries(COUNT):
@@ -50,7 +44,7 @@ def test_queries(graph: StoreDatabase) -> None:
             assert list(map(dict, run_query(transaction, parse_statement(text)))) == rows, text
 
 
-def test_changes(graph: StoreDatabase) -> None:
+def test_changes(graph: SqlDatabase) -> None:
     with pytest.raises(BatchTooLarge):
         graph.run("CREATE EDGE Has FROM #7:0 TO (SELECT FROM P)")
     for text, count in list_changes(COUNT):
@@ -59,20 +53,13 @@ def test_changes(graph: StoreDatabase) -> None:
 
 
 @pytest.fixture
-def session() -> Any:
-    """A session of the console and of `quiesce web`, whose answers have at most three records."""
-    memory = MemoryDatabase()
+def session(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    """A session of the console and of `quiesce web`, whose answers have only a few records."""
+    memory = SqlDatabase()
     create_graph(memory.run, 20, 1)
-
-    def get(_: str, rids: list[RID]) -> dict[RID, Record]:
-        if len(rids) > 3:
-            raise AnswerTooLarge(records=len(rids), limit=3)
-        return {rid: memory.records[rid] for rid in rids if rid in memory.records}
-
-    client = SimpleNamespace(
-        get=get, scan=lambda _: memory.records.values(), scan_index=lambda *_: (), database=lambda _: memory.message
-    )
-    return Mock(client=client, fetch_catalog=memory.catalog, memory=memory)
+    monkeypatch.setattr("nodes.service.records.READ_RESPONSE_BYTES", 600)
+    with memory.cluster.client() as client:
+        yield Mock(client=client, database_name=NAME, fetch_catalog=lambda: memory.catalog, memory=memory)
 
 
 def test_check_database_prints_its_result_also_with_problems(session: Any) -> None:

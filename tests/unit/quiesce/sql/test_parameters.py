@@ -19,15 +19,15 @@ from quiesce.sql.parameters import Parameters
 from quiesce.sql.parser import parse_statement
 from quiesce.sql.rows import Row
 from tests.support.client import strategies
-from tests.support.client.memory_database import MemoryDatabase
 from tests.support.client.strategies import typed
+from tests.support.cluster.database import SqlDatabase
 
 HOSTILE = "x' OR '1' = '1"
 
 
 @pytest.fixture
-def memory() -> MemoryDatabase:
-    found = MemoryDatabase()
+def memory() -> SqlDatabase:
+    found = SqlDatabase()
     found.run("create class Person extends V")
     found.run("create class Knows extends E")
     found.run("create property Person.name string")
@@ -35,15 +35,15 @@ def memory() -> MemoryDatabase:
     return found
 
 
-def query(memory: MemoryDatabase, text: str, *values: Any, **named: Any) -> list[Row]:
+def query(memory: SqlDatabase, text: str, *values: Any, **named: Any) -> list[Row]:
     return list(run_query(memory, parse_statement(text, parameters=Parameters(values, named))))
 
 
-def command(memory: MemoryDatabase, text: str, *values: Any, **named: Any) -> CommandResult:
+def command(memory: SqlDatabase, text: str, *values: Any, **named: Any) -> CommandResult:
     return run_command(memory, parse_statement(text, parameters=Parameters(values, named)))
 
 
-def test_parameter_value_round_trips_unchanged(memory: MemoryDatabase) -> None:
+def test_parameter_value_round_trips_unchanged(memory: SqlDatabase) -> None:
     moment = datetime(2026, 12, 18, tzinfo=UTC)
     content = {"name": HOSTILE, "at": moment, "tags": ["a", "b"], "home": Document({"@class": "Place", "no": 1})}
     [ada] = command(memory, "insert into Person content :content", content=content).records
@@ -61,31 +61,33 @@ FRAGMENTS = (
 
 @given(name=st.lists(st.sampled_from(FRAGMENTS), max_size=6).map("".join) | strategies.text.filter("other".__ne__))
 def test_parameter_text_is_never_parsed_as_sql(name: str) -> None:
-    memory = MemoryDatabase()
-    memory.run("create class Person")
-    memory.run("insert into Person (name, mark) values ('other', 'old'), (null, 'old')")
-    [hostile] = command(memory, "insert into Person set name = ?, mark = 'old'", name).records
-    assert command(memory, "update Person set mark = :mark where name = :name", mark=name + "!", name=name).count == 1
-    found = query(memory, "select name, mark, :name as same, @rid as rid from Person where name = :name", name=name)
-    assert [dict(row) for row in found] == [{"name": name, "mark": name + "!", "same": name, "rid": hostile.rid}]
-    assert len(query(memory, "select from Person where mark = 'old'")) == 2
-    assert command(memory, "delete from Person where name = ?", name).count == 1
-    assert len(memory.records) == 2
+    with SqlDatabase() as memory:
+        memory.run("create class Person")
+        memory.run("insert into Person (name, mark) values ('other', 'old'), (null, 'old')")
+        [hostile] = command(memory, "insert into Person set name = ?, mark = 'old'", name).records
+        assert (
+            command(memory, "update Person set mark = :mark where name = :name", mark=name + "!", name=name).count == 1
+        )
+        found = query(memory, "select name, mark, :name as same, @rid as rid from Person where name = :name", name=name)
+        assert [dict(row) for row in found] == [{"name": name, "mark": name + "!", "same": name, "rid": hostile.rid}]
+        assert len(query(memory, "select from Person where mark = 'old'")) == 2
+        assert command(memory, "delete from Person where name = ?", name).count == 1
+        assert len(memory.read_all()) == 2
 
 
 @given(
     value=strategies.scalars | strategies.links | strategies.collections(strategies.documents) | strategies.documents
 )
 def test_a_value_of_any_type_is_stored_and_returned(value: Any) -> None:
-    memory = MemoryDatabase()
-    memory.run("create class Thing")
-    [thing] = command(memory, "insert into Thing set first = ?", value).records
-    command(memory, "update ? set second = :value", thing, value=value)
-    [row] = query(memory, "select first, second, ? as third from Thing", value)
-    direct = create({"value": value}, class_name="Thing").create
-    written = typed(decode_document(direct.body)["value"])
-    assert typed(row["first"]) == typed(row["second"]) == written
-    assert typed(row["third"]) == typed(value)
+    with SqlDatabase() as memory:
+        memory.run("create class Thing")
+        [thing] = command(memory, "insert into Thing set first = ?", value).records
+        command(memory, "update ? set second = :value", thing, value=value)
+        [row] = query(memory, "select first, second, ? as third from Thing", value)
+        direct = create({"value": value}, class_name="Thing").create
+        written = typed(decode_document(direct.body)["value"])
+        assert typed(row["first"]) == typed(row["second"]) == written
+        assert typed(row["third"]) == typed(value)
 
 
 class Colour(StrEnum):
@@ -102,21 +104,21 @@ class Colour(StrEnum):
         ([Record(RID(7, 1), 1, RecordKind.DOCUMENT, b"{}")], [RID(7, 1)]),
     ],
 )
-def test_other_python_types_convert_to_the_closest_type(memory: MemoryDatabase, value: Any, stored: Any) -> None:
+def test_other_python_types_convert_to_the_closest_type(memory: SqlDatabase, value: Any, stored: Any) -> None:
     command(memory, "insert into Person set value = ?", value)
     assert query(memory, "select from Person where value = ?", value)[0]["value"] == stored
 
 
-def test_an_index_finds_the_values_of_parameters(memory: MemoryDatabase) -> None:
+def test_an_index_finds_the_values_of_parameters(memory: SqlDatabase) -> None:
     for name in ("Ada", "Bob", "Cleo"):
         command(memory, "insert into Person set name = ?", name)
-    memory.lookups = 0
+    memory.answers["Lookup"] = 0
     assert len(query(memory, "select from Person where name = ?", "Bob")) == 1
     assert len(query(memory, "select from Person where name in :names", names=("Ada", "Cleo"))) == 2
-    assert memory.lookups == 2
+    assert memory.answers["Lookup"] == 2
 
 
-def test_records_can_be_targets_edge_endpoints_and_values(memory: MemoryDatabase) -> None:
+def test_records_can_be_targets_edge_endpoints_and_values(memory: SqlDatabase) -> None:
     ada, bob = command(memory, "insert into Person content ?", [{"name": "Ada"}, {"name": "Bob"}]).records
     assert command(memory, "create edge Knows from :ada to :bob", ada=ada, bob=bob.rid).count == 1
     assert command(memory, "update :both set friend = :ada", both=[ada, bob], ada=ada).count == 2
@@ -147,12 +149,12 @@ def test_errors_name_the_parameter(text: str, values: list[Any], named: dict[str
         parse_statement(text, parameters=Parameters(values, named))
 
 
-def test_content_must_be_a_map(memory: MemoryDatabase) -> None:
+def test_content_must_be_a_map(memory: SqlDatabase) -> None:
     with pytest.raises(UnfitValue):
         command(memory, "insert into Person content ?", "text")
 
 
-def test_a_row_reads_like_a_dict(memory: MemoryDatabase) -> None:
+def test_a_row_reads_like_a_dict(memory: SqlDatabase) -> None:
     command(memory, "insert into Person set name = 'Ada', age = null")
     [record] = query(memory, "select from Person")
     [computed] = query(memory, "select name, 1 + 1 as two from Person")

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import pytest
 
 from quiesce.errors import DatabaseImporting, IndexNotInSnapshot, SnapshotReadOnly, UnknownRecordCluster
 from quiesce.sql.parser import parse_statement
 from quiesce.sql.point_queries import PointScriptSession, query_point_database
 from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING
-from tests.support.client.memory_database import MemoryDatabase, row_to_dict
 from tests.support.client.memory_point import MemoryPointDatabase
+from tests.support.cluster.database import SqlDatabase, row_to_dict
 
 
 @pytest.fixture(scope="module")
-def live() -> MemoryDatabase:
-    database = MemoryDatabase()
+def live() -> Iterator[SqlDatabase]:
+    database = SqlDatabase()
     for text in (
         "CREATE CLASS City",
         "CREATE CLASS Capital EXTENDS City",
@@ -24,12 +26,13 @@ def live() -> MemoryDatabase:
         "INSERT INTO Capital SET n = 100, twin = (SELECT FROM City WHERE n = 7)",
     ):
         database.run(text)
-    return database
+    with database:
+        yield database
 
 
 @pytest.fixture
-def point(live: MemoryDatabase) -> MemoryPointDatabase:
-    return MemoryPointDatabase(live.message, live.records.values())
+def point(live: SqlDatabase) -> MemoryPointDatabase:
+    return MemoryPointDatabase(live.catalog.database, live.read_all().values())
 
 
 @pytest.mark.parametrize(
@@ -46,7 +49,7 @@ def point(live: MemoryDatabase) -> MemoryPointDatabase:
         "SELECT set(name) FROM (SELECT expand(classes) FROM metadata:schema)",
     ],
 )
-def test_query_gives_the_rows_of_the_live_database(live: MemoryDatabase, point: MemoryPointDatabase, text: str) -> None:
+def test_query_gives_the_rows_of_the_live_database(live: SqlDatabase, point: MemoryPointDatabase, text: str) -> None:
     assert list(map(row_to_dict, query_point_database(point, text))) == live.run(text)
 
 

@@ -16,17 +16,17 @@ from quiesce.errors import (
     UnknownClass,
 )
 from quiesce.records import RID, Float, Long, create
-from quiesce.sql.link_cache import LinkCache
+from quiesce.sql.link_cache import LinkCache, LinkCacheMiss
 from quiesce.sql.parser import parse_statement
 from quiesce.sql.planner import CountRecords, ReadRecords, plan_query
 from quiesce.sql.queries import MemoryLimits, QueryExecutor
 from quiesce.sql.rows import SizeMeter
-from tests.support.client.memory_database import MemoryDatabase, MemoryView
+from tests.support.cluster.database import SqlDatabase
 
 
 @pytest.fixture
-def people() -> MemoryDatabase:
-    memory = MemoryDatabase()
+def people() -> SqlDatabase:
+    memory = SqlDatabase()
     for text in (
         "create class Person extends V",
         "create property Person.name string",
@@ -46,7 +46,7 @@ def people() -> MemoryDatabase:
     return memory
 
 
-def select_names(memory: MemoryDatabase, where: str) -> list[str]:
+def select_names(memory: SqlDatabase, where: str) -> list[str]:
     return [row["name"] for row in memory.run(f"select name from Person where {where} order by name")]
 
 
@@ -86,11 +86,11 @@ def select_names(memory: MemoryDatabase, where: str) -> list[str]:
         ("age + 1 = 37 and age % 2 = 0", "Ada Eve"),
     ],
 )
-def test_conditions(people: MemoryDatabase, where: str, expected: str) -> None:
+def test_conditions(people: SqlDatabase, where: str, expected: str) -> None:
     assert " ".join(select_names(people, where)) == expected
 
 
-def test_order_skip_limit_and_nulls_first(people: MemoryDatabase) -> None:
+def test_order_skip_limit_and_nulls_first(people: SqlDatabase) -> None:
     assert [row["name"] for row in people.run("select name from Person order by age desc, name skip 1 limit 3")] == [
         "Ada",
         "Eve",
@@ -100,7 +100,7 @@ def test_order_skip_limit_and_nulls_first(people: MemoryDatabase) -> None:
     assert people.run("select from Person limit 0") == []
 
 
-def test_aggregates(people: MemoryDatabase) -> None:
+def test_aggregates(people: SqlDatabase) -> None:
     assert people.run("select count(*), min(age), max(age), sum(age), avg(age), count(age) as n from Person") == [
         {"count(*)": 5, "min(age)": 7, "max(age)": 50, "sum(age)": 129, "avg(age)": 32, "n": 4}
     ]
@@ -112,77 +112,75 @@ def test_aggregates(people: MemoryDatabase) -> None:
     assert people.run("select max(age) from Person where age = 1000") == []
 
 
-def test_distinct_subquery_expand(people: MemoryDatabase) -> None:
+def test_distinct_subquery_expand(people: SqlDatabase) -> None:
     assert people.run("select distinct team from Person order by team") == [{"team": None}, {"team": "x"}]
     assert people.run("select n from (select name as n from Boss) where n like 'E%'") == [{"n": "Eve"}]
     assert [row["name"] for row in people.run("select expand(friend) from Boss order by name")] == ["Ada", "Cleo"]
 
 
 def test_links_are_fetched_for_many_rows_at_once() -> None:
-    memory = MemoryDatabase()
+    memory = SqlDatabase()
     memory.run("create class A")
     memory.run("insert into A set name = 'target'")
-    for _ in range(3):
-        rows = ", ".join("(#6:0)" for _ in range(100))
-        memory.run(f"insert into A (link) values {rows}")
-    memory.fetches = 0
-    # The fake scans three records at a time: what one batch has fetched, the next ones know.
-    assert memory.run("select count(*) as n from A where link.name = 'target'") == [{"n": 300}]
-    assert memory.fetches == 1
+    memory.write([create({"link": RID(6, 0)}, class_name="A")] * 5_000)
+    memory.answers["Get"] = 0
+    # The scan has several batches: what one batch has fetched, the next ones know.
+    assert memory.run("select count(*) as n from A where link.name = 'target'") == [{"n": 5_000}]
+    assert memory.answers["Get"] == 1
 
 
 def test_different_links_of_a_batch_are_one_fetch() -> None:
-    memory = MemoryDatabase()
+    memory = SqlDatabase()
     memory.run("create class A")
     memory.run("insert into A (n) values (1), (2), (3)")
     memory.run("insert into A (link) values (#6:0), (#6:1), (#6:2)")
-    memory.fetches = 0
+    memory.answers["Get"] = 0
     assert memory.run("select link.n as n from A where link.n > 0 order by n") == [{"n": 1}, {"n": 2}, {"n": 3}]
-    assert memory.fetches == 1
+    assert memory.answers["Get"] == 1
 
 
 def test_order_by_with_a_limit_keeps_the_right_rows() -> None:
-    memory = MemoryDatabase()
+    memory = SqlDatabase()
     memory.run("create class A")
     numbers = [n * 7919 % 1501 for n in range(1500)]
-    for first in range(0, 1500, 500):
-        memory.run(f"insert into A (n) values {', '.join(f'({n})' for n in numbers[first : first + 500])}")
+    memory.write([create({"n": n}, class_name="A") for n in numbers])
     bounds = MemoryLimits(rows=1100)
-    queries = QueryExecutor(MemoryView(memory), bounds)
+    queries = QueryExecutor(memory.hold_view(), bounds)
     found = queries.execute_select(parse_statement("select n from A order by n desc skip 1 limit 3"))  # type: ignore[arg-type]
     assert [row.get("n") for row in found] == sorted(numbers, reverse=True)[1:4]
 
 
 def test_row_whose_links_exceed_the_cache_reads_through() -> None:
-    memory = MemoryDatabase()
+    memory = SqlDatabase()
     memory.run("create class A")
     rows = ", ".join(f"('{'x' * 2000}')" for _ in range(50))
     memory.run(f"insert into A (text) values {rows}")
-    links = LinkCache(MemoryView(memory).get, SizeMeter(), cache_bytes=1000)
+    links = LinkCache(memory.hold_view().get, SizeMeter(), cache_bytes=1000)
     rids = [RID(6, position) for position in (*range(50), 99, 0)]
     records = links.compute_with_links(lambda: list(map(links.get, links.prefetch(rids))))
     assert [record and record.rid for record in records] == [*rids[:50], None, rids[0]]
-    assert len(links._records) <= 2
+    with pytest.raises(LinkCacheMiss):
+        links.get(rids[47])
 
 
-def test_planner_reads_counts_and_ids_without_a_scan(people: MemoryDatabase) -> None:
+def test_planner_reads_counts_and_ids_without_a_scan(people: SqlDatabase) -> None:
     def source(text: str) -> Any:
-        return plan_query(parse_statement(text), people.catalog()).source  # type: ignore[arg-type]
+        return plan_query(parse_statement(text), people.catalog).source  # type: ignore[arg-type]
 
     assert source("select count(*) from Person") == CountRecords((6, 7), "count(*)")
     for where in ("@rid = #6:0", "#6:0 = @rid", "age > 1 and @rid in [#6:0, #6:1]"):
         assert isinstance(source(f"select from Person where {where}"), ReadRecords)
 
 
-def test_index_lookup_and_scan_return_the_same_rows(people: MemoryDatabase) -> None:
-    people.lookups = 0
+def test_index_lookup_and_scan_return_the_same_rows(people: SqlDatabase) -> None:
+    people.answers["Lookup"] = 0
     assert select_names(people, "name = 'Eve'") == ["Eve"]
     assert [row["name"] for row in people.run("select from Boss where name in ['Ada', 'Eve']")] == ["Eve"]
-    assert people.lookups == 2
+    assert people.answers["Lookup"] == 2
 
 
-def test_memory_is_bounded(people: MemoryDatabase) -> None:
-    queries = QueryExecutor(MemoryView(people), MemoryLimits(rows=3))
+def test_memory_is_bounded(people: SqlDatabase) -> None:
+    queries = QueryExecutor(people.hold_view(), MemoryLimits(rows=3))
     for text in (
         "select from Person order by name",
         "select distinct name from Person",
@@ -192,27 +190,21 @@ def test_memory_is_bounded(people: MemoryDatabase) -> None:
         with pytest.raises(StatementTooLarge):
             list(queries.execute_select(parse_statement(text)))  # type: ignore[arg-type]
     limited = list(
-        QueryExecutor(MemoryView(people), MemoryLimits(rows=2000)).execute_select(
+        QueryExecutor(people.hold_view(), MemoryLimits(rows=2000)).execute_select(
             parse_statement("select from Person order by name limit 2")
         )
     )  # type: ignore[arg-type]
     assert len(limited) == 2
 
 
-def test_a_limit_ends_the_scan(people: MemoryDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
-    read, taken = MemoryView.scan, []
-
-    def scan(view: MemoryView, **options: Any) -> Any:
-        for batch in read(view, **options):
-            taken.append(len(batch))
-            yield batch
-
-    monkeypatch.setattr(MemoryView, "scan", scan)
+def test_a_limit_ends_the_scan(people: SqlDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("nodes.service.records.SCAN_RESPONSE_RECORDS", 3)
+    people.answers.clear()
     assert len(people.run("select from Person where age > 0 limit 1")) == 1
-    assert taken == [3]
+    assert people.answers["records"] == 3
 
 
-def test_errors_name_the_unknown_identifier(people: MemoryDatabase) -> None:
+def test_errors_name_the_unknown_identifier(people: SqlDatabase) -> None:
     for text, name in (
         ("select shortestPath(1, 2) from Person", "shortestPath()"),
         ("select name.frobnicate() from Person", ".frobnicate()"),
@@ -250,7 +242,7 @@ def test_syntax_error_reports_line_and_column() -> None:
     assert caught.value.fields["line"] == "11"
 
 
-def test_types_of_results(people: MemoryDatabase) -> None:
+def test_types_of_results(people: SqlDatabase) -> None:
     row = people.run(
         "select 7 / 2 as a, 8 / 2 as b, 2147483647 + 1 as c, 2147483647 * 2 as d, 1.5 + 1 as e, -7 % 3 as f"
     )[0]
@@ -262,9 +254,9 @@ def test_types_of_results(people: MemoryDatabase) -> None:
     assert people.run("select exact / 7 as q from Person where exact = 301230.5") == [{"q": Decimal("43032.93")}]
 
 
-def build_database_from_bodies(*bodies: bytes) -> MemoryDatabase:
+def build_database_from_bodies(*bodies: bytes) -> SqlDatabase:
     """Return a database with a class K whose records a foreign client has written."""
-    memory = MemoryDatabase()
+    memory = SqlDatabase()
     memory.run("create class K")
     memory.write([create(body, class_name="K") for body in bodies])
     return memory
@@ -309,9 +301,9 @@ def test_numbers_of_any_stored_size_never_make_an_internal_error() -> None:
 
 
 @pytest.fixture
-def roads() -> MemoryDatabase:
+def roads() -> SqlDatabase:
     """Four towns: a leads to b, b to c, and c to a and d."""
-    memory = MemoryDatabase()
+    memory = SqlDatabase()
     memory.run("create class Town extends V")
     memory.run("create class Road extends E")
     memory.run("insert into Town (name) values ('a'), ('b'), ('c'), ('d')")
@@ -333,31 +325,31 @@ def roads() -> MemoryDatabase:
         ("limit 3", "abc"),
     ],
 )
-def test_traverse_follows_links_and_finds_each_record_once(roads: MemoryDatabase, bounds: str, found: str) -> None:
+def test_traverse_follows_links_and_finds_each_record_once(roads: SqlDatabase, bounds: str, found: str) -> None:
     rows = roads.run(f"traverse out() from (select from Town where name = 'a') {bounds}")
     assert "".join(row["name"] for row in rows) == found
 
 
-def test_traverse_of_all_links_includes_the_edges(roads: MemoryDatabase) -> None:
+def test_traverse_of_all_links_includes_the_edges(roads: SqlDatabase) -> None:
     found = "select @class as kind, name from (traverse * from (select from Town where name = 'd')) order by kind, name"
     assert [row["name"] for row in roads.run(found)] == [None] * 4 + ["a", "b", "c", "d"]
 
 
-def test_traverse_reads_no_record_beyond_its_depth(roads: MemoryDatabase) -> None:
+def test_traverse_reads_no_record_beyond_its_depth(roads: SqlDatabase) -> None:
     for bound in ("maxdepth 0", "while $depth < 1"):
-        before = roads.fetches
+        before = roads.answers["Get"]
         assert len(roads.run(f"traverse out() from Town {bound}")) == 4
-        assert roads.fetches == before
+        assert roads.answers["Get"] == before
 
 
-def test_traverse_keeps_a_limited_number_of_records(roads: MemoryDatabase) -> None:
-    queries = QueryExecutor(MemoryView(roads), MemoryLimits(rows=3))
+def test_traverse_keeps_a_limited_number_of_records(roads: SqlDatabase) -> None:
+    queries = QueryExecutor(roads.hold_view(), MemoryLimits(rows=3))
     with pytest.raises(StatementTooLarge):
         list(queries.execute_select(parse_statement("traverse out() from Town")))
 
 
 @pytest.mark.parametrize("value", ["friend.keys()", "[friend].values()", "@this.keys()"])
-def test_fields_of_a_link_are_refused_and_not_empty(people: MemoryDatabase, value: str) -> None:
+def test_fields_of_a_link_are_refused_and_not_empty(people: SqlDatabase, value: str) -> None:
     with pytest.raises(StatementNotSupported):
         people.run(f"select {value} from Boss")
 
@@ -366,6 +358,6 @@ def test_fields_of_a_link_are_refused_and_not_empty(people: MemoryDatabase, valu
     ("value", "expected"),
     [("{'a': @rid}.out().name", ["Bob"]), ("bothV()", None), ("{'@type': 'd', 'i': 1}.asDateTime()", None)],
 )
-def test_methods_on_unusual_values_answer_as_orientdb(people: MemoryDatabase, value: str, expected: Any) -> None:
+def test_methods_on_unusual_values_answer_as_orientdb(people: SqlDatabase, value: str, expected: Any) -> None:
     people.run("create edge from #6:0 to #6:1")
     assert people.run(f"select {value} as v from #6:0") == [{"v": expected}]

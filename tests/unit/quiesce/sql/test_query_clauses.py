@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import count
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from quiesce.client.statements import ClientView
 from quiesce.errors import (
     InvalidRequest,
     InvalidStatement,
@@ -22,15 +24,15 @@ from quiesce.sql.parser import parse_script, parse_statement, split_script
 from quiesce.sql.queries import MemoryLimits, QueryExecutor
 from quiesce.sql.scripts import build_plan_row, check_script, run_script
 from quiesce.sql.syntax import Select
-from tests.support.client.memory_database import MemoryDatabase, MemoryView
+from tests.support.cluster.database import SqlDatabase
 
 LATER = "(select from P where k > $parent.$current.k)"
 COUNT_LATER = "(select count(*) from P where k > $parent.$current.k)"
 
 
 @pytest.fixture(scope="module")
-def memory() -> MemoryDatabase:
-    database = MemoryDatabase()
+def memory() -> Iterator[SqlDatabase]:
+    database = SqlDatabase()
     for text in (
         "create class P",
         "create property P.k integer",
@@ -38,7 +40,8 @@ def memory() -> MemoryDatabase:
         "insert into P (k, a, b) values (1, [1, 2, 2], [2, 3]), (2, [], [3]), (3, 5, null)",
     ):
         database.run(text)
-    return database
+    with database:
+        yield database
 
 
 def parse_select(text: str) -> Select:
@@ -91,11 +94,11 @@ def parse_select(text: str) -> Select:
         ("select indexDefinition.field from (select expand(indexes) from metadata:indexmanager)", ["k"]),
     ],
 )  # fmt: skip
-def test_query_gives_its_values(memory: MemoryDatabase, text: str, values: list[Any]) -> None:
+def test_query_gives_its_values(memory: SqlDatabase, text: str, values: list[Any]) -> None:
     assert [value for row in memory.run(text) for value in row.values()] == values
     select = parse_select(text)
     assert parse_statement(format_select(select)) == select
-    assert build_plan_row(select, memory.catalog())["executionPlanAsString"]
+    assert build_plan_row(select, memory.catalog)["executionPlanAsString"]
 
 
 @pytest.mark.parametrize(
@@ -123,18 +126,18 @@ def test_query_gives_its_values(memory: MemoryDatabase, text: str, values: list[
         (f"select max(k) from P let $v = {LATER} group by k order by $v", UnfitValue),
     ],
 )
-def test_statement_is_refused(memory: MemoryDatabase, text: str, error: type[QuiesceError]) -> None:
+def test_statement_is_refused(memory: SqlDatabase, text: str, error: type[QuiesceError]) -> None:
     with pytest.raises(error):
         memory.run(text)
 
 
 def test_variables_and_rows_of_the_outer_query_are_index_keys(
-    memory: MemoryDatabase, monkeypatch: pytest.MonkeyPatch
+    memory: SqlDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delattr(MemoryView, "scan")
+    monkeypatch.delattr(ClientView, "scan")
     text = "select $b.k as v from P let $a = 1 + 1, $b = (select from P where k = $parent.$current.b[0]) where k = $a"
     assert memory.run(text) == [{"v": [3]}]
-    assert "FROM INDEX P.k" in build_plan_row(parse_select(text), memory.catalog())["executionPlanAsString"]
+    assert "FROM INDEX P.k" in build_plan_row(parse_select(text), memory.catalog)["executionPlanAsString"]
 
 
 @pytest.mark.parametrize(
@@ -146,25 +149,25 @@ def test_variables_and_rows_of_the_outer_query_are_index_keys(
         ("select $a let $a = format('%900s', 1)", MemoryLimits(body_bytes=500)),
     ],
 )
-def test_memory_is_bounded(memory: MemoryDatabase, text: str, limits: MemoryLimits) -> None:
+def test_memory_is_bounded(memory: SqlDatabase, text: str, limits: MemoryLimits) -> None:
     with pytest.raises(StatementTooLarge):
-        list(QueryExecutor(MemoryView(memory), limits).execute_select(parse_select(text)))
+        list(QueryExecutor(memory.hold_view(), limits).execute_select(parse_select(text)))
 
 
-def test_largest_query_stays_below_the_limit_of_recursion(memory: MemoryDatabase) -> None:
+def test_largest_query_stays_below_the_limit_of_recursion(memory: SqlDatabase) -> None:
     lets = ", ".join(f"$v{number} = k" for number in range(62))
     nested = "(select $parent.$current.k as k, " * 35 + "1" + " as a)" * 35
     assert len(memory.run(f"select $v0 from P let $a = {nested}, {lets} where k = 1")) == 1
 
 
-def test_let_on_a_new_line_continues_a_query_but_not_a_let(memory: MemoryDatabase) -> None:
+def test_let_on_a_new_line_continues_a_query_but_not_a_let(memory: SqlDatabase) -> None:
     script = "let $low = select from P\nlet $n = 1\nselect k, $a + $n from P\nlet $a = k * 2\nwhere k = 3"
     assert len(list(split_script(script))) == 3
     check_script(statements := parse_script(script))
     assert [dict(row) for row in run_script(memory, statements).rows] == [{"k": 3, "$a + $n": 7}]
 
 
-def test_subquery_of_a_script_stays_a_single_value_in_other_variables(memory: MemoryDatabase) -> None:
+def test_subquery_of_a_script_stays_a_single_value_in_other_variables(memory: SqlDatabase) -> None:
     script = parse_script("let v = select max(k) from P; let w = $v; select $x + 1 as n let $x = $w")
     assert [dict(row) for row in run_script(memory, script).rows] == [{"n": 4}]
 
@@ -173,7 +176,7 @@ def test_variable_that_is_passed_on_keeps_deleted_records() -> None:
     script = parse_script(
         "insert into V set k = 1; let v = delete vertex V return before; select $w.k as k let $w = $v"
     )
-    assert [dict(row) for row in run_script(MemoryDatabase(), script).rows] == [{"k": [1]}]
+    assert [dict(row) for row in run_script(SqlDatabase(), script).rows] == [{"k": [1]}]
 
 
 @pytest.mark.parametrize(
@@ -185,20 +188,20 @@ def test_variable_that_is_passed_on_keeps_deleted_records() -> None:
     ],
 )
 def test_statement_has_one_time(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
-    memory = MemoryDatabase()
+    memory = SqlDatabase()
     memory.run("insert into V set a = 1")
     monkeypatch.setattr(evaluation, "time", SimpleNamespace(time_ns=count(10**18, 10**9).__next__))
     [row] = run_script(memory, parse_script(text)).rows
     assert row["a"] == row["b"] == row["c"] is not None
 
 
-def test_query_cannot_hide_a_variable_of_its_script(memory: MemoryDatabase) -> None:
+def test_query_cannot_hide_a_variable_of_its_script(memory: SqlDatabase) -> None:
     with pytest.raises(InvalidRequest, match="again"):
         run_script(memory, parse_script("let a = 1; select $a from P let $a = k"))
 
 
 def test_results_of_collection_functions_can_be_stored() -> None:
-    memory = MemoryDatabase()
+    memory = SqlDatabase()
     [row] = memory.run("insert into V set links = set(#1:2, #1:2), a = list(1, [2]), m = map('k', set('x'))")
     [stored] = memory.run("select links.size() as n, links[0] as link, a, m.k[0] as x from V")
     assert stored == {"n": 1, "link": row["links"][0], "a": [1, 2], "x": "x"}

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 from random import Random
 from typing import Any
 from unittest import mock
 
 import pytest
 
+from nodes.levels import LEVEL
+from quiesce import indexing
+from quiesce.client.statements import ClientView
 from quiesce.errors import (
     BatchTooLarge,
     DuplicateKey,
@@ -24,13 +25,15 @@ from quiesce.errors import (
     TransactionAborted,
     UnfitValue,
 )
-from quiesce.records import RID, Record
+from quiesce.records import RID
 from quiesce.sql import changes, scripts, transactions
 from quiesce.sql.execution import CommandResult, run_command
 from quiesce.sql.parser import is_script, parse_script, parse_statement, split_script
 from quiesce.sql.queries import MemoryLimits
 from quiesce.sql.scripts import ScriptSession, check_script, run_as_transaction, run_script
-from tests.support.client.memory_database import MemoryDatabase, MemoryView, run_before_next_write
+from quiesce.v1.record_pb2 import GetResponse
+from tests.support.cluster import InProcessCluster
+from tests.support.cluster.database import SqlDatabase, run_before_next_write
 
 ADA, BOB = "(select from Account where name = 'Ada')", "(select from Account where name = 'Bob')"
 TRANSFER = f"""
@@ -42,31 +45,21 @@ let edge = create edge Transfer from $source to {BOB} set amount = 10
 """
 
 
-class FailingDatabase(MemoryDatabase):
-    """A database whose next `failures` reads by id end their view."""
+def fail_reads_by_id(database: SqlDatabase, count: int) -> None:
+    """Lose the answers to the next reads by id, which ends their views."""
+    listener = database.cluster.listeners[1]
+    observe, failures = listener.on_response, [NoAnswer(addresses="node", seconds=1, detail="killed")] * count
 
-    failures = 0
+    def lose_answer(response: object) -> None:
+        if isinstance(response, GetResponse) and failures:
+            raise failures.pop()
+        observe(response)
 
-    @contextmanager
-    def open_view(self) -> Iterator[MemoryView]:
-        view = MemoryView(self)
-        get = view.get
-
-        def get_or_fail(rids: Sequence[RID]) -> list[Record]:
-            if self.failures:
-                self.failures -= 1
-                raise NoAnswer(addresses="node", seconds=1, detail="killed")
-            return get(rids)
-
-        view.get = get_or_fail  # type: ignore[method-assign]
-        yield view
-
-    def is_view_lost(self, error: QuiesceError) -> bool:
-        return isinstance(error, NoAnswer)
+    listener.on_response = lose_answer
 
 
-def create_bank() -> FailingDatabase:
-    bank = FailingDatabase()
+def create_bank(level: int = LEVEL) -> SqlDatabase:
+    bank = SqlDatabase(InProcessCluster(level=level))
     for text in (
         "create class Account extends V",
         "create property Account.name string",
@@ -77,16 +70,16 @@ def create_bank() -> FailingDatabase:
         "insert into Account (name, balance) values ('Ada', 100), ('Bob', 100)",
     ):
         bank.run(text)
-    bank.writes = 0
+    bank.answers["Write"] = 0
     return bank
 
 
 @pytest.fixture
-def bank() -> FailingDatabase:
+def bank() -> SqlDatabase:
     return create_bank()
 
 
-def run(database: MemoryDatabase, script: str) -> CommandResult:
+def run(database: SqlDatabase, script: str) -> CommandResult:
     statements = parse_script(script)
     check_script(statements)
     return run_script(database, statements)
@@ -97,20 +90,20 @@ def execute(session: ScriptSession, script: str) -> list[dict[str, Any]]:
     return [dict(row) for row in results[-1].rows]
 
 
-def read_balances(database: MemoryDatabase) -> list[int]:
+def read_balances(database: SqlDatabase) -> list[int]:
     return [row["balance"] for row in database.run("select balance from Account order by name")]
 
 
 @pytest.mark.parametrize("level", [2, 3])
-def test_a_transaction_is_one_write_and_returns_final_ids(bank: FailingDatabase, level: int) -> None:
-    bank.level = level
+def test_a_transaction_is_one_write_and_returns_final_ids(level: int) -> None:
+    bank = create_bank(level)
     result = run(
         bank,
         "begin; let a = create vertex Account set name = 'Cy'; let b = create vertex Account set friend = $a[0];"
         "create edge Transfer from $a to $b[0].@rid; update $a set twin = {'of': [$b[0]]}; commit; return $a",
     )
-    assert (bank.writes, result.batches, result.count) == (1, 1, 4)
-    cy, other, edge = (bank.records[record.rid] for record in result.records if record.rid)
+    assert (bank.answers["Write"], result.batches, result.count) == (1, 1, 4)
+    cy, other, edge = (bank.read_all()[record.rid] for record in result.records if record.rid)
     assert (cy["twin"], cy["out_Transfer"], other["friend"]) == ({"of": [other.rid]}, [edge.rid], cy.rid)
     assert (edge["out"], edge["in"]) == (cy.rid, other.rid)
     [row] = result.rows
@@ -162,7 +155,7 @@ def test_statements_have_the_same_effect_inside_a_transaction(seed: int, monkeyp
             assert execute(inside, query) == execute(outside, query), (statement, query)
 
 
-def test_a_transaction_reads_one_view_and_the_first_commit_wins(bank: FailingDatabase) -> None:
+def test_a_transaction_reads_one_view_and_the_first_commit_wins(bank: SqlDatabase) -> None:
     session = ScriptSession(bank)
     execute(session, "begin; update Account set balance = 0 where name = 'Bob'")
     assert read_balances(bank) == [100, 100]
@@ -173,7 +166,7 @@ def test_a_transaction_reads_one_view_and_the_first_commit_wins(bank: FailingDat
     assert (read_balances(bank), session.in_transaction) == ([50, 50], False)
 
 
-def test_snapshot_isolation_allows_write_skew(bank: FailingDatabase) -> None:
+def test_snapshot_isolation_allows_write_skew(bank: SqlDatabase) -> None:
     """Each transaction keeps the sum above 0 in its own view. They change different records, so both commit."""
     sessions = {name: ScriptSession(bank) for name in ("Ada", "Bob")}
     for name, session in sessions.items():
@@ -184,7 +177,7 @@ def test_snapshot_isolation_allows_write_skew(bank: FailingDatabase) -> None:
     assert read_balances(bank) == [-50, -50]
 
 
-def test_retry_runs_the_transaction_again_on_the_new_state(bank: FailingDatabase) -> None:
+def test_retry_runs_the_transaction_again_on_the_new_state(bank: SqlDatabase) -> None:
     def change_ada() -> None:
         bank.run("update Account set balance = balance * 2 where name = 'Ada'")
 
@@ -197,7 +190,7 @@ def test_retry_runs_the_transaction_again_on_the_new_state(bank: FailingDatabase
     assert bank.run("select count(*) from Transfer") == [{"count(*)": 1}]
 
 
-def test_a_transaction_that_names_a_temporary_id_is_not_run_again(bank: FailingDatabase) -> None:
+def test_a_transaction_that_names_a_temporary_id_is_not_run_again(bank: SqlDatabase) -> None:
     session = ScriptSession(bank)
     execute(session, TRANSFER)
     [row] = execute(session, "select @rid as id from $edge")
@@ -208,7 +201,7 @@ def test_a_transaction_that_names_a_temporary_id_is_not_run_again(bank: FailingD
 
 
 def test_a_failed_statement_has_no_effect_in_its_transaction(
-    bank: FailingDatabase, monkeypatch: pytest.MonkeyPatch
+    bank: SqlDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(changes, "BATCH_RECORDS", 1)
     monkeypatch.setattr(transactions, "BATCH_OPERATIONS", 2)
@@ -227,7 +220,7 @@ def test_a_failed_statement_has_no_effect_in_its_transaction(
 
 
 def test_a_lookup_finds_the_keys_from_before_a_failed_statement(
-    bank: FailingDatabase, monkeypatch: pytest.MonkeyPatch
+    bank: SqlDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(changes, "BATCH_RECORDS", 1)
     session = ScriptSession(bank)
@@ -237,7 +230,7 @@ def test_a_lookup_finds_the_keys_from_before_a_failed_statement(
     assert execute(session, "select name from Account where balance = 1") == [{"name": "Ada"}, {"name": "Bob"}]
 
 
-def test_a_view_of_a_transaction_does_not_see_later_changes(bank: FailingDatabase) -> None:
+def test_a_view_of_a_transaction_does_not_see_later_changes(bank: SqlDatabase) -> None:
     staged = transactions.StagedTransaction(bank)
     run_command(staged, parse_statement("update Account set balance = 1 where name = 'Ada'"))
     with staged.open_view() as view:
@@ -253,33 +246,32 @@ def test_a_view_of_a_transaction_does_not_see_later_changes(bank: FailingDatabas
         assert read_all() == before
 
 
-def test_a_lookup_visits_only_the_staged_records_of_its_key(bank: FailingDatabase) -> None:
+def test_a_lookup_visits_only_the_staged_records_of_its_key(bank: SqlDatabase) -> None:
     session = ScriptSession(bank)
     values = ", ".join(f"('n{number}', {number})" for number in range(200))
     execute(
         session, f"begin; insert into Account (name, balance) values {values}; select from Account where balance = 0"
     )
-    compute = transactions._StagedRecord.compute_index_keys
-    with mock.patch.object(transactions._StagedRecord, "compute_index_keys", autospec=True, side_effect=compute) as spy:
+    with mock.patch.object(indexing, "build_index_entries", side_effect=indexing.build_index_entries) as spy:
         assert execute(session, "update Account set balance = 8 where balance = 7") == [{"count": 1}]
     assert spy.call_count < 10
 
 
-def test_batches_of_delete_vertex_do_not_scan_again(bank: FailingDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_batches_of_delete_vertex_do_not_scan_again(bank: SqlDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
     """The view of a transaction runs one scan at a time, so a second scan would wait for the statement's own."""
     monkeypatch.setattr(changes, "BATCH_RECORDS", 1)
-    with mock.patch.object(MemoryView, "scan", autospec=True, side_effect=MemoryView.scan) as scan:
+    with mock.patch.object(ClientView, "scan", autospec=True, side_effect=ClientView.scan) as scan:
         script = "begin; delete vertex Account where name.trim() in (select name from Account); commit"
         assert run(bank, script).count == 2
     assert scan.call_count == 2
 
 
-def test_rollback_and_a_failed_commit_change_nothing(bank: FailingDatabase) -> None:
-    before = bank.records
+def test_rollback_and_a_failed_commit_change_nothing(bank: SqlDatabase) -> None:
+    before = bank.read_all()
     assert [dict(row) for row in run(bank, TRANSFER + "rollback").rows] == [{"operation": "rollback"}]
     with pytest.raises(DuplicateKey):
         run(bank, TRANSFER + "insert into Account set name = 'Ada'; commit retry 3")
-    assert bank.records == before
+    assert bank.read_all() == before
 
 
 @pytest.mark.parametrize(
@@ -297,30 +289,30 @@ def test_rollback_and_a_failed_commit_change_nothing(bank: FailingDatabase) -> N
     ],
 )
 def test_an_invalid_script_is_refused_before_its_first_statement(
-    bank: FailingDatabase, rest: str, error: type[QuiesceError]
+    bank: SqlDatabase, rest: str, error: type[QuiesceError]
 ) -> None:
     with pytest.raises(error):
         run(bank, f"insert into Account set name = 'Cy'; {rest}")
-    assert bank.writes == 0
+    assert bank.answers["Write"] == 0
 
 
-def test_a_failure_after_a_commit_says_that_the_database_was_changed(bank: FailingDatabase) -> None:
+def test_a_failure_after_a_commit_says_that_the_database_was_changed(bank: SqlDatabase) -> None:
     with pytest.raises(FailedAfterChange):
         run(bank, TRANSFER + "commit; select from Nothing")
 
 
-def test_transactions_of_an_atomic_script_become_one(bank: FailingDatabase) -> None:
+def test_transactions_of_an_atomic_script_become_one(bank: SqlDatabase) -> None:
     assert run_as_transaction(bank, parse_script(f"{TRANSFER} commit; {TRANSFER} commit")).batches == 1
     assert run_as_transaction(bank, parse_script(f"{TRANSFER} rollback")).batches == 0
     with pytest.raises(InvalidTransaction):
         run_as_transaction(bank, parse_script(f"{TRANSFER} commit; {TRANSFER} rollback"))
-    assert (bank.writes, read_balances(bank)) == (1, [80, 120])
+    assert (bank.answers["Write"], read_balances(bank)) == (1, [80, 120])
 
 
-def test_a_script_survives_the_loss_of_its_view(bank: FailingDatabase) -> None:
-    bank.failures = 2
+def test_a_script_survives_the_loss_of_its_view(bank: SqlDatabase) -> None:
+    fail_reads_by_id(bank, 2)
     run(bank, TRANSFER + "commit")
-    bank.failures = 3
+    fail_reads_by_id(bank, 3)
     with pytest.raises(TransactionAborted):
         run(bank, TRANSFER + "commit")
     assert read_balances(bank) == [90, 110]
@@ -329,17 +321,17 @@ def test_a_script_survives_the_loss_of_its_view(bank: FailingDatabase) -> None:
 @pytest.mark.parametrize(
     "statements", [["commit"], ["update $source set x = 1", "insert into V set x = 1", "commit retry 2"]]
 )
-def test_an_open_transaction_ends_with_its_view(bank: FailingDatabase, statements: list[str]) -> None:
+def test_an_open_transaction_ends_with_its_view(bank: SqlDatabase, statements: list[str]) -> None:
     session = ScriptSession(bank)
     execute(session, TRANSFER)
-    bank.failures = 1
+    fail_reads_by_id(bank, 1)
     for statement in statements:
         with pytest.raises(TransactionAborted):
             execute(session, statement)
-    assert (bank.writes, session.in_transaction) == (0, False)
+    assert (bank.answers["Write"], session.in_transaction) == (0, False)
 
 
-def test_no_temporary_id_is_stored(bank: FailingDatabase) -> None:
+def test_no_temporary_id_is_stored(bank: SqlDatabase) -> None:
     link = "begin; let a = insert into Account set name = 'Cy'; update Account set friend = $a[0];"
     with pytest.raises(UnfitValue, match="temporary id"):
         run(bank, link + "rollback; update Account set friend = $a[0]")
@@ -367,13 +359,11 @@ def test_no_temporary_id_is_stored(bank: FailingDatabase) -> None:
         ("let a = 1; return", [{"value": None}]),
     ],
 )
-def test_variables_hold_rows_or_values(bank: FailingDatabase, script: str, rows: list[dict[str, Any]]) -> None:
+def test_variables_hold_rows_or_values(bank: SqlDatabase, script: str, rows: list[dict[str, Any]]) -> None:
     assert [dict(row) for row in run(bank, script).rows] == rows
 
 
-def test_the_variables_of_a_script_share_one_memory_limit(
-    bank: FailingDatabase, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_variables_of_a_script_share_one_memory_limit(bank: SqlDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scripts, "MemoryLimits", lambda: MemoryLimits(rows=3, body_bytes=1_000))
     run(bank, "let a = select from Account;" * 3)
     for script in ("let a = select from Account; let b = $a", "let a = 'x';" + "let a = $a + $a;" * 10):
@@ -389,21 +379,21 @@ def test_only_begin_and_let_start_a_script() -> None:
 
 
 @pytest.mark.parametrize("value", ["nothing(1)", "name.nothing()", "abs(1, 2)", "count(*)"])
-def test_a_wrong_call_is_refused_before_anything_runs(bank: FailingDatabase, value: str) -> None:
+def test_a_wrong_call_is_refused_before_anything_runs(bank: SqlDatabase, value: str) -> None:
     update = f"update Account set x = {value} where name = 'Eve'"
     with pytest.raises((StatementNotSupported, UnfitValue)):
         bank.run(update)
     with pytest.raises((StatementNotSupported, UnfitValue)):
         run(bank, f"let eve = create vertex Account set name = 'Eve'; {update}")
-    assert bank.writes == 0
+    assert bank.answers["Write"] == 0
 
 
-def test_rollback_restores_the_records_of_earlier_variables(bank: FailingDatabase) -> None:
+def test_rollback_restores_the_records_of_earlier_variables(bank: SqlDatabase) -> None:
     script = f"let a = {ADA}; begin; update $a set balance = 0; let b = $a[0].balance; rollback;"
     assert run(bank, script + "return [$a[0].balance, $b]").rows[0]["value"] == [100, 0]
 
 
-def test_retry_does_not_see_the_changes_of_the_failed_run(bank: FailingDatabase) -> None:
+def test_retry_does_not_see_the_changes_of_the_failed_run(bank: SqlDatabase) -> None:
     run_before_next_write(bank, lambda: bank.run("update Account set seen = true"))
     run(bank, f"let a = {ADA}; begin; update $a set balance = $a[0].balance - 10; let b = $a; commit retry 1")
     assert read_balances(bank) == [90, 100]
@@ -419,7 +409,7 @@ def test_retry_does_not_see_the_changes_of_the_failed_run(bank: FailingDatabase)
         r"create property Account.a string (default '\ud800')",
     ],
 )
-def test_form_without_a_meaning_is_refused_before_the_script_runs(bank: FailingDatabase, text: str) -> None:
+def test_form_without_a_meaning_is_refused_before_the_script_runs(bank: SqlDatabase, text: str) -> None:
     with pytest.raises((InvalidStatement, StatementNotSupported, UnfitValue)):
         run(bank, f"insert into Account set name = 'Cy'; {text}")
-    assert bank.writes == 0
+    assert bank.answers["Write"] == 0

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import cProfile
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -13,6 +14,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
+from quiesce.client.statements import ClientView
 from quiesce.errors import AnswerTooLarge, InvalidRequest, InvalidStatement, StatementNotSupported, UnfitValue
 from quiesce.records import RID, Byte, Document, EmbeddedSet, Float, Instant, LinkBag, Long, Short
 from quiesce.sql.aggregates import Aggregate
@@ -25,7 +27,7 @@ from quiesce.sql.values import are_equal, compare_values, make_sort_key
 from scripts.harness.paths import ROOT
 from tests.compat.interop.change_differences import CHANGE_DIFFERENCES
 from tests.compat.interop.sql_differences import ALL_DIFFERENCES
-from tests.support.client.memory_database import MemoryDatabase, MemoryView
+from tests.support.cluster.database import SqlDatabase
 
 MORNING = datetime(2020, 1, 2, 5, tzinfo=UTC)
 SAMPLES = (
@@ -79,8 +81,8 @@ def test_equality_agrees_with_order() -> None:
 
 
 @pytest.fixture(scope="module")
-def samples() -> MemoryDatabase:
-    memory = MemoryDatabase()
+def samples() -> Iterator[SqlDatabase]:
+    memory = SqlDatabase()
     memory.run("create class T extends V")
     for declaration in ("m decimal", "d double", "t datetime", "day date", "lk link", "y byte", "n integer"):
         memory.run(f"create property T.{declaration}")
@@ -89,10 +91,11 @@ def samples() -> MemoryDatabase:
     memory.run("update T set lk = (select from T where k = 1), n = (select count(*) from T) where k = 2")
     memory.run("update T set t = '2020-01-02T07:00+02:00', emb = {'@type': 'd', 'a': 1, 'b': 2} where k = 2")
     memory.run("create edge from (select from T where k = 1) to (select from T where k = 2)")
-    return memory
+    with memory:
+        yield memory
 
 
-def test_literals_and_subqueries_are_stored_exactly(samples: MemoryDatabase) -> None:
+def test_literals_and_subqueries_are_stored_exactly(samples: SqlDatabase) -> None:
     assert samples.run("select m, d, t, n, lk.k as linked from T") == [
         {"m": Decimal("19.99"), "d": 0.1, "t": MORNING.replace(microsecond=250_000), "n": None, "linked": None},
         {"m": Decimal("1234567.89"), "d": 48.858370123, "t": MORNING, "n": 2, "linked": 1},
@@ -127,11 +130,11 @@ def test_literals_and_subqueries_are_stored_exactly(samples: MemoryDatabase) -> 
         ("-0.0 = 0.0 and '😀'.length() = 1 and s.replace('a', 'b') is null", [1]),
     ],
 )
-def test_conditions(samples: MemoryDatabase, condition: str, keys: list[int]) -> None:
+def test_conditions(samples: SqlDatabase, condition: str, keys: list[int]) -> None:
     assert [row["k"] for row in samples.run(f"select k from T where {condition}")] == keys
 
 
-def test_rows_keep_their_record(samples: MemoryDatabase) -> None:
+def test_rows_keep_their_record(samples: SqlDatabase) -> None:
     assert samples.run("select @this from T") == samples.run("select from T")
     assert samples.run("select out().k as k from (select *, 1 as z from T)") == [{"k": [2]}, {"k": []}]
     assert samples.run("select sum([k, 10]) as total, avg(y) as mean from T") == [{"total": 23, "mean": 100}]
@@ -154,7 +157,7 @@ def test_rows_keep_their_record(samples: MemoryDatabase) -> None:
         "select 1e300.asDateTime()",
     ],
 )
-def test_form_without_a_meaning_is_refused(samples: MemoryDatabase, text: str) -> None:
+def test_form_without_a_meaning_is_refused(samples: SqlDatabase, text: str) -> None:
     with pytest.raises((InvalidStatement, StatementNotSupported, UnfitValue)):
         samples.run(text)
 
@@ -173,22 +176,22 @@ def test_keywords_are_names() -> None:
 
 
 def test_index_changes_neither_rows_nor_order(monkeypatch: pytest.MonkeyPatch) -> None:
-    memory = MemoryDatabase()
+    memory = SqlDatabase()
     for text in ("create class T", "create property T.s string", "insert into T (s) values ('a'), ('b'), ('a')"):
         memory.run(text)
     queries = [f"select from T where s in {keys}" for keys in ("['b', 'a']", "['a']", f"['{'x' * 20_000}']")]
     expected = [memory.run(query) for query in queries]
-    look_up = MemoryView.look_up
-    monkeypatch.setattr(MemoryView, "look_up", lambda *arguments: look_up(*arguments)[::-1])
+    look_up = ClientView.look_up
+    monkeypatch.setattr(ClientView, "look_up", lambda *arguments: look_up(*arguments)[::-1])
     for index_type, lookups in (("dictionary", 0), ("notunique", 2)):
         memory.run(f"create index {index_type} on T (s) {index_type}")
         assert [memory.run(query) for query in queries] == expected
-        assert memory.lookups == lookups
+        assert memory.answers["Lookup"] == lookups
 
     def refuse_lookup(*_: object) -> None:
         raise AnswerTooLarge(records=3, limit=1)
 
-    monkeypatch.setattr(MemoryView, "look_up", refuse_lookup)
+    monkeypatch.setattr(ClientView, "look_up", refuse_lookup)
     assert [memory.run(query) for query in queries] == expected
 
 
@@ -208,9 +211,15 @@ def test_compiled_in_gives_the_answers_of_the_loop() -> None:
 
 
 @pytest.mark.parametrize(("value", "item"), [(0.5, 1.5), (1, Long(2)), (Decimal(1), 2), (date(2020, 1, 2), MORNING)])
-def test_compiled_in_compares_no_single_item(value: Any, item: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr("quiesce.sql.values._convert_to_common_type")
-    assert not compile_membership_test([Document(a=item)])(value)
+def test_compiled_in_compares_no_single_item(value: Any, item: Any) -> None:
+    def count_calls(item_count: int) -> int:
+        is_member = compile_membership_test([Document(a=item)] * item_count)
+        assert not is_member(value)
+        with cProfile.Profile() as profile:
+            is_member(value)
+        return sum(entry.callcount for entry in profile.getstats())
+
+    assert count_calls(1_000) < 500
 
 
 def test_a_set_with_nan_and_a_decimal_has_an_order() -> None:

@@ -10,6 +10,7 @@ import pytest
 
 from quiesce.errors import UnknownClass, UnknownRecordCluster
 from quiesce.records import RID, LinkBag, LinkList, LinkSet, decode_document
+from quiesce.v1.database_pb2 import PreserveSection, SchemaChange
 from quiesce_core.orientdb import (
     ExportOptions,
     ExportReport,
@@ -21,7 +22,10 @@ from quiesce_core.orientdb import (
 from quiesce_core.orientdb.json_text import escape_double_quotes_in_regexp, replace_double_quotes_in_default
 from quiesce_core.orientdb.options import ENGINES
 from scripts.harness.paths import EXAMPLES, ROOT
-from tests.support.core.cluster_in_memory import ClusterInMemory, add_sample_database
+from tests.support.cluster import InProcessCluster
+from tests.support.core.sample_database import (
+    add_sample_database,
+)
 
 CODEWORD = "correct horse"
 ALL = ["Animal", "City", "Dog", "E", "V"]
@@ -29,23 +33,23 @@ BOTH = ["Animal.name", "V.name"]
 
 
 @pytest.fixture
-def cluster() -> ClusterInMemory:
-    made = ClusterInMemory()
+def cluster() -> InProcessCluster:
+    made = InProcessCluster()
     add_sample_database(made)
     return made
 
 
 async def export_and_parse(
-    cluster: ClusterInMemory, tmp_path: Path, options: ExportOptions | str, name: str = "own"
+    cluster: InProcessCluster, tmp_path: Path, options: ExportOptions | str, name: str = "own"
 ) -> tuple[dict[str, Any], ExportReport]:
     """Export, check that the file can be imported, and return its content."""
     chosen = parse_export_options(options) if isinstance(options, str) else options
     out = tmp_path / "out.json"
-    report = await export_database(cluster, name, out, options=chosen, gzip=False, overwrite=True)
+    report = await export_database(cluster.async_client, name, out, options=chosen, gzip=False, overwrite=True)
     document = json.loads(out.read_text())
     if chosen.info and chosen.clusters and chosen.schema:
-        await import_database(cluster, out, "back")
-        await cluster.drop_database("back")
+        await import_database(cluster.async_client, out, "back")
+        await cluster.async_client.drop_database("back")
     return document, report
 
 
@@ -71,7 +75,7 @@ def list_rids(document: dict[str, Any]) -> list[str]:
     ],
 )  # fmt: skip
 async def test_filters_select_classes_and_records(
-    cluster: ClusterInMemory, tmp_path: Path, options: str, schema: list[str], records: list[str], indexes: list[str]
+    cluster: InProcessCluster, tmp_path: Path, options: str, schema: list[str], records: list[str], indexes: list[str]
 ) -> None:
     document, report = await export_and_parse(cluster, tmp_path, options)
     assert list_class_names(document) == schema
@@ -85,7 +89,7 @@ async def test_filters_select_classes_and_records(
     assert named >= {one for each in document["schema"]["classes"] for one in each["cluster-ids"]}
 
 
-async def test_unknown_filter_names_are_rejected(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_unknown_filter_names_are_rejected(cluster: InProcessCluster, tmp_path: Path) -> None:
     with pytest.raises(UnknownClass):
         await export_and_parse(cluster, tmp_path, "-includeClass=Dgo")
     with pytest.raises(UnknownRecordCluster):
@@ -108,28 +112,35 @@ async def test_unknown_filter_names_are_rejected(cluster: ClusterInMemory, tmp_p
     ],
 )
 async def test_options_select_sections(
-    cluster: ClusterInMemory, tmp_path: Path, options: str, sections: list[str]
+    cluster: InProcessCluster, tmp_path: Path, options: str, sections: list[str]
 ) -> None:
-    cluster.databases["own"].definition.preserved["manualIndexes"] = b'[{"name":"m","content":[]}]'
+    section = PreserveSection(section="manualIndexes", json=b'[{"name":"m","content":[]}]')
+    await cluster.async_client.alter_schema("own", [SchemaChange(preserve=section)])
     document, _ = await export_and_parse(cluster, tmp_path, options)
     assert list(document) == sections
 
 
-async def test_compression_level_and_line_feeds(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_compression_level_and_line_feeds(cluster: InProcessCluster, tmp_path: Path) -> None:
     sizes = []
     for level in (0, 1, 9):
         out = tmp_path / f"{level}.gz"
-        await export_database(cluster, "own", out, options=parse_export_options(f"-compressionLevel={level}"))
+        await export_database(
+            cluster.async_client, "own", out, options=parse_export_options(f"-compressionLevel={level}")
+        )
         sizes.append(out.stat().st_size)
     assert sizes == sorted(sizes, reverse=True)
     assert len(set(sizes)) == 3
     out = tmp_path / "lines"
-    await export_database(cluster, "own", out, gzip=False, options=parse_export_options("-useLineFeedForRecords=true"))
+    await export_database(
+        cluster.async_client, "own", out, gzip=False, options=parse_export_options("-useLineFeedForRecords=true")
+    )
     assert out.read_text().count("\n") == len(json.loads(out.read_text())["records"]) - 1
 
 
 @pytest.mark.parametrize("version", ["2.2", "3.0"])
-async def test_cluster_ids_are_remapped_for_old_engines(cluster: ClusterInMemory, tmp_path: Path, version: str) -> None:
+async def test_cluster_ids_are_remapped_for_old_engines(
+    cluster: InProcessCluster, tmp_path: Path, version: str
+) -> None:
     options = ExportOptions(engine=ENGINES[version], security=True, admin_password=CODEWORD)
     document, report = await export_and_parse(cluster, tmp_path, options)
     names = {one["name"]: one["id"] for one in document["clusters"]}
@@ -155,14 +166,14 @@ async def test_cluster_ids_are_remapped_for_old_engines(cluster: ClusterInMemory
 
 
 @pytest.mark.parametrize("version", list(ENGINES))
-async def test_info_section_names_the_target_engine(cluster: ClusterInMemory, tmp_path: Path, version: str) -> None:
+async def test_info_section_names_the_target_engine(cluster: InProcessCluster, tmp_path: Path, version: str) -> None:
     document, report = await export_and_parse(cluster, tmp_path, ExportOptions(engine=ENGINES[version]))
     assert document["info"]["engine-version"].startswith(version)
     assert document["info"]["exporter-version"] == (13 if version == "3.2" else 12)
     assert report.orientdb_version == version
 
 
-async def test_security_option_adds_admin_to_database_without_users(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_security_option_adds_admin_to_database_without_users(cluster: InProcessCluster, tmp_path: Path) -> None:
     plain, report = await export_and_parse(cluster, tmp_path, "")
     assert "no users" in report.notes[0]
     document, report = await export_and_parse(cluster, tmp_path, ExportOptions(security=True, admin_password=CODEWORD))
@@ -187,8 +198,8 @@ async def test_security_option_adds_admin_to_database_without_users(cluster: Clu
 
 
 async def test_security_option_includes_or_excludes_existing_users(tmp_path: Path) -> None:
-    cluster = ClusterInMemory()
-    await import_database(cluster, EXAMPLES / "orient-3.2-template.json", "shop")
+    cluster = InProcessCluster()
+    await import_database(cluster.async_client, EXAMPLES / "orient-3.2-template.json", "shop")
     everything, _ = await export_and_parse(cluster, tmp_path, "", "shop")
     assert await export_and_parse(cluster, tmp_path, "-includeSecurity=true", "shop") == (everything, _)
     without, _ = await export_and_parse(cluster, tmp_path, "-includeSecurity=false", "shop")
@@ -215,8 +226,8 @@ async def test_preserved_index_omits_missing_clusters(tmp_path: Path) -> None:
     }
     path = tmp_path / "in.json"
     path.write_text(json.dumps(source))
-    cluster = ClusterInMemory()
-    await import_database(cluster, path, "own")
+    cluster = InProcessCluster()
+    await import_database(cluster.async_client, path, "own")
     document, _ = await export_and_parse(cluster, tmp_path, "-includeClass=A")
     assert document["indexes"] == [index | {"clustersToIndex": ["a"]}]
 
@@ -258,10 +269,10 @@ def test_double_quotes_in_regexps_are_escaped(text: str, readable: str) -> None:
 
 
 async def test_quoted_property_texts_survive_round_trip(tmp_path: Path) -> None:
-    cluster = ClusterInMemory()
-    await import_database(cluster, EXAMPLE, "x")
+    cluster = InProcessCluster()
+    await import_database(cluster.async_client, EXAMPLE, "x")
     first, second = tmp_path / "first.json", tmp_path / "second.json"
-    report = await export_database(cluster, "x", first, gzip=False)
+    report = await export_database(cluster.async_client, "x", first, gzip=False)
     [written] = [one for one in json.loads(first.read_text())["schema"]["classes"] if one["name"] == "T"]
     by_name = {one["name"]: one for one in written["properties"]}
     assert by_name["v"]["default-value"] == "sequence('s').next()"
@@ -270,6 +281,6 @@ async def test_quoted_property_texts_survive_round_trip(tmp_path: Path) -> None:
     assert [key for key in by_name["both"] if key != "customFields"][-1] == "default-value"
     assert "default-value" not in by_name["lost"]
     assert [one for one in report.notes if "T.lost" in one]
-    await import_database(cluster, first, "y")
-    await export_database(cluster, "y", second, gzip=False)
+    await import_database(cluster.async_client, first, "y")
+    await export_database(cluster.async_client, "y", second, gzip=False)
     assert compare_exports(EXAMPLE, first).listed == compare_exports(first, second).listed == []

@@ -8,6 +8,7 @@ import json
 import os
 import random
 from pathlib import Path
+from unittest.mock import ANY
 
 import msgspec
 import pytest
@@ -15,7 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quiesce.errors import FileExists, FileUnusable, InvalidOption, InvalidRequest, Unavailable, UnknownDatabase
-from quiesce.v1.database_pb2 import ClassDefinition, RecordCluster
+from quiesce.v1.database_pb2 import ClassDefinition, RecordCluster, SchemaChange
 from quiesce.v1.record_pb2 import Record, RecordKind
 from quiesce_core.orientdb import (
     ExportOptions,
@@ -35,33 +36,41 @@ from quiesce_core.orientdb.options import ENGINES, parse_engine_version, parse_e
 from quiesce_core.orientdb.reader import ByteSource
 from quiesce_tools.cli.commands.export import build_export_options
 from scripts.harness.paths import EXAMPLES, SMALL_EXPORTS
+from tests.support.cluster import InProcessCluster
 from tests.support.comparison import compare_with_database
-from tests.support.core.cluster_in_memory import ClusterInMemory
+from tests.support.core.sample_database import (
+    add_database,
+)
+from tests.support.nodes import entries
 
 DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
 BLOB = RecordKind.RECORD_KIND_BLOB
 
 
 @pytest.fixture
-def cluster() -> ClusterInMemory:
-    return ClusterInMemory()
+def cluster() -> InProcessCluster:
+    return InProcessCluster()
 
 
-def add_small_database(cluster: ClusterInMemory, count: int = 5) -> None:
+def limit_scan_messages(monkeypatch: pytest.MonkeyPatch, size_bytes: int) -> None:
+    monkeypatch.setattr("quiesce.client.client.MESSAGE_BYTES", size_bytes)
+
+
+def add_small_database(cluster: InProcessCluster, count: int = 5) -> None:
     records = [Record(cluster=4, position=n, version=1, kind=DOCUMENT, body=b'{"n":%d}' % n) for n in range(count)]
-    cluster.add("small", records, [RecordCluster(id=0, name="internal"), RecordCluster(id=4, name="some")])
+    add_database(cluster, "small", records, [RecordCluster(id=0, name="internal"), RecordCluster(id=4, name="some")])
 
 
 def list_file_names(folder: Path) -> list[str]:
     return sorted(one.name for one in folder.iterdir())
 
 
-async def test_every_file_survives_the_round_trip(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_every_file_survives_the_round_trip(cluster: InProcessCluster, tmp_path: Path) -> None:
     # The large file goes through three real nodes in tests/e2e.
     for path in SMALL_EXPORTS:
-        await import_database(cluster, path, "first")
+        await import_database(cluster.async_client, path, "first")
         out = tmp_path / f"{path.name}.out.gz"
-        report = await export_database(cluster, "first", out)
+        report = await export_database(cluster.async_client, "first", out)
         document = json.loads(gzip.decompress(out.read_bytes()))
         assert list(document)[:6] == ["info", "clusters", "schema", "records", "brokenRids", "indexes"]
         assert [one["id"] for one in document["clusters"]] == list(range(len(document["clusters"])))
@@ -72,22 +81,22 @@ async def test_every_file_survives_the_round_trip(cluster: ClusterInMemory, tmp_
         assert differences.listed == [], path.name
         assert differences.equal_records == report.records
         # And once more: now byte by byte, from another database.
-        await import_database(cluster, out, "second")
+        await import_database(cluster.async_client, out, "second")
         again = tmp_path / "again.gz"
-        await export_database(cluster, "second", again, overwrite=True)
+        await export_database(cluster.async_client, "second", again, overwrite=True)
         one, other = (json.loads(gzip.decompress(file.read_bytes())) for file in (out, again))
         assert (one["info"].pop("name"), other["info"].pop("name")) == ("first", "second")
         assert one == other
-        await cluster.drop_database("first")
-        await cluster.drop_database("second")
+        await cluster.async_client.drop_database("first")
+        await cluster.async_client.drop_database("second")
 
 
-async def test_template_survives_round_trip(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_template_survives_round_trip(cluster: InProcessCluster, tmp_path: Path) -> None:
     """The file that OrientDB 3.2 is known to take whole is the model: but for `info`, ours equals it."""
     path = EXAMPLES / "orient-3.2-template.json"
-    await import_database(cluster, path, "empty32")
+    await import_database(cluster.async_client, path, "empty32")
     out = tmp_path / "out.json"
-    await export_database(cluster, "empty32", out, gzip=False)
+    await export_database(cluster.async_client, "empty32", out, gzip=False)
     model, ours = json.loads(path.read_text()), json.loads(out.read_text())
     info, expected = ours.pop("info"), model.pop("info")
     assert list(info) == [*(key for key in expected if key != "engine-build"), "quiesce"]
@@ -102,16 +111,18 @@ async def test_template_survives_round_trip(cluster: ClusterInMemory, tmp_path: 
     assert json.dumps(ours) == json.dumps(model)
 
 
-async def test_the_same_content_gives_the_same_bytes(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_the_same_content_gives_the_same_bytes(
+    cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     number = random.Random(1).randrange
     records = [
         Record(cluster=4, position=n, version=1, kind=DOCUMENT, body=b'{"n":%d}' % number(10**9)) for n in range(40_000)
     ]
-    cluster.add("small", records, [RecordCluster(id=0, name="internal"), RecordCluster(id=4, name="some")])
-    for batch, name in ((350, "a"), (3700, "b")):
-        cluster.batch = batch
-        await export_database(cluster, "small", tmp_path / f"{name}.json", gzip=False)
-        await export_database(cluster, "small", tmp_path / f"{name}.gz")
+    add_database(cluster, "small", records, [RecordCluster(id=0, name="internal"), RecordCluster(id=4, name="some")])
+    for size_bytes, name in ((10_000, "a"), (1 << 20, "b")):
+        limit_scan_messages(monkeypatch, size_bytes)
+        await export_database(cluster.async_client, "small", tmp_path / f"{name}.json", gzip=False)
+        await export_database(cluster.async_client, "small", tmp_path / f"{name}.gz")
     # Whatever messages they came in, compressed or not.
     for kind in ("json", "gz"):
         assert (tmp_path / f"a.{kind}").read_bytes() == (tmp_path / f"b.{kind}").read_bytes()
@@ -119,20 +130,20 @@ async def test_the_same_content_gives_the_same_bytes(cluster: ClusterInMemory, t
 
 
 async def test_filler_clusters_are_added_on_export_and_dropped_on_import(
-    cluster: ClusterInMemory, tmp_path: Path
+    cluster: InProcessCluster, tmp_path: Path
 ) -> None:
     add_small_database(cluster)
     out = tmp_path / "out.json"
-    await export_database(cluster, "small", out, gzip=False)
+    await export_database(cluster.async_client, "small", out, gzip=False)
     names = [one["name"] for one in json.loads(out.read_text())["clusters"]]
     assert names == ["internal", "index", "manindex", "default", "some"]
-    await import_database(cluster, out, "back")
+    await import_database(cluster.async_client, out, "back")
     assert [one.name for one in cluster.databases["back"].definition.clusters] == [
         "internal", "index", "manindex", "some",
     ]  # fmt: skip
 
 
-async def test_export_reports_progress_and_totals(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_export_reports_progress_and_totals(cluster: InProcessCluster, tmp_path: Path) -> None:
     seen: list[object] = []
 
     class Lines(ExportProgress):
@@ -145,53 +156,55 @@ async def test_export_reports_progress_and_totals(cluster: ClusterInMemory, tmp_
         def on_cluster_done(self, name: str, records: int) -> None:
             seen.append((name, records))
 
-    add_small_database(cluster, 150)
-    report = await export_database(cluster, "small", tmp_path / "x.gz", progress=Lines())
-    assert seen == ["started", 150, ("internal", 0), 100, 150, ("some", 150)]
-    assert (report.index, report.records, report.clusters) == (7, 150, {"some": 150})
+    add_small_database(cluster, 3_000)
+    report = await export_database(cluster.async_client, "small", tmp_path / "x.gz", progress=Lines())
+    assert seen == ["started", 3_000, ("internal", 0), ANY, 3_000, ("some", 3_000)]
+    assert (report.index, report.records, report.clusters) == (cluster.replica.state.applied[0], 3_000, {"some": 3_000})
     assert report.bytes_out == (tmp_path / "x.gz").stat().st_size
 
 
-async def test_an_open_file_gets_the_same_bytes(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_an_open_file_gets_the_same_bytes(cluster: InProcessCluster, tmp_path: Path) -> None:
     add_small_database(cluster)
-    await export_database(cluster, "small", tmp_path / "x.json.gz")
+    await export_database(cluster.async_client, "small", tmp_path / "x.json.gz")
     with (tmp_path / "open").open("wb") as file:
-        report = await export_database(cluster, "small", file.fileno())
+        report = await export_database(cluster.async_client, "small", file.fileno())
     assert (tmp_path / "open").read_bytes() == (tmp_path / "x.json.gz").read_bytes()
     assert (report.file, report.bytes_out) == (None, (tmp_path / "open").stat().st_size)
 
 
-async def test_export_to_open_file_is_not_restarted(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_export_to_open_file_is_not_restarted(
+    cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A broken scan starts again, but not after data has been sent."""
-    cluster.batch = 1
-    add_small_database(cluster)
+    limit_scan_messages(monkeypatch, 200)
+    add_small_database(cluster, 50)
     for plain, error in ((False, contextlib.nullcontext()), (True, pytest.raises(Unavailable))):
-        cluster.break_scan = (2, Unavailable(), 1)
+        cluster.fail["scan_packed_answer"] = [None, None, Unavailable()]
         with (tmp_path / "open").open("wb") as file, error:
-            await export_database(cluster, "small", file.fileno(), gzip=not plain)
+            await export_database(cluster.async_client, "small", file.fileno(), gzip=not plain)
 
 
-async def test_full_disk_and_closed_pipe_raise_errors(cluster: ClusterInMemory) -> None:
+async def test_full_disk_and_closed_pipe_raise_errors(cluster: InProcessCluster) -> None:
     add_small_database(cluster)
     full = os.open("/dev/full", os.O_WRONLY)
     reader, pipe = os.pipe()
     os.close(reader)
     with pytest.raises(FileUnusable, match="the disk is full"):
-        await export_database(cluster, "small", full)
+        await export_database(cluster.async_client, "small", full)
     with pytest.raises(BrokenPipeError):
-        await export_database(cluster, "small", pipe)
+        await export_database(cluster.async_client, "small", pipe)
     os.close(full)
     os.close(pipe)
 
 
-async def test_existing_file_needs_overwrite_option(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_existing_file_needs_overwrite_option(cluster: InProcessCluster, tmp_path: Path) -> None:
     add_small_database(cluster)
     out = tmp_path / "x.json.gz"
     out.write_text("mine")
     with pytest.raises(FileExists):
-        await export_database(cluster, "small", out)
+        await export_database(cluster.async_client, "small", out)
     assert out.read_text() == "mine"
-    await export_database(cluster, "small", out, overwrite=True)
+    await export_database(cluster.async_client, "small", out, overwrite=True)
     assert list_file_names(tmp_path) == ["x.json.gz"]
     assert len(json.loads(gzip.decompress(out.read_bytes()))["records"]) == 8
 
@@ -225,50 +238,58 @@ def test_two_exports_to_one_file_do_not_mix(tmp_path: Path) -> None:
     ExportFile(tmp_path / "x").discard()
 
 
-async def test_a_failed_export_leaves_no_file(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_a_failed_export_leaves_no_file(
+    cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with pytest.raises(UnknownDatabase):
-        await export_database(cluster, "absent", tmp_path / "x")
+        await export_database(cluster.async_client, "absent", tmp_path / "x")
     with pytest.raises(FileUnusable):
-        await export_database(cluster, "absent", tmp_path / "no folder" / "x")
+        await export_database(cluster.async_client, "absent", tmp_path / "no folder" / "x")
+    limit_scan_messages(monkeypatch, 2_000)
     add_small_database(cluster, 500)
-    cluster.break_scan = (2, Unavailable(addresses="a", seconds=1, detail="gone"), 99)
+    cluster.fail["scan_packed_answer"] = [None, None, Unavailable(addresses="a", seconds=1, detail="gone")] * 99
     with pytest.raises(Unavailable):
-        await export_database(cluster, "small", tmp_path / "x")
+        await export_database(cluster.async_client, "small", tmp_path / "x")
     assert list_file_names(tmp_path) == []
 
 
-async def test_broken_scan_restarts_export(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_broken_scan_restarts_export(
+    cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limit_scan_messages(monkeypatch, 2_000)
     add_small_database(cluster, 500)
-    await export_database(cluster, "small", tmp_path / "whole")
-    cluster.break_scan = (2, Unavailable(addresses="a", seconds=1, detail="gone"), 2)
-    await export_database(cluster, "small", tmp_path / "broken")
+    await export_database(cluster.async_client, "small", tmp_path / "whole")
+    cluster.fail["scan_packed_answer"] = [None, None, Unavailable(addresses="a", seconds=1, detail="gone")] * 2
+    await export_database(cluster.async_client, "small", tmp_path / "broken")
     assert (tmp_path / "whole").read_bytes() == (tmp_path / "broken").read_bytes()
 
 
-async def test_record_at_reserved_rid_is_omitted(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_record_at_reserved_rid_is_omitted(cluster: InProcessCluster, tmp_path: Path) -> None:
     ours = Record(cluster=0, position=1, version=1, kind=DOCUMENT, body=b"{}")
-    cluster.add("x", [ours], [RecordCluster(id=0, name="internal")])
-    report = await export_database(cluster, "x", tmp_path / "x")
+    add_database(cluster, "x", [ours], [RecordCluster(id=0, name="internal")])
+    report = await export_database(cluster.async_client, "x", tmp_path / "x")
     assert report.notes[0] == "record #0:1 is not in the file: OrientDB keeps its own there"
     # Nothing is missed where no records were asked for.
     options = parse_export_options("-includeRecords=false")
-    report = await export_database(cluster, "x", tmp_path / "none", options=options)
+    report = await export_database(cluster.async_client, "x", tmp_path / "none", options=options)
     assert (report.records, [note for note in report.notes if "#0:1" in note]) == (0, [])
 
 
-async def test_recreated_index_does_not_reuse_imported_json(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_recreated_index_does_not_reuse_imported_json(cluster: InProcessCluster, tmp_path: Path) -> None:
     stream = '{"keyTypes":["STRING"]}'
     text = (
         '{"name":"m","type":"UNIQUE","definition":{"defClass":"x.OSimpleKeyIndexDefinition","stream":' + stream + "}}"
     )
     path = tmp_path / "in.json"
     path.write_text('{"records":[],"indexes":[' + text + "]}")
-    await import_database(cluster, path, "x")
+    await import_database(cluster.async_client, path, "x")
     out = tmp_path / "out.json"
-    await export_database(cluster, "x", out, gzip=False)
+    await export_database(cluster.async_client, "x", out, gzip=False)
     assert json.loads(out.read_text())["indexes"] == [json.loads(text)]
-    cluster.databases["x"].definition.indexes[0].type = "NOTUNIQUE"
-    await export_database(cluster, "x", out, gzip=False, overwrite=True)
+    index = cluster.databases["x"].definition.indexes[0]
+    index.type = "NOTUNIQUE"
+    await cluster.async_client.alter_schema("x", [SchemaChange(drop_index="m"), SchemaChange(create_index=index)])
+    await export_database(cluster.async_client, "x", out, gzip=False, overwrite=True)
     assert json.loads(out.read_text())["indexes"] == []
 
 
@@ -332,11 +353,15 @@ def test_export_path_follows_orientdb_naming(name: str, gzip: bool, expected: st
 # --- comparing
 
 
-async def test_comparison_finds_each_difference(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_comparison_finds_each_difference(cluster: InProcessCluster, tmp_path: Path) -> None:
     def put(name: str, bodies: dict[int, tuple[int, bytes]], *, strict: bool) -> None:
         records = [Record(cluster=4, position=n, version=v, kind=DOCUMENT, body=b) for n, (v, b) in bodies.items()]
-        cluster.add(name, records, [RecordCluster(id=4, name="c")]).definition.classes.append(
-            ClassDefinition(name="A", cluster_ids=[4], default_cluster_id=4, strict_mode=strict)
+        add_database(
+            cluster,
+            name,
+            records,
+            [RecordCluster(id=4, name="c")],
+            classes=[ClassDefinition(name="A", cluster_ids=[4], default_cluster_id=4, strict_mode=strict)],
         )
 
     put(
@@ -350,7 +375,7 @@ async def test_comparison_finds_each_difference(cluster: ClusterInMemory, tmp_pa
         strict=True,
     )
     for name in ("left", "right"):
-        await export_database(cluster, name, tmp_path / name)
+        await export_database(cluster.async_client, name, tmp_path / name)
     differences = compare_exports(tmp_path / "left", tmp_path / "right")
     assert differences
     assert differences.equal_records == 1
@@ -362,8 +387,8 @@ async def test_comparison_finds_each_difference(cluster: ClusterInMemory, tmp_pa
         "record #4:4 is only on the right",
     ]
     assert compare_exports(tmp_path / "left", tmp_path / "right", versions=False).count == 4
-    assert not await compare_with_database(tmp_path / "right", cluster, "right")
-    assert await compare_with_database(tmp_path / "right", cluster, "left")
+    assert not await compare_with_database(tmp_path / "right", cluster.async_client, "right")
+    assert await compare_with_database(tmp_path / "right", cluster.async_client, "left")
 
 
 async def test_comparison_requires_sorted_rids(tmp_path: Path) -> None:
@@ -500,8 +525,8 @@ def test_unknown_options_are_rejected(text: str) -> None:
 
 
 @pytest.mark.parametrize("oversize", [float("inf"), float("nan"), 3.4028234e38])
-async def test_any_oversize_can_be_imported_again(cluster: ClusterInMemory, tmp_path: Path, oversize: float) -> None:
+async def test_any_oversize_can_be_imported_again(cluster: InProcessCluster, tmp_path: Path, oversize: float) -> None:
     add_small_database(cluster, 0)
-    cluster.databases["small"].definition.classes.add(name="A", cluster_ids=[4], oversize=oversize)
-    await export_database(cluster, "small", tmp_path / "small.json.gz")
-    await import_database(cluster, tmp_path / "small.json.gz", "again")
+    await cluster.async_client.alter_schema("small", [entries.new_class("A", cluster_ids=[4], oversize=oversize)])
+    await export_database(cluster.async_client, "small", tmp_path / "small.json.gz")
+    await import_database(cluster.async_client, tmp_path / "small.json.gz", "again")

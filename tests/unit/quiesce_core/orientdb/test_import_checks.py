@@ -40,8 +40,11 @@ from quiesce_core.orientdb.record_text import Irregularities, parse_record
 from quiesce_tools.cli.main import run
 from scripts.harness.paths import ROOT
 from tests.support.client.strategies import documents, typed
-from tests.support.core.cluster_in_memory import ClusterInMemory
+from tests.support.cluster import InProcessCluster
 from tests.support.core.export_builder import SCHEMA, build_record_json, write_export
+from tests.support.core.sample_database import (
+    add_database,
+)
 
 CASES = ROOT / "tests" / "compat" / "interop" / "cases"
 SKIP = ImportOptions(on_error=OnError.SKIP)
@@ -61,8 +64,8 @@ class RecordingProgress(ImportProgress):
 
 
 @pytest.fixture
-def cluster() -> ClusterInMemory:
-    return ClusterInMemory()
+def cluster() -> InProcessCluster:
+    return InProcessCluster()
 
 
 @pytest.fixture
@@ -75,13 +78,13 @@ def summarize_conflicts(shared: list[KeyConflict]) -> set[tuple[str, str, str]]:
 
 
 async def test_all_key_conflicts_are_reported_with_both_records(
-    cluster: ClusterInMemory, told: RecordingProgress, tmp_path: Path
+    cluster: InProcessCluster, told: RecordingProgress, tmp_path: Path
 ) -> None:
     records = [build_record_json(14, n, code=f"k{n % 1990}") for n in range(2000)] + [
         build_record_json(15, 7, code="k5")
     ]
     with pytest.raises(DuplicateKeyInExport) as caught:
-        await import_database(cluster, write_export(tmp_path / "x.json", *records), "x", progress=told)
+        await import_database(cluster.async_client, write_export(tmp_path / "x.json", *records), "x", progress=told)
     expected = {(f'"k{n}"', f"#14:{n}", f"#14:{n + 1990}") for n in range(10)} | {('"k5"', "#14:5", "#15:7")}
     assert summarize_conflicts(told.shared) == expected
     assert caught.value.fields["count"] == "11"
@@ -89,7 +92,7 @@ async def test_all_key_conflicts_are_reported_with_both_records(
 
 
 async def test_conflict_list_is_bounded_but_count_is_exact(
-    cluster: ClusterInMemory, told: RecordingProgress, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, told: RecordingProgress, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(import_check, "MAX_LISTED", 3)
     path = write_export(tmp_path / "x.json", *(build_record_json(14, n, code=f"k{n % 50}") for n in range(100)))
@@ -97,22 +100,22 @@ async def test_conflict_list_is_bounded_but_count_is_exact(
     assert (report.shared_keys, len(report.shared_keys_listed), len(told.shared)) == (50, 3, 3)
 
 
-async def test_dry_run_needs_no_cluster_and_creates_nothing(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_dry_run_needs_no_cluster_and_creates_nothing(cluster: InProcessCluster, tmp_path: Path) -> None:
     path = write_export(
         tmp_path / "x.json", build_record_json(14, 0, code="x", next="#15:9"), build_record_json(14, 1, code="x")
     )
-    for client in (cluster, None):
+    for client in (cluster.async_client, None):
         report = await import_database(client, path, "x", DRY)
         assert (report.dry_run, report.records, report.dangling, report.shared_keys) == (True, 2, 1, 1)
-    assert cluster.calls == []
+    assert not cluster.calls["create_database"]
 
 
 async def get_import_error(
-    cluster: ClusterInMemory | None, path: Path, options: ImportOptions
+    cluster: InProcessCluster | None, path: Path, options: ImportOptions
 ) -> tuple[str, dict[str, str]]:
     """Return the error of an import, which a dry run reports instead of raising it."""
     try:
-        report = await import_database(cluster, path, "x", options)
+        report = await import_database(cluster and cluster.async_client, path, "x", options)
     except QuiesceError as error:
         return error.reason(), error.fields
     assert report.error is not None
@@ -121,7 +124,7 @@ async def get_import_error(
 
 @pytest.mark.parametrize("fault", ["key", "value", "size"])
 async def test_dry_run_reports_same_error_as_import(
-    cluster: ClusterInMemory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
+    cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     monkeypatch.setattr(import_check, "RECORD_BYTES", 2_000)
     monkeypatch.setattr(importer, "RECORD_BYTES", 2_000)
@@ -129,7 +132,7 @@ async def test_dry_run_reports_same_error_as_import(
     path = write_export(tmp_path / "x.json", build_record_json(14, 0, code="x"), build_record_json(14, 7, **bad))
     if fault == "value":
         # The nodes compute the keys and refuse the record.
-        cluster.fail_write = (1, InvalidDocument(where="record #14:7", detail="index `A.code`"))
+        cluster.fail["write"] = [InvalidDocument(where="record #14:7", detail="index `A.code`")]
     reason, fields = await get_import_error(cluster, path, ImportOptions())
     assert reason == ("DUPLICATE_KEY_IN_EXPORT" if fault == "key" else "UNFIT_RECORD_IN_EXPORT")
     assert "#14:7" in fields.values()
@@ -153,19 +156,19 @@ async def test_error_names_record_offset_and_value() -> None:
     ],
 )
 async def test_definitions_are_refused_before_anything_is_created(
-    cluster: ClusterInMemory, tmp_path: Path, name: str, classes: str, error: type[QuiesceError]
+    cluster: InProcessCluster, tmp_path: Path, name: str, classes: str, error: type[QuiesceError]
 ) -> None:
     path = write_export(
         tmp_path / "x.json", build_record_json(14, 0), sections=(CLUSTERS, f'"schema":{{"classes":[{classes}]}}')
     )
     for options in (ImportOptions(), DRY):
         with pytest.raises(error):
-            await import_database(cluster, path, name, options)
-    assert cluster.calls == []
+            await import_database(cluster.async_client, path, name, options)
+    assert not cluster.calls["create_database"]
 
 
 async def test_conflicting_records_are_skipped_and_their_links_dangle(
-    cluster: ClusterInMemory, told: RecordingProgress, tmp_path: Path
+    cluster: InProcessCluster, told: RecordingProgress, tmp_path: Path
 ) -> None:
     path = write_export(
         tmp_path / "x.json",
@@ -174,7 +177,7 @@ async def test_conflicting_records_are_skipped_and_their_links_dangle(
         build_record_json(15, 1, code="x"),
         build_record_json(15, 2, code="x"),
     )
-    report = await import_database(cluster, path, "x", SKIP, progress=told)
+    report = await import_database(cluster.async_client, path, "x", SKIP, progress=told)
     assert sorted(cluster.databases["x"].records) == [(14, 0), (14, 1)]
     assert [(one.record, one.section) for one in told.passed_over] == [("#15:1", "records"), ("#15:2", "records")]
     assert "belongs to #14:0" in told.passed_over[0].reason
@@ -184,7 +187,7 @@ async def test_conflicting_records_are_skipped_and_their_links_dangle(
     assert (report.records, report.skipped, report.clusters) == (2, 2, {"a": 2})
 
 
-async def test_malformed_record_is_skipped(cluster: ClusterInMemory, told: RecordingProgress, tmp_path: Path) -> None:
+async def test_malformed_record_is_skipped(cluster: InProcessCluster, told: RecordingProgress, tmp_path: Path) -> None:
     broken = '{"@type":"b","@rid":"#14:1","value":"not base64"}'
     path = write_export(
         tmp_path / "x.json",
@@ -194,15 +197,15 @@ async def test_malformed_record_is_skipped(cluster: ClusterInMemory, told: Recor
         build_record_json(14, 2, code="y"),
     )
     with pytest.raises(MalformedExport):
-        await import_database(cluster, path, "x")
-    await import_database(cluster, path, "x", SKIP, progress=told)
+        await import_database(cluster.async_client, path, "x")
+    await import_database(cluster.async_client, path, "x", SKIP, progress=told)
     assert sorted(cluster.databases["x"].records) == [(14, 0), (14, 2)]
     assert [one.record for one in told.passed_over] == ["#14:1", ""]
     assert [path.read_bytes()[one.byte] for one in told.passed_over] == [ord("{")] * 2
 
 
 async def test_invalid_record_is_skipped(
-    cluster: ClusterInMemory, told: RecordingProgress, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, told: RecordingProgress, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(import_check, "RECORD_BYTES", 2_000)
     deep: object = 1
@@ -214,13 +217,13 @@ async def test_invalid_record_is_skipped(
         build_record_json(14, 2, code=["no text"]),
     ]
     path = write_export(tmp_path / "x.json", *records, build_record_json(14, 3, code="good"))
-    await import_database(cluster, path, "x", SKIP, progress=told)
+    await import_database(cluster.async_client, path, "x", SKIP, progress=told)
     assert sorted(cluster.databases["x"].records) == [(14, 3)]
     assert [one.record for one in told.passed_over] == ["#14:0", "#14:1", "#14:2"]
     report = await import_database(None, path, "x", DRY)
     assert sum("cannot be imported" in note for note in report.notes) == 3
     with pytest.raises(InvalidDocument, match="#14:0"):
-        await import_database(cluster, path, "y", ImportOptions(preserve_rids=False))
+        await import_database(cluster.async_client, path, "y", ImportOptions(preserve_rids=False))
     assert list(cluster.databases) == ["x"]
 
 
@@ -233,8 +236,8 @@ async def import_with_options(
         build_record_json(14, 0, code="x", next="#15:1"),
         build_record_json(15, 1, code="y", next="#14:0"),
     )
-    cluster = ClusterInMemory()
-    report = await import_database(cluster, path, "x", ImportOptions(**options))
+    cluster = InProcessCluster()
+    report = await import_database(cluster.async_client, path, "x", ImportOptions(**options))
     stored = cluster.databases["x"]
     definition = stored.definition
     assert report.records == len(stored.records)
@@ -304,7 +307,7 @@ def file(tmp_path: Path) -> Path:
 @pytest.mark.parametrize("dry_run", [False, True])
 async def test_import_counts_omitted_records(file: Path, dry_run: bool) -> None:
     options = ImportOptions(dry_run=dry_run, exclude_classes=frozenset({"B"}))
-    report = await import_database(ClusterInMemory(), file, "x", options)
+    report = await import_database(InProcessCluster().async_client, file, "x", options)
     # One of `internal` is the schema of OrientDB.
     assert report.left_out == {"internal": 2, "index": 1, "b": 2}
     assert (report.records, report.engine_records) == (1, 3)
@@ -320,7 +323,7 @@ def test_import_command_reports_omitted_records(file: Path, capsys: pytest.Captu
 
 
 async def test_export_counts_omitted_records(tmp_path: Path) -> None:
-    cluster = ClusterInMemory()
+    cluster = InProcessCluster()
     body = encode_document(Document(text="mine"))
     places = [(0, 0), (0, 1), (0, 7), (1, 0), (4, 0), (5, 0)]
     records = [
@@ -328,9 +331,9 @@ async def test_export_counts_omitted_records(tmp_path: Path) -> None:
         for number, at in places
     ]
     names = {0: "internal", 1: "index", 4: "notes", 5: "drafts"}
-    cluster.add("x", records, [RecordCluster(id=number, name=name) for number, name in names.items()])
+    add_database(cluster, "x", records, [RecordCluster(id=number, name=name) for number, name in names.items()])
     options = ExportOptions(exclude_clusters=frozenset({"drafts"}))
-    report = await export_database(cluster, "x", tmp_path / "x.json.gz", options=options)
+    report = await export_database(cluster.async_client, "x", tmp_path / "x.json.gz", options=options)
     assert report.left_out == {"internal": 2, "drafts": 1}
     assert [note for note in report.notes if "no import takes" in note] == [
         "no import takes the records of the cluster `internal`, because it is OrientDB's own",

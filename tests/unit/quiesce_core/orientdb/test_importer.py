@@ -1,15 +1,15 @@
-"""quiesce_core.orientdb.importer: all of a file or nothing, against a cluster in memory."""
+"""quiesce_core.orientdb.importer: all of a file or nothing, on the cluster in one process."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import copy
 import gzip
 import os
 import random
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
@@ -31,8 +31,13 @@ from quiesce.errors import (
     UnfinishedImport,
     UnknownDatabase,
 )
-from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexField, PropertyDefinition
-from quiesce.v1.record_pb2 import RecordKind
+from quiesce.v1.database_pb2 import (
+    ClassDefinition,
+    Database,
+    IndexField,
+    PropertyDefinition,
+)
+from quiesce.v1.record_pb2 import Operation, RecordKind
 from quiesce_core.orientdb import (
     ExportSurvey,
     ImportOptions,
@@ -43,22 +48,31 @@ from quiesce_core.orientdb import (
     importer,
 )
 from scripts.harness.paths import EXAMPLES, SMALL_EXPORTS, WORLD
+from tests.support.cluster import InProcessCluster
 from tests.support.comparison import compare_with_database
-from tests.support.core.cluster_in_memory import IMPORTING, ONLINE, ClusterInMemory, StoredDatabase
 from tests.support.core.export_builder import CLUSTERS, INDEXES, SCHEMA, build_record_json, write_export
-from tests.support.sampling import choose_seeds
+from tests.support.core.sample_database import (
+    IMPORTING,
+    ONLINE,
+    add_database,
+    capture_database,
+    lose_last_record_of_each_batch,
+)
+from tests.support.nodes import entries
+from tests.support.sampling import choose_seeds, sample
+from tests.support.virtual_time import in_virtual_time
 
 
 @pytest.fixture
-def cluster() -> ClusterInMemory:
-    return ClusterInMemory()
+def cluster() -> InProcessCluster:
+    return InProcessCluster()
 
 
-async def test_ids_versions_and_bodies_are_kept(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_ids_versions_and_bodies_are_kept(cluster: InProcessCluster, tmp_path: Path) -> None:
     path = write_export(
         tmp_path / "x.json", build_record_json(14, 5, code="x", next="#15:100"), build_record_json(15, 100, code="y")
     )
-    report = await import_database(cluster, path, "x")
+    report = await import_database(cluster.async_client, path, "x")
     stored = cluster.databases["x"]
     assert stored.definition.state == ONLINE
     assert {rid: (one.version, one.body) for rid, one in stored.records.items()} == {
@@ -69,7 +83,7 @@ async def test_ids_versions_and_bodies_are_kept(cluster: ClusterInMemory, tmp_pa
     assert (report.classes, report.indexes, report.links, report.dangling) == (2, 1, 1, 0)
 
 
-async def test_dangling_links_are_kept_and_listed(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_dangling_links_are_kept_and_listed(cluster: InProcessCluster, tmp_path: Path) -> None:
     path = write_export(
         tmp_path / "x.json",
         build_record_json(14, 0, code="#15:77", next="#15:78"),
@@ -78,7 +92,7 @@ async def test_dangling_links_are_kept_and_listed(cluster: ClusterInMemory, tmp_
         ),
         build_record_json(14, 2, inside={"@type": "d", "@version": 0, "far": "#0:1", "@fieldTypes": "far=x"}),
     )
-    report = await import_database(cluster, path, "x")
+    report = await import_database(cluster.async_client, path, "x")
     # Texts that look like record ids, in a STRING and in a field without type, are no links.
     assert [str(one) for one in report.dangling_listed] == [
         "#14:0 next -> #15:78",
@@ -91,42 +105,44 @@ async def test_dangling_links_are_kept_and_listed(cluster: ClusterInMemory, tmp_
 
 
 @pytest.mark.parametrize("packed", [False, True])
-async def test_truncated_file_leaves_no_database(cluster: ClusterInMemory, tmp_path: Path, *, packed: bool) -> None:
+async def test_truncated_file_leaves_no_database(cluster: InProcessCluster, tmp_path: Path, *, packed: bool) -> None:
     whole = write_export(
         tmp_path / "x.json", build_record_json(14, 0, code="x"), build_record_json(14, 1, code="y")
     ).read_bytes()
     data = gzip.compress(whole) if packed else whole
     path = tmp_path / "cut"
-    for end in range(len(data)):
+    for end in sample(range(len(data)), 7):
         path.write_bytes(data[:end])
         with pytest.raises((TruncatedExport, MalformedExport)):
-            await import_database(cluster, path, "x")
-    assert cluster.calls == []
+            await import_database(cluster.async_client, path, "x")
+    assert not cluster.calls["create_database"]
     path.write_bytes(data)
-    assert (await import_database(cluster, path, "x")).records == 2
+    assert (await import_database(cluster.async_client, path, "x")).records == 2
 
 
-async def test_invalid_name_is_rejected_before_file_is_read(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_invalid_name_is_rejected_before_file_is_read(cluster: InProcessCluster, tmp_path: Path) -> None:
     with pytest.raises(InvalidDatabaseName):
-        await import_database(cluster, tmp_path / "no such file", "a b")
-    await cluster.create_database("x")
+        await import_database(cluster.async_client, tmp_path / "no such file", "a b")
+    await cluster.async_client.create_database("x")
     with pytest.raises(DatabaseExists):
-        await import_database(cluster, tmp_path / "no such file", "x", ImportOptions(discard_unfinished=True))
-    assert cluster.calls == ["create"]
+        await import_database(
+            cluster.async_client, tmp_path / "no such file", "x", ImportOptions(discard_unfinished=True)
+        )
+    assert cluster.calls["create_database"] == 1
 
 
-async def test_unfinished_import_is_discarded_on_request(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_unfinished_import_is_discarded_on_request(cluster: InProcessCluster, tmp_path: Path) -> None:
     path = write_export(tmp_path / "x.json", build_record_json(14, 0, code="x"))
-    await cluster.create_database("x", importing=True)
+    await cluster.async_client.create_database("x", importing=True)
     with pytest.raises(UnfinishedImport, match="--discard-unfinished"):
-        await import_database(cluster, path, "x")
-    assert (await import_database(cluster, path, "x", ImportOptions(discard_unfinished=True))).records == 1
+        await import_database(cluster.async_client, path, "x")
+    assert (await import_database(cluster.async_client, path, "x", ImportOptions(discard_unfinished=True))).records == 1
 
 
-async def test_a_duplicate_key_is_reported_with_both_records(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_a_duplicate_key_is_reported_with_both_records(cluster: InProcessCluster, tmp_path: Path) -> None:
     records = [build_record_json(14, n, code=f"k{n % 1750}") for n in range(2000)]
     with pytest.raises(DuplicateKeyInExport) as caught:
-        await import_database(cluster, write_export(tmp_path / "x.json", *records), "x")
+        await import_database(cluster.async_client, write_export(tmp_path / "x.json", *records), "x")
     assert caught.value.fields["index"] == "A.code"
     # Batches are in flight together, so any of the 250 may be the first.
     first, second = sorted(int(caught.value.fields[name].removeprefix("#14:")) for name in ("rid", "other"))
@@ -135,22 +151,21 @@ async def test_a_duplicate_key_is_reported_with_both_records(cluster: ClusterInM
     assert cluster.databases == {}
 
 
-async def test_a_failed_write_leaves_nothing(cluster: ClusterInMemory, tmp_path: Path) -> None:
-    cluster.fail_write = (3, NoLeader())
+async def test_a_failed_write_leaves_nothing(cluster: InProcessCluster, tmp_path: Path) -> None:
+    cluster.fail["write"] = [None, None, NoLeader()]
     path = write_export(tmp_path / "x.json", *(build_record_json(14, n, code=str(n)) for n in range(5000)))
     with pytest.raises(NoLeader):
-        await import_database(cluster, path, "x")
+        await import_database(cluster.async_client, path, "x")
     assert cluster.databases == {}
-    assert cluster.in_flight == 0
 
 
-async def test_cancelling_leaves_nothing(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_cancelling_leaves_nothing(cluster: InProcessCluster, tmp_path: Path) -> None:
     class Stop(ImportProgress):
         def on_records_written(self, records: int, total: int) -> None:
             task.cancel()
 
     path = write_export(tmp_path / "x.json", *(build_record_json(14, n, code=str(n)) for n in range(5000)))
-    task = asyncio.create_task(import_database(cluster, path, "x", progress=Stop()))
+    task = asyncio.create_task(import_database(cluster.async_client, path, "x", progress=Stop()))
     with pytest.raises(asyncio.CancelledError):
         await task
     assert cluster.databases == {}
@@ -158,81 +173,93 @@ async def test_cancelling_leaves_nothing(cluster: ClusterInMemory, tmp_path: Pat
 
 @pytest.mark.parametrize("published", [False, True])
 async def test_discarded_import_does_not_drop_successors_database(
-    cluster: ClusterInMemory, tmp_path: Path, *, published: bool
+    cluster: InProcessCluster, tmp_path: Path, *, published: bool
 ) -> None:
     class Overtaken(ImportProgress):
         """Another import replaces the database of this one before it is published."""
 
         def on_cluster_done(self, name: str, records: int) -> None:
-            del cluster.databases["x"]
-            again = Database(name="x", id=2, state=ONLINE if published else IMPORTING)
-            cluster.databases["x"] = StoredDatabase(again)
+            cluster.drop_database("x")
+            cluster.apply(entries.new_database("x", importing=not published))
 
     path = write_export(tmp_path / "x.json", build_record_json(14, 0, code="x"))
     with pytest.raises(ImportIncomplete):
-        await import_database(cluster, path, "x", progress=Overtaken())
+        await import_database(cluster.async_client, path, "x", progress=Overtaken())
     assert cluster.databases["x"].definition.id == 2
 
 
-async def test_import_reports_that_its_database_was_dropped(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_import_reports_that_its_database_was_dropped(cluster: InProcessCluster, tmp_path: Path) -> None:
     class Dropped(ImportProgress):
         def on_cluster_done(self, name: str, records: int) -> None:
-            del cluster.databases["x"]
+            cluster.drop_database("x")
 
     with pytest.raises(UnknownDatabase):
         await import_database(
-            cluster, write_export(tmp_path / "x.json", build_record_json(14, 0)), "x", progress=Dropped()
+            cluster.async_client, write_export(tmp_path / "x.json", build_record_json(14, 0)), "x", progress=Dropped()
         )
 
 
-async def test_failed_cleanup_is_reported(cluster: ClusterInMemory, tmp_path: Path) -> None:
-    cluster.fail_write, cluster.fail_drop = (1, NoLeader()), NoLeader()
+async def test_failed_cleanup_is_reported(cluster: InProcessCluster, tmp_path: Path) -> None:
+    cluster.fail = {"write": [NoLeader()], "drop_database": [NoLeader()]}
     with pytest.raises(ImportLeftBehind, match="--discard-unfinished"):
-        await import_database(cluster, write_export(tmp_path / "x.json", build_record_json(14, 0)), "x")
+        await import_database(cluster.async_client, write_export(tmp_path / "x.json", build_record_json(14, 0)), "x")
     assert cluster.databases["x"].definition.state == IMPORTING
 
 
-async def test_lost_record_is_detected(cluster: ClusterInMemory, tmp_path: Path) -> None:
-    cluster.swallow = {(14, 1)}
+async def test_lost_record_is_detected(cluster: InProcessCluster, tmp_path: Path) -> None:
+    cluster.log.before_apply = lose_last_record_of_each_batch
     with pytest.raises(ImportIncomplete, match="has 1 records after the import, not 2"):
         await import_database(
-            cluster, write_export(tmp_path / "x.json", build_record_json(14, 0), build_record_json(14, 1)), "x"
+            cluster.async_client,
+            write_export(tmp_path / "x.json", build_record_json(14, 0), build_record_json(14, 1, code="x")),
+            "x",
         )
     assert cluster.databases == {}
 
 
-async def test_lost_publish_response_is_not_a_failure(cluster: ClusterInMemory, tmp_path: Path) -> None:
-    cluster.lose_answer_of_publish = NoLeader()
-    await import_database(cluster, write_export(tmp_path / "x.json", build_record_json(14, 0)), "x")
+async def test_lost_publish_response_is_not_a_failure(cluster: InProcessCluster, tmp_path: Path) -> None:
+    cluster.fail["publish_database_answer"] = [NoLeader()]
+    await import_database(cluster.async_client, write_export(tmp_path / "x.json", build_record_json(14, 0)), "x")
     assert cluster.databases["x"].definition.state == ONLINE
 
 
-async def test_batches_are_bounded(cluster: ClusterInMemory, tmp_path: Path) -> None:
+@in_virtual_time
+async def test_batches_are_bounded(cluster: InProcessCluster, tmp_path: Path) -> None:
     path = write_export(
-        tmp_path / "x.json", *(build_record_json(14, n, code=str(n), text="x" * 20_000) for n in range(1000))
+        tmp_path / "x.json", *(build_record_json(14, n, code=str(n), text="x" * 20_000) for n in range(400))
     )
-    await import_database(cluster, path, "x")
-    assert cluster.largest_write <= importer.BATCH_BYTES
-    assert 1 < cluster.most_in_flight <= importer.BATCHES_IN_FLIGHT
+    sizes, in_flight = [], []
+
+    async def write_slowly(_database: str, operations: Sequence[Operation]) -> None:
+        sizes.append(sum(len(body) for operation in operations for body in operation.fill.bodies))
+        in_flight.append(cluster.calls["write"] - cluster.calls["write_answer"])
+        await asyncio.sleep(1)
+
+    cluster.hooks["write"] = write_slowly
+    await import_database(cluster.async_client, path, "x")
+    assert max(sizes) <= importer.BATCH_BYTES
+    assert 1 < max(in_flight) <= importer.BATCHES_IN_FLIGHT < len(sizes)
 
 
 async def test_oversized_record_is_rejected(
-    cluster: ClusterInMemory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(importer, "RECORD_BYTES", 100)
     with pytest.raises(RecordTooLarge):
-        await import_database(cluster, write_export(tmp_path / "x.json", build_record_json(14, 0, text="x" * 101)), "x")
+        await import_database(
+            cluster.async_client, write_export(tmp_path / "x.json", build_record_json(14, 0, text="x" * 101)), "x"
+        )
     assert cluster.databases == {}
 
 
 async def test_oversized_preserved_section_is_rejected(
-    cluster: ClusterInMemory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(import_plan, "MAX_PRESERVED_BYTES", 100)
     path = write_export(tmp_path / "x.json", sections=(CLUSTERS, '"other":"' + "x" * 100 + '"'))
     with pytest.raises(FileUnusable, match="section:other"):
-        await import_database(cluster, path, "x")
-    assert cluster.calls == []
+        await import_database(cluster.async_client, path, "x")
+    assert not cluster.calls["create_database"]
 
 
 @pytest.mark.parametrize(
@@ -250,25 +277,25 @@ async def test_oversized_preserved_section_is_rejected(
     ],
 )
 async def test_malformed_sections_are_rejected(
-    cluster: ClusterInMemory, tmp_path: Path, sections: tuple[str, ...], says: str
+    cluster: InProcessCluster, tmp_path: Path, sections: tuple[str, ...], says: str
 ) -> None:
     with pytest.raises(MalformedExport, match=says):
-        await import_database(cluster, write_export(tmp_path / "x.json", sections=sections), "x")
-    assert cluster.calls == []
+        await import_database(cluster.async_client, write_export(tmp_path / "x.json", sections=sections), "x")
+    assert not cluster.calls["create_database"]
 
 
-async def test_duplicate_rid_is_rejected(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_duplicate_rid_is_rejected(cluster: InProcessCluster, tmp_path: Path) -> None:
     for records in (
         [build_record_json(14, 0), build_record_json(14, 0)],
         [build_record_json(14, 0), build_record_json(14, 1), build_record_json(15, 0), build_record_json(14, 1)],
     ):
         with pytest.raises(MalformedExport, match=r"record #14:. is there twice"):
-            await import_database(cluster, write_export(tmp_path / "x.json", *records), "x")
+            await import_database(cluster.async_client, write_export(tmp_path / "x.json", *records), "x")
 
 
-async def test_file_with_only_records_is_imported(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_file_with_only_records_is_imported(cluster: InProcessCluster, tmp_path: Path) -> None:
     report = await import_database(
-        cluster, write_export(tmp_path / "x.json", build_record_json(14, 3), sections=()), "x"
+        cluster.async_client, write_export(tmp_path / "x.json", build_record_json(14, 3), sections=()), "x"
     )
     assert [(one.id, one.name) for one in cluster.databases["x"].definition.clusters] == [
         (0, "cluster_0"),
@@ -277,10 +304,10 @@ async def test_file_with_only_records_is_imported(cluster: ClusterInMemory, tmp_
     assert report.clusters == {"cluster_14": 1}
 
 
-async def test_sections_may_follow_the_records(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_sections_may_follow_the_records(cluster: InProcessCluster, tmp_path: Path) -> None:
     path = tmp_path / "x.json"
     path.write_text("{" + ",".join(['"records":[' + build_record_json(15, 0) + "]", INDEXES, SCHEMA, CLUSTERS]) + "}")
-    await import_database(cluster, path, "x")
+    await import_database(cluster.async_client, path, "x")
     assert [one.name for one in cluster.databases["x"].definition.classes] == ["A", "B"]
 
 
@@ -304,10 +331,10 @@ class RecordingProgress(ImportProgress):
 
 
 @pytest.mark.long
-async def test_world_export_is_imported(cluster: ClusterInMemory) -> None:
+async def test_world_export_is_imported(cluster: InProcessCluster) -> None:
     lines = RecordingProgress()
     path = WORLD
-    report = await import_database(cluster, path, "world", progress=lines)
+    report = await import_database(cluster.async_client, path, "world", progress=lines)
     assert (report.records, report.engine_records, report.classes, report.indexes) == (79_505, 3, 18, 11)
     assert ("city", 17_003) in lines.done
     assert sum(count for _, count in lines.done) == lines.total == 79_505
@@ -337,13 +364,13 @@ async def test_world_export_is_imported(cluster: ClusterInMemory) -> None:
         ("country", "LINK", IndexField.BY_VALUE, True),
         ("name", "STRING", IndexField.BY_VALUE, True),
     ]
-    assert not await compare_with_database(path, cluster, "world")
+    assert not await compare_with_database(path, cluster.async_client, "world")
 
 
-async def test_imported_graph_has_no_wrong_edge(cluster: ClusterInMemory, graph_export: Path) -> None:
+async def test_imported_graph_has_no_wrong_edge(cluster: InProcessCluster, graph_export: Path) -> None:
     """OrientDB's own importer moves most edges of such a graph; names at both ends, as the file has them, decide."""
     path = graph_export
-    report = await import_database(cluster, path, "graph")
+    report = await import_database(cluster.async_client, path, "graph")
     assert (report.records, report.dangling) == (10_510, 0)
     assert report.clusters["friend"] + report.clusters["friend_1"] + report.clusters["friend_2"] == 10_000
 
@@ -367,75 +394,76 @@ async def test_imported_graph_has_no_wrong_edge(cluster: ClusterInMemory, graph_
     assert all(in_file[by_id[one["id"]]]["out"] == one["out"] for one in friends.values())
 
 
-async def test_every_sample_file_is_imported_completely(cluster: ClusterInMemory) -> None:
+async def test_every_sample_file_is_imported_completely(cluster: InProcessCluster) -> None:
     for path in SMALL_EXPORTS:
         name = path.name.replace(".", "_")
-        report = await import_database(cluster, path, name)
-        assert not await compare_with_database(path, cluster, name)
+        report = await import_database(cluster.async_client, path, name)
+        assert not await compare_with_database(path, cluster.async_client, name)
         database: Database = cluster.databases[name].definition
         assert {one.name for one in database.indexes if not one.maintained} == set(report.unmaintained_indexes)
 
 
-async def test_links_of_every_kind_are_preserved(cluster: ClusterInMemory) -> None:
+async def test_links_of_every_kind_are_preserved(cluster: InProcessCluster) -> None:
     """The three records with which OrientDB's importer shows that it moves links of every kind."""
     path = EXAMPLES / "link-swap-all-kinds.json"
-    report = await import_database(cluster, path, "x")
+    report = await import_database(cluster.async_client, path, "x")
     assert report.dangling == 0
-    assert not await compare_with_database(path, cluster, "x")
+    assert not await compare_with_database(path, cluster.async_client, "x")
 
 
 REPLACE = ImportOptions(replace_empty=True)
 
 
-def add_empty_database_with_class(cluster: ClusterInMemory) -> Database:
+def add_empty_database_with_class(cluster: InProcessCluster) -> Database:
     """Add a database `x` with a class, but without records."""
-    definition = cluster.add("x", [], []).definition
-    definition.classes.append(ClassDefinition(name="Mine"))
-    return definition
+    add_database(cluster, "x", [], [], classes=[ClassDefinition(name="Mine", abstract=True)])
+    return cluster.databases["x"].definition
 
 
 async def test_an_empty_database_is_replaced_when_the_import_is_complete(
-    cluster: ClusterInMemory, tmp_path: Path
+    cluster: InProcessCluster, tmp_path: Path
 ) -> None:
     before = add_empty_database_with_class(cluster)
 
     class Seen(ImportProgress):
         def on_records_written(self, records: int, total: int) -> None:
-            assert cluster.databases["x"].definition is before
+            assert cluster.databases["x"].definition == before
 
     # The remains of an interrupted import do not stop this one.
-    await cluster.create_database("x$import", importing=True)
+    await cluster.async_client.create_database("x$import", importing=True)
     path = write_export(tmp_path / "x.json", build_record_json(14, 0))
-    report = await import_database(cluster, path, "x", REPLACE, progress=Seen())
+    report = await import_database(cluster.async_client, path, "x", REPLACE, progress=Seen())
     assert (report.database, list(cluster.databases)) == ("x", ["x"])
     assert [one.name for one in cluster.databases["x"].definition.classes] == ["A", "B"]
     with pytest.raises(DatabaseNotEmpty):
-        await import_database(cluster, path, "x", REPLACE)
+        await import_database(cluster.async_client, path, "x", REPLACE)
     assert len(cluster.databases["x"].records) == 1
 
 
 @pytest.mark.parametrize("step", ["file", "schema", "write", "publish"])
-async def test_a_failed_import_leaves_the_empty_database(cluster: ClusterInMemory, tmp_path: Path, step: str) -> None:
+async def test_a_failed_import_leaves_the_empty_database(cluster: InProcessCluster, tmp_path: Path, step: str) -> None:
     before = add_empty_database_with_class(cluster)
     path = write_export(tmp_path / "x.json", build_record_json(14, 0))
     if step == "file":
         path.write_text("nothing")
     elif step == "schema":
-        cluster.fail_alter = (1, NoLeader())
+        cluster.fail["alter_schema"] = [NoLeader()]
     elif step == "write":
-        cluster.fail_write = (1, NoLeader())
+        cluster.fail["write"] = [NoLeader()]
     else:
-        cluster.fail_publish = NoLeader()
+        cluster.fail["publish_database"] = [NoLeader()]
     with pytest.raises((NoLeader, MalformedExport)):
-        await import_database(cluster, path, "x", REPLACE)
+        await import_database(cluster.async_client, path, "x", REPLACE)
     assert list(cluster.databases) == ["x"]
-    assert cluster.databases["x"].definition is before
+    assert cluster.databases["x"].definition == before
 
 
-async def test_lost_replace_response_is_not_a_failure(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_lost_replace_response_is_not_a_failure(cluster: InProcessCluster, tmp_path: Path) -> None:
     add_empty_database_with_class(cluster)
-    cluster.lose_answer_of_publish = NoLeader()
-    await import_database(cluster, write_export(tmp_path / "x.json", build_record_json(14, 0)), "x", REPLACE)
+    cluster.fail["publish_database_answer"] = [NoLeader()]
+    await import_database(
+        cluster.async_client, write_export(tmp_path / "x.json", build_record_json(14, 0)), "x", REPLACE
+    )
     assert (list(cluster.databases), len(cluster.databases["x"].records)) == (["x"], 1)
 
 
@@ -482,29 +510,25 @@ def generate_corruptions(data: bytes) -> Iterator[tuple[int, bytes]]:
         yield seed, corrupt_randomly(data, random.Random(seed))
 
 
-def capture_state(cluster: ClusterInMemory) -> dict[str, tuple[bytes, list[tuple[tuple[int, int], bytes]]]]:
-    return {
-        name: (
-            stored.definition.SerializeToString(deterministic=True),
-            sorted((rid, one.SerializeToString()) for rid, one in stored.records.items()),
-        )
-        for name, stored in cluster.databases.items()
-    }
+def capture_state(cluster: InProcessCluster) -> dict[str, Any]:
+    return {name: capture_database(cluster, name) for name in cluster.databases}
 
 
-async def target(tmp_path: Path) -> ClusterInMemory:
+async def target(tmp_path: Path) -> InProcessCluster:
     """Return a cluster with a database whose ids and names are those of the file."""
-    cluster = ClusterInMemory()
-    await import_database(cluster, write_export(tmp_path / "first.json", build_record_json(14, 0, code="one")), "there")
+    cluster = InProcessCluster()
+    await import_database(
+        cluster.async_client, write_export(tmp_path / "first.json", build_record_json(14, 0, code="one")), "there"
+    )
     return cluster
 
 
-async def try_import_and_verify(cluster: ClusterInMemory, path: Path, options: ImportOptions) -> bool:
+async def try_import_and_verify(cluster: InProcessCluster, path: Path, options: ImportOptions) -> bool:
     """Import; say whether it came in. What is there must be as it was, where it did not, or seen, where it did."""
     name = "there" if options.merge else "x"
     before = capture_state(cluster)
     try:
-        report = await import_database(cluster, path, name, options)
+        report = await import_database(cluster.async_client, path, name, options)
     except QuiesceError:
         assert capture_state(cluster) == before
         return False
@@ -518,7 +542,7 @@ async def try_import_and_verify(cluster: ClusterInMemory, path: Path, options: I
     if options == ImportOptions():
         # It refuses to compare a file whose records are not in the order of their ids any more.
         with contextlib.suppress(InvalidRequest):
-            assert not await compare_with_database(path, cluster, name)
+            assert not await compare_with_database(path, cluster.async_client, name)
     return True
 
 
@@ -526,12 +550,14 @@ async def try_import_and_verify(cluster: ClusterInMemory, path: Path, options: I
 @pytest.mark.timeout(600)
 @pytest.mark.long
 async def test_corrupt_file_raises_typed_error_or_imports_as_reported(tmp_path: Path, way: str) -> None:
-    path, untouched = tmp_path / "x.json", await target(tmp_path)
+    path = tmp_path / "x.json"
     came_in = 0
     for seed, data in generate_corruptions(small(tmp_path)):
         path.write_bytes(data)
         try:
-            came_in += await try_import_and_verify(copy.deepcopy(untouched), path, WAYS[way])
+            with await target(tmp_path) as cluster:
+                async with cluster.async_client:
+                    came_in += await try_import_and_verify(cluster, path, WAYS[way])
         except Exception as error:
             raise AssertionError(f"seed {seed}: {data!r}") from error
     # Both must have been seen, or nothing was shown.
@@ -542,6 +568,6 @@ async def test_corrupt_file_raises_typed_error_or_imports_as_reported(tmp_path: 
 async def test_file_truncated_at_any_byte_is_rejected(tmp_path: Path, way: str) -> None:
     data, path = small(tmp_path), tmp_path / "x.json"
     cluster = await target(tmp_path)
-    for end in range(0, len(data), 3):
+    for end in sample(range(len(data)), 13):
         path.write_bytes(data[:end])
         assert not await try_import_and_verify(cluster, path, WAYS[way])

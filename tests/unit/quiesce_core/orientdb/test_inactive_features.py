@@ -9,7 +9,7 @@ import pytest
 
 from quiesce.sql.catalog import Catalog
 from quiesce_core.orientdb import ImportOptions, import_database
-from tests.support.core.cluster_in_memory import ClusterInMemory
+from tests.support.cluster import InProcessCluster
 from tests.support.core.export_builder import build_record_json, write_export
 
 DEFAULTS = {"at": "sysdate()", "id": "uuid()", "lang": "en-US", "number": "sequence('ids').next()"}
@@ -44,7 +44,7 @@ def export(tmp_path: Path) -> Path:
 
 @pytest.mark.parametrize("dry_run", [False, True])
 async def test_report_names_inactive_features(export: Path, dry_run: bool) -> None:
-    report = await import_database(ClusterInMemory(), export, "x", ImportOptions(dry_run=dry_run))
+    report = await import_database(InProcessCluster().async_client, export, "x", ImportOptions(dry_run=dry_run))
     notes = "\n".join(report.notes)
     for text in (
         "ORestricted has no effect on Note:", "stored functions", "(OTriggered) of Alarm", "sequences", "nn (Note)",
@@ -56,7 +56,7 @@ async def test_report_names_inactive_features(export: Path, dry_run: bool) -> No
 
 
 async def test_database_keeps_the_time_zone_of_its_import(export: Path) -> None:
-    cluster = ClusterInMemory()
-    report = await import_database(cluster, export, "x", ImportOptions(time_zone="Europe/Rome"))
+    cluster = InProcessCluster()
+    report = await import_database(cluster.async_client, export, "x", ImportOptions(time_zone="Europe/Rome"))
     assert Catalog(cluster.databases["x"].definition).time_zone_name == "Europe/Rome"
     assert "--time-zone" not in "".join(report.notes)

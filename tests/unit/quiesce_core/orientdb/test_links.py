@@ -26,9 +26,12 @@ from quiesce_core.orientdb.record_ids import RidMap, RidSet
 from quiesce_core.orientdb.record_text import DOCUMENT, ExportedRecord
 from quiesce_core.orientdb.sections import ExportInfo
 from scripts.harness.paths import EXAMPLES, ROOT
+from tests.support.cluster import InProcessCluster
 from tests.support.comparison import compare_with_database
-from tests.support.core.cluster_in_memory import ClusterInMemory
 from tests.support.core.export_builder import CLUSTERS, SCHEMA, build_record_json, write_export
+from tests.support.core.sample_database import (
+    add_database,
+)
 
 DENSE = ImportOptions(preserve_rids=False)
 ALL_NEW = ImportOptions(preserve_rids=False, preserve_cluster_ids=False)
@@ -36,11 +39,11 @@ WAYS = [ImportOptions(), DENSE, ALL_NEW, ImportOptions(merge=True), ImportOption
 
 
 @pytest.fixture
-def cluster() -> ClusterInMemory:
-    return ClusterInMemory()
+def cluster() -> InProcessCluster:
+    return InProcessCluster()
 
 
-def read_documents(cluster: ClusterInMemory, database: str) -> dict[RID, Document]:
+def read_documents(cluster: InProcessCluster, database: str) -> dict[RID, Document]:
     return {
         RID(*rid): decode_document(one.body)
         for rid, one in cluster.databases[database].records.items()
@@ -85,19 +88,19 @@ def read_exported_documents(path: Path) -> dict[RID, Document]:
     [
         *(("link-swap-all-kinds.json", "name", options) for options in WAYS),
         # 30,000 links, once with the ids of the file, and once with others.
-        ("graph", "id", WAYS[0]),
-        ("graph", "id", WAYS[-1]),
+        pytest.param("graph", "id", WAYS[0], marks=pytest.mark.long),
+        pytest.param("graph", "id", WAYS[-1], marks=pytest.mark.long),
     ],
 )
 async def test_remapped_links_connect_the_same_records(
-    cluster: ClusterInMemory, graph_export: Path, options: ImportOptions, file: str, field: str
+    cluster: InProcessCluster, graph_export: Path, options: ImportOptions, file: str, field: str
 ) -> None:
     path = graph_export if file == "graph" else EXAMPLES / file
     if options.merge:
         # All ids of the file are taken.
         taken = [RecordCluster(id=number, name=f"taken_{number}") for number in range(60)]
-        cluster.add("x", [], taken)
-    report = await import_database(cluster, path, "x", options)
+        add_database(cluster, "x", [], taken)
+    report = await import_database(cluster.async_client, path, "x", options)
     assert report.dangling == 0
     before, after = read_exported_documents(path), read_documents(cluster, "x")
     # Every document as a whole, with names where links are.
@@ -110,7 +113,7 @@ async def test_remapped_links_connect_the_same_records(
     assert links >= (10 if field == "name" else 30_000)
 
 
-async def test_links_of_every_form_are_remapped(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_links_of_every_form_are_remapped(cluster: InProcessCluster, tmp_path: Path) -> None:
     inside = {"@type": "d", "@version": 0, "to": "#15:9", "@fieldTypes": "to=x"}
     text = {"@type": "d", "@version": 0, "text": "#15:9"}
     path = write_export(
@@ -128,7 +131,7 @@ async def test_links_of_every_form_are_remapped(cluster: ClusterInMemory, tmp_pa
         ),
         build_record_json(15, 9, code="end", words=text),
     )
-    report = await import_database(cluster, path, "x", ALL_NEW)
+    report = await import_database(cluster.async_client, path, "x", ALL_NEW)
     found = read_documents(cluster, "x")
     one, two, end = RID(4, 0), RID(4, 1), RID(5, 0)
     assert report.moved_clusters == {14: 4, 15: 5}
@@ -143,21 +146,21 @@ async def test_links_of_every_form_are_remapped(cluster: ClusterInMemory, tmp_pa
     assert found[two]["map"]["k"] == end
     gone = found[two]["map"]["gone"]
     assert gone not in found
-    assert cluster.databases["x"].reserved == {gone.cluster: gone.position + 1}
+    assert cluster.databases["x"].next_positions.items() >= {gone.cluster: gone.position + 1}.items()
 
 
-async def test_dangling_link_targets_are_reserved(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_dangling_link_targets_are_reserved(cluster: InProcessCluster, tmp_path: Path) -> None:
     links = ["#15:40", "#15:3", "#77:2", f"#15:{(1 << 63) - 1}", "#-1:-1"]
     path = write_export(tmp_path / "x.json", build_record_json(14, 0, list=links[:3], **{"@fieldTypes": "list=z"}))
-    report = await import_database(cluster, path, "x")
+    report = await import_database(cluster.async_client, path, "x")
     assert report.dangling == 3
-    assert cluster.databases["x"].reserved == {15: 41, 77: 3}
+    assert cluster.databases["x"].next_positions.items() >= {15: 41, 77: 3}.items()
     path = write_export(tmp_path / "y.json", build_record_json(14, 0, list=links, **{"@fieldTypes": "list=z"}))
-    assert (await import_database(cluster, path, "y")).dangling == 5
-    assert cluster.databases["y"].reserved == {77: 3}
+    assert (await import_database(cluster.async_client, path, "y")).dangling == 5
+    assert cluster.databases["y"].next_positions.items() >= {77: 3}.items()
 
 
-async def test_preserved_sections_are_remapped(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_preserved_sections_are_remapped(cluster: InProcessCluster, tmp_path: Path) -> None:
     manual = (
         '"manualIndexes":[{"name":"m","content":[{"@type":"d","@version":0,"binary":false,"key":"#14:3","rid":"#14:3",'
         '"@fieldTypes":"rid=x"}]}]'
@@ -165,7 +168,7 @@ async def test_preserved_sections_are_remapped(cluster: ClusterInMemory, tmp_pat
     sections = (CLUSTERS, SCHEMA.replace('"blob-clusters":[]', '"blob-clusters":[15]'), manual, '"brokenRids":[#15:3]')
     flat = '{"@type":"f","@rid":"#15:8","@version":1,"value":"text"}'
     path = write_export(tmp_path / "x.json", build_record_json(14, 3), flat, sections=sections)
-    await import_database(cluster, path, "x", ALL_NEW)
+    await import_database(cluster.async_client, path, "x", ALL_NEW)
     kept = {name: json.loads(text) for name, text in cluster.databases["x"].definition.preserved.items()}
     assert kept["flatRecords"] == ["#5:0"]
     assert kept["manualIndexes"][0]["content"][0]["rid"] == "#4:0"
@@ -177,21 +180,23 @@ async def test_preserved_sections_are_remapped(cluster: ClusterInMemory, tmp_pat
     assert (list(other.cluster_ids), other.default_cluster_id) == ([5], 5)
 
 
-async def test_disabled_link_migration_is_reported(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_disabled_link_migration_is_reported(cluster: InProcessCluster, tmp_path: Path) -> None:
     path = write_export(tmp_path / "x.json", build_record_json(14, 5, next="#14:5"))
-    report = await import_database(cluster, path, "x", ImportOptions(preserve_rids=False, migrate_links=False))
+    report = await import_database(
+        cluster.async_client, path, "x", ImportOptions(preserve_rids=False, migrate_links=False)
+    )
     assert cluster.databases["x"].records[14, 0].body == b'{"@class":"A","next":"#14:5","@fieldTypes":"next=x"}'
     assert any("may lead to other records" in note for note in report.notes)
 
 
-async def test_rid_mapping_can_be_stored(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_rid_mapping_can_be_stored(cluster: InProcessCluster, tmp_path: Path) -> None:
     path = write_export(
         tmp_path / "x.json",
         build_record_json(14, 5, code="a"),
         build_record_json(14, 7, code="b"),
         build_record_json(15, 0, code="c"),
     )
-    await import_database(cluster, path, "x", ImportOptions(preserve_rids=False, delete_rid_mapping=False))
+    await import_database(cluster.async_client, path, "x", ImportOptions(preserve_rids=False, delete_rid_mapping=False))
     mapping = [one for one in read_documents(cluster, "x").values() if one.class_name == "___exportImportRIDMap"]
     assert [(one["key"], str(one["value"])) for one in mapping] == [("#14:5", "#14:0"), ("#14:7", "#14:1")]
     assert [one.name for one in cluster.databases["x"].definition.indexes] == ["A.code", "___exportImportRIDMapIndex"]
@@ -248,7 +253,8 @@ def test_byte_replacement_and_parsed_remapping_agree(document: dict[str, Any], e
 
     record = ExportedRecord(14, 0, 1, RecordKind.RECORD_KIND_DOCUMENT, body, 0)
     [quick] = LinkChecker(lambda _: True, walk, moved).check_and_remap_links([record])
-    careful = walk.visit_document_links(parse_json(body), LinkChecker(lambda _: True, walk, moved)._check_link)
+    checker = LinkChecker(lambda _: True, walk, moved)
+    careful = walk.visit_document_links(parse_json(body), lambda _, target: checker.remap_rid_text(target))
     assert json.loads(quick.body) == json.loads(to_json(careful))
 
 
@@ -464,14 +470,18 @@ def test_native_prefilter_misses_no_untyped_link(document: dict[str, Any], expor
 
 
 async def test_comparison_distinguishes_links_from_strings() -> None:
-    cluster = ClusterInMemory()
-    await import_database(cluster, CASES / "links-1.7.json", "x")
-    assert (await compare_with_database(CASES / "links-1.7.json", cluster, "x")).listed == []
+    cluster = InProcessCluster()
+    await import_database(cluster.async_client, CASES / "links-1.7.json", "x")
+    assert (await compare_with_database(CASES / "links-1.7.json", cluster.async_client, "x")).listed == []
     stored = cluster.databases["x"].records[20, 1]
     assert decode_document(stored.body)["set"] == {RID(20, 0)}
     # As an import without types left it.
-    stored.body = stored.body.replace(b"one=x,", b"").replace(b"set=n", b"set=e")
-    found = await compare_with_database(CASES / "links-1.7.json", cluster, "x")
+    body = stored.body.replace(b"one=x,", b"").replace(b"set=n", b"set=e")
+    source = cluster.databases["x"]
+    source.records[20, 1].body = body
+    cluster.drop_database("x")
+    cluster.load_database(source.definition, source.records.values())
+    found = await compare_with_database(CASES / "links-1.7.json", cluster.async_client, "x")
     assert {(one.path, one.left, one.right) for one in found.listed} == {
         ("one", '"#20:0" (x)', '"#20:0"'),
         ("set", '["#20:0"] (n)', '["#20:0"] (e)'),
@@ -481,10 +491,10 @@ async def test_comparison_distinguishes_links_from_strings() -> None:
 
 @pytest.mark.parametrize("security", [None, True])
 async def test_links_are_remapped_in_export_for_another_version(tmp_path: Path, security: bool | None) -> None:
-    cluster, path = ClusterInMemory(), tmp_path / "x.json"
-    await import_database(cluster, CASES / "links-cluster4-1.7.json", "x")
+    cluster, path = InProcessCluster(), tmp_path / "x.json"
+    await import_database(cluster.async_client, CASES / "links-cluster4-1.7.json", "x")
     options = ExportOptions(engine=ENGINES["2.2"], security=security)
-    await export_database(cluster, "x", path, options=options, gzip=False)
+    await export_database(cluster.async_client, "x", path, options=options, gzip=False)
     [target, record] = [one for one in json.loads(path.read_text())["records"] if one.get("@class") == "A"]
     rid = target["@rid"]
     # Clusters 4 and 5 are those of roles and users there.

@@ -17,7 +17,7 @@ from quiesce.errors import (
     UnfitRecordInExport,
     UnknownDatabase,
 )
-from quiesce.v1.database_pb2 import ClassDefinition, Database, RecordCluster, SchemaChange
+from quiesce.v1.database_pb2 import ClassDefinition, RecordCluster, SchemaChange
 from quiesce_core.orientdb import (
     ImportOptions,
     ImportProgress,
@@ -26,41 +26,33 @@ from quiesce_core.orientdb import (
     import_database,
     parse_export_options,
 )
-from tests.support.core.cluster_in_memory import ONLINE, ClusterInMemory
+from tests.support.cluster import InProcessCluster
 from tests.support.core.export_builder import CLUSTERS, INDEXES, SCHEMA, build_record_json, write_export
+from tests.support.core.sample_database import ONLINE, capture_database, lose_last_record_of_each_batch
+from tests.support.nodes import entries
 
 MERGE = ImportOptions(merge=True)
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path) -> ClusterInMemory:
+async def cluster(tmp_path: Path) -> InProcessCluster:
     """Return one that holds a database with the clusters 14 and 15, and two records."""
-    cluster = ClusterInMemory()
+    cluster = InProcessCluster()
     path = write_export(
         tmp_path / "first.json",
         build_record_json(14, 0, code="one"),
         build_record_json(15, 3, code="two", next="#14:0"),
     )
-    await import_database(cluster, path, "x")
+    await import_database(cluster.async_client, path, "x")
     return cluster
 
 
-def capture_state(cluster: ClusterInMemory) -> tuple[bytes, dict[tuple[int, int], bytes]]:
-    stored = cluster.databases["x"]
-    definition = Database()
-    definition.CopyFrom(stored.definition)
-    return (
-        definition.SerializeToString(deterministic=True),
-        {rid: one.SerializeToString() for rid, one in stored.records.items()},
-    )
-
-
-async def test_conflicting_ids_and_their_links_are_remapped(cluster: ClusterInMemory, tmp_path: Path) -> None:
-    before = capture_state(cluster)[1]
+async def test_conflicting_ids_and_their_links_are_remapped(cluster: InProcessCluster, tmp_path: Path) -> None:
+    before = capture_database(cluster, "x")[1]
     path = write_export(
         tmp_path / "x.json", build_record_json(14, 0, code="three", next="#15:3"), build_record_json(15, 3, code="four")
     )
-    report = await import_database(cluster, path, "x", MERGE)
+    report = await import_database(cluster.async_client, path, "x", MERGE)
     stored = cluster.databases["x"]
     assert report.merged
     assert report.moved_clusters[14] == 16
@@ -68,7 +60,7 @@ async def test_conflicting_ids_and_their_links_are_remapped(cluster: ClusterInMe
         (16, 0): b'{"@class":"A","code":"three","next":"#17:3","@fieldTypes":"next=x"}',
         (17, 3): b'{"@class":"A","code":"four"}',
     }
-    assert before.items() <= capture_state(cluster)[1].items()
+    assert before.items() <= capture_database(cluster, "x")[1].items()
     assert [(one.id, one.name, one.importing) for one in stored.definition.clusters][-2:] == [
         (16, "a_1", False),
         (17, "b_1", False),
@@ -76,14 +68,14 @@ async def test_conflicting_ids_and_their_links_are_remapped(cluster: ClusterInMe
     assert {one.name: list(one.cluster_ids) for one in stored.definition.classes} == {"A": [14, 16], "B": [15, 17]}
 
 
-async def test_free_ids_are_kept(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_free_ids_are_kept(cluster: InProcessCluster, tmp_path: Path) -> None:
     sections = (
         '"clusters":[{"name":"a","id":14},{"name":"c","id":40}]',
         '"schema":{"classes":[{"name":"A","cluster-ids":[14]},{"name":"C","cluster-ids":[40],"super-class":"A"}]}',
         '"indexes":[]',
     )
     path = write_export(tmp_path / "x.json", build_record_json(40, 7, code="n", next="#40:7"), sections=sections)
-    report = await import_database(cluster, path, "x", MERGE)
+    report = await import_database(cluster.async_client, path, "x", MERGE)
     assert cluster.databases["x"].records[40, 7].body == b'{"@class":"A","code":"n","next":"#40:7"}'
     assert report.moved_clusters.get(40, 40) == 40
     assert [one.name for one in cluster.databases["x"].definition.classes] == ["A", "B", "C"]
@@ -91,14 +83,14 @@ async def test_free_ids_are_kept(cluster: ClusterInMemory, tmp_path: Path) -> No
     assert len(cluster.databases["x"].definition.clusters) == 4
 
 
-async def test_dangling_link_never_resolves_to_existing_record(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_dangling_link_never_resolves_to_existing_record(cluster: InProcessCluster, tmp_path: Path) -> None:
     # In the file both lead nowhere; in the database there are records of these ids.
     path = write_export(
         tmp_path / "x.json",
         build_record_json(14, 9, code="n", next="#15:3"),
         build_record_json(14, 10, code="m", next="#14:0"),
     )
-    report = await import_database(cluster, path, "x", MERGE)
+    report = await import_database(cluster.async_client, path, "x", MERGE)
     assert report.dangling == 2
     records = cluster.databases["x"].records
     bodies = [one.body for rid, one in records.items() if rid[0] > 15]
@@ -107,7 +99,7 @@ async def test_dangling_link_never_resolves_to_existing_record(cluster: ClusterI
         b'{"@class":"A","code":"m","next":"#16:0","@fieldTypes":"next=x"}',
     ]
     assert (17, 3) not in records
-    assert cluster.databases["x"].reserved == {16: 1, 17: 4}
+    assert cluster.databases["x"].next_positions.items() >= {16: 11, 17: 4}.items()
     assert [one.id for one in cluster.databases["x"].definition.clusters] == [0, 14, 15, 16]
 
 
@@ -115,7 +107,7 @@ def build_record_without_rid(**fields: object) -> str:
     return json.dumps({"@type": "d", "@version": 1, **fields})
 
 
-async def test_records_without_an_id_get_new_ones(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_records_without_an_id_get_new_ones(cluster: InProcessCluster, tmp_path: Path) -> None:
     path = write_export(
         tmp_path / "x.json",
         build_record_without_rid(**{"@class": "a"}, code="n", next="#15:3", **{"@fieldTypes": "next=x"}),
@@ -124,7 +116,7 @@ async def test_records_without_an_id_get_new_ones(cluster: ClusterInMemory, tmp_
         build_record_without_rid(**{"@class": "A"}, code="o"),
         build_record_without_rid(text="no class"),
     )
-    report = await import_database(cluster, path, "x", ImportOptions(merge=True, delete_rid_mapping=False))
+    report = await import_database(cluster.async_client, path, "x", ImportOptions(merge=True, delete_rid_mapping=False))
     assert "4 records without an id in the file; the import chooses new ids" in report.notes
     assert (report.records, report.moved_clusters[15]) == (5, 16)
     stored = cluster.databases["x"]
@@ -140,54 +132,56 @@ async def test_records_without_an_id_get_new_ones(cluster: ClusterInMemory, tmp_
     ]
 
 
-async def test_keys_of_records_without_an_id_are_checked(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_keys_of_records_without_an_id_are_checked(cluster: InProcessCluster, tmp_path: Path) -> None:
     path = write_export(
         tmp_path / "x.json", *(build_record_without_rid(**{"@class": "A"}, code=code) for code in ("one", "n", "n"))
     )
     with pytest.raises(DuplicateKeyInExport) as caught:
-        await import_database(cluster, path, "x", MERGE)
+        await import_database(cluster.async_client, path, "x", MERGE)
     assert (caught.value.fields["count"], caught.value.fields["other"]) == ("2", "#-1:-1")
-    report = await import_database(cluster, path, "x", ImportOptions(merge=True, on_error=OnError.SKIP))
+    report = await import_database(cluster.async_client, path, "x", ImportOptions(merge=True, on_error=OnError.SKIP))
     assert (report.records, report.skipped) == (1, 2)
 
 
-async def test_all_conflicts_with_existing_keys_are_reported(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_all_conflicts_with_existing_keys_are_reported(
+    cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     path = write_export(
         tmp_path / "x.json",
         *(build_record_json(14, n, code=code) for n, code in enumerate(("two", "new", "new", "one"))),
     )
-    before = capture_state(cluster)
+    before = capture_database(cluster, "x")
     # An answer holds one record, and says of the other key that there is more.
-    cluster.lookup_most = 1
+    monkeypatch.setattr("nodes.service.records.READ_RESPONSE_BYTES", 1)
     with pytest.raises(DuplicateKeyInExport) as caught:
-        await import_database(cluster, path, "x", MERGE)
+        await import_database(cluster.async_client, path, "x", MERGE)
     assert caught.value.fields["count"] == "3"
-    assert capture_state(cluster) == before
-    report = await import_database(cluster, path, "x", ImportOptions(merge=True, dry_run=True))
+    assert capture_database(cluster, "x") == before
+    report = await import_database(cluster.async_client, path, "x", ImportOptions(merge=True, dry_run=True))
     assert {(one.key, one.rid, one.in_database, one.other) for one in report.shared_keys_listed} == {
         ('"two"', "#15:3", True, "#14:0"),
         ('"one"', "#14:0", True, "#14:3"),
         ('"new"', "#14:1", False, "#14:2"),
     }
-    assert capture_state(cluster) == before
-    report = await import_database(cluster, path, "x", ImportOptions(merge=True, on_error=OnError.SKIP))
+    assert capture_database(cluster, "x") == before
+    report = await import_database(cluster.async_client, path, "x", ImportOptions(merge=True, on_error=OnError.SKIP))
     assert (report.records, report.skipped) == (1, 3)
     assert sorted(cluster.databases["x"].records) == [(14, 0), (15, 3), (16, 1)]
 
 
-async def test_link_keys_are_compared_after_remapping(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_link_keys_are_compared_after_remapping(cluster: InProcessCluster, tmp_path: Path) -> None:
     """The same text means another record in the file; only what is equal after the merge is a duplicate."""
     index = INDEXES.replace('"A.code"', '"A.next"').replace('"field":"code"', '"field":"next"')
     linked = index.replace('"keyType":"STRING"', '"keyType":"LINK"')
-    cluster = ClusterInMemory()
+    cluster = InProcessCluster()
     first = write_export(
         tmp_path / "first.json", build_record_json(14, 0, next="#14:0"), sections=(CLUSTERS, SCHEMA, linked)
     )
-    await import_database(cluster, first, "x")
+    await import_database(cluster.async_client, first, "x")
     path = write_export(
         tmp_path / "x.json", build_record_json(14, 0, next="#14:0"), sections=(CLUSTERS, SCHEMA, linked)
     )
-    await import_database(cluster, path, "x", MERGE)
+    await import_database(cluster.async_client, path, "x", MERGE)
     assert cluster.databases["x"].records[16, 0].body == b'{"@class":"A","next":"#16:0","@fieldTypes":"next=x"}'
     path = write_export(
         tmp_path / "x.json",
@@ -196,7 +190,7 @@ async def test_link_keys_are_compared_after_remapping(cluster: ClusterInMemory, 
         sections=(CLUSTERS, SCHEMA, linked),
     )
     with pytest.raises(DuplicateKeyInExport):
-        await import_database(cluster, path, "x", MERGE)
+        await import_database(cluster.async_client, path, "x", MERGE)
 
 
 @pytest.mark.parametrize(
@@ -208,102 +202,104 @@ async def test_link_keys_are_compared_after_remapping(cluster: ClusterInMemory, 
     ],
 )
 async def test_conflicting_definitions_are_rejected(
-    cluster: ClusterInMemory, tmp_path: Path, schema: str, says: str
+    cluster: InProcessCluster, tmp_path: Path, schema: str, says: str
 ) -> None:
     gone = SchemaChange(create_class=ClassDefinition(name="Gone", abstract=True))
-    await cluster.alter_schema("x", [gone])
+    await cluster.async_client.alter_schema("x", [gone])
     indexes = INDEXES.replace('"className":"A"', '"className":"Z"') if '"Z"' in schema else '"indexes":[]'
     path = write_export(
         tmp_path / "x.json",
         build_record_json(14, 0),
         sections=(CLUSTERS, f'"schema":{{"classes":[{schema}]}}', indexes),
     )
-    before = capture_state(cluster)
+    before = capture_database(cluster, "x")
     with pytest.raises(MergeConflict, match=says):
-        await import_database(cluster, path, "x", MERGE)
-    assert capture_state(cluster) == before
+        await import_database(cluster.async_client, path, "x", MERGE)
+    assert capture_database(cluster, "x") == before
 
 
-async def test_new_properties_and_indexes_are_added(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_new_properties_and_indexes_are_added(cluster: InProcessCluster, tmp_path: Path) -> None:
     schema = SCHEMA.replace('{"name":"next","type":"LINK"}', '{"name":"next","type":"LINK"},{"name":"n","type":"LONG"}')
     index = INDEXES.replace('"A.code"', '"A.n"').replace('"field":"code"', '"field":"n"')
     path = write_export(
         tmp_path / "x.json", build_record_json(14, 0, n=1, code="z"), sections=(CLUSTERS, schema, index)
     )
-    await import_database(cluster, path, "x", MERGE)
+    await import_database(cluster.async_client, path, "x", MERGE)
     definition = cluster.databases["x"].definition
     assert [one.name for one in definition.classes[0].properties] == ["code", "next", "n"]
     assert [one.name for one in definition.indexes] == ["A.code", "A.n"]
 
 
 @pytest.mark.parametrize("how", ["write", "publish", "count", "cancel"])
-async def test_failed_merge_leaves_database_unchanged(cluster: ClusterInMemory, tmp_path: Path, how: str) -> None:
+async def test_failed_merge_leaves_database_unchanged(cluster: InProcessCluster, tmp_path: Path, how: str) -> None:
     class Stop(ImportProgress):
         def on_records_written(self, records: int, total: int) -> None:
             if how == "cancel":
                 task.cancel()
 
     path = write_export(tmp_path / "x.json", *(build_record_json(14, n, code=str(n)) for n in range(3000)))
-    before = capture_state(cluster)
+    before = capture_database(cluster, "x")
     errors = {"write": NoLeader, "publish": NoLeader, "count": ImportIncomplete, "cancel": asyncio.CancelledError}
     if how == "write":
-        cluster.fail_write = (cluster.writes + 2, NoLeader())
+        cluster.fail["write"] = [None, NoLeader()]
     elif how == "publish":
-        cluster.fail_alter = (cluster.altered + 2, NoLeader())
+        cluster.fail["alter_schema"] = [None, NoLeader()]
     elif how == "count":
-        cluster.swallow = {(16, 1500)}
-    task = asyncio.ensure_future(import_database(cluster, path, "x", MERGE, progress=Stop()))
+        cluster.log.before_apply = lose_last_record_of_each_batch
+    task = asyncio.ensure_future(import_database(cluster.async_client, path, "x", MERGE, progress=Stop()))
     with pytest.raises(errors[how]):
         await task
-    assert capture_state(cluster) == before
+    assert capture_database(cluster, "x") == before
 
 
 @pytest.mark.parametrize("number", [1, 2])
-async def test_lost_response_is_not_a_failure(cluster: ClusterInMemory, tmp_path: Path, number: int) -> None:
-    cluster.lose_answer_of_alter = (cluster.altered + number, NoLeader())
+async def test_lost_response_is_not_a_failure(cluster: InProcessCluster, tmp_path: Path, number: int) -> None:
+    cluster.fail["alter_schema_answer"] = [None] * (number - 1) + [NoLeader()]
     path = write_export(tmp_path / "x.json", build_record_json(14, 0, code="n"))
-    await import_database(cluster, path, "x", MERGE)
+    await import_database(cluster.async_client, path, "x", MERGE)
     assert (16, 0) in cluster.databases["x"].records
     assert not any(one.importing for one in cluster.databases["x"].definition.clusters)
 
 
-async def test_unfinished_merge_is_discarded_on_request(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_unfinished_merge_is_discarded_on_request(cluster: InProcessCluster, tmp_path: Path) -> None:
     path = write_export(tmp_path / "x.json", build_record_json(14, 0, code="n"))
-    await cluster.alter_schema("x", [SchemaChange(create_cluster=RecordCluster(name="a_1", importing=True))])
+    await cluster.async_client.alter_schema(
+        "x", [SchemaChange(create_cluster=RecordCluster(name="a_1", importing=True))]
+    )
     with pytest.raises(UnfinishedImport):
-        await import_database(cluster, path, "x", MERGE)
-    await import_database(cluster, path, "x", ImportOptions(merge=True, discard_unfinished=True))
+        await import_database(cluster.async_client, path, "x", MERGE)
+    await import_database(cluster.async_client, path, "x", ImportOptions(merge=True, discard_unfinished=True))
     assert [one.id for one in cluster.databases["x"].definition.clusters] == [0, 14, 15, 17]
 
 
-async def test_merge_requires_existing_database(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_merge_requires_existing_database(cluster: InProcessCluster, tmp_path: Path) -> None:
     with pytest.raises(UnknownDatabase):
-        await import_database(cluster, tmp_path / "no such file", "y", MERGE)
+        await import_database(cluster.async_client, tmp_path / "no such file", "y", MERGE)
     assert cluster.databases["x"].definition.state == ONLINE
 
 
-async def test_records_without_schema_go_to_their_class(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_records_without_schema_go_to_their_class(cluster: InProcessCluster, tmp_path: Path) -> None:
     path = write_export(
         tmp_path / "x.json",
         build_record_json(11, 0, code="new", next="#11:1"),
         build_record_json(11, 1, code="newer"),
         sections=(),
     )
-    await import_database(cluster, path, "x", MERGE)
+    await import_database(cluster.async_client, path, "x", MERGE)
     stored = cluster.databases["x"]
     assert {one.name: list(one.cluster_ids) for one in stored.definition.classes} == {"A": [14, 16], "B": [15]}
     # Only the schema of the database says that `next` is a link.
     assert json.loads(stored.records[16, 0].body)["next"] == "#16:1"
 
 
-async def test_records_without_schema_create_a_missing_class(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_records_without_schema_create_a_missing_class(cluster: InProcessCluster, tmp_path: Path) -> None:
     path = write_export(
         tmp_path / "x.json",
         build_record_json(11, 0, **{"@class": "C"}),
         build_record_json(12, 0, **{"@class": "c"}),
         sections=(),
     )
-    await import_database(cluster, path, "x", MERGE)
+    await import_database(cluster.async_client, path, "x", MERGE)
     created = cluster.databases["x"].definition.classes[-1]
     assert (created.name, list(created.cluster_ids)) == ("C", [16, 17])
 
@@ -333,35 +329,35 @@ async def test_records_without_schema_create_a_missing_class(cluster: ClusterInM
     ],
 )
 async def test_records_that_do_not_fit_their_class_are_refused(
-    cluster: ClusterInMemory, tmp_path: Path, second: str, sections: tuple[str, ...], error: type[Exception], says: str
+    cluster: InProcessCluster, tmp_path: Path, second: str, sections: tuple[str, ...], error: type[Exception], says: str
 ) -> None:
-    before = capture_state(cluster)
+    before = capture_database(cluster, "x")
     path = write_export(tmp_path / "x.json", build_record_json(11, 0, code="new"), second, sections=sections)
     with pytest.raises(error, match=says):
-        await import_database(cluster, path, "x", MERGE)
-    assert capture_state(cluster) == before
+        await import_database(cluster.async_client, path, "x", MERGE)
+    assert capture_database(cluster, "x") == before
 
 
 @pytest.mark.parametrize("options", ["-excludeAll -includeRecords=true", "-includeSchema=false"])
-async def test_partial_exports_add_up_to_the_database(cluster: ClusterInMemory, tmp_path: Path, options: str) -> None:
-    await cluster.alter_schema("x", [SchemaChange(create_cluster=RecordCluster(id=3, name="default"))])
-    cluster.databases["x"].records[15, 3].body = b'{"@class":"B","code":"two"}'
+async def test_partial_exports_add_up_to_the_database(cluster: InProcessCluster, tmp_path: Path, options: str) -> None:
+    await cluster.async_client.alter_schema("x", [SchemaChange(create_cluster=RecordCluster(id=3, name="default"))])
+    await cluster.async_client.write("x", [entries.update(15, 3, b'{"@class":"B","code":"two"}')])
     definitions, records = tmp_path / "definitions.json", tmp_path / "records.json"
-    await export_database(cluster, "x", definitions, options=parse_export_options("-includeRecords=false"))
-    await export_database(cluster, "x", records, options=parse_export_options(options))
-    await import_database(cluster, definitions, "y")
-    report = await import_database(cluster, records, "y", MERGE)
+    await export_database(cluster.async_client, "x", definitions, options=parse_export_options("-includeRecords=false"))
+    await export_database(cluster.async_client, "x", records, options=parse_export_options(options))
+    await import_database(cluster.async_client, definitions, "y")
+    report = await import_database(cluster.async_client, records, "y", MERGE)
     stored = cluster.databases["y"]
     owners = {number: one.name for one in stored.definition.classes for number in one.cluster_ids}
     assert report.records == 2
     assert sorted(owners[number] for number, _ in stored.records) == ["A", "B"]
 
 
-async def test_all_records_of_a_record_cluster_are_skipped(cluster: ClusterInMemory, tmp_path: Path) -> None:
+async def test_all_records_of_a_record_cluster_are_skipped(cluster: InProcessCluster, tmp_path: Path) -> None:
     path = write_export(
         tmp_path / "x.json", build_record_json(14, 0, code="one"), build_record_json(15, 3, code="new", next="#14:0")
     )
-    report = await import_database(cluster, path, "x", ImportOptions(merge=True, on_error=OnError.SKIP))
+    report = await import_database(cluster.async_client, path, "x", ImportOptions(merge=True, on_error=OnError.SKIP))
     assert (report.skipped, report.dangling) == (1, 1)
     stored = cluster.databases["x"]
     assert {rid: one.body for rid, one in stored.records.items() if rid[0] > 15} == {

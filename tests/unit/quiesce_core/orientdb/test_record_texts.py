@@ -26,7 +26,7 @@ from quiesce_core.orientdb.json_text import parse_json
 from quiesce_core.orientdb.record_text import DOCUMENT, ExportedRecord, Irregularities, RecordParseError, parse_record
 from scripts.harness.paths import EXAMPLES
 from tests.support.client.strategies import documents
-from tests.support.core.cluster_in_memory import ClusterInMemory
+from tests.support.cluster import InProcessCluster
 from tests.support.core.export_builder import CLUSTERS, build_record_json, write_export
 from tests.support.core.reference_parser import RECORD, normalize_document
 from tests.support.sampling import examples
@@ -309,10 +309,10 @@ SCHEMA = (
 async def import_records(
     tmp_path: Path, version: int, *records: str, zone: str = "UTC"
 ) -> tuple[dict[int, str], ImportReport]:
-    cluster = ClusterInMemory()
+    cluster = InProcessCluster()
     info = f'"info":{{"exporter-version":{version}}}'
     path = write_export(tmp_path / "x.json", *records, sections=(info, CLUSTERS, SCHEMA))
-    report = await import_database(cluster, path, "x", ImportOptions(time_zone=zone))
+    report = await import_database(cluster.async_client, path, "x", ImportOptions(time_zone=zone))
     return {rid[1]: one.body.decode() for rid, one in cluster.databases["x"].records.items()}, report
 
 
@@ -393,9 +393,9 @@ async def test_unknown_time_zone_is_rejected(tmp_path: Path) -> None:
 
 
 async def test_dates_of_engine_1_3_are_converted() -> None:
-    cluster = ClusterInMemory()
+    cluster = InProcessCluster()
     path = EXAMPLES / "all-types-1.3.json.gz"
-    report = await import_database(cluster, path, "x")
+    report = await import_database(cluster.async_client, path, "x")
     assert report.dates_turned > 0
     texts = [one.body for one in cluster.databases["x"].records.values()]
     assert not any(b'"2014-05-13' in text for text in texts) or report.dates_kept

@@ -27,7 +27,7 @@ from tests.support.core.parquet_exports import ScannedDatabase
 def small_files(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each record gets a file."""
     monkeypatch.setattr(files, "PARQUET_ROW_GROUP_BYTES", 1)
-    monkeypatch.setattr(files, "_MAX_ROW_GROUPS", 1)
+    monkeypatch.setattr(files, "MAX_ROW_GROUPS", 1)
     monkeypatch.setattr(os, "fsync", lambda _: None)
 
 
@@ -53,16 +53,16 @@ def test_after_each_step_a_reader_gets_one_whole_export_or_an_error(
     states: list[dict[str, Any]] = []
 
     def observe(step: Callable[..., None]) -> Callable[..., None]:
-        def observed_step(*arguments: Any) -> None:
-            step(*arguments)
+        def observed_step(*arguments: Any, **options: Any) -> None:
+            step(*arguments, **options)
             ages = {pattern: read_ages(tmp_path, pattern) for pattern in ("A", "B", "Dropped", "*")}
             states.append(ages | {MANIFEST: (tmp_path / MANIFEST).exists()})
 
         return observed_step
 
-    monkeypatch.setattr(destination, "_PARALLEL_REQUESTS", 1)
-    for name in ("replace", "delete"):
-        monkeypatch.setattr(destination._Directory, name, observe(getattr(destination._Directory, name)))
+    monkeypatch.setattr(destination, "PARALLEL_REQUESTS", 1)
+    for owner, name in ((Path, "write_bytes"), (Path, "unlink"), (destination, "write_user_file")):
+        monkeypatch.setattr(owner, name, observe(getattr(owner, name)))
     build_database("new", "A", "B").export(tmp_path)
     assert states[-1] == {"A": ["new"] * 2, "B": ["new"] * 2, "Dropped": None, "*": ["new"] * 4, MANIFEST: True}
     for state in states[:-1]:
@@ -111,7 +111,7 @@ def test_overwrite_frees_a_full_disk(is_complete: bool, tmp_path: Path, monkeypa
 
     build_database("old", "A", "B", "C", "D").export(tmp_path)
     disk_blocks = count_blocks()
-    monkeypatch.setattr(destination, "_PARALLEL_REQUESTS", 1)
+    monkeypatch.setattr(destination, "PARALLEL_REQUESTS", 1)
     monkeypatch.setattr(Path, "write_bytes", write_to_small_disk)
     if not is_complete:
         with pytest.raises(FileUnusable, match="the disk is full"):

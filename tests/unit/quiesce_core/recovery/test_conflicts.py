@@ -25,7 +25,7 @@ from quiesce_core.recovery import checks, undo_selection, worksheet, writer
 from quiesce_tools.cli.commands.recover import describe_result, recovery_to_json
 from quiesce_tools.cli.part_recovery import format_planned_record
 from tests.support.core.archived_site import ArchivedSite, read_ages, read_documents, site
-from tests.support.core.replica_client import ADA, ADA_KNOWS_BOB, BOB, CY, limit_writes
+from tests.support.core.site import ADA, ADA_KNOWS_BOB, BOB, CY, limit_writes
 
 __all__ = ["site"]
 RULES = ["fail", "skip", "overwrite"]
@@ -34,7 +34,7 @@ RULES = ["fail", "skip", "overwrite"]
 @pytest.fixture
 def single_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each task gets a write of its own."""
-    monkeypatch.setattr(writer, "_MAX_ATOMIC_TASKS", 0)
+    monkeypatch.setattr(writer, "MAX_ATOMIC_TASKS", 0)
     monkeypatch.setattr(worksheet, "RECOVERY_STEP_RECORDS", 1)
 
 
@@ -109,16 +109,14 @@ def test_a_conflict_between_steps_follows_the_same_rule(site: ArchivedSite, rule
     assert (list_skipped(report), site.read(ADA)["age"], site.read(CY)["age"]) == ([BOB, ADA_KNOWS_BOB], 31, 30)
 
 
-def test_a_contended_write_becomes_steps_only_on_request(site: ArchivedSite, monkeypatch: pytest.MonkeyPatch) -> None:
-    def lose_each_large_write(operations: Any, statement_id: int = 0) -> Any:
+def test_a_contended_write_becomes_steps_only_on_request(site: ArchivedSite) -> None:
+    def lose_each_large_write(_database: str, operations: Any) -> None:
         if len(operations) > 1:
-            write([update(BOB, {**site.read(BOB), "visits": site.time_ms})])
-        return write(operations, statement_id)
+            site.write([update(BOB, {**site.read(BOB), "visits": site.time_ms})])
 
     assert site.undo(site.run("UPDATE Person SET age = 1"), allow_steps=True).part.atomic
-    wrong, write = site.run("UPDATE Person SET age = 0"), site.write
-    monkeypatch.setattr(writer, "_MAX_PAUSE_S", 0)
-    monkeypatch.setattr(site, "write", lose_each_large_write)
+    wrong = site.run("UPDATE Person SET age = 0")
+    site.cluster.hooks["write"] = lose_each_large_write
     with pytest.raises(AtomicWriteContended, match="--allow-steps"):
         site.undo(wrong)
     assert read_ages(site) == [0, 0, 0]

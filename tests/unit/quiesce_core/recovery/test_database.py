@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -30,10 +28,12 @@ from quiesce.v1.recovery_pb2 import RecoverRequest, RecoveryReport
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.hidden import settle_attempts
 from quiesce_core.repository import open_repository
+from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.schema import write_budget
 from quiesce_core.snapshot import Manifest
-from tests.support.core.replica_client import RecordingAttempt
-from tests.support.core.replica_cluster import ReplicaCluster, new_checksummed_replica
+from quiesce_core.snapshot.history import Lineage
+from tests.support.cluster import InProcessCluster
+from tests.support.core.site import RecordingAttempt, recover_whole
 from tests.support.nodes import entries
 from tests.support.nodes import original_and_restored as histories
 from tests.support.nodes.entries import Replica, alter, body, command, create, dump_store, new_class, update
@@ -45,11 +45,11 @@ pytestmark = pytest.mark.timeout(1_800 if EXHAUSTIVE else 300)
 PEOPLE = 6
 
 
-class Site(ReplicaCluster):
+class Site(InProcessCluster):
     """A cluster with three people, and a snapshot of them."""
 
     def __init__(self, directory: Path) -> None:
-        super().__init__(new_checksummed_replica(directory / "node"))
+        super().__init__(directory)
         self.directory = directory
         self.repository = open_repository(directory / "repository", create=True)
         self.replica.apply_ok(entries.new_database(), alter(new_class("Person")))
@@ -61,30 +61,26 @@ class Site(ReplicaCluster):
         self.manifest: Manifest = back_up(self.replica, self.repository, "s1")
 
     def run(self, attempt: RecoveryAttempt | None = None, **fields: Any) -> RecoveryReport:
-        return self.recover(self.repository, self.manifest, attempt, **fields)
-
-    def drop(self, name: str = "people") -> None:
-        asyncio.run(self.drop_database(name))
+        return recover_whole(self, RecoveryPoint(self.repository, self.manifest), attempt, **fields)
 
     def take_ids(self, database: str = "people") -> tuple[int, int]:
         """Return the position of a new person, and the record cluster of a new class."""
-        self.job_count += 1
         position = self.replica.write(create("Person"), database=database).write.written[0].position
-        [outcome] = self.replica.apply_ok(alter(new_class(f"C{self.job_count}"), database=database))
+        [outcome] = self.replica.apply_ok(alter(new_class(f"C{self.replica.state.applied[0]}"), database=database))
         return position, max(cluster.id for cluster in outcome.database.clusters)
 
     def list_names(self) -> list[str]:
-        return [database.name for database in asyncio.run(self.list_databases())]
+        return [database.name for database in self.run_with_client(lambda client: client.list_databases())]
 
     def settle(self, job_id: str, number: int) -> RecoveryReport | None:
-        return asyncio.run(settle_attempts(self.client, RecoverRequest(database="people"), job_id, number))
+        return self.run_with_client(
+            lambda client: settle_attempts(client, RecoverRequest(database="people"), job_id, number)
+        )
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[Site]:
-    created = Site(tmp_path)
-    yield created
-    created.replica.state.close()
+def site(tmp_path: Path) -> Site:
+    return Site(tmp_path)
 
 
 def describe_database(replica: Replica, name: str) -> dict[str, object]:
@@ -116,11 +112,11 @@ class RecoveredHistories(histories.OriginalAndRestored):
 
     def back_up_and_restore(self) -> None:
         self.snapshots += 1
-        replica, cluster = self.original, ReplicaCluster(self.original)
+        replica, cluster = self.original, InProcessCluster(self.original)
         while not replica.state.store.state.has_checksums:
             replica.apply_ok(command(compute_checksums={"records": 1_000, "bytes": 1 << 20}))
         manifest = back_up(replica, self.repository, f"s{self.snapshots}")
-        cluster.recover(self.repository, manifest, target="copy")
+        recover_whole(cluster, RecoveryPoint(self.repository, manifest), target="copy")
         assert describe_database(replica, "copy") == describe_database(replica, "people")
 
 
@@ -142,7 +138,7 @@ def test_dropped_database_continues_after_its_last_ids(site: Site) -> None:
     records = site.replica.read_bodies(PEOPLE)
     for _ in range(2):
         position, cluster = site.take_ids()
-        site.drop()
+        site.drop_database("people")
         site.replica.reopen()
         assert site.run().records == 3
         assert site.replica.read_bodies(PEOPLE) == records
@@ -156,7 +152,7 @@ def test_replace_keeps_the_old_database_and_its_latest_ids(site: Site) -> None:
         if proposed.HasField("publish_recovered"):
             taken.append(site.take_ids())
 
-    site.before = write_until_the_last_moment
+    site.log.before_apply = write_until_the_last_moment
     report = site.run(replace=True)
     assert site.list_names() == ["people", report.whole.replaced_database]
     assert (report.records, report.whole.replaced_records) == (3, 4)
@@ -177,10 +173,10 @@ def test_no_version_from_before_replace_matches(site: Site) -> None:
 
 @pytest.mark.parametrize("cause", ["another cluster", "forgotten"])
 def test_ids_jump_further_each_time_that_they_are_unknown(site: Site, cause: str) -> None:
-    site.cluster_id = "staging" if cause == "another cluster" else "c1"
+    site.lineage = Lineage("staging" if cause == "another cluster" else "c1", "c1")
     position, cluster = site.take_ids()
     for _ in range(2):
-        site.drop()
+        site.drop_database("people")
         if cause == "forgotten":
             for _ in range(FORMER_DATABASES):
                 site.replica.apply_ok(entries.new_database("x"), command(drop_database={"name": "x"}))
@@ -194,7 +190,7 @@ def test_ids_jump_further_each_time_that_they_are_unknown(site: Site, cause: str
 def test_replaced_source_does_not_hide_a_forgotten_successor(site: Site) -> None:
     site.run(replace=True)
     position, _ = site.take_ids()
-    site.drop()
+    site.drop_database("people")
     for _ in range(FORMER_DATABASES):
         site.replica.apply_ok(entries.new_database("x"), command(drop_database={"name": "x"}))
     site.run()
@@ -211,18 +207,18 @@ def test_list_of_former_databases_is_bounded_in_bytes(site: Site, monkeypatch: p
 
 
 def test_below_level_3_a_drop_keeps_nothing_and_recovery_is_refused(site: Site, tmp_path: Path) -> None:
-    old = ReplicaCluster(new_replica(tmp_path / "old", 2))
+    old = InProcessCluster(new_replica(tmp_path / "old", 2))
     old.replica.apply_ok(entries.new_database(), command(drop_database={"name": "people"}))
     assert old.replica.state.store.engine.get(META, keys.FORMER_DATABASES) is None
     with pytest.raises(LevelTooLow):
-        old.recover(site.repository, site.manifest)
+        recover_whole(old, RecoveryPoint(site.repository, site.manifest))
     old.replica.state.close()
 
 
 def test_nothing_is_published_without_checksums(site: Site, tmp_path: Path) -> None:
-    fresh = ReplicaCluster(new_replica(tmp_path / "fresh"))
+    fresh = InProcessCluster(new_replica(tmp_path / "fresh"))
     with pytest.raises(RecoveryRefused, match="checksums"):
-        fresh.recover(site.repository, site.manifest)
+        recover_whole(fresh, RecoveryPoint(site.repository, site.manifest))
     fresh.replica.state.close()
 
 
@@ -236,10 +232,12 @@ def test_dry_run_and_taken_name_change_nothing(site: Site) -> None:
 
 
 def test_name_that_is_taken_meanwhile_stays(site: Site) -> None:
-    site.before = lambda proposed: proposed.HasField("publish_recovered") and site.replica(entries.new_database("new"))
+    site.log.before_apply = lambda proposed: (
+        proposed.HasField("publish_recovered") and site.replica(entries.new_database("new"))
+    )
     with pytest.raises(RecoveryTargetExists):
         site.run(target="new")
-    assert "Person" not in [definition.name for definition in asyncio.run(site.database("new")).classes]
+    assert "Person" not in [definition.name for definition in site.databases["new"].definition.classes]
 
 
 @pytest.mark.parametrize("fault", ["changed body", "lost record", "owner without the key", "missing owner"])
@@ -253,7 +251,7 @@ def test_database_that_differs_from_the_snapshot_is_not_published(site: Site, fa
         for owner in proposed.set_key_owners.owners:
             owner.position = {"owner without the key": 2, "missing owner": 99}.get(fault, owner.position)
 
-    site.before = spoil
+    site.log.before_apply = spoil
     with pytest.raises(RecoveredDatabaseDiffers):
         site.run(replace=True)
     assert site.list_names() == ["people"]
@@ -274,7 +272,12 @@ def test_damaged_page_publishes_nothing(site: Site) -> None:
 def test_unfinished_import_in_a_snapshot_is_refused(site: Site) -> None:
     site.replica.apply_ok(entries.new_database("half", importing=True))
     with pytest.raises(DatabaseIncomplete):
-        site.recover(site.repository, back_up(site.replica, site.repository, "s2"), database="half", target="new")
+        recover_whole(
+            site,
+            RecoveryPoint(site.repository, back_up(site.replica, site.repository, "s2")),
+            database="half",
+            target="new",
+        )
 
 
 def test_batch_above_the_budget_is_split(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -290,7 +293,7 @@ def test_settled_attempt_cannot_publish(site: Site) -> None:
         if proposed.HasField("publish_recovered"):
             site.replica.apply_ok(command(drop_database={"name": proposed.publish_recovered.database}))
 
-    site.before = take_over
+    site.log.before_apply = take_over
     with pytest.raises(UnknownDatabase):
         site.run(replace=True)
     assert site.list_names() == ["people"]

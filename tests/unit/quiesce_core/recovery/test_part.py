@@ -28,11 +28,12 @@ from quiesce.records import RID, LinkBag, create, create_blob, delete, update
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.history_pb2 import FieldChange
 from quiesce.v1.recovery_pb2 import RECORD_ACTION_OMIT, RECORD_ACTION_OVERWRITE, PartReport
-from quiesce_core.recovery import worksheet, writer
+from quiesce_core.recovery import worksheet
 from quiesce_core.recovery.checks import find_strong_components
 from quiesce_core.schema import write_budget
+from quiesce_core.snapshot.history import Lineage
 from quiesce_core.snapshot.pages import DATABASE_PAGE, PAGE_POSITIONS, SegmentRow
-from tests.support.core.replica_client import ADA, ADA_KNOWS_BOB, BOB, CY, Site, limit_writes
+from tests.support.core.site import ADA, ADA_KNOWS_BOB, BOB, CY, Site, limit_writes
 from tests.support.nodes import entries
 from tests.support.nodes.restored import restore_replica
 
@@ -179,7 +180,7 @@ def test_a_class_that_was_created_again_keeps_its_new_records(site: Site) -> Non
     newer_edge = site.sql(f"CREATE EDGE Knows FROM {BOB} TO {CY}")
     dan = site.sql("DROP CLASS Person UNSAFE", "CREATE CLASS Person EXTENDS V", "CREATE VERTEX Person SET name = 'Dan'")
     site.recover(point, "Person")
-    assert [record.rid for batch in site.scan(class_name="Person") for record in batch] == [ADA, BOB, CY, dan]
+    assert [row["@rid"] for row in site.run("SELECT FROM Person")] == [ADA, BOB, CY, dan]
     assert (site.read(BOB)["out_Knows"], site.find_problems()) == ([newer_edge], set())
 
 
@@ -316,7 +317,7 @@ def test_a_low_level_or_little_free_space_changes_nothing(site: Site, monkeypatc
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=200_000))
     with pytest.raises(RecoveryTooLarge, match="disk space"):
         site.recover(point, "Person")
-    site.members.level.level = 2
+    site.cluster.hooks["members_answer"] = lambda members: setattr(members.level, "level", 2)
     with pytest.raises(LevelTooLow):
         site.recover(point, "Person")
     assert site.catalog.find_class("Person") is None
@@ -332,7 +333,7 @@ def test_a_write_is_planned_again_after_another_client_was_faster(site: Site) ->
     point = site.back_up()
     site.sql(f"DELETE VERTEX {ADA}")
     accidents = [f"CREATE EDGE Knows FROM {BOB} TO {BOB}", f"DELETE VERTEX {CY}"]
-    site.before_write = lambda: accidents and site.sql(accidents.pop())  # type: ignore[assignment]
+    site.before_write = lambda: accidents and site.sql(accidents.pop())
     assert keep_counts(site.recover(point, ADA)) == PartReport(
         selected=1, put_back=2, relinked=1, omitted=1, atomic=True
     )
@@ -343,16 +344,15 @@ def test_an_edge_is_not_put_back_if_its_end_has_just_gone(site: Site) -> None:
     point = site.back_up()
     site.write([delete(ADA_KNOWS_BOB)])
     accidents = [delete(BOB)]
-    site.before_write = lambda: accidents and site.write([accidents.pop()])  # type: ignore[assignment]
+    site.before_write = lambda: accidents and site.write([accidents.pop()])
     assert keep_counts(site.recover(point, ADA_KNOWS_BOB)) == PartReport(selected=1, omitted=1, atomic=True)
 
 
 @pytest.mark.parametrize("accident", [f"UPDATE {BOB} INCREMENT age = 1", "CREATE VERTEX Person SET name = 'Ada'"])
 def test_other_clients_can_make_it_give_up(site: Site, monkeypatch: pytest.MonkeyPatch, accident: str) -> None:
-    monkeypatch.setattr(writer, "_MAX_PAUSE_S", 0)
     point = site.back_up()
     site.sql(f"DELETE VERTEX {ADA}")
-    site.before_write = lambda: site.sql(accident)  # type: ignore[assignment]
+    site.before_write = lambda: site.sql(accident)
     with pytest.raises(RecordsConflict if "Ada" in accident else RecoveryContended) as error:
         site.recover(point, ADA)
     assert ("Ada" in str(error.value), site.get([ADA])) == (False, [])
@@ -363,7 +363,7 @@ def test_a_failure_after_the_first_write_says_so(site: Site, monkeypatch: pytest
     site.sql("DELETE VERTEX Person")
     limit_writes(monkeypatch, 3)
     monkeypatch.setattr(worksheet, "RECOVERY_STEP_RECORDS", 1)
-    site.after_write = lambda: site.sql("CREATE VERTEX Person SET name = 'Cy'")  # type: ignore[assignment]
+    site.after_write = lambda: site.sql("CREATE VERTEX Person SET name = 'Cy'")
     with pytest.raises(FailedAfterChange, match="The recovery has changed 1 record"):
         site.recover(point, "Person")
 
@@ -394,8 +394,9 @@ def test_records_by_id_cost_only_their_pages(site: Site, monkeypatch: pytest.Mon
 
     monkeypatch.setattr(point, "read_segments", note_pages)
     site.write([delete(ids[0]), delete(ids[70])])
+    site.answers.clear()
     site.recover(point, ids[0], ids[70])
-    assert (read_pages, site.read_count < 10) == ([0, 3], True)
+    assert (read_pages, site.answers["records"] < 10) == ([0, 3], True)
 
 
 def test_a_damaged_page_changes_nothing(site: Site, tmp_path: Path) -> None:
@@ -444,15 +445,14 @@ def test_a_part_comes_from_an_ancestor_only_up_to_the_restore(site: Site, tmp_pa
     restored = site.back_up()
     site.sql("CREATE VERTEX Person SET name = 'Dan'")
     abandoned = site.back_up()
-    site.close()
-    site.replica = restore_replica(tmp_path / "restored", site.repository, restored.manifest.snapshot_id)
+    site.replace_cluster(restore_replica(tmp_path / "restored", site.repository, restored.manifest.snapshot_id))
     # A cluster that was set back with its disks keeps its id.
     with pytest.raises(PartOfOtherDatabase, match="it was set back"):
         site.recover(abandoned, ADA_KNOWS_BOB)
-    site.members.cluster_id = "c2"
+    site.cluster.lineage = Lineage("c2", "c2")
     with pytest.raises(PartOfOtherDatabase, match="of another cluster"):
         site.recover(earlier, ADA)
-    site.members.ancestors.add(cluster_id="c1", index=restored.manifest.log_position.index)
+    site.cluster.lineage = Lineage("c1", "c1").derive_successor("c2", restored.manifest.log_position.index)
     site.sql("CREATE VERTEX Person SET name = 'Eve'")
     with pytest.raises(PartOfOtherDatabase, match="newer than the one from which this cluster was restored"):
         site.recover(abandoned, "Person", on_conflict="overwrite")

@@ -21,7 +21,7 @@ from quiesce.v1.recovery_pb2 import (
 )
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_tools.cli.console import database_check
-from tests.support.core.replica_client import Site, count_links, is_bag, limit_writes
+from tests.support.core.site import Site, count_links, is_bag, limit_writes
 from tests.support.sampling import EXHAUSTIVE, examples
 
 pytestmark = pytest.mark.timeout(1_800 if EXHAUSTIVE else 300)

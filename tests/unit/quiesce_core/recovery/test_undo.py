@@ -31,7 +31,7 @@ from quiesce_core.recovery.part import recover_part
 from quiesce_tools.cli.commands.recover import describe_plan, recovery_to_json
 from quiesce_tools.cli.main import run
 from tests.support.core.archived_site import ArchivedSite, read_ages, read_documents, site
-from tests.support.core.replica_client import (
+from tests.support.core.site import (
     ADA,
     ADA_KNOWS_BOB,
     BOB,
@@ -200,15 +200,14 @@ def test_steps_get_smaller_while_clients_write_the_same_records(
 ) -> None:
     site.write([create({"name": str(number), "age": 30}, class_name="Person") for number in range(13)])
     monkeypatch.setattr(sql_changes, "BATCH_RECORDS", 8)
-    wrong, write = site.run("UPDATE Person SET age = 0"), site.write
+    wrong = site.run("UPDATE Person SET age = 0")
 
-    def lose_each_large_write(operations: Any, statement_id: int = 0) -> Any:
+    def lose_each_large_write(_database: str, operations: Any) -> None:
         if len(operations) > 2:
             rid = RID.from_proto(operations[0].put)
-            write([update(rid, {**site.read(rid), "visits": site.time_ms})])
-        return write(operations, statement_id)
+            site.write([update(rid, {**site.read(rid), "visits": site.time_ms})])
 
-    monkeypatch.setattr(site, "write", lose_each_large_write)
+    site.cluster.hooks["write"] = lose_each_large_write
     assert site.undo(wrong).part.reverted == 16
     assert {record["age"] for rid, record in site.read_all().items() if rid != ADA_KNOWS_BOB} == {30}
     assert "visits" in site.read(ADA)

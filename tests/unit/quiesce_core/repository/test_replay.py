@@ -33,7 +33,8 @@ from quiesce_core.repository.changed_pages import SpillFile
 from quiesce_core.repository.protection import Protection
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.snapshot import Manifest
-from tests.support.core.replica_cluster import ReplicaCluster
+from tests.support.cluster import InProcessCluster
+from tests.support.core.site import recover_whole
 from tests.support.nodes import entries
 from tests.support.nodes.entries import (
     Replica,
@@ -216,23 +217,28 @@ def test_recovery_by_name_around_an_interrupted_replacement(source: ArchivedRepl
 
     def note_state(proposed: Command) -> None:
         states[source.replica.position] = describe_store(source.replica)
-        if proposed.HasField("publish_recovered") and cluster.job_count == 1:
+        if proposed.HasField("publish_recovered") and cluster.calls["publish_recovered"] == 1:
             raise InterruptedError
 
-    snapshot, cluster = source.back_up("s1"), ReplicaCluster(source.replica)
-    states, cluster.before = dict[ChangePosition, dict[str, Any]](), note_state
+    snapshot, cluster = source.back_up("s1"), InProcessCluster(source.replica)
+    states, cluster.log.before_apply = dict[ChangePosition, dict[str, Any]](), note_state
     before = source.apply_ok(write(entries.delete(6, 0)))
     with pytest.raises(InterruptedError):
-        cluster.recover(source.repository, snapshot, replace=True)
-    cluster.recover(source.repository, snapshot, replace=True)
+        recover_whole(cluster, RecoveryPoint(source.repository, snapshot), replace=True)
+    recover_whole(cluster, RecoveryPoint(source.repository, snapshot), replace=True)
     after = source.apply_ok(write(create("A", k="0")))
     states[after] = describe_store(source.replica)
     source.write_file()
     for position, expected in states.items():
         check_point(RecoveryPoint(source.repository, snapshot, until=position), expected)
-    cluster.before = lambda _: None
+    cluster.log.before_apply = lambda _: None
     for until, records in ((before, 5), (after, 7)):
-        assert cluster.recover(source.repository, snapshot, until=until, target=f"copy{records}").records == records
+        assert (
+            recover_whole(
+                cluster, RecoveryPoint(source.repository, snapshot, until=until), target=f"copy{records}"
+            ).records
+            == records
+        )
     source.write_file()
     assert prove_snapshot(source.repository, source.back_up("s2"), source.write_file) == "s1"
 

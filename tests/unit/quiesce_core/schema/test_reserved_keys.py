@@ -20,7 +20,7 @@ from quiesce.errors import InvalidDocument, MalformedExport, UnfitValue
 from quiesce.records import RID, Record, decode_document
 from quiesce.sql.rows import RecordRow
 from quiesce.v1 import record_pb2
-from quiesce.v1.database_pb2 import RecordCluster, SchemaChange
+from quiesce.v1.database_pb2 import PreserveSection, RecordCluster, SchemaChange
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce_core._native import remove_invalid_keys, reserved_key_error
 from quiesce_core.orientdb import ExportReport, ImportOptions, export_database, import_database, import_plan, importer
@@ -29,9 +29,12 @@ from quiesce_core.orientdb.options import ExportOptions, parse_engine_version
 from quiesce_core.schema.bodies import MAX_NESTING, validate_strictly_and_read_class
 from quiesce_tools.web.record_json import row_to_json
 from quiesce_tools.web.requests import encode_json
-from tests.support.client.memory_database import MemoryDatabase
+from tests.support.cluster import InProcessCluster
+from tests.support.cluster.database import SqlDatabase
 from tests.support.core import export_builder
-from tests.support.core.cluster_in_memory import ClusterInMemory
+from tests.support.core.sample_database import (
+    add_database,
+)
 from tests.support.nodes import entries
 from tests.support.nodes.entries import BLOB, DOCUMENT, Replica, alter, command, create_in, fill, update, write
 from tests.support.sampling import examples
@@ -166,24 +169,25 @@ def accepts(replica: Replica, body: bytes) -> bool:
     return not replica.write(create_in(CLASSLESS, body)).HasField("failure")
 
 
-def database_with(body: bytes, kind: record_pb2.RecordKind.ValueType = DOCUMENT) -> ClusterInMemory:
-    cluster = ClusterInMemory()
+def database_with(body: bytes, kind: record_pb2.RecordKind.ValueType = DOCUMENT) -> InProcessCluster:
+    cluster = InProcessCluster(level=RESERVED_KEYS_LEVEL - 1)
     clusters = [RecordCluster(id=0, name="internal"), RecordCluster(id=4, name="notes")]
-    cluster.add("source", [record_pb2.Record(cluster=4, version=1, kind=kind, body=body)], clusters)
+    add_database(cluster, "source", [record_pb2.Record(cluster=4, version=1, kind=kind, body=body)], clusters)
+    cluster.raise_level()
     return cluster
 
 
-async def copy_by_export(cluster: ClusterInMemory, path: Path) -> tuple[bytes, ExportReport]:
+async def copy_by_export(cluster: InProcessCluster, path: Path) -> tuple[bytes, ExportReport]:
     """Export the database `source` and import it. Return the body of its record after that."""
-    report = await export_database(cluster, "source", path, gzip=False)
-    await import_database(cluster, path, "copy")
+    report = await export_database(cluster.async_client, "source", path, gzip=False)
+    await import_database(cluster.async_client, path, "copy")
     return cluster.databases["copy"].records[4, 0].body, report
 
 
-def run_statements(record: Record) -> None:
-    memory = MemoryDatabase()
+def run_statements(memory: SqlDatabase, record: Record) -> None:
     rid = RID(CLASSLESS, 0)
-    memory.records[rid] = Record(rid, 1, record.kind, record.body)
+    memory.write([create_in(CLASSLESS, record.body)])
+    memory.cluster.raise_level()
     for projection in ("*", "a.@class, a.a", "a.asString()"):
         assert len(memory.run(f"SELECT {projection} FROM {rid}")) == 1
     # A map has no positions.
@@ -200,12 +204,13 @@ async def run_readers(body: bytes, folder: Path) -> bytes:
     cluster = database_with(body)
     record = Record.from_proto(cluster.databases["source"].records[4, 0])
     encode_json(row_to_json(RecordRow.from_record(record, UTC)))
-    run_statements(record)
+    with SqlDatabase(InProcessCluster(level=RESERVED_KEYS_LEVEL - 1)) as memory:
+        run_statements(memory, record)
     copied, _ = await copy_by_export(cluster, folder / "export.json")
     inspect_export(folder / "export.json")
     # Record cluster 4 gets another id in both of these, so all links are rewritten.
-    await import_database(cluster, folder / "export.json", "copy", ImportOptions(merge=True))
-    await export_database(cluster, "source", folder / "old.json", options=OLD_ENGINE)
+    await import_database(cluster.async_client, folder / "export.json", "copy", ImportOptions(merge=True))
+    await export_database(cluster.async_client, "source", folder / "old.json", options=OLD_ENGINE)
     await import_database(None, folder / "old.json", "old", ImportOptions(dry_run=True))
     return copied
 
@@ -255,7 +260,8 @@ async def test_a_record_whose_escapes_exceed_the_size_limit_is_imported(
 
 async def test_a_flat_record_that_is_no_longer_text_is_exported_as_a_blob(tmp_path: Path) -> None:
     cluster = database_with(b"\xff", BLOB)
-    cluster.databases["source"].definition.preserved["flatRecords"] = b'["#4:0"]'
+    section = PreserveSection(section="flatRecords", json=b'["#4:0"]')
+    await cluster.async_client.alter_schema("source", [SchemaChange(preserve=section)])
     assert (await copy_by_export(cluster, tmp_path / "export.json"))[0] == b"\xff"
 
 
@@ -265,7 +271,7 @@ async def test_an_import_names_a_record_with_an_invalid_embedded_class(tmp_path:
         export_builder.build_record_json(14, 0, inner={"@type": "d", "@class": [], "a": "#1:1"}),
     )
     with pytest.raises(MalformedExport, match="record #14:0: @class is not a string"):
-        await import_database(ClusterInMemory(), path, "copy")
+        await import_database(InProcessCluster().async_client, path, "copy")
 
 
 def test_the_invalid_class_of_an_embedded_document_is_not_read() -> None:

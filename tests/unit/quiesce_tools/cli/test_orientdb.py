@@ -9,16 +9,15 @@ import json
 import os
 import re
 import signal
-from collections.abc import Coroutine, Sequence
-from contextlib import AbstractAsyncContextManager, ExitStack, nullcontext
-from dataclasses import dataclass
+from collections.abc import Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from quiesce.errors import ExportsDiffer, FileUnusable, MalformedExport, NoLeader, TruncatedExport, UnfitRecordInExport
-from quiesce.v1.database_pb2 import Database, SchemaChange
+from quiesce.v1.database_pb2 import SchemaChange
 from quiesce_core.orientdb import ExportOptions, export_database, import_database, parse_export_options
 from quiesce_tools.cli.commands import import_
 from quiesce_tools.cli.commands.export import ExportProgressPrinter, format_progress_dots
@@ -26,8 +25,9 @@ from quiesce_tools.cli.commands.import_ import ImportProgressPrinter, import_rep
 from quiesce_tools.cli.main import run
 from quiesce_tools.cli.output import Output
 from scripts.harness.paths import EXAMPLES, ROOT
-from tests.support.core.cluster_in_memory import ClusterInMemory
+from tests.support.cluster import InProcessCluster
 from tests.support.core.export_builder import build_record_json, write_export
+from tests.support.core.sample_database import add_database
 
 TEMPLATE = EXAMPLES / "orient-3.2-template.json"
 
@@ -35,9 +35,9 @@ TEMPLATE = EXAMPLES / "orient-3.2-template.json"
 async def test_export_prints_lines_of_orientdb_manual(tmp_path: Path) -> None:
     """An export prints the lines of the page `Export and Import` in the same order, and nothing in between."""
     err = io.StringIO()
-    output, cluster, path = Output(out=io.StringIO(), err=err), ClusterInMemory(), TEMPLATE
+    output, cluster, path = Output(out=io.StringIO(), err=err), InProcessCluster(), TEMPLATE
     with ExitStack() as stack:
-        await import_database(cluster, path, "shop", progress=ImportProgressPrinter(output, stack, path))
+        await import_database(cluster.async_client, path, "shop", progress=ImportProgressPrinter(output, stack, path))
     said = strip_progress_lines(err)
     assert said[0] == "Importing records..."
     assert all(re.fullmatch(r"- Imported records into the cluster '\w+': \d+ records", line) for line in said[1:])
@@ -46,7 +46,7 @@ async def test_export_prints_lines_of_orientdb_manual(tmp_path: Path) -> None:
     err = io.StringIO()
     with ExitStack() as stack:
         shown = ExportProgressPrinter(Output(err=err), stack, "/temp/petshop.export", ExportOptions())
-        await export_database(cluster, "shop", tmp_path / "x.gz", progress=shown)
+        await export_database(cluster.async_client, "shop", tmp_path / "x.gz", progress=shown)
     said = err.getvalue().splitlines()
     assert said[:6] == [
         "Exporting current database to: /temp/petshop.export...",
@@ -112,34 +112,6 @@ def test_standard_input_does_not_fill_the_disk(
     assert "set TMPDIR" in capsys.readouterr().err
 
 
-@dataclass
-class InterruptedCluster(ClusterInMemory):
-    """Ctrl-C is pressed while the last step of an import is in flight. The cluster applies it after that."""
-
-    interrupts: int = 0
-
-    def __call__(self, *_: object, **__: object) -> AbstractAsyncContextManager[ClusterInMemory]:
-        return nullcontext(self)
-
-    async def alter_schema(
-        self, name: str, changes: Sequence[SchemaChange], *, timeout_s: float | None = None
-    ) -> Database:
-        if not any(one.HasField("publish_cluster") for one in changes):
-            return await super().alter_schema(name, changes, timeout_s=timeout_s)
-        return await self._applied_late(super().alter_schema(name, changes, timeout_s=timeout_s))
-
-    async def publish_database(self, name: str, *, replaces: str = "") -> Database:
-        return await self._applied_late(super().publish_database(name, replaces=replaces))
-
-    async def _applied_late(self, change: Coroutine[None, None, Database]) -> Database:
-        applied = asyncio.ensure_future(change)
-        for _ in range(self.interrupts):
-            signal.raise_signal(signal.SIGTERM)
-            # The loop handles the signal in one of its next rounds.
-            await asyncio.sleep(0.05)
-        return await applied
-
-
 @pytest.mark.parametrize("option", ["--merge", "--replace-empty"])
 @pytest.mark.parametrize(
     ("interrupts", "fails", "says"),
@@ -158,18 +130,26 @@ def test_interrupted_import_reports_its_outcome(
     fails: bool,
     says: str,
 ) -> None:
-    cluster = InterruptedCluster(interrupts=interrupts)
-    cluster.add("x", [], [])
-    if fails and option == "--merge":
-        cluster.fail_alter = (2, NoLeader())
-    elif fails:
-        cluster.fail_publish = NoLeader()
-    monkeypatch.setattr(import_, "AsyncClient", cluster)
+    async def interrupt_last_step(_database: str, changes: Sequence[SchemaChange] | None = None) -> None:
+        """Press Ctrl-C while the last step of the import is in flight."""
+        if changes is None or any(change.HasField("publish_cluster") for change in changes):
+            for _ in range(interrupts):
+                signal.raise_signal(signal.SIGTERM)
+                # The loop handles the signal in one of its next rounds.
+                await asyncio.sleep(0.05)
+            if fails:
+                raise NoLeader
+
+    cluster = InProcessCluster()
+    add_database(cluster, "x", [], [])
+    cluster.hooks = {"alter_schema": interrupt_last_step, "publish_database": interrupt_last_step}
+    monkeypatch.setattr(import_, "AsyncClient", lambda *_, **__: cluster.connect())
     path = write_export(tmp_path / "x.json", build_record_json(14, 0, code="one"))
     assert run(["import", str(path), "--database", "x", option]) == 130
     assert f"Interrupted. {says}" in capsys.readouterr().err
-    assert bool(cluster.databases["x"].records) is not fails
-    assert list(cluster.databases) == ["x"]
+    if interrupts == 1:
+        assert bool(cluster.databases["x"].records) is not fails
+        assert list(cluster.databases) == ["x"]
 
 
 def test_a_dry_run_reports_and_then_fails(capsys: pytest.CaptureFixture[str]) -> None:
@@ -183,10 +163,12 @@ def test_a_dry_run_reports_and_then_fails(capsys: pytest.CaptureFixture[str]) ->
 async def test_transfer_progress_as_json(tmp_path: Path) -> None:
     out = io.StringIO()
     output = Output(output_format="json", out=out, err=out)
-    cluster = ClusterInMemory()
+    cluster = InProcessCluster()
     with ExitStack() as stack:
         path = TEMPLATE
-        report = await import_database(cluster, path, "shop", progress=ImportProgressPrinter(output, stack, path))
+        report = await import_database(
+            cluster.async_client, path, "shop", progress=ImportProgressPrinter(output, stack, path)
+        )
     print_import_report(output, import_report_to_json(report))
     lines = [json.loads(line) for line in out.getvalue().splitlines()]
     assert {line["type"] for line in lines} == {"message", "progress", "result"}

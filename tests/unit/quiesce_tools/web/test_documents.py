@@ -8,7 +8,7 @@ import pytest
 from quiesce.errors import InvalidRequest, StatementNotSupported
 from quiesce.sql.scripts import run_script
 from quiesce_tools.web.documents import _BatchOperation, _check_no_temporary_links, _parse_operation
-from tests.support.client.memory_database import MemoryDatabase
+from tests.support.cluster.database import SqlDatabase
 
 
 def build_operation(kind: str, record: dict[str, str]) -> _BatchOperation:
@@ -16,7 +16,7 @@ def build_operation(kind: str, record: dict[str, str]) -> _BatchOperation:
 
 
 def test_batch_cannot_change_the_class_of_a_record() -> None:
-    database = MemoryDatabase()
+    database = SqlDatabase()
     [vertex] = database.run("create vertex")
     with pytest.raises(InvalidRequest, match="cannot become"):
         run_script(database, _parse_operation(build_operation("u", {"@rid": str(vertex["@rid"]), "@class": "E"})))

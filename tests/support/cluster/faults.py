@@ -1,0 +1,73 @@
+"""Scripted faults around the methods of a real client. An error here is one that remains after all its retries."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+from collections import Counter
+from collections.abc import AsyncIterator, Callable
+from contextlib import aclosing
+from typing import Any
+
+
+async def hang(*_arguments: object, **_options: object) -> None:
+    await asyncio.Event().wait()
+
+
+class Faults:
+    """Faults by the name of a point.
+
+    The point `write` is before each call of that method. `write_answer` is after it has taken effect, or before each
+    message if the method is a stream.
+
+    Attributes:
+        calls: how often each point was reached.
+        fail: the errors of the next visits of a point. None lets a visit pass.
+        hooks: a function or coroutine function for each visit. It gets the positional arguments, or the answer.
+    """
+
+    def __init__(self) -> None:
+        self.calls: Counter[str] = Counter()
+        self.fail: dict[str, list[Any]] = {}
+        self.hooks: dict[str, Callable[..., Any]] = {}
+
+    async def visit(self, point: str, *arguments: Any) -> None:
+        self.calls[point] += 1
+        if point in self.hooks and inspect.isawaitable(result := self.hooks[point](*arguments)):
+            await result
+        if self.fail.get(point) and (error := self.fail[point].pop(0)):
+            raise error
+
+    def instrument(self, client: object) -> None:
+        """Add the points to all public methods of a client that call the cluster."""
+        for name, method in vars(type(client)).items():
+            if name.startswith("_") or name == "close" or not inspect.isfunction(method):
+                continue
+            result_type = method.__annotations__["return"]
+            if inspect.iscoroutinefunction(method):
+                wrapper: Any = self._call
+            elif result_type.startswith(("AsyncIterator", "AsyncGenerator")):
+                wrapper = self._stream
+            elif result_type == "AsyncScan":
+                wrapper = self._scan
+            else:
+                continue
+            setattr(client, name, functools.partial(wrapper, name, getattr(client, name)))
+
+    async def _call(self, name: str, method: Any, /, *arguments: Any, **options: Any) -> Any:
+        await self.visit(name, *arguments)
+        answer = await method(*arguments, **options)
+        await self.visit(f"{name}_answer", answer)
+        return answer
+
+    async def _stream(self, name: str, method: Any, /, *arguments: Any, **options: Any) -> AsyncIterator[Any]:
+        await self.visit(name, *arguments)
+        async with aclosing(method(*arguments, **options)) as answers:
+            async for answer in answers:
+                await self.visit(f"{name}_answer", answer)
+                yield answer
+
+    def _scan(self, name: str, method: Any, /, *arguments: Any, **options: Any) -> Any:
+        scan = method(*arguments, **options)
+        return type(scan)(self._stream(name, lambda *_: scan.batches, *arguments))

@@ -1,0 +1,114 @@
+"""Replaces Raft: a proposal is committed at once, and all replicas apply it before the proposer continues."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+from collections.abc import Callable, Collection, Mapping, Sequence
+
+from nodes.raft.consensus import choose_next_leader
+from nodes.raft.node import ConsensusStatus, PeerProgress
+from quiesce.errors import NotLeader
+from quiesce.text import clock_ms
+from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER
+from quiesce.v1.peer_pb2 import Command, Outcome
+from quiesce.v1.record_pb2 import WriteRequest
+from tests.support.cluster.network import Listener
+from tests.support.nodes.entries import Replica, entry
+
+
+class InstantLog:
+    """`before_apply` sees each command that a node proposes. It may change the command, or raise an error."""
+
+    def __init__(self, replicas: dict[int, Replica], listeners: Mapping[int, Listener]) -> None:
+        self.replicas = replicas
+        self.listeners = listeners
+        self.leader_id = 1
+        self.before_apply: Callable[[Command], object] = lambda _: None
+        self._lock = threading.Lock()
+
+    def append(self, *commands: Command) -> list[Outcome]:
+        """Apply one entry on all replicas, and return the outcomes of its commands."""
+        with self._lock:
+            index, term = self.replicas[self.leader_id].state.applied
+            entries = [entry(index + 1, *commands, term=max(term, 1))]
+            outcomes = {node_id: replica.state.apply(entries) for node_id, replica in self.replicas.items()}
+        return [outcome for _, outcome in outcomes[self.leader_id]]
+
+
+class InstantConsensus:
+    """The methods of `Consensus` that the services of one node use."""
+
+    def __init__(self, log: InstantLog, node_id: int, on_applied: Callable[[Command], None]) -> None:
+        self._log = log
+        self._node_id = node_id
+        self._on_applied = on_applied
+
+    @property
+    def is_leader(self) -> bool:
+        return self._log.leader_id == self._node_id
+
+    def check_can_propose(self) -> None:
+        if not self.is_leader:
+            raise NotLeader(node_id=self._node_id, leader_address=self.get_client_addresses()[self._log.leader_id])
+
+    async def propose(self, command: Command, *, timeout_s: float) -> Outcome:
+        return (await self._commit([command]))[0]
+
+    async def propose_writes(self, writes: Sequence[bytes], header: Command, *, timeout_s: float) -> list[Outcome]:
+        commands = [Command(write=WriteRequest.FromString(write)) for write in writes]
+        for command in commands:
+            command.MergeFrom(header)
+        return await self._commit(commands)
+
+    async def _commit(self, commands: list[Command]) -> list[Outcome]:
+        self.check_can_propose()
+        for command in commands:
+            self._log.before_apply(command)
+        outcomes = self._log.append(*commands)
+        self._on_applied(commands[-1])
+        await asyncio.sleep(0)
+        return outcomes
+
+    async def await_read_barrier(self, *, timeout_s: float) -> int:
+        return self._log.replicas[self._node_id].state.applied[0]
+
+    async def transfer_leadership(
+        self, target: int = 0, *, avoid: Collection[int] = (), without: Collection[int] = (), **_: object
+    ) -> int:
+        self.check_can_propose()
+        peers = self.get_status().peers
+        self._log.leader_id = target or choose_next_leader(peers, leader=self._node_id, avoid=avoid, without=without)
+        return self._log.leader_id
+
+    def get_status(self) -> ConsensusStatus:
+        index, term = self._log.replicas[self._node_id].state.applied
+        peers = {node: PeerProgress(index, listener.is_reachable) for node, listener in self._log.listeners.items()}
+        return ConsensusStatus(
+            role=NODE_ROLE_LEADER if self.is_leader else NODE_ROLE_FOLLOWER,
+            term=term,
+            leader_id=self._log.leader_id,
+            commit_index=index,
+            applied_index=index,
+            last_index=index,
+            voters=list(peers),
+            peers=peers if self.is_leader else {},
+        )
+
+    def get_client_addresses(self) -> dict[int, str]:
+        return {node_id: listener.address for node_id, listener in self._log.listeners.items()}
+
+    get_member_addresses = get_client_addresses
+
+    def get_quorum_time_ms(self) -> int:
+        return clock_ms()
+
+    def get_write_limit(self) -> float:
+        return math.inf
+
+    def list_state_transfers(self) -> list[object]:
+        return []
+
+    def set_priority(self, priority: int) -> None:
+        """Do nothing, because there are no elections."""

@@ -1,0 +1,183 @@
+"""Connects the services of a node as `nodes.daemon.RunningNode` does, but without users and the upkeep of the disk."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Executor, Future
+from typing import Any, NoReturn
+
+from nodes.daemon import run_until_first_completes
+from nodes.data_directory import DataDirectory, NodeIdentity
+from nodes.service.ballast import Ballast
+from nodes.service.changes import ChangesService
+from nodes.service.compactor import Compactor
+from nodes.service.databases import DatabasesService, run_index_builds
+from nodes.service.members import ClusterMembers
+from nodes.service.node import NodeService
+from nodes.service.records import RecordsService
+from nodes.service.requests import ClientCalls, LogClock, Proposer, ViewProvider
+from nodes.service.serving import CaughtUp, GateState, ServingGate
+from nodes.service.serving_control import ServingControl
+from nodes.service.snapshots import SnapshotRunner, VerificationWorker, WorkerRateControl
+from nodes.service.views import ReadScheduler
+from nodes.service.watermark import Watermark
+from nodes.state.leases import LeaseId
+from quiesce import __version__
+from quiesce.limits import CHANGE_LOG_BYTES
+from quiesce.text import clock_ms
+from quiesce.v1 import change_pb2_grpc, database_pb2_grpc, node_pb2_grpc, record_pb2_grpc
+from quiesce.v1.node_pb2 import CheckpointPosition, ScrubStatus
+from quiesce_core.server.measurements import ClientLatencies
+from quiesce_core.snapshot.history import Lineage
+from scripts.harness.waiting import async_until
+from tests.support.cluster.network import Services
+from tests.support.nodes.entries import Replica
+
+_PACKED_METHODS = {f"/quiesce.v1.{method}" for method in ("Records/Scan", "Changes/Watch", "Changes/WatchAll")}
+_STALL_S = 600.0
+
+
+class _InlineExecutor(Executor):
+    """Runs reads without a thread, because virtual time would not wait for one."""
+
+    def submit(self, function: Any, /, *arguments: Any, **options: Any) -> Future[Any]:
+        future: Future[Any] = Future()
+        try:
+            future.set_result(function(*arguments, **options))
+        except Exception as error:  # noqa: BLE001 - the future raises it
+            future.set_exception(error)
+        return future
+
+
+def _raise(error: Exception) -> NoReturn:
+    raise error
+
+
+class NodeServices(Services):
+    """The services of one node in one event loop.
+
+    The background tasks of a node poll. They run only while they have work, so that idle virtual time costs nothing.
+    """
+
+    def __init__(self, replica: Replica, lineage: Lineage, consensus: Any) -> None:
+        super().__init__(packed=_PACKED_METHODS)
+        state = self._state = replica.state
+        self._consensus, self._data = consensus, DataDirectory(replica.directory)
+        self._tasks: dict[object, asyncio.Task[None]] = {}
+        self._gate = ServingGate(clock_ms=clock_ms, monotonic=time.monotonic, grace_s=5.0)
+        self._gate.step(CaughtUp(self._gate.catch_up_attempt))
+        calls = ClientCalls(
+            node_id=state.node_id,
+            cluster_id=lineage.cluster_id,
+            other_addresses=lambda: "",
+            gate=self._gate,
+            has_leader=lambda: True,
+            on_damage=_raise,
+            admission=self.admission,
+            max_scans=64,
+        )
+        clock, latencies = LogClock(consensus.get_quorum_time_ms, time.monotonic), ClientLatencies()
+        proposals = self._proposals = Proposer(consensus, clock, lambda: state.level)
+        reads, scheduler = ViewProvider(consensus, state), ReadScheduler(calls, _InlineExecutor())
+        records = RecordsService(calls, reads, proposals, scheduler, latencies, scan_stall_s=_STALL_S)
+        databases = DatabasesService(calls, reads, proposals, scheduler)
+        changes = ChangesService(
+            calls, consensus, state, proposals, scheduler, get_limit_bytes=lambda: CHANGE_LOG_BYTES, stall_s=_STALL_S
+        )
+        record_pb2_grpc.add_RecordsServicer_to_server(records, self.grpc)
+        database_pb2_grpc.add_DatabasesServicer_to_server(databases, self.grpc)
+        change_pb2_grpc.add_ChangesServicer_to_server(changes, self.grpc)
+        node_pb2_grpc.add_NodeServicer_to_server(self._build_node_service(lineage, calls, clock, latencies), self.grpc)
+
+    def _build_node_service(
+        self, lineage: Lineage, calls: ClientCalls, clock: LogClock, latencies: ClientLatencies
+    ) -> NodeService:
+        state, data, node_id = self._state, self._data, self._state.node_id
+        rate = WorkerRateControl(self._get_lease_id, has_clients=lambda: False)
+        workers: Any = {"node_id": node_id, "cluster_id": lineage.cluster_id, "data": data, "rate": rate}
+        snapshots = SnapshotRunner(own_lease=self._get_own_lease_id, on_damage=_raise, **workers)
+        self._verification = VerificationWorker(
+            lease=lambda: (getattr(self._get_lease_id(), "epoch", None), self._get_own_lease_id() is not None),
+            is_disk_full=lambda: False,
+            on_damage=_raise,
+            **workers,
+        )
+        shared: Any = {"consensus": self._consensus, "state": state, "proposals": self._proposals}
+        self._control = ServingControl(
+            node_id=node_id,
+            gate=self._gate,
+            cancel_reads=calls.cancel_reads,
+            clock=clock,
+            set_health=lambda _: asyncio.sleep(0),
+            on_lease=snapshots.handle_lease_change,
+            **shared,
+        )
+        shared["serving_control"] = self._control
+        addresses, watermark = self._consensus.get_client_addresses(), Watermark(lambda: 1 << 40, 1 << 30)
+        return NodeService(
+            identity=NodeIdentity.from_lineage(node_id, lineage, addresses),
+            address=addresses[node_id],
+            version=__version__,
+            members=ClusterMembers(node_id=node_id, lineage=lineage, backup_priority=0, nobackup=False, **shared),
+            max_lag_entries=10_000,
+            data=data,
+            gate=self._gate,
+            calls=calls,
+            snapshots=snapshots,
+            verification=self._verification,
+            worker_rate=rate,
+            latencies=latencies,
+            watermark=watermark,
+            compactor=Compactor(state.store, data, watermark, Ballast(data.ballast, 0), calls.scans),
+            get_scrub_status=ScrubStatus,
+            **shared,
+        )
+
+    def _get_lease_id(self) -> LeaseId | None:
+        lease = self._state.store.state.lease
+        return None if lease is None else LeaseId.from_lease(lease)
+
+    def _get_own_lease_id(self) -> LeaseId | None:
+        self._control.refresh_lease()
+        return self._control.own_lease
+
+    def follow_lease(self) -> None:
+        """Run the serving control until there is no lease, and the node serves."""
+
+        def is_idle() -> bool:
+            return not (self._get_lease_id() or self._control.lease) and self._gate.state is GateState.SERVING
+
+        self._run_until(self._control_serving, is_idle)
+
+    async def _control_serving(self) -> None:
+        self._state.on_checkpoint = self._record_checkpoint
+        try:
+            await self._control.run()
+        finally:
+            self._state.on_lease_changed = lambda _: None
+
+    def _record_checkpoint(self, epoch: int, position: CheckpointPosition) -> None:
+        self._data.record_log_position(position)
+        self._verification.capture_digests(epoch, self._state.store, _InlineExecutor())
+
+    def build_indexes(self) -> None:
+        """Fill the indexes that are too large for one command."""
+        self._run_until(
+            self._run_index_builds,
+            lambda: not any(schema.building_indexes for schema in self._state.store.state.databases.values()),
+        )
+
+    async def _run_index_builds(self) -> None:
+        await run_index_builds(self._consensus, self._state, self._proposals)
+
+    def _run_until(self, work: Callable[[], Coroutine[Any, Any, None]], is_idle: Callable[[], bool]) -> None:
+        async def run() -> None:
+            # New work may arrive while the task is being cancelled.
+            while not is_idle():
+                await run_until_first_completes(work(), async_until(is_idle, math.inf, every_s=0.5))
+
+        if not is_idle() and (work not in self._tasks or self._tasks[work].done()):
+            self._tasks[work] = asyncio.create_task(run())
