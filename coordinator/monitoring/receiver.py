@@ -10,7 +10,7 @@ from coordinator.repositories.access import BackgroundThreads
 from quiesce.errors import RepositoryBusy
 from quiesce_core.daemon.http_client import post_json, send_get
 
-_RESPONSE_TIMEOUT_S = 10.0
+RESPONSE_TIMEOUT_S = 10.0
 # A call can outlive its time limit: a name does not resolve, or the answer comes byte by byte.
 _MAX_OPEN_CALLS = 4
 
@@ -31,7 +31,7 @@ class AlarmReceiver:
         """
         request = partial(send_get, self._url) if body is None else partial(post_json, self._url, body)
         try:
-            async with asyncio.timeout(_RESPONSE_TIMEOUT_S):
-                await self._threads.run("receiver", partial(request, timeout_s=_RESPONSE_TIMEOUT_S))
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+                await self._threads.run("receiver", partial(request, timeout_s=RESPONSE_TIMEOUT_S))
         except (TimeoutError, RepositoryBusy):
-            raise TimeoutError(f"no answer within {_RESPONSE_TIMEOUT_S:g} s") from None
+            raise TimeoutError(f"no answer within {RESPONSE_TIMEOUT_S:g} s") from None

@@ -30,7 +30,7 @@ log = structlog.get_logger("webhook")
 
 _CHECK_INTERVAL_S = 3.0
 # A cluster that does not answer delays a report by this time at most.
-_SYNC_TIMEOUT_S = 3.0
+SYNC_TIMEOUT_S = 3.0
 _STOP_TIMEOUT_S = 3.0
 # The leader gets this time to report a condition first.
 FOLLOWER_DELAY_MS = 15_000
@@ -134,7 +134,7 @@ class Webhook:
     async def _try_sync_logs(self, client: AsyncClient, ended_keys: Collection[ConditionKey] = ()) -> bool:
         """Read the logs of the others, and write this one's without `ended_keys`. Return whether that succeeded."""
         try:
-            async with asyncio.timeout(_SYNC_TIMEOUT_S):
+            async with asyncio.timeout(SYNC_TIMEOUT_S):
                 await self._sync_logs(DocumentStore(client, ALERT_LOGS), ended_keys)
         except (QuiesceError, TimeoutError):
             # The others cannot write either, so their silence means nothing.

@@ -66,7 +66,7 @@ from quiesce_core.snapshot.pages import PAGE_POSITIONS, SegmentRow
 
 SNAPSHOT_RECORDS_SERVICE = messages.DESCRIPTOR.services_by_name["SnapshotRecords"].full_name
 # A call that has waited this long for its turn is refused, and the client repeats it.
-_QUEUE_S = 5.0
+QUEUE_S = 5.0
 # A database that no call has used for this time is closed.
 _IDLE_S = 60.0
 # The tag and the length of an item in a list, and the other fields of an answer.
@@ -74,7 +74,7 @@ _ITEM_BYTES, _RESPONSE_BYTES = 5, 16
 # A small segment counts as this much, because it may need a request of its own.
 _MIN_ROW_BYTES = 8 << 10
 # The pages that one call of Get may read. The records of its answer are in memory before their size is known.
-_GET_PAGES_BYTES = 2 * READ_RESPONSE_BYTES
+GET_PAGES_BYTES = 2 * READ_RESPONSE_BYTES
 _get_page = attrgetter("cluster", "page")
 
 Result = TypeVar("Result")
@@ -230,7 +230,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
             ids = dict.fromkeys((rid.cluster, rid.position) for rid in request.ids)
             pages = {(cluster, position // PAGE_POSITIONS) for cluster, position in ids}
             sizes = filter(None, map(opened.database.estimate_page_bytes, pages))
-            if len(ids) <= 1 or sum(max(size, _MIN_ROW_BYTES) for size in sizes) <= _GET_PAGES_BYTES:
+            if len(ids) <= 1 or sum(max(size, _MIN_ROW_BYTES) for size in sizes) <= GET_PAGES_BYTES:
                 response = messages.SnapshotRecordList(records=opened.database.get_records(ids))
                 if response.ByteSize() <= READ_RESPONSE_BYTES:
                     return response
@@ -345,7 +345,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
             SnapshotReadTimeout: the work takes too long.
         """
         try:
-            slot = await self._slots[location].wait_and_acquire(PRINCIPAL.get(), _QUEUE_S)
+            slot = await self._slots[location].wait_and_acquire(PRINCIPAL.get(), QUEUE_S)
         except ServerOverloaded:
             self._threads.check_not_stalled(location)
             raise

@@ -5,11 +5,29 @@ from __future__ import annotations
 import asyncio
 import functools
 import selectors
+import threading
+import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor
 from typing import Any, ParamSpec
 
+import pytest
+
 Arguments = ParamSpec("Arguments")
+_THREAD_POLL_S = 0.002
+# The gate of each thread that waits at one.
+_awaited_gates: list[ThreadGate] = []
+
+
+class ThreadGate(threading.Event):
+    """An event at which a test blocks a thread. Virtual time does not wait for such a thread."""
+
+    def wait(self, timeout: float | None = None) -> bool:
+        _awaited_gates.append(self)
+        try:
+            return super().wait(timeout)
+        finally:
+            _awaited_gates.remove(self)
 
 
 class _JumpingSelector(selectors.DefaultSelector):
@@ -19,10 +37,17 @@ class _JumpingSelector(selectors.DefaultSelector):
         super().__init__()
         self.seconds = 0.0
         self.in_threads: set[asyncio.Future[Any]] = set()
+        self.threads: list[threading.Thread] = []
+
+    def _has_working_threads(self) -> bool:
+        self.threads = [thread for thread in self.threads if thread.is_alive()]
+        return len(self.in_threads) + len(self.threads) > sum(not gate.is_set() for gate in _awaited_gates.copy())
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        if timeout is None or (timeout > 0 and self.in_threads):
+        if timeout is None:
             return super().select()
+        if timeout > 0 and self._has_working_threads():
+            return super().select(_THREAD_POLL_S)
         ready = super().select(0)
         if not ready:
             self.seconds += max(timeout, 0)
@@ -48,6 +73,31 @@ class JumpingLoop(asyncio.SelectorEventLoop):
     async def shutdown_default_executor(self, *_timeout: Any) -> None:  # type: ignore[override]
         # A timeout would expire at once.
         await super().shutdown_default_executor()
+
+
+class VirtualClocksLoop(JumpingLoop):
+    """While this loop runs, the clocks of the module `time` follow it. It also waits for its daemon threads."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._clock_origins_s = {"monotonic": time.monotonic(), "time": time.time()}
+
+    def run_forever(self) -> None:
+        loop_thread, start = threading.current_thread(), threading.Thread.start
+
+        def start_and_track(thread: threading.Thread) -> None:
+            start(thread)
+            if thread.daemon and threading.current_thread() is loop_thread:
+                self._jumping.threads.append(thread)
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(threading.Thread, "start", start_and_track)
+            for name, origin_s in self._clock_origins_s.items():
+                patch.setattr(time, name, lambda origin_s=origin_s: origin_s + self.time())
+                patch.setattr(
+                    time, f"{name}_ns", lambda origin_s=origin_s: int(origin_s * 1e9) + round(self.time() * 1e9)
+                )
+            super().run_forever()
 
 
 def in_virtual_time(test: Callable[Arguments, Coroutine[Any, Any, None]]) -> Callable[Arguments, None]:

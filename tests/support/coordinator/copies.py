@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -16,7 +15,8 @@ from coordinator.schedule.scheduler import PolicyStore
 from coordinator.snapshots.copier import Copier
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot import ManifestPosition, decode_manifest
-from tests.support.coordinator.fakes import FakeCluster, make_draft, make_histories
+from tests.support.cluster import InProcessCluster
+from tests.support.coordinator.parts import make_draft, make_histories, run_with_started_tasks
 
 HOUR = 3_600_000
 START = 1_795_000_000_000
@@ -28,20 +28,22 @@ class CopierFixture:
     def __init__(self, directory: Path, source: str = "") -> None:
         self.time_ms = START
         self.here, self.there = source or directory / "here", directory / "there"
-        self.policies = PolicyStore(FakeCluster())
-        self.histories = make_histories(FakeCluster())
+        cluster = InProcessCluster()
+        self.policies = PolicyStore(cluster.async_client)
+        self.histories = make_histories(cluster)
         names = {"default": str(self.here), "offsite": str(self.there)}
-        self.known = KnownRepositories(FakeCluster(), names)
+        self.known = KnownRepositories(cluster.async_client, names)
+        self.locate = partial(resolve_repository, repositories=names)
         self.copier = Copier(
             known_repositories=self.known,
             policies=self.policies,
-            cluster_id=lambda: "fake",
+            cluster_id=lambda: "c1",
             histories=self.histories,
             clock=lambda: self.time_ms,
-            locate=partial(resolve_repository, repositories=names),
+            locate=self.locate,
         )
 
-    async def backup(self, index: int, *, policy: str = "nightly", cluster_id: str = "fake") -> str:
+    async def backup(self, index: int, *, policy: str = "nightly", cluster_id: str = "c1") -> str:
         """Publish a snapshot with this log index. Its id is not in the order of time, as if a clock was set back."""
         snapshot_id = f"{policy or 'manual'}-{99 - index}"
         repository = open_repository(str(self.here), create=True)
@@ -59,8 +61,7 @@ class CopierFixture:
 
     async def copy(self) -> list[str]:
         """Do what is due now, and return which snapshots are at the other place."""
-        await self.copier.start_due_copies()
-        await asyncio.gather(*self.copier._tasks.values())
+        await run_with_started_tasks(self.copier.start_due_copies())
         return self.copied()
 
     def copied(self) -> list[str]:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 
 from coordinator.drills.assertions import DrillAssertion
 from coordinator.drills.temporary_cluster import DrillCheckResult
@@ -30,7 +32,7 @@ def put_snapshot(location: str, snapshot_id: str, records: Mapping[str, int] = R
     repository.publish_manifest(
         Manifest(
             snapshot_id=snapshot_id,
-            cluster_id="fake",
+            cluster_id="c1",
             node_id=1,
             log_position=ManifestPosition(1, 50, 5, 7),
             content_id=compute_table_content_id(table),
@@ -76,42 +78,50 @@ class FakeTemporaryCluster:
         # Why an assertion fails, by its query.
         self.assertion_problems: dict[str, str] = {}
 
-    async def _called(self, name: str) -> None:
+    async def run_step(self, name: str) -> None:
         self.calls.append(name)
         if name in self.fail:
             raise self.fail[name]
 
     async def start(self, _manifest: Manifest) -> None:
         self.alive += 1
-        await self._called("start")
+        await self.run_step("start")
 
     async def restore(
         self, _repository: str, _protection: object, _snapshot_id: str, on_progress: Callable[[RestoreProgress], None]
     ) -> RestoreProgress:
+        self.report_restore = on_progress
         on_progress(RestoreProgress(pages_done=1, pages_total=2))
         self.restoring.set()
         await self.gate.wait()
-        await self._called("restore")
+        await self.run_step("restore")
         return RestoreProgress(records=10, index_entries=3)
 
     async def count(self) -> dict[str, int]:
-        await self._called("count")
+        await self.run_step("count")
         return self.counts
 
     async def check_assertions(self, assertions: Sequence[DrillAssertion], _on_progress: object) -> list[str]:
-        await self._called("assert")
+        await self.run_step("assert")
         return [self.assertion_problems.get(assertion.query, "") for assertion in assertions]
 
     async def prove_archive(self, _task: object, _on_progress: object) -> None:
-        await self._called("prove")
+        await self.run_step("prove")
 
     async def stop(self) -> None:
-        await self._called("stop")
+        await self.run_step("stop")
 
     async def check(self, _on_progress: Callable[[int, int], None]) -> DrillCheckResult:
-        await self._called("check")
+        await self.run_step("check")
         return self.check_result
 
     async def clean(self) -> None:
         self.alive = 0
-        await self._called("clean")
+        await self.run_step("clean")
+
+
+def release_file_locks(directory: Path) -> None:
+    """Release the locks of this process in a directory, as its death would."""
+    for descriptor in Path("/proc/self/fd").iterdir():
+        if descriptor.resolve().is_relative_to(directory.resolve()):
+            fcntl.flock(int(descriptor.name), fcntl.LOCK_UN)

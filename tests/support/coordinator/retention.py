@@ -13,7 +13,8 @@ from coordinator.schedule.scheduler import PolicyStore
 from quiesce.client import AsyncSnapshots
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot import ManifestPosition, decode_manifest
-from tests.support.coordinator.fakes import FakeCluster, make_draft, make_pruner, new_repository
+from tests.support.cluster import InProcessCluster
+from tests.support.coordinator.parts import make_draft, make_pruner, new_repository
 
 HOUR = 3_600_000
 START = 1_795_000_000_000 // DAY_MS * DAY_MS
@@ -22,10 +23,10 @@ START = 1_795_000_000_000 // DAY_MS * DAY_MS
 class Coordinator:
     """The keeper of one coordinator."""
 
-    def __init__(self, cluster: FakeCluster, repository: str) -> None:
+    def __init__(self, cluster: InProcessCluster, repository: str) -> None:
         self.time_ms = START
         self.repository = repository
-        self.policies = PolicyStore(cluster)
+        self.policies = PolicyStore(cluster.async_client)
         # 0: the nodes do not report their clocks.
         self.cluster_time_ms = 0
         self.keeper = make_pruner(cluster, repository, lambda: self.time_ms, lambda: self.cluster_time_ms)
@@ -36,7 +37,7 @@ class Coordinator:
         snapshot_id: str,
         at_ms: int,
         policy: str = "nightly",
-        cluster_id: str = "fake",
+        cluster_id: str = "c1",
         repository: str = "",
         *,
         complete: bool = True,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -10,6 +9,7 @@ from typing import Any
 import pytest
 
 from quiesce_core.repository.storage import DirectoryStore, ObjectStore
+from tests.support.virtual_time import ThreadGate
 
 # The others do not touch the storage, or are called only when a process ends.
 OPERATIONS = sorted(
@@ -22,7 +22,7 @@ class HangingMount:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self._monkeypatch = monkeypatch
-        self._repaired = threading.Event()
+        self._repaired = ThreadGate()
         self.waiting_calls: list[str] = []
 
     def hang(self, location: str | Path, *operations: str) -> None:

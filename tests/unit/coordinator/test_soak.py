@@ -1,6 +1,6 @@
 """A week of ten policies in some seconds: what the coordinator keeps, on disk and in memory, must not grow with time.
 
-All of the coordinator is real but its server; the cluster is the one in memory, and the event loop's clock jumps to
+All of the coordinator is real but its server; the cluster is in this process, and the event loop's clock jumps to
 whatever is waited for next.
 """
 
@@ -11,29 +11,32 @@ import gc
 import json
 import logging
 import sys
-from collections import Counter, deque
-from collections.abc import AsyncIterator, Iterator
+from collections import Counter
+from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 import structlog
 
 from coordinator.backup import jobs as jobs_module
-from coordinator.backup import lineage, pacing, runner
+from coordinator.backup import pacing
 from coordinator.backup.jobs import BackupJobManager
 from coordinator.backup.model import ClockReading, JobTimeouts
+from coordinator.repositories.access import Repositories
 from coordinator.schedule import scheduler as scheduler_module
 from coordinator.schedule.policies import EVENT_LIMIT, BackupPolicy, BackupPolicySpec, PolicyEvent
 from coordinator.schedule.scheduler import PolicyStore, Scheduler
 from coordinator.schedule.timetable import MissedRunMode, OverlapMode
 from coordinator.state.leadership import Leadership
 from quiesce import errors
-from quiesce.records import Record
-from quiesce.v1 import node_pb2
-from quiesce_core.snapshot import Manifest, ManifestPosition, TableSummary, Totals, build_snapshot_id, encode_manifest
+from quiesce_core.repository import open_repository
+from quiesce_core.repository.storage import format_manifest_name
+from quiesce_core.snapshot import build_snapshot_id
+from scripts.harness.waiting import async_until
+from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.drills import NoRuns
-from tests.support.coordinator.fakes import NOTHING, FakeCluster, new_threads
-from tests.support.virtual_time import JumpingLoop
+from tests.support.coordinator.parts import new_repository, new_threads
 
 MINUTE = 60_000
 HOUR = 60 * MINUTE
@@ -47,14 +50,14 @@ DEADLINES = JobTimeouts(
     checkpoint_ms=MINUTE,
     stall_ms=20 * MINUTE,
     recover_ms=MINUTE,
-    poll_ms=5_000,
+    poll_ms=500,
     return_ms=MINUTE,
 )
 SPECS = [
     BackupPolicySpec("usual", every_ms=6 * HOUR, jitter_ms=10 * MINUTE),
     BackupPolicySpec("often", cron="7 */3 * * *", zone="America/New_York", retries=1),
     BackupPolicySpec("patient", every_ms=6 * HOUR, overlap=OverlapMode.WAIT),
-    BackupPolicySpec("impatient", every_ms=2 * HOUR, overlap=OverlapMode.CANCEL),
+    BackupPolicySpec("impatient", cron="40,41 */4 * * *", overlap=OverlapMode.CANCEL),
     BackupPolicySpec("nightly", cron="30 2 * * *", zone="Europe/Berlin", latency_budget_ms=50),
     BackupPolicySpec("at-midnight", cron="0 0 * * *", zone="America/Santiago", jitter_ms=30 * MINUTE),
     BackupPolicySpec("lord-howe", cron="15 2 * * *", zone="Australia/Lord_Howe"),
@@ -64,84 +67,28 @@ SPECS = [
 ]
 
 
-DRAFT = encode_manifest(
-    Manifest(
-        snapshot_id=build_snapshot_id(START, 1),
-        cluster_id="fake",
-        node_id=2,
-        log_position=ManifestPosition(1, 50, 5, 1),
-        content_id=NOTHING,
-        complete=True,
-        databases=[],
-        table=TableSummary("00" * 32, 0, 0),
-        packs=[],
-        totals=Totals(0, 0, 0, 0, 0, 0, 0, 0, 0),
-        base=None,
-        started_ms=1,
-        ended_ms=2,
-    )
-)
+class WeekCluster(BackupCluster):
+    """Some snapshots fail, and some take longer than the minute between two runs of the impatient policy."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self.hooks = {"worker": self._disturb_worker}
+
+    async def _disturb_worker(self) -> None:
+        number = self.calls["worker"]
+        await asyncio.sleep(70 if number % 11 == 0 else 1)
+        if number % 7 == 0:
+            raise errors.DamagedObject(object=f"packs/{number}", repository="r", detail="its bytes do not fit")
+
+    def by_class(self) -> dict[str, list[int]]:
+        sizes: dict[str, list[int]] = {}
+        for document in self.databases["system"].records.values():
+            sizes.setdefault(json.loads(document.body)["@class"], []).append(len(document.body))
+        return sizes
 
 
 def unix_ms() -> int:
     return START + int(asyncio.get_running_loop().time() * 1000)
-
-
-class InMemoryRepository:
-    """A repository in memory: what is published, and nothing of it."""
-
-    def __init__(self) -> None:
-        self.published = 0
-        self.known_repositories = new_threads().known_repositories
-
-    async def check_writable(self, _location: str, *, create: bool) -> None:
-        pass
-
-    async def publish_snapshot(self, *_: object) -> None:
-        self.published += 1
-
-
-class WeekCluster(FakeCluster):
-    """The cluster in memory by the clock that jumps, with snapshots that take minutes, and some that fail.
-
-    It keeps the documents of each class apart, and forgets what the other tests want to know.
-    """
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.calls = deque(maxlen=10)  # type: ignore[assignment]
-        self.drained = deque(maxlen=10)  # type: ignore[assignment]
-        self.rates = {node: deque(maxlen=10) for node in self.rates}  # type: ignore[misc]
-        self.snapshots = 0
-
-    @staticmethod
-    def log_time() -> int:
-        return unix_ms()
-
-    async def take_snapshot(
-        self, node_id: int, request: node_pb2.TakeSnapshotRequest, *, idle_s: float = 60.0
-    ) -> AsyncIterator[node_pb2.SnapshotProgress]:
-        self.snapshots += 1
-        # Now and then longer than what is between two runs of the impatient one.
-        steps = 30 if self.snapshots % 11 == 0 else 1 + self.snapshots % 3
-        for done in range(steps):
-            await asyncio.sleep(300)
-            yield node_pb2.SnapshotProgress(phase=node_pb2.SnapshotProgress.PHASE_UPLOADING, pages_done=done)
-        if self.snapshots % 7 == 0:
-            raise errors.DamagedObject(object=f"packs/{self.snapshots}", repository="r", detail="its bytes do not fit")
-        yield node_pb2.SnapshotProgress(phase=node_pb2.SnapshotProgress.PHASE_DONE, manifest_draft=DRAFT)
-
-    async def scan(self, database: str, *, class_name: str | None = None) -> AsyncIterator[Record]:
-        # The class stands first; it need not be parsed to be seen.
-        wanted = f'"{class_name}"'.encode()
-        for record in [record for record in self.documents.values() if wanted in record.body[:40]]:
-            yield record
-
-    def by_class(self) -> dict[str, list[int]]:
-        sizes: dict[str, list[int]] = {}
-        for document in self.documents.values():
-            sizes.setdefault(json.loads(document.body)["@class"], []).append(len(document.body))
-        return sizes
 
 
 @dataclass(frozen=True)
@@ -174,29 +121,33 @@ def measure_usage(cluster: WeekCluster) -> ResourceUsage:
     return ResourceUsage(len(sizes["Job"]), len(sizes["Policy"]), sum(documents), max(documents), blocks, objects)
 
 
-async def simulate_week(cluster: WeekCluster) -> tuple[list[ResourceUsage], list[BackupPolicy], Counter[str], int]:
-    numbers, shelf = iter(range(1, 1_000_000)), InMemoryRepository()
+async def simulate_week(
+    cluster: WeekCluster, location: str
+) -> tuple[list[ResourceUsage], list[BackupPolicy], Counter[str], int]:
+    numbers, repository, published = iter(range(1, 1_000_000)), open_repository(location), 0
     # Seconds in the product, and a renewal each: a week of them would take most of the time of this test.
-    leadership = Leadership(cluster, holder="one", address="one:1", clock_ms=lambda: unix_ms() - START, ttl_ms=2 * HOUR)
+    leadership = Leadership(
+        cluster.async_client, holder="one", address="one:1", clock_ms=lambda: unix_ms() - START, ttl_ms=2 * HOUR
+    )
     jobs = BackupJobManager(
-        client=cluster,
-        repositories=shelf,  # type: ignore[arg-type]
+        client=cluster.async_client,
+        repositories=Repositories(new_threads()),
         timeouts=DEADLINES,
         clock=lambda: ClockReading(unix_ms() - START, unix_ms()),
         new_snapshot_id=lambda: build_snapshot_id(unix_ms(), next(numbers) % 2**24),
         addresses="n:1",
         leadership=leadership,
     )
-    policies = PolicyStore(cluster)
+    policies = PolicyStore(cluster.async_client)
     scheduler = Scheduler(
         jobs=jobs,
         drills=NoRuns(ready=False),
         policies=policies,
         clock=unix_ms,
-        locate=lambda name: name or "/repository",
+        locate=lambda name: name or location,
         find_stall=lambda _: asyncio.sleep(0),
     )
-    await cluster.create_database("shop")
+    await cluster.async_client.create_database("shop")
     works = [asyncio.create_task(leadership.run()), asyncio.create_task(jobs.run_as_leader())]
     await jobs.ready.wait()
     for spec in SPECS:
@@ -210,23 +161,31 @@ async def simulate_week(cluster: WeekCluster) -> tuple[list[ResourceUsage], list
                 seen.add(job.id)
                 ended[job.state] += 1
 
+    async def is_idle() -> bool:
+        return not any(job.running or jobs.find_runner(job.id) for job in await jobs.list_jobs(0))
+
     running = asyncio.create_task(scheduler.run())
     sights = []
     for day in range(1, 8):
         while unix_ms() < START + day * DAY:
             await asyncio.sleep(3_600)
             await count()
-        while jobs._runner is not None or jobs._unrecorded:  # noqa: ASYNC110 - a clock that jumps
-            await asyncio.sleep(10)
+        await async_until(is_idle, 3_600, every_s=10)
         await count()
+        # In place of retention.
+        for snapshot_id in repository.list_snapshot_ids():
+            repository.objects.delete(format_manifest_name(snapshot_id))
+            published += 1
         sights.append(measure_usage(cluster))
-    assert shelf.published == ended["succeeded"]
+    assert published == ended["succeeded"]
     left = [entry.value for entry in await policies.list_policies()]
     assert not running.done()
     await jobs.stop(4.0)
     for work in (running, *works):
         work.cancel()
     await asyncio.gather(running, *works, return_exceptions=True)
+    await cluster.async_client.close()
+    await asyncio.sleep(60)
     return sights, left, ended, len(asyncio.all_tasks())
 
 
@@ -236,12 +195,8 @@ def quickly(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     # Nobody else changes a policy here, and it wakes for what is due all the same.
     monkeypatch.setattr(scheduler_module, "MAX_PAUSE_S", 1_800.0)
     monkeypatch.setattr(scheduler_module, "RETRY_PAUSE_S", 600.0)
-    # Goes by the real time, of which hardly any passes.
-    monkeypatch.setattr(runner, "PROGRESS_INTERVAL_S", 0.0)
     # A second in the product: as with renewals, a week of them would take most of the time.
     monkeypatch.setattr(pacing, "PERIOD_S", 600.0)
-    # The repository in memory has no manifests.
-    monkeypatch.setattr(lineage, "_read_manifests", lambda *_: asyncio.sleep(0, []))
     logs = structlog.get_config()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     yield
@@ -251,9 +206,8 @@ def quickly(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("quickly")
 @pytest.mark.long
-def test_resource_usage_stops_growing_with_ten_policies() -> None:
-    with asyncio.Runner(loop_factory=JumpingLoop) as runner:
-        sights, policies, ended, tasks = runner.run(simulate_week(WeekCluster()))
+async def test_resource_usage_stops_growing_with_ten_policies(tmp_path: Path) -> None:
+    sights, policies, ended, tasks = await simulate_week(WeekCluster(tmp_path), new_repository(tmp_path))
     # It was a week as weeks are: runs succeed, fail and are cancelled, and each policy has had its own.
     assert ended["succeeded"] > 100
     assert ended["failed"] > 10

@@ -1,4 +1,4 @@
-"""The archiver on a real repository, with a change log in memory. tests/e2e/archive/test_archiver.py has real nodes."""
+"""The archiver on a real repository, and the cluster in one process."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import asyncio
 import contextlib
 import shutil
 import threading
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
-from typing import Any, cast
+from unittest.mock import ANY
 
 import pytest
 from msgspec.structs import replace
@@ -18,10 +18,12 @@ from coordinator.archive.archiver import IDLE_PAUSES_S, Archiver
 from coordinator.archive.model import ArchiverReport, ArchiverTask
 from coordinator.archive.window import WindowPromise, WindowState, assess_window, describe_timeline
 from coordinator.backup.lineage import WindowMark
+from nodes.store.change_log import build_change_log_status
 from quiesce import errors
-from quiesce.records.changes import ChangePosition, WatchToken
+from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS
-from quiesce.v1.change_pb2 import Change, ChangeLogStatus, ClusterChange, WatchResponse
+from quiesce.v1.change_pb2 import Change
+from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce_core.repository import archive_format, open_repository
 from quiesce_core.repository.archive import Archive, ArchiveEnd
 from quiesce_core.repository.archive_outline import describe_archive, summarize_full_groups
@@ -29,80 +31,72 @@ from quiesce_core.repository.storage import DirectoryStore
 from quiesce_core.snapshot import ManifestPosition, build_snapshot_id, decode_manifest
 from scripts.harness.archives import read_timeline
 from scripts.harness.waiting import async_until
-from tests.support.coordinator.fakes import make_draft
+from tests.support.cluster import CLUSTER_ID, InProcessCluster
+from tests.support.coordinator.parts import make_draft
+from tests.support.nodes import entries
+from tests.support.nodes.changes import read_changes, set_change_log, trim
+from tests.support.virtual_time import ThreadGate
 
-CLUSTER_ID = "fake"
 START_MS = 10_000 * DAY_MS
 
 
-class FakeCluster:
-    """A change log, and the part of a client that watches it. Each entry takes a second."""
+class LoggingCluster(InProcessCluster):
+    """A cluster with its change log and a repository. Each entry of the log takes a second."""
 
     def __init__(self, directory: Path) -> None:
+        super().__init__()
         self.repository = open_repository(directory / "repository", create=True)
-        self.admin = self
-        self.index = 10
+        self.time_ms = START_MS
         self.changes: list[Change] = []
-        self.enabled_at = self.complete_after = ChangePosition(self.index, 0)
-        self.archived = ChangePosition(0, 0)
         self.window = WindowState("", 0)
         self.last_end: ArchiveEnd | None = None
-        self.sent_changes = 0
+        self.apply(entries.new_database())
+        self.advance(set_change_log())
 
     @property
-    def time_ms(self) -> int:
-        return START_MS + 1000 * self.index
+    def index(self) -> int:
+        return self.replica.state.applied[0]
 
     @property
     def archive(self) -> Archive:
         return Archive(self.repository, CLUSTER_ID)
 
-    def write(self, count: int = 1, body: bytes = b"{}") -> None:
+    def advance(self, command: Command | None = None) -> Outcome:
+        command = command or entries.tick(0)
+        self.time_ms = command.time_ms = self.time_ms + 1_000
+        return self.apply(command)
+
+    def write(self, count: int = 1, text: str = "") -> None:
+        before = ChangePosition(self.index)
         for _ in range(count):
-            self.index += 1
-            position, columns = ChangePosition(self.index, 0).to_message(), ClusterChange(bodies=[body])
-            self.changes.append(Change(position=position, time_ms=self.time_ms, statement_id=1, clusters=[columns]))
+            self.advance(entries.write(entries.create("V", text=text)))
+        self.changes += read_changes(self.replica.state.store, before)
 
     def trim(self) -> None:
-        self.complete_after = ChangePosition(self.index, 0)
+        self.advance(trim(ChangePosition(self.index)))
+
+    def report_archived(self) -> None:
+        self.advance(Command(record_archived=ChangePosition(self.index).to_message()))
 
     def turn_off_and_on(self) -> None:
-        self.index += 1
-        self.enabled_at = self.complete_after = ChangePosition(self.index, 0)
+        for enabled in (False, True):
+            self.advance(set_change_log(enabled=enabled))
 
     def back_up(self) -> None:
-        self.index += 1
+        self.advance()
         draft = decode_manifest(make_draft(self.repository.location, build_snapshot_id(self.time_ms, 1), 1, 1))
         self.repository.publish_manifest(replace(draft, log_position=ManifestPosition(1, self.index, self.time_ms, 1)))
 
     def read_archived(self) -> list[Change]:
         return list(self.archive.read_changes(describe_archive(self.archive).ranges[-1].after))
 
-    async def watch_all(
-        self, after: WatchToken | None, *, with_secrets: bool = False
-    ) -> AsyncGenerator[WatchResponse, None]:
-        assert not with_secrets, "the repository is plain"
-        position = after.position if after else ChangePosition(self.index)
-        assert position.log_index <= self.index
-        while True:
-            if position < self.complete_after:
-                raise errors.ChangesTrimmed(position=position, complete_after=self.complete_after)
-            changes = [change for change in self.changes if ChangePosition.from_message(change.position) > position][:1]
-            position = ChangePosition.from_message(changes[0].position) if changes else ChangePosition(self.index)
-            self.sent_changes += len(changes)
-            time_ms = changes[0].time_ms if changes else self.time_ms
-            yield WatchResponse(changes=changes, token=WatchToken(CLUSTER_ID, position).to_message(), time_ms=time_ms)
-            await asyncio.sleep(0 if changes else 0.005)
-
 
 class RunningArchiver:
     """An archiver as a task, with its reports."""
 
-    def __init__(self, cluster: FakeCluster) -> None:
-        # As the command that turns the change log on.
-        cluster.index += 1
-        positions = {name: getattr(cluster, name).to_message() for name in ("enabled_at", "complete_after", "archived")}
-        change_log = ChangeLogStatus(enabled=True, **positions).SerializeToString()
+    def __init__(self, cluster: LoggingCluster) -> None:
+        cluster.advance(set_change_log())
+        change_log = build_change_log_status(cluster.replica.state.store.state.change_log).SerializeToString()
         repository = cluster.repository
         task = ArchiverTask(
             [],
@@ -116,7 +110,7 @@ class RunningArchiver:
         )
         self.cluster = cluster
         self.reports = [ArchiverReport()]
-        self.archiver = Archiver(task, cast("Any", cluster), self.reports.append)
+        self.archiver = Archiver(task, cluster.async_client, self.reports.append)
         self.task = asyncio.create_task(self.archiver.run())
 
     @property
@@ -124,7 +118,7 @@ class RunningArchiver:
         return progress.end.position if (progress := self.reports[-1].progress) else ChangePosition(0)
 
     async def wait_for(self, condition: Callable[[], object]) -> None:
-        await async_until(lambda: self.task.done() or condition())
+        await async_until(lambda: self.task.done() or condition(), every_s=0.1)
         if self.task.done():
             self.task.result()
 
@@ -142,7 +136,7 @@ class RunningArchiver:
 
 
 @contextlib.asynccontextmanager
-async def archiving(cluster: FakeCluster) -> AsyncIterator[RunningArchiver]:
+async def archiving(cluster: LoggingCluster) -> AsyncIterator[RunningArchiver]:
     running = RunningArchiver(cluster)
     try:
         yield running
@@ -151,21 +145,21 @@ async def archiving(cluster: FakeCluster) -> AsyncIterator[RunningArchiver]:
         await asyncio.gather(running.task, return_exceptions=True)
 
 
-async def archive_all(cluster: FakeCluster) -> WindowState:
+async def archive_all(cluster: LoggingCluster) -> WindowState:
     async with archiving(cluster) as running:
         return await running.read_window()
 
 
 @pytest.fixture
-def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
+def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> LoggingCluster:
     monkeypatch.setattr(archiver, "FLUSH_INTERVAL_S", 0.0)
     # Only changes and snapshots give files.
     monkeypatch.setattr(archiver, "IDLE_PAUSES_S", (1e6,))
-    return FakeCluster(tmp_path)
+    return LoggingCluster(tmp_path)
 
 
 @pytest.fixture
-def busy_cluster(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
+def busy_cluster(cluster: LoggingCluster, monkeypatch: pytest.MonkeyPatch) -> LoggingCluster:
     """Each entry of the log gives a file."""
     monkeypatch.setattr(archiver, "IDLE_PAUSES_S", (0.0,))
     return cluster
@@ -181,7 +175,7 @@ def small_groups(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(archive_format, "GROUP_FILES", 4)
 
 
-async def test_each_archiver_continues_where_the_last_one_ended(busy_cluster: FakeCluster) -> None:
+async def test_each_archiver_continues_where_the_last_one_ended(busy_cluster: LoggingCluster) -> None:
     for count in (3, 0, 5):
         busy_cluster.write(count)
         await archive_all(busy_cluster)
@@ -191,7 +185,7 @@ async def test_each_archiver_continues_where_the_last_one_ended(busy_cluster: Fa
 
 @pytest.mark.parametrize("is_stored", [False, True])
 async def test_failed_upload_is_not_reported_and_loses_nothing(
-    busy_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, is_stored: bool
+    busy_cluster: LoggingCluster, monkeypatch: pytest.MonkeyPatch, is_stored: bool
 ) -> None:
     """tikv/tikv#19897: the reported position passed the stored data."""
 
@@ -214,9 +208,9 @@ async def test_failed_upload_is_not_reported_and_loses_nothing(
     assert busy_cluster.read_archived() == busy_cluster.changes
 
 
-async def test_frozen_archiver_is_fenced(busy_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_frozen_archiver_is_fenced(busy_cluster: LoggingCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """gardener/etcd-backup-restore#1043: the old and the new leader wrote overlapping files."""
-    is_frozen, may_continue = threading.Event(), threading.Event()
+    is_frozen, may_continue = threading.Event(), ThreadGate()
 
     def freeze_first_upload(upload: Callable[[], bool]) -> bool:
         if not is_frozen.is_set():
@@ -239,7 +233,7 @@ async def test_frozen_archiver_is_fenced(busy_cluster: FakeCluster, monkeypatch:
     assert busy_cluster.read_archived() == busy_cluster.changes
 
 
-async def test_trimmed_changes_give_a_gap_and_an_alarm(busy_cluster: FakeCluster) -> None:
+async def test_trimmed_changes_give_a_gap_and_an_alarm(busy_cluster: LoggingCluster) -> None:
     """apple/foundationdb#11908: a worker did not notice that its log was trimmed."""
     cluster = busy_cluster
     assert (await archive_all(cluster)).needs_snapshot
@@ -271,7 +265,7 @@ async def test_trimmed_changes_give_a_gap_and_an_alarm(busy_cluster: FakeCluster
     assert turned_on_again.promised_start is None, "the time in which continuous backup was off is no loss"
 
 
-async def test_time_without_change_log_is_a_gap(busy_cluster: FakeCluster) -> None:
+async def test_time_without_change_log_is_a_gap(busy_cluster: LoggingCluster) -> None:
     busy_cluster.back_up()
     await archive_all(busy_cluster)
     busy_cluster.turn_off_and_on()
@@ -281,7 +275,7 @@ async def test_time_without_change_log_is_a_gap(busy_cluster: FakeCluster) -> No
     assert busy_cluster.read_archived() == busy_cluster.changes
 
 
-async def test_missing_file_needs_a_new_snapshot(busy_cluster: FakeCluster) -> None:
+async def test_missing_file_needs_a_new_snapshot(busy_cluster: LoggingCluster) -> None:
     busy_cluster.back_up()
     for _ in range(3):
         busy_cluster.write()
@@ -298,7 +292,7 @@ async def test_missing_file_needs_a_new_snapshot(busy_cluster: FakeCluster) -> N
 @pytest.mark.parametrize("first_lost_group", [0, 1])
 @pytest.mark.parametrize("has_end_markers", [False, True])
 async def test_lost_last_groups_are_a_gap_although_their_summaries_remain(
-    busy_cluster: FakeCluster, first_lost_group: int, has_end_markers: bool
+    busy_cluster: LoggingCluster, first_lost_group: int, has_end_markers: bool
 ) -> None:
     cluster = busy_cluster
     await archive_all(cluster)
@@ -309,7 +303,7 @@ async def test_lost_last_groups_are_a_gap_although_their_summaries_remain(
     summarize_full_groups(cluster.archive)
     is_remembered = not (first_lost_group or has_end_markers)
     cluster.last_end = cluster.archive.read_end() if is_remembered else None
-    cluster.archived = ChangePosition(cluster.index)
+    cluster.report_archived()
     cluster.write()
     cluster.trim()
     for group in cluster.archive.list_groups(first_lost_group):
@@ -326,23 +320,25 @@ async def test_lost_last_groups_are_a_gap_although_their_summaries_remain(
 
 @pytest.mark.parametrize("later_writes", [0, 5])
 async def test_cluster_that_was_set_back_does_not_continue_the_archive(
-    busy_cluster: FakeCluster, later_writes: int
+    busy_cluster: LoggingCluster, later_writes: int
 ) -> None:
     cluster = busy_cluster
     cluster.write(2)
     await archive_all(cluster)
-    cluster.archived, old_state = ChangePosition(cluster.index), (cluster.index, [*cluster.changes])
+    cluster.report_archived()
+    old_disk = cluster.replica.directory / "old"
+    cluster.replica.state.create_checkpoint(old_disk)
     cluster.write(3)
     await archive_all(cluster)
     end = cluster.archive.read_end()
-    cluster.index, cluster.changes = old_state
-    cluster.write(later_writes, b'{"other":1}')
+    cluster.replica.state.install_checkpoint(old_disk)
+    cluster.write(later_writes, "other")
     with pytest.raises(errors.ArchiveDiverged):
         await archive_all(cluster)
     assert cluster.archive.read_end() == end
 
 
-async def test_nothing_is_written_into_a_wiped_repository(busy_cluster: FakeCluster) -> None:
+async def test_nothing_is_written_into_a_wiped_repository(busy_cluster: LoggingCluster) -> None:
     async with archiving(busy_cluster) as running:
         await running.read_window()
         shutil.rmtree(directory := Path(busy_cluster.repository.location))
@@ -353,25 +349,24 @@ async def test_nothing_is_written_into_a_wiped_repository(busy_cluster: FakeClus
     assert await asyncio.to_thread(lambda: list(directory.iterdir())) == []
 
 
-async def test_idle_cluster_gives_a_file_only_for_a_snapshot(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_idle_cluster_gives_a_file_only_for_a_snapshot(cluster: LoggingCluster) -> None:
     """apple/foundationdb#4640: a jump of versions made masses of empty files."""
-    monkeypatch.setattr(archiver, "REPORT_INTERVAL_S", 0.01)
     async with archiving(cluster) as running:
         await running.catch_up()
         number = cluster.archive.find_last_number() or 0
-        cluster.index += 10**7
+        for _ in range(1_000):
+            cluster.advance()
         await running.wait_for(lambda: getattr(running.reports[-1].progress, "complete_ms", 0) == cluster.time_ms)
         assert cluster.archive.find_last_number() == number
-        cluster.write()
-        cluster.changes[-1].event.checkpoint_log_time_ms = 1
-        await running.catch_up()
+        cluster.advance(entries.checkpoint_command(cluster.advance(entries.drain(2)).lease.epoch))
+        await running.wait_for(lambda: cluster.archive.find_last_number() != number)
     assert cluster.archive.find_last_number() == number + 1
     assert (len(describe_archive(cluster.archive).spans[0].checkpoints), cluster.read_archived()) == (1, [])
 
 
-async def test_idle_hour_needs_at_most_200_requests(busy_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_hour_needs_at_most_200_requests(
+    busy_cluster: LoggingCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """benbjohnson/litestream#234: listings were nearly the whole bill."""
     requests: list[str] = []
 
@@ -385,35 +380,36 @@ async def test_idle_hour_needs_at_most_200_requests(busy_cluster: FakeCluster, m
         for name in ("put_if_absent", "delete", "get", "get_range", "get_size", "list_objects", "list_folders"):
             count_calls(name)
         for _ in range(int(3600 / IDLE_PAUSES_S[-1])):
-            busy_cluster.index += 1
+            busy_cluster.advance()
             await running.catch_up()
     assert 0 < len(requests) <= 200
 
 
 async def test_changes_wait_in_the_change_log_while_an_upload_hangs(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: LoggingCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(archiver, "FILE_BYTES", 10_000)
-    monkeypatch.setattr(archiver, "REPORT_INTERVAL_S", 0.01)
-    may_upload = threading.Event()
+    may_upload = ThreadGate()
     async with archiving(cluster) as running:
         await running.catch_up()
         before = running.reports[-1].progress
         intercept_uploads(monkeypatch, lambda upload: may_upload.wait(60) and upload())
-        cluster.write(100, bytes(1_000))
+        sent: list[Change] = []
+        cluster.hooks["watch_all_answer"] = lambda response: sent.extend(response.changes)
+        cluster.write(30, "x" * 100_000)
         count = len(running.reports)
         await running.wait_for(lambda: len(running.reports) > count + 10)
-        sent_changes, during = cluster.sent_changes, running.reports[-1].progress
+        sent_changes, during = len(sent), running.reports[-1].progress
         may_upload.set()
         await running.catch_up()
-    assert sent_changes <= 22
+    assert 0 < sent_changes <= 12
     assert before is not None
     assert during is not None
     assert (during.end, during.complete_ms) == (before.end, before.complete_ms)
     assert cluster.read_archived() == cluster.changes
 
 
-async def test_window_that_follows_the_files_equals_the_one_that_is_read(busy_cluster: FakeCluster) -> None:
+async def test_window_that_follows_the_files_equals_the_one_that_is_read(busy_cluster: LoggingCluster) -> None:
     busy_cluster.back_up()
     async with archiving(busy_cluster) as running:
         await running.catch_up()
@@ -425,11 +421,11 @@ async def test_window_that_follows_the_files_equals_the_one_that_is_read(busy_cl
     assert all(followed.add_file(header) for report in running.reports[known_reports:] for header in report.files)
     assert describe_timeline(followed) == (window := describe_timeline(read_timeline(busy_cluster.archive)))
     assert [sum(histogram.counts) for histogram in window.histograms] == [60, 60, 60]
-    assert window.histograms[0].counts[-2:] == [47, 13]
+    assert window.histograms[0].counts[-2:] == [ANY, busy_cluster.time_ms // 1_000 % 60 + 1]
 
 
 @pytest.mark.usefixtures("small_groups")
-async def test_full_group_gets_its_summary(busy_cluster: FakeCluster) -> None:
+async def test_full_group_gets_its_summary(busy_cluster: LoggingCluster) -> None:
     async with archiving(busy_cluster) as running:
         await running.read_window()
         for _ in range(4):

@@ -1,4 +1,4 @@
-"""Snapshots that disappear from a repository: a real directory, and the coordinator's documents in memory."""
+"""Snapshots that disappear from a repository: a real directory, and the cluster in one process."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from quiesce_core.repository.copying import copy_snapshot
 from quiesce_core.repository.garbage import ABANDONED_MS, collect_garbage
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.snapshot import decode_manifest
-from tests.support.coordinator.fakes import FakeCluster, make_draft, make_monitor
+from tests.support.cluster import InProcessCluster
+from tests.support.coordinator.parts import make_draft, make_monitor
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot, take_snapshot_with_delta
 from tests.support.repository.contents import overwrite_object
 
@@ -42,9 +43,9 @@ def place(tmp_path: Path) -> str:
 
 def test_missing_snapshot_is_reported_until_restored_or_force_deleted(place: str, tmp_path: Path) -> None:
     now = [START]
-    cluster, copy = FakeCluster(), open_repository(str(shutil.copytree(place, tmp_path / "copy")))
+    cluster, copy = InProcessCluster(), open_repository(str(shutil.copytree(place, tmp_path / "copy")))
     repository, names = open_repository(place), {"default": place, "unused": str(tmp_path / "unused")}
-    watch = make_monitor(cluster, KnownRepositories(cluster, names), lambda: now[0])
+    watch = make_monitor(cluster, KnownRepositories(cluster.async_client, names), lambda: now[0])
 
     def reported() -> list[str]:
         return [one.id for one in watch.list_missing(place, repository.list_snapshot_ids())]
@@ -63,7 +64,7 @@ def test_missing_snapshot_is_reported_until_restored_or_force_deleted(place: str
         collect_garbage(repository, now[0])
         await watch.check_repository(place)
         # Another coordinator learns it from the cluster.
-        other = make_monitor(cluster, KnownRepositories(cluster, names), lambda: now[0])
+        other = make_monitor(cluster, KnownRepositories(cluster.async_client, names), lambda: now[0])
         assert await count_missing(other) == {"default": 2, "unused": 0}
         assert "since 2026-11-18" in other.list_missing(place, ())[0].damage
         copy_snapshot(copy, repository, copy.read_manifest("s2"), lambda _done, _total: None)
@@ -74,7 +75,7 @@ def test_missing_snapshot_is_reported_until_restored_or_force_deleted(place: str
         # A new repository in the same place has nothing to miss.
         shutil.rmtree(place)
         await watch.check_repository(place)
-        await KnownRepositories(cluster, names).store_protection(
+        await KnownRepositories(cluster.async_client, names).store_protection(
             place, open_repository(place, create=True).protection, accept=True
         )
         await watch.check_repository(place)
@@ -84,11 +85,13 @@ def test_missing_snapshot_is_reported_until_restored_or_force_deleted(place: str
 
 
 async def test_last_snapshot_of_a_policy_is_lost_also_after_a_deletion(place: str) -> None:
-    cluster = FakeCluster()
+    cluster = InProcessCluster()
     for snapshot_id, repository in (("s4", ""), ("elsewhere", "offsite"), ("", "")):
         spec = BackupPolicySpec(name=f"p{snapshot_id}", every_ms=60_000, repositories=(repository,))
-        await PolicyStore(cluster).add_policy(replace(BackupPolicy.from_spec(spec, 1), last_snapshot_id=snapshot_id))
-    watch = make_monitor(cluster, KnownRepositories(cluster, {"default": place}), lambda: START)
+        await PolicyStore(cluster.async_client).add_policy(
+            replace(BackupPolicy.from_spec(spec, 1), last_snapshot_id=snapshot_id)
+        )
+    watch = make_monitor(cluster, KnownRepositories(cluster.async_client, {"default": place}), lambda: START)
     for deleted_id, lost_ids in (("s3", set()), ("s4", {"s4"})):
         remove_snapshot(open_repository(place), deleted_id, lambda _: None, now_ms=START)
         await watch.check_repository(place)
@@ -96,8 +99,8 @@ async def test_last_snapshot_of_a_policy_is_lost_also_after_a_deletion(place: st
 
 
 async def test_forged_tombstone_does_not_hide_missing_snapshot(place: str) -> None:
-    cluster, objects = FakeCluster(), open_repository(place).objects
-    watch = make_monitor(cluster, KnownRepositories(cluster, {"default": place}), lambda: START)
+    cluster, objects = InProcessCluster(), open_repository(place).objects
+    watch = make_monitor(cluster, KnownRepositories(cluster.async_client, {"default": place}), lambda: START)
     await watch.check_repository(place)
     objects.delete(storage.format_manifest_name("s4"))
     objects.put_if_absent(f"{storage.TOMBSTONES}/s4.0123456789abcdef.json", b"forged")
@@ -109,9 +112,9 @@ async def test_forged_tombstone_does_not_hide_missing_snapshot(place: str) -> No
 async def test_damaged_snapshot_counts_until_it_is_repaired_or_deleted(
     tmp_path: Path, finder: str, damage: str
 ) -> None:
-    cluster, location, store = FakeCluster(), str(tmp_path / "backups"), build_sample_store(pages=1, per_page=3)
+    cluster, location, store = InProcessCluster(), str(tmp_path / "backups"), build_sample_store(pages=1, per_page=3)
     repository = open_repository(location, create=True)
-    watch = make_monitor(cluster, KnownRepositories(cluster, {"default": location}), lambda: START)
+    watch = make_monitor(cluster, KnownRepositories(cluster.async_client, {"default": location}), lambda: START)
 
     async def count_damaged() -> int:
         await watch.check_repository(location)

@@ -25,8 +25,8 @@ from quiesce_core.repository import open_repository
 from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Caller
 from quiesce_core.snapshot import Manifest, ManifestPosition, decode_manifest
 from quiesce_core.snapshot.history import Lineage
-from tests.support.coordinator.fakes import (
-    FakeCluster,
+from tests.support.cluster import InProcessCluster
+from tests.support.coordinator.parts import (
     LeadingJobs,
     make_draft,
     make_histories,
@@ -72,23 +72,23 @@ def test_a_restored_cluster_inherits_only_what_was_confirmed_in_its_history() ->
 
 
 def publish(repository: str, snapshot_id: str, cluster_id: str, index: int, timeline: str = "") -> None:
-    """Publish a snapshot of policy `nightly` of a cluster that has the name of the fake one."""
+    """Publish a snapshot of policy `nightly` of a cluster that has the name of the running one."""
     snapshot = msgspec.structs.replace(
         decode_manifest(make_draft(repository, snapshot_id, 1, 1)),
         cluster_id=cluster_id,
         timeline=timeline,
-        cluster_name="fake",
+        cluster_name="c1",
         policy="nightly",
         log_position=ManifestPosition(1, index, index, 1),
     )
     open_repository(repository).publish_manifest(snapshot)
 
 
-@pytest.mark.parametrize(("cluster_id", "words"), [("lost", "another cluster"), ("fake", "ahead of its log")])
+@pytest.mark.parametrize(("cluster_id", "words"), [("lost", "another cluster"), ("c1", "ahead of its log")])
 async def test_a_confirmed_history_is_kept_and_the_next_one_is_refused(
     tmp_path: Path, cluster_id: str, words: str
 ) -> None:
-    repository, histories = new_repository(tmp_path), make_histories(FakeCluster())
+    repository, histories = new_repository(tmp_path), make_histories(InProcessCluster())
     publish(repository, "old", cluster_id, 5_000)
     assert (await histories.confirm_new_history(repository, new_threads(), dry_run=True))[0]
     with pytest.raises(HistoryConflict, match=f"{words}.*quiesce restore old .*snapshots new-history"):
@@ -96,8 +96,8 @@ async def test_a_confirmed_history_is_kept_and_the_next_one_is_refused(
     await histories.confirm_new_history(repository, new_threads(), dry_run=False)
     await histories.check_history_conflicts(repository)
 
-    publish(repository, "new", "fake", 7, await histories.fetch_timeline_id())
-    owner = SnapshotOwner("fake", "nightly", RetentionSettings(last=1), await histories.load_decisions())
+    publish(repository, "new", "c1", 7, await histories.fetch_timeline_id())
+    owner = SnapshotOwner("c1", "nightly", RetentionSettings(last=1), await histories.load_decisions())
     assert [
         decision.snapshot_id
         for decision in plan_repository_retention(open_repository(repository), owner, CopyConstraints(), 0)
@@ -108,7 +108,7 @@ async def test_a_confirmed_history_is_kept_and_the_next_one_is_refused(
 
 
 async def test_a_refused_job_fails_before_it_drains_a_replica(tmp_path: Path) -> None:
-    repository, cluster = new_repository(tmp_path), FakeCluster()
+    repository, cluster = new_repository(tmp_path), InProcessCluster()
     publish(repository, "old", "lost", 5)
     coordinator = LeadingJobs(cluster)
     coordinator.start()
@@ -118,18 +118,18 @@ async def test_a_refused_job_fails_before_it_drains_a_replica(tmp_path: Path) ->
     finally:
         await coordinator.stop()
     assert isinstance(runner.job.build_error(), HistoryConflict)
-    assert cluster.drained == []
+    assert not cluster.calls["drain"]
 
 
 async def test_retention_deletes_what_was_handed_over_and_nothing_later(tmp_path: Path) -> None:
-    repository, histories = new_repository(tmp_path), make_histories(FakeCluster())
+    repository, histories = new_repository(tmp_path), make_histories(InProcessCluster())
     publish(repository, "old", "lost", 5)
-    publish(repository, "new", "fake", 7)
+    publish(repository, "new", "c1", 7)
     with pytest.raises(UnknownSnapshot):
-        await histories.find_other_cluster_snapshots(repository, new_threads(), "id:fake")
+        await histories.find_other_cluster_snapshots(repository, new_threads(), "id:c1")
     await histories.adopt_snapshots((await histories.find_other_cluster_snapshots(repository, new_threads(), "lo"))[0])
     publish(repository, "later", "lost", 6)
-    owner = SnapshotOwner("fake", "nightly", RetentionSettings(last=1), await histories.load_decisions())
+    owner = SnapshotOwner("c1", "nightly", RetentionSettings(last=1), await histories.load_decisions())
     opened = open_repository(repository)
     assert {d.snapshot_id: d.keep for d in plan_repository_retention(opened, owner, CopyConstraints(), 0)} == {
         "new": True,
@@ -141,7 +141,7 @@ async def test_retention_deletes_what_was_handed_over_and_nothing_later(tmp_path
 async def test_handing_over_another_history_needs_the_right_purge(tmp_path: Path) -> None:
     repository = new_repository(tmp_path)
     publish(repository, "old", "lost", 5)
-    service = make_snapshots_service(make_pruner(FakeCluster(), repository, int), repository, int)
+    service = make_snapshots_service(make_pruner(InProcessCluster(), repository, int), repository, int)
     token = CALLER.set(Caller("admin", ROLE_RIGHTS[ROLE_ADMIN]))
     try:
         with pytest.raises(NotAllowed, match="purge"):

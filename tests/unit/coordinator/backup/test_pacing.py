@@ -50,7 +50,8 @@ from quiesce.v1.latency_pb2 import GetClientLatencyResponse
 from quiesce_core.repository import open_repository
 from quiesce_core.server.measurements import Latencies
 from scripts.harness.waiting import async_until
-from tests.support.coordinator.fakes import POLICY, FakeCluster, LeadingJobs, new_repository
+from tests.support.cluster.backups import BackupCluster
+from tests.support.coordinator.parts import POLICY, LeadingJobs, new_repository
 from tests.support.sampling import sample
 
 QUICK, SLOW = 1_000, 200_000
@@ -61,9 +62,26 @@ def _quickly(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pacing, "PERIOD_S", 0.01)
 
 
+class LoadedCluster(BackupCluster):
+    """Reports `writes` writes of `write_us` in each second, and records the rates that workers get."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self.write_us, self.writes = 1_000, 0
+        self.rates: dict[int, list[int]] = {node: [] for node in self.members}
+        self.hooks["get_client_latency_answer"] = self._report_load
+        self.hooks["set_worker_rate"] = lambda node, _epoch, rate: self.rates[node].append(rate)
+        for method in ("take_snapshot", "compute_content_id"):
+            self.hooks[method] = lambda node, request: self.rates[node].append(request.rate_limit)
+
+    def _report_load(self, response: GetClientLatencyResponse) -> None:
+        response.seconds = 1
+        response.writes.CopyFrom(Latencies({self.write_us: self.writes} if self.writes else {}).to_proto())
+
+
 @pytest.fixture
-async def jobs(tmp_path: Path) -> AsyncIterator[tuple[FakeCluster, LeadingJobs, str]]:
-    cluster, repository = FakeCluster(), new_repository(tmp_path)
+async def jobs(tmp_path: Path) -> AsyncIterator[tuple[LoadedCluster, LeadingJobs, str]]:
+    cluster, repository = LoadedCluster(tmp_path), new_repository(tmp_path)
     leading = LeadingJobs(cluster)
     leading.start()
     await leading.jobs.ready.wait()
@@ -71,19 +89,14 @@ async def jobs(tmp_path: Path) -> AsyncIterator[tuple[FakeCluster, LeadingJobs, 
     await leading.stop()
 
 
-def get_sent_rates(cluster: FakeCluster) -> dict[int, list[int]]:
-    return {node: [rate for _, _, rate in rates] for node, rates in cluster.rates.items()}
-
-
-async def test_all_workers_slow_down_over_budget(jobs: tuple[FakeCluster, LeadingJobs, str]) -> None:
+async def test_all_workers_slow_down_over_budget(jobs: tuple[LoadedCluster, LeadingJobs, str]) -> None:
     cluster, leading, repository = jobs
     cluster.writes, cluster.write_us = 500, QUICK
     cluster.worker_may_end.clear()
-    cluster.worker_reads_on = True
     running = await leading.jobs.start_backup(CreateBackupRequest(latency_budget_ms=50), repository)
-    await async_until(lambda: all(max(rates, default=0) > INITIAL_RATE for rates in get_sent_rates(cluster).values()))
+    await async_until(lambda: all(max(rates, default=0) > INITIAL_RATE for rates in cluster.rates.values()))
     cluster.write_us = SLOW
-    await async_until(lambda: all(rates[-1] == MIN_RATE for rates in get_sent_rates(cluster).values()))
+    await async_until(lambda: all(rates[-1] == MIN_RATE for rates in cluster.rates.values()))
     [slows] = [event for event in running.job.events if "more slowly" in event.text]
     assert slows.step == BackupStep.SNAPSHOT
     cluster.worker_may_end.set()
@@ -91,7 +104,7 @@ async def test_all_workers_slow_down_over_budget(jobs: tuple[FakeCluster, Leadin
         pass
     record = running.job
     assert record.state == "succeeded"
-    assert get_sent_rates(cluster)[record.node_id][0] == INITIAL_RATE
+    assert cluster.rates[record.node_id][0] == INITIAL_RATE
     clients = record.clients
     assert clients is not None
     assert (clients.budget_ms, clients.min_rate, clients.last_rate) == (50, MIN_RATE, MIN_RATE)
@@ -110,7 +123,7 @@ async def test_all_workers_slow_down_over_budget(jobs: tuple[FakeCluster, Leadin
 
 
 async def test_without_budget_latency_is_measured_and_no_rate_is_sent(
-    jobs: tuple[FakeCluster, LeadingJobs, str],
+    jobs: tuple[LoadedCluster, LeadingJobs, str],
 ) -> None:
     cluster, leading, repository = jobs
     cluster.writes, cluster.write_us = 500, SLOW
@@ -121,14 +134,14 @@ async def test_without_budget_latency_is_measured_and_no_rate_is_sent(
     async for _ in running.feed.subscribe():
         pass
     assert running.job.state == "succeeded"
-    assert get_sent_rates(cluster) == {1: [77_000], 2: [77_000], 3: [77_000]}
+    assert cluster.rates == {1: [77_000], 2: [77_000], 3: [77_000]}
     assert running.job.clients is not None
     assert running.job.clients.during is not None
     assert running.job.clients.during.writes.p99_us == SLOW
     assert running.job.clients.over_budget_ms == running.job.clients.max_rate == 0
 
 
-async def test_latency_over_budget_before_backup_is_reported(jobs: tuple[FakeCluster, LeadingJobs, str]) -> None:
+async def test_latency_over_budget_before_backup_is_reported(jobs: tuple[LoadedCluster, LeadingJobs, str]) -> None:
     cluster, leading, repository = jobs
     cluster.writes, cluster.write_us = 500, SLOW
     running = await leading.jobs.start_backup(CreateBackupRequest(latency_budget_ms=50), repository)
@@ -139,30 +152,28 @@ async def test_latency_over_budget_before_backup_is_reported(jobs: tuple[FakeClu
 
 
 async def test_takeover_starts_at_low_rate_and_keeps_baseline(tmp_path: Path) -> None:
-    cluster, repository = FakeCluster(), new_repository(tmp_path)
+    cluster, repository = LoadedCluster(tmp_path), new_repository(tmp_path)
     cluster.writes, cluster.write_us = 500, SLOW
     cluster.worker_may_end.clear()
     one = LeadingJobs(cluster)
     one.start()
     await one.jobs.ready.wait()
     running = await one.jobs.start_backup(CreateBackupRequest(latency_budget_ms=50), repository)
-    await async_until(lambda: all(rates[-1:] == [MIN_RATE] for rates in get_sent_rates(cluster).values()))
+    await async_until(lambda: all(rates[-1:] == [MIN_RATE] for rates in cluster.rates.values()))
     await running.recorder.wait_latest_state_written()
     await one.die()
     for rates in cluster.rates.values():
         rates.clear()
-    cluster.write_us = QUICK
+    cluster.write_us, accepted_rates = QUICK, cluster.calls["set_worker_rate_answer"]
     two = LeadingJobs(cluster, name="two")
     two.start()
     await two.jobs.ready.wait()
     await async_until(lambda: all(len(rates) > 2 for rates in cluster.rates.values()))
-    assert {rates[0] for rates in get_sent_rates(cluster).values()} == {INITIAL_RATE}
-    taken_over = {fence for rates in cluster.rates.values() for _, fence, _ in rates if fence}
-    assert len(taken_over) == 1
+    assert {rates[0] for rates in cluster.rates.values()} == {INITIAL_RATE}
+    assert cluster.calls["set_worker_rate_answer"] > accepted_rates, "the nodes accept the new fence"
     cluster.worker_may_end.set()
-    async with asyncio.timeout(20):
-        while (record := await two.jobs.find_job(running.job.id)).running:  # noqa: ASYNC110 — no event reports it
-            await asyncio.sleep(0.02)
+    await async_until(lambda: two.jobs.find_runner(running.job.id) is None)
+    record = await two.jobs.find_job(running.job.id)
     assert record.state == "succeeded"
     assert record.clients is not None
     assert record.clients.before is not None
@@ -181,17 +192,15 @@ async def test_takeover_starts_at_low_rate_and_keeps_baseline(tmp_path: Path) ->
         RuntimeError("a mistake"),
     ],
 )
-async def test_pacing_errors_never_fail_backup(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, error: Exception
-) -> None:
+async def test_pacing_errors_never_fail_backup(tmp_path: Path, fault: str, error: Exception) -> None:
     failed_calls = []
 
     async def fails(*arguments: object, **_: object) -> None:
         failed_calls.append(arguments)
         raise error
 
-    cluster = FakeCluster()
-    monkeypatch.setattr(cluster, fault, fails)
+    cluster = LoadedCluster(tmp_path)
+    cluster.hooks[fault] = fails
     cluster.writes, cluster.write_us = 500, QUICK
     cluster.worker_may_end.clear()
     leading = LeadingJobs(cluster)
@@ -203,17 +212,17 @@ async def test_pacing_errors_never_fail_backup(
     if fault == "get_client_latency":
         # Late answers lower the rate. After other errors, only the first rate is sent.
         limit = INITIAL_RATE if isinstance(error, errors.DeadlineExceeded) else INITIAL_RATE + 1
-        await async_until(lambda: any(rate < limit for rates in get_sent_rates(cluster).values() for rate in rates))
+        await async_until(lambda: any(rate < limit for rates in cluster.rates.values() for rate in rates))
     cluster.worker_may_end.set()
     async for _ in running.feed.subscribe():
         pass
     await leading.stop()
     assert running.job.state == "succeeded"
     if fault == "get_client_latency" and isinstance(error, errors.DeadlineExceeded):
-        assert min(map(min, get_sent_rates(cluster).values())) < INITIAL_RATE
+        assert min(map(min, cluster.rates.values())) < INITIAL_RATE
     elif fault == "get_client_latency":
         # The latency of clients is unknown, so the rate does not rise.
-        assert {rate for rates in get_sent_rates(cluster).values() for rate in rates} == {INITIAL_RATE}
+        assert {rate for rates in cluster.rates.values() for rate in rates} == {INITIAL_RATE}
         assert running.job.clients == ClientImpact(
             50, min_rate=INITIAL_RATE, max_rate=INITIAL_RATE, last_rate=INITIAL_RATE
         )
@@ -309,7 +318,7 @@ def test_impact_report_is_not_progress_and_survives_job_failure() -> None:
     assert not message.HasField("before")
 
 
-async def test_excessive_latency_budget_is_rejected(jobs: tuple[FakeCluster, LeadingJobs, str]) -> None:
+async def test_excessive_latency_budget_is_rejected(jobs: tuple[LoadedCluster, LeadingJobs, str]) -> None:
     cluster, leading, repository = jobs
     with pytest.raises(errors.InvalidRequest, match="1 min 1 ms is longer than 1 min"):
         await leading.jobs.start_backup(CreateBackupRequest(latency_budget_ms=60_001), repository)

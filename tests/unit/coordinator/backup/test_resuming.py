@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import threading
-from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
@@ -13,6 +11,7 @@ from unittest.mock import AsyncMock
 import pytest
 from msgspec.structs import replace
 
+from coordinator.backup import cluster as backup_cluster
 from coordinator.backup.jobs import JOBS, MAX_ENDED_JOBS
 from coordinator.backup.model import (
     BackupJob,
@@ -29,15 +28,19 @@ from coordinator.repositories.access import MAX_THREADS, BackgroundThreads, Repo
 from coordinator.state.documents import StoredDocument
 from coordinator.state.runs import RunHistory, RunRecorder
 from quiesce import errors
+from quiesce.client.admin import AsyncAdmin
 from quiesce.records import decode_document, encode_document
 from quiesce.v1.backup_pb2 import CreateBackupRequest
-from quiesce.v1.node_pb2 import SnapshotProgress
 from scripts.harness.waiting import async_until
-from tests.support.coordinator.fakes import FakeCluster, LeadingJobs, make_draft, new_repository, new_threads
+from tests.support.cluster import InProcessCluster
+from tests.support.cluster.backups import BackupCluster
+from tests.support.cluster.faults import hang
+from tests.support.coordinator.parts import LeadingJobs, make_draft, new_repository, new_threads
+from tests.support.virtual_time import ThreadGate
 
 
 async def start_job(
-    cluster: FakeCluster, repository: str, step: str, name: str = "one"
+    cluster: InProcessCluster, repository: str, step: str, name: str = "one"
 ) -> tuple[LeadingJobs, BackupRunner]:
     """Have a coordinator run a backup to a step, and hold it there."""
     one = LeadingJobs(cluster, name=name)
@@ -50,21 +53,23 @@ async def start_job(
 
 
 async def wait_for_job_end(jobs: LeadingJobs, job_id: str) -> BackupJob:
-    async with asyncio.timeout(20):
-        while (record := await jobs.jobs.find_job(job_id)).running:  # noqa: ASYNC110 — no event reports it
-            await asyncio.sleep(0.02)
-    return record
+    async def find_ended_job() -> BackupJob | None:
+        job = await jobs.jobs.find_job(job_id)
+        return None if job.running else job
+
+    ended: BackupJob = await async_until(find_ended_job, every_s=0.2)
+    return ended
 
 
 HOLD = {
     "check": (Repositories, "check_writable"),
-    "choose": (FakeCluster, "statuses"),
-    "acquire": (FakeCluster, "drain"),
-    "propose": (FakeCluster, "checkpoint"),
-    "snapshot": (FakeCluster, "take_snapshot"),
-    "fence": (FakeCluster, "renew_drain"),
+    "choose": (backup_cluster, "survey_cluster"),
+    "acquire": (AsyncAdmin, "drain"),
+    "propose": (AsyncAdmin, "checkpoint"),
+    "snapshot": (AsyncAdmin, "take_snapshot"),
+    "fence": (AsyncAdmin, "renew_drain"),
     "publish": (Repositories, "publish_snapshot"),
-    "release": (FakeCluster, "undrain"),
+    "release": (AsyncAdmin, "undrain"),
 }
 
 
@@ -72,20 +77,14 @@ HOLD = {
 async def test_another_coordinator_resumes_from_any_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
-    cluster, repository = FakeCluster(), new_repository(tmp_path)
+    cluster, repository = BackupCluster(tmp_path), new_repository(tmp_path)
 
-    async def never(*_: object, **__: object) -> None:
-        await asyncio.Event().wait()
-
-    async def silence(*_: object, **__: object) -> AsyncIterator[SnapshotProgress]:
-        await asyncio.Event().wait()
-        yield SnapshotProgress()
-
+    owner, name = HOLD[step]
     with monkeypatch.context() as held:
-        held.setattr(*HOLD[step], silence if step == "snapshot" else never)
-        if step == "choose":
-            held.undo()
-            held.setattr(BackupRunner, "_survey_cluster", never)
+        if owner is AsyncAdmin:
+            held.setitem(cluster.hooks, name, hang)
+        else:
+            held.setattr(owner, name, hang)
         one, running = await start_job(cluster, repository, step)
         await one.die()
     assert running.detach_error is not None
@@ -101,7 +100,7 @@ async def test_another_coordinator_resumes_from_any_step(
 
 
 async def test_paused_coordinator_is_fenced_after_takeover(tmp_path: Path) -> None:
-    cluster, repository = FakeCluster(), new_repository(tmp_path)
+    cluster, repository = BackupCluster(tmp_path), new_repository(tmp_path)
     cluster.worker_may_end.clear()
     one, running = await start_job(cluster, repository, "snapshot")
     # It stands still, and with it its renewals; all that it will want is still to come.
@@ -111,7 +110,7 @@ async def test_paused_coordinator_is_fenced_after_takeover(tmp_path: Path) -> No
     two = LeadingJobs(cluster, name="two")
     two.start()
     await two.jobs.ready.wait()
-    await async_until(lambda: cluster.calls.count("take_snapshot") == 2)
+    await async_until(lambda: cluster.calls["take_snapshot"] == 2)
     fence = cluster.lease.fence if cluster.lease else 0
     running.cancel("it wakes up and gives its lease back")
     await async_until(lambda: not running.job.running or running.detach_error)
@@ -126,7 +125,7 @@ async def test_paused_coordinator_is_fenced_after_takeover(tmp_path: Path) -> No
 
 
 async def test_a_publication_that_comes_late_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster, repository = FakeCluster(), new_repository(tmp_path)
+    cluster, repository = BackupCluster(tmp_path), new_repository(tmp_path)
     late: list[tuple[object, ...]] = []
 
     async def never(_: Repositories, *arguments: object) -> None:
@@ -149,11 +148,11 @@ async def test_a_publication_that_comes_late_is_refused(tmp_path: Path, monkeypa
 
 
 async def test_job_restarts_after_lease_expired(tmp_path: Path) -> None:
-    cluster, repository = FakeCluster(), new_repository(tmp_path)
+    cluster, repository = BackupCluster(tmp_path), new_repository(tmp_path)
     cluster.worker_may_end.clear()
     one, running = await start_job(cluster, repository, "snapshot")
     await one.die()
-    cluster.lease = None
+    cluster.expire_lease()
     cluster.worker_may_end.set()
     two = LeadingJobs(cluster, name="two")
     two.start()
@@ -163,11 +162,11 @@ async def test_job_restarts_after_lease_expired(tmp_path: Path) -> None:
 
 
 async def test_a_job_that_another_coordinator_took_for_a_moment_is_resumed(tmp_path: Path) -> None:
-    cluster, repository = FakeCluster(), new_repository(tmp_path)
+    cluster, repository = BackupCluster(tmp_path), new_repository(tmp_path)
     cluster.worker_may_end.clear()
     one, running = await start_job(cluster, repository, "snapshot")
     # The other one wrote to the document and then lost the lead again.
-    journal = RunHistory(cluster, JOBS, max_ended=MAX_ENDED_JOBS)
+    journal = RunHistory(cluster.async_client, JOBS, max_ended=MAX_ENDED_JOBS)
     [entry] = await journal.list_newest_first()
     await journal.compare_and_set(entry, replace(entry.value, step=BackupStep.RESUME))
     cluster.worker_may_end.set()
@@ -178,11 +177,11 @@ async def test_a_job_that_another_coordinator_took_for_a_moment_is_resumed(tmp_p
 
 
 async def test_unresumable_job_ends(tmp_path: Path) -> None:
-    cluster, repository = FakeCluster(), new_repository(tmp_path)
+    cluster, repository = BackupCluster(tmp_path), new_repository(tmp_path)
     cluster.worker_may_end.clear()
     one, running = await start_job(cluster, repository, "snapshot")
     await one.die()
-    journal = RunHistory(cluster, JOBS, max_ended=MAX_ENDED_JOBS)
+    journal = RunHistory(cluster.async_client, JOBS, max_ended=MAX_ENDED_JOBS)
     [document] = await journal.list_newest_first()
     await journal.compare_and_set(document, replace(document.value, step=BackupStep.UNKNOWN))
     two = LeadingJobs(cluster, name="two")
@@ -196,7 +195,7 @@ async def test_unresumable_job_ends(tmp_path: Path) -> None:
 async def test_publication_is_reported_unknown_if_repository_is_gone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster, repository = FakeCluster(), new_repository(tmp_path)
+    cluster, repository = BackupCluster(tmp_path), new_repository(tmp_path)
 
     async def never(*_: object, **__: object) -> None:
         await asyncio.Event().wait()
@@ -206,7 +205,7 @@ async def test_publication_is_reported_unknown_if_repository_is_gone(
         one, running = await start_job(cluster, repository, "publish")
         await one.die()
     Path(repository).rename(tmp_path / "away")  # noqa: ASYNC240
-    journal = RunHistory(cluster, JOBS, max_ended=MAX_ENDED_JOBS)
+    journal = RunHistory(cluster.async_client, JOBS, max_ended=MAX_ENDED_JOBS)
     [document] = await journal.list_newest_first()
     timeouts = replace(document.value.timeouts, settle_ms=300)
     await journal.compare_and_set(document, replace(document.value, timeouts=timeouts))
@@ -222,10 +221,9 @@ async def test_publication_is_reported_unknown_if_repository_is_gone(
 async def test_late_write_of_previous_coordinator_leaves_no_orphaned_job(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster, repository = FakeCluster(), new_repository(tmp_path)
+    cluster, repository = BackupCluster(tmp_path), new_repository(tmp_path)
     cluster.worker_may_end.clear()
     one, running = await start_job(cluster, repository, "snapshot")
-    last_word = running.recorder
     await one.die()
     advance = RunHistory.compare_and_set
     words = ["it writes", "and once more"]
@@ -233,8 +231,8 @@ async def test_late_write_of_previous_coordinator_leaves_no_orphaned_job(
     async def overtaken(self: RunHistory[BackupJob], entry: StoredDocument[BackupJob], value: BackupJob) -> None:
         if words:
             # It was on its way when the next one read the journal.
-            said = replace(last_word._entry.value, failed_at=words.pop())
-            await advance(self, last_word._entry, said)
+            [stored] = await self.list_newest_first()
+            await advance(self, stored, replace(stored.value, failed_at=words.pop()))
         await advance(self, entry, value)
 
     monkeypatch.setattr(RunHistory, "compare_and_set", overtaken)
@@ -275,8 +273,8 @@ def make_finished_job(verdict: JobOutcome = JobOutcome.SUCCEEDED, **changes: obj
     return make_job(step=BackupStep.DONE, verdict=verdict, **changes)
 
 
-def history(cluster: FakeCluster, kept: int = 10) -> RunHistory[BackupJob]:
-    return RunHistory(cluster, JOBS, max_ended=kept)
+def history(cluster: InProcessCluster, kept: int = 10) -> RunHistory[BackupJob]:
+    return RunHistory(cluster.async_client, JOBS, max_ended=kept)
 
 
 def test_job_round_trips_through_document() -> None:
@@ -312,13 +310,13 @@ def test_failed_node_is_avoided_until_backup_succeeds_on_it() -> None:
 
 
 async def test_job_class_can_be_created_concurrently() -> None:
-    cluster = FakeCluster()
+    cluster = InProcessCluster()
     await asyncio.gather(*(history(cluster).ensure_class() for _ in range(5)))
-    assert [c.name for c in cluster.databases["system"].classes] == ["Job"]
+    assert [class_.name for class_ in cluster.databases["system"].definition.classes].count("Job") == 1
 
 
 async def test_compare_and_set_rejects_stale_version() -> None:
-    cluster = FakeCluster()
+    cluster = InProcessCluster()
     journal = history(cluster)
     await journal.ensure_class()
     entry = await journal.create(make_job())
@@ -334,7 +332,7 @@ async def test_compare_and_set_rejects_stale_version() -> None:
 
 
 async def test_own_unconfirmed_write_is_not_a_conflict() -> None:
-    cluster = FakeCluster()
+    cluster = InProcessCluster()
     journal = history(cluster)
     await journal.ensure_class()
     entry = await journal.create(make_job())
@@ -347,7 +345,7 @@ async def test_own_unconfirmed_write_is_not_a_conflict() -> None:
 
 
 async def test_job_is_found_after_lost_create_response() -> None:
-    cluster = FakeCluster()
+    cluster = InProcessCluster()
     journal = history(cluster)
     await journal.ensure_class()
     cluster.fail["write_answer"] = [errors.OutcomeUnknown(detail="the answer was lost")]
@@ -361,7 +359,7 @@ async def test_job_is_found_after_lost_create_response() -> None:
 
 
 async def test_prune_keeps_the_latest() -> None:
-    cluster = FakeCluster()
+    cluster = InProcessCluster()
     journal = history(cluster, kept=3)
     await journal.ensure_class()
     await journal.create(make_job("old-but-running", started_ms=1))
@@ -377,7 +375,7 @@ def make_takeover_error(job: BackupJob, _: errors.QuiesceError) -> errors.Quiesc
 
 async def test_recorder_writes_final_state_after_cluster_outage(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RunRecorder, "RETRY_S", 0.01)
-    cluster = FakeCluster()
+    cluster = InProcessCluster()
     journal = history(cluster)
     await journal.ensure_class()
     recorder = RunRecorder(
@@ -394,7 +392,7 @@ async def test_recorder_writes_final_state_after_cluster_outage(monkeypatch: pyt
 
 async def test_recorder_detects_job_ended_by_another_coordinator(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RunRecorder, "RETRY_S", 0.01)
-    cluster = FakeCluster()
+    cluster = InProcessCluster()
     journal = history(cluster)
     await journal.ensure_class()
     recorder = RunRecorder(
@@ -417,7 +415,7 @@ async def test_a_draft_of_another_epoch_is_not_published(tmp_path: Path) -> None
 
 async def test_hanging_repositories_do_not_take_all_threads() -> None:
     threads, hang = BackgroundThreads(limit=3), asyncio.Event()
-    release = threading.Event()
+    release = ThreadGate()
     waiting = [asyncio.create_task(threads.run("r", release.wait)) for _ in range(2)]
     await async_until(lambda: threads.slots.used == 2)
     with pytest.raises(errors.RepositoryBusy, match="2 earlier calls"):
@@ -428,16 +426,19 @@ async def test_hanging_repositories_do_not_take_all_threads() -> None:
 
 
 async def test_slow_calls_of_clients_do_not_stop_a_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    repository, release = new_repository(tmp_path), threading.Event()
+    repository, release = new_repository(tmp_path), ThreadGate()
     snapshots = Repositories(new_threads())
 
-    def slow(*_: object) -> list[Any]:
+    waiting: list[object] = []
+
+    def slow(*arguments: object) -> list[Any]:
+        waiting.append(arguments)
         release.wait(30)
         return []
 
     monkeypatch.setattr("coordinator.repositories.access.summarise_all_snapshots", slow)
     listing = [asyncio.create_task(snapshots.list_snapshots(repository)) for _ in range(MAX_THREADS * 7 // 8)]
-    await async_until(lambda: snapshots._threads._threads[repository].slots.used == MAX_THREADS * 7 // 8)
+    await async_until(lambda: len(waiting) == len(listing))
     try:
         with pytest.raises(errors.RepositoryBusy) as refused:
             await snapshots.list_snapshots(repository)
@@ -453,24 +454,25 @@ async def test_slow_calls_of_clients_do_not_stop_a_backup(tmp_path: Path, monkey
 async def test_unrecorded_end_is_written_when_coordinator_leads_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster = FakeCluster()
+    cluster = BackupCluster(tmp_path)
     cluster.worker_may_end.clear()
     one, running = await start_job(cluster, new_repository(tmp_path), "snapshot")
     with monkeypatch.context() as unreachable:
         unreachable.setattr("coordinator.backup.jobs.FLUSH_TIMEOUT_S", 0)
         unreachable.setattr(RunHistory, "compare_and_set", AsyncMock(side_effect=errors.NoLeader))
         running.cancel("enough")
-        await async_until(lambda: one.jobs._runner is None)
-        await one.jobs.abandon_jobs()
+        await async_until(lambda: one.jobs.find_runner(running.job.id) is None)
+        await one.die()
     cluster.worker_may_end.set()
-    await one.jobs._resume_unfinished_jobs()
+    one.start()
+    await asyncio.sleep(5)
     await wait_for_job_end(one, running.job.id)
     await one.stop()
-    assert not (await one.jobs._history.find_run(running.job.id)).running
+    assert not (await history(cluster).find_run(running.job.id)).running
 
 
 async def test_stopped_recorder_does_not_abort_the_shutdown(tmp_path: Path) -> None:
-    cluster = FakeCluster()
+    cluster = BackupCluster(tmp_path)
     cluster.worker_may_end.clear()
     one, running = await start_job(cluster, new_repository(tmp_path), "snapshot")
     running.recorder.stop()

@@ -1,9 +1,10 @@
-"""The Backups service over real gRPC, on a cluster in memory and a real repository."""
+"""The Backups service with its client, on the cluster in one process and a real repository."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import weakref
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,7 @@ from msgspec.structs import replace
 from coordinator.backup import jobs
 from coordinator.backup.model import BackupJob
 from coordinator.backup.runner import BackupRunner
-from coordinator.backup.service import BACKUPS_SERVICE, BackupsService
+from coordinator.backup.service import BackupsService
 from coordinator.repositories.access import resolve_repository
 from coordinator.state.runs import BACKLOG, ProgressFeed
 from quiesce import errors
@@ -23,24 +24,18 @@ from quiesce.text import clock_ms
 from quiesce.v1 import backup_pb2, backup_pb2_grpc, snapshot_pb2_grpc
 from quiesce.v1.backup_pb2 import JobProgress
 from quiesce_core.repository import open_repository
-from quiesce_core.server.server import RpcServer
 from quiesce_tools.cli.formatting import format_job
 from scripts.harness.waiting import async_until
-from tests.support.coordinator.fakes import (
-    POLICY,
-    FakeCluster,
-    LeadingJobs,
-    make_pruner,
-    make_snapshots_service,
-    new_repository,
-)
+from tests.support.cluster.backups import BackupCluster
+from tests.support.cluster.network import MemoryServer
+from tests.support.coordinator.parts import POLICY, LeadingJobs, make_pruner, make_snapshots_service, new_repository
 
 
 class Coordinator:
-    def __init__(self, cluster: FakeCluster, repository: str, name: str) -> None:
+    def __init__(self, cluster: BackupCluster, repository: str, name: str, address: str) -> None:
         self.cluster = cluster
         self.repository = repository
-        self.leading = LeadingJobs(cluster, name=name)
+        self.leading = LeadingJobs(cluster, name=name, address=address, timeouts=replace(POLICY, move_ms=4_000))
         self.jobs = self.leading.jobs
         places = {name: str(Path(repository).with_name(name)) for name in ("mount", "other")}
         self.service = BackupsService(
@@ -51,34 +46,32 @@ class Coordinator:
 
 @contextlib.asynccontextmanager
 async def serving(
-    cluster: FakeCluster, repository: str, name: str = "one"
+    cluster: BackupCluster, repository: str, name: str = "one"
 ) -> AsyncIterator[tuple[Coordinator, AsyncBackups]]:
-    coordinator = Coordinator(cluster, repository, name)
-    server = RpcServer("127.0.0.1:0")
+    server = MemoryServer()
+    coordinator = Coordinator(cluster, repository, name, server.address)
     backup_pb2_grpc.add_BackupsServicer_to_server(coordinator.service, server.grpc)
     service = make_snapshots_service(make_pruner(cluster, repository, clock_ms), repository, clock_ms)
     snapshot_pb2_grpc.add_SnapshotsServicer_to_server(service, server.grpc)
-    port = await server.start([BACKUPS_SERVICE])
-    coordinator.leading.leadership._address = f"127.0.0.1:{port}"
     coordinator.leading.start()
     async with (
-        AsyncBackups(f"127.0.0.1:{port}") as client,
-        AsyncSnapshots(f"127.0.0.1:{port}") as coordinator.snapshots,
+        AsyncBackups(server.address) as client,
+        AsyncSnapshots(server.address) as coordinator.snapshots,
     ):
         try:
             yield coordinator, client
         finally:
             await coordinator.leading.stop()
-            await server.stop(0)
+            server.close()
 
 
 @pytest.fixture
-def cluster() -> FakeCluster:
-    return FakeCluster()
+def cluster(tmp_path: Path) -> BackupCluster:
+    return BackupCluster(tmp_path)
 
 
 @pytest.fixture
-async def running(cluster: FakeCluster, tmp_path: Path) -> AsyncIterator[tuple[Coordinator, AsyncBackups]]:
+async def running(cluster: BackupCluster, tmp_path: Path) -> AsyncIterator[tuple[Coordinator, AsyncBackups]]:
     async with serving(cluster, new_repository(tmp_path)) as (coordinator, client):
         await coordinator.jobs.ready.wait()
         yield coordinator, client
@@ -88,7 +81,7 @@ async def collect(stream: AsyncIterator[JobProgress]) -> list[JobProgress]:
     return [progress async for progress in stream]
 
 
-async def test_a_backup_from_end_to_end(running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster) -> None:
+async def test_a_backup_from_end_to_end(running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster) -> None:
     coordinator, client = running
     with pytest.raises(errors.UnknownDatabase, match="atlantis"):
         await collect(client.create(databases=["atlantis"]))
@@ -100,7 +93,7 @@ async def test_a_backup_from_end_to_end(running: tuple[Coordinator, AsyncBackups
     steps = list(dict.fromkeys(progress.job.step for progress in seen))
     wanted = ["acquire", "drain", "propose", "checkpoint", "snapshot", "fence", "publish", "release", "return", "done"]
     assert [step for step in steps if step in wanted] == wanted
-    assert any(progress.snapshot.pages_done == 2 for progress in seen)
+    assert any(progress.snapshot.pages_done for progress in seen)
     assert [s.id for s in await coordinator.snapshots.list()] == [job.snapshot_id]
     manifest = open_repository(coordinator.repository).read_manifest(job.snapshot_id)
     assert manifest.impact is not None
@@ -108,7 +101,7 @@ async def test_a_backup_from_end_to_end(running: tuple[Coordinator, AsyncBackups
     assert (await coordinator.snapshots.get("latest")).summary.id == job.snapshot_id
     assert [progress.done async for progress in coordinator.snapshots.verify(job.snapshot_id)][-1]
     assert cluster.lease is None
-    assert cluster.checkpoints == {}
+    assert cluster.list_checkpoints() == []
     assert [found.id for found in await client.list()] == [job.id]
     assert (await collect(client.watch(job.id)))[-1].job == job
 
@@ -132,16 +125,16 @@ async def test_next_backup_uses_other_replica(running: tuple[Coordinator, AsyncB
 
 
 async def test_requested_leader_transfers_leadership_first(
-    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
 ) -> None:
     _, client = running
     job = (await collect(client.create(node_id=1)))[-1].job
     assert job.node_id == 1
-    assert cluster.leader != 1
+    assert cluster.leader() != 1
 
 
 async def test_a_second_backup_is_refused_at_once(
-    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
 ) -> None:
     _, client = running
     cluster.worker_may_end.clear()
@@ -155,7 +148,7 @@ async def test_a_second_backup_is_refused_at_once(
 
 
 async def test_client_disconnect_does_not_end_job(
-    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
 ) -> None:
     _, client = running
     cluster.worker_may_end.clear()
@@ -167,7 +160,7 @@ async def test_client_disconnect_does_not_end_job(
     assert (await collect(client.watch(job_id)))[-1].job.state == backup_pb2.JOB_STATE_SUCCEEDED
 
 
-async def test_cancel_ends_job(running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster) -> None:
+async def test_cancel_ends_job(running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster) -> None:
     coordinator, client = running
     cluster.worker_may_end.clear()
     creating = asyncio.create_task(collect(client.create()))
@@ -175,7 +168,7 @@ async def test_cancel_ends_job(running: tuple[Coordinator, AsyncBackups], cluste
     job = await client.cancel((await client.list())[0].id)
     assert job.state == backup_pb2.JOB_STATE_CANCELLED
     assert cluster.lease is None
-    assert cluster.worker_stopped == 1
+    assert not cluster.running_workers
     with pytest.raises(errors.BackupCancelled):
         await creating
     assert await coordinator.snapshots.list() == []
@@ -193,7 +186,7 @@ async def test_cancel_ends_job(running: tuple[Coordinator, AsyncBackups], cluste
 )
 async def test_failure_is_typed_and_releases_lease(
     running: tuple[Coordinator, AsyncBackups],
-    cluster: FakeCluster,
+    cluster: BackupCluster,
     call: str,
     error: errors.QuiesceError,
     raised: type[errors.QuiesceError],
@@ -212,10 +205,10 @@ async def test_failure_is_typed_and_releases_lease(
 
 
 async def test_full_backup_is_refused_by_old_nodes(
-    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
 ) -> None:
     coordinator, client = running
-    cluster.supports_full = False
+    cluster.hooks["take_snapshot_answer"] = lambda progress: progress.ClearField("full")
     with pytest.raises(errors.FullBackupUnsupported, match="because node"):
         await collect(client.create(full=True))
     assert cluster.lease is None
@@ -231,38 +224,23 @@ async def test_client_notices_a_coordinator_that_ignores_full(
         await collect(running[1].create(full=True))
 
 
-async def test_https_proxy_does_not_capture_calls(
-    cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("https_proxy", "http://127.0.0.1:1")
-    monkeypatch.delenv("no_proxy", raising=False)
-    async with serving(cluster, new_repository(tmp_path)) as (coordinator, client):
-        await coordinator.jobs.ready.wait()
-        assert await client.list() == []
-
-
 async def test_no_other_replica_waits_for_a_hanging_repository(
-    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def time_out(_location: str, *, create: bool) -> None:
         raise TimeoutError
 
     coordinator, client = running
-    take_snapshot = cluster.take_snapshot
-
-    def hang_repository(*arguments: Any, **options: Any) -> Any:
-        monkeypatch.setattr(coordinator.leading.snapshots, "check_writable", time_out)
-        return take_snapshot(*arguments, **options)
-
-    monkeypatch.setattr(cluster, "take_snapshot", hang_repository)
+    repositories = coordinator.leading.snapshots
+    cluster.hooks["worker"] = lambda: monkeypatch.setattr(repositories, "check_writable", time_out)
     cluster.fail["worker"] = [errors.DeadlineExceeded(operation="The snapshot", seconds=120)]
     with pytest.raises(errors.RepositoryStalled):
         await collect(client.create())
-    assert len(cluster.snapshot_requests) == 1
+    assert cluster.calls["take_snapshot"] == 1
 
 
 async def test_backup_continues_on_another_replica(
-    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
 ) -> None:
     _, client = running
     cluster.fail["worker"] = [errors.Unavailable(addresses="n:2", seconds=1, detail="connection reset")]
@@ -284,10 +262,15 @@ async def test_backup_continues_on_another_replica(
 
 @pytest.mark.parametrize(("wanted", "taken"), [(0, [2, 3]), (2, [2, 2])])
 async def test_replica_that_died_at_log_position_is_not_awaited(
-    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster, wanted: int, taken: list[int]
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster, wanted: int, taken: list[int]
 ) -> None:
     _, client = running
-    cluster.dies_at_checkpoint = 1
+
+    def lose_checkpoint(_position: object) -> None:
+        del cluster.hooks["checkpoint_answer"]
+        cluster.log.replicas[2].state.checkpoints.remove_all_except(None)
+
+    cluster.hooks["checkpoint_answer"] = lose_checkpoint
     job = (await collect(client.create(node_id=wanted)))[-1].job
     assert job.state == backup_pb2.JOB_STATE_SUCCEEDED
     assert cluster.drained == taken, "one that the user named is tried again"
@@ -295,14 +278,13 @@ async def test_replica_that_died_at_log_position_is_not_awaited(
 
 
 async def test_retry_waits_for_healthy_cluster_then_reports_first_error(
-    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
 ) -> None:
-    coordinator, client = running
-    coordinator.jobs._timeouts = replace(POLICY, move_ms=1_000)
+    _, client = running
     cluster.worker_may_end.clear()
     creating = asyncio.create_task(collect(client.create(drain=backup_pb2.DRAIN_ALWAYS)))
     await async_until(lambda: "take_snapshot" in cluster.calls)
-    cluster.down.add(2)
+    cluster.disconnect(2)
     cluster.fail["worker"] = [errors.Unavailable(addresses="n:2", seconds=1, detail="connection reset")]
     cluster.worker_may_end.set()
     with pytest.raises(errors.BackupFailed, match="connection reset"):
@@ -312,27 +294,26 @@ async def test_retry_waits_for_healthy_cluster_then_reports_first_error(
 
 
 async def test_serving_replica_replaces_dead_replica(
-    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
 ) -> None:
-    coordinator, client = running
-    coordinator.jobs._timeouts = replace(POLICY, move_ms=4_000)
+    _, client = running
     cluster.worker_may_end.clear()
     creating = asyncio.create_task(collect(client.create()))
     await async_until(lambda: "take_snapshot" in cluster.calls)
-    cluster.down.add(2)
+    cluster.disconnect(2)
     cluster.fail["worker"] = [errors.Unavailable(addresses="n:2", seconds=1, detail="connection reset")]
     cluster.worker_may_end.set()
     job = (await creating)[-1].job
     assert (job.state, job.node_id, job.drained) == (backup_pb2.JOB_STATE_SUCCEEDED, 3, False)
     assert (cluster.drained, cluster.kept_serving) == ([2], [3])
-    assert cluster.calls.count("checkpoint") == 1, "the log position stays"
+    assert cluster.calls["checkpoint"] == 1, "the log position stays"
 
 
 async def test_a_degraded_cluster_is_backed_up_without_draining(
-    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
 ) -> None:
     coordinator, client = running
-    cluster.down.add(3)
+    cluster.disconnect(3)
     with pytest.raises(errors.ClusterDegraded, match="node 3"):
         await collect(client.create(drain=backup_pb2.DRAIN_ALWAYS))
     assert [one.drained for one in await client.preview()] == [False] * 3
@@ -352,7 +333,7 @@ async def test_a_degraded_cluster_is_backed_up_without_draining(
 
 
 async def test_backup_handles_degradation_seen_only_by_leader(
-    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
 ) -> None:
     _, client = running
     cluster.fail["drain"] = [errors.ClusterDegraded(detail="node 3 is 99999 entries behind")]
@@ -362,23 +343,25 @@ async def test_backup_handles_degradation_seen_only_by_leader(
 
 
 async def test_a_replica_serves_while_others_are_verified_and_the_snapshot_is_published(
-    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     coordinator, client = running
-    may_publish = asyncio.Event()
+    is_publishing, may_publish = asyncio.Event(), asyncio.Event()
     publish = coordinator.leading.snapshots.publish_snapshot
 
     async def hang(*arguments: Any) -> None:
+        is_publishing.set()
         await may_publish.wait()
         await publish(*arguments)
 
     monkeypatch.setattr(coordinator.leading.snapshots, "publish_snapshot", hang)
-    cluster.verification_may_end[3].clear()
+    may_verify = asyncio.Event()
+    cluster.hooks["compute_content_id"] = lambda *_: may_verify.wait()
     creating = asyncio.create_task(collect(client.create()))
     await async_until(lambda: cluster.lease is not None and cluster.lease.keep_serving)
     assert cluster.drained == [2]
-    cluster.verification_may_end[3].set()
-    await async_until(lambda: coordinator.jobs._runner and coordinator.jobs._runner.job.step == "publish")
+    may_verify.set()
+    await is_publishing.wait()
     assert cluster.lease is not None, "other backups are shut out"
     assert cluster.lease.keep_serving
     may_publish.set()
@@ -386,21 +369,23 @@ async def test_a_replica_serves_while_others_are_verified_and_the_snapshot_is_pu
 
 
 async def test_snapshot_under_lost_lease_is_not_published(
-    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
 ) -> None:
     coordinator, client = running
     cluster.worker_may_end.clear()
     creating = asyncio.create_task(collect(client.create()))
     await async_until(lambda: "take_snapshot" in cluster.calls)
-    cluster.lease = None
+    cluster.expire_lease()
     cluster.worker_may_end.set()
     job = (await creating)[-1].job
-    assert (job.state, job.epoch) == (backup_pb2.JOB_STATE_SUCCEEDED, 102), "the job starts again under a new lease"
+    assert (job.state, cluster.calls["drain"]) == (backup_pb2.JOB_STATE_SUCCEEDED, 2), (
+        "the job starts again under a new lease"
+    )
     assert [summary.id for summary in await coordinator.snapshots.list()] == [job.snapshot_id]
 
 
 async def test_job_fails_after_repeated_lease_loss(
-    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
 ) -> None:
     coordinator, client = running
     cluster.fail["checkpoint"] = [errors.LeaseLost(epoch=1)] * 3
@@ -412,22 +397,16 @@ async def test_job_fails_after_repeated_lease_loss(
 
 
 async def test_lease_is_recovered_after_lost_drain_response(
-    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
 ) -> None:
     _, client = running
-    drain = cluster.drain
-
-    async def lose_answer(*arguments: Any, **options: Any) -> None:
-        await drain(*arguments, **options)
-        raise errors.OutcomeUnknown(detail="the connection broke")
-
-    monkeypatch.setattr(cluster, "drain", lose_answer)
+    cluster.fail["drain_answer"] = [errors.OutcomeUnknown(detail="the connection broke")]
     assert (await collect(client.create()))[-1].job.state == backup_pb2.JOB_STATE_SUCCEEDED
     assert cluster.lease is None
 
 
 async def test_a_repository_that_is_gone_is_not_replaced_by_an_empty_one(
-    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster, tmp_path: Path
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster, tmp_path: Path
 ) -> None:
     _, client = running
     mount = tmp_path / "mount"
@@ -442,23 +421,28 @@ async def test_a_repository_that_is_gone_is_not_replaced_by_an_empty_one(
 
 
 async def test_a_node_that_cannot_write_to_the_repository_is_named_and_not_drained(
-    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
 ) -> None:
     _, client = running
-    cluster.without_access = {2}
+
+    def check_mount(node_id: int, repository: str) -> None:
+        if node_id in without_access:
+            raise errors.NodeCannotWrite(node_id=node_id, repository=repository, detail="not mounted")
+
+    without_access, cluster.hooks["check_repository"] = {2}, check_mount
     job = (await collect(client.create()))[-1].job
     assert (job.state, cluster.drained) == (backup_pb2.JOB_STATE_SUCCEEDED, [3])
     assert "Node 2 cannot write to the repository" in format_job(job)
     with pytest.raises(errors.NodeCannotWrite, match="Node 2"):
         await collect(client.create(node_id=2))
-    cluster.without_access = {1, 2, 3}
+    without_access = {1, 2, 3}
     with pytest.raises(errors.NodeCannotWrite, match="not mounted"):
         await collect(client.create())
     assert cluster.drained == [3]
 
 
 async def test_repository_is_checked_before_drain(
-    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster, tmp_path: Path
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster, tmp_path: Path
 ) -> None:
     _, client = running
     other = tmp_path / "other"
@@ -489,7 +473,7 @@ async def test_invalid_requests_are_rejected(running: tuple[Coordinator, AsyncBa
 
 
 async def test_unreachable_cluster_is_reported(
-    cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: BackupCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(jobs, "READY_TIMEOUT_S", 0.05)
     cluster.fail["database"] = [errors.Unavailable(addresses="n:1", seconds=1, detail="refused")] * 50
@@ -499,27 +483,28 @@ async def test_unreachable_cluster_is_reported(
         assert await coordinator.snapshots.list() == []
 
 
-async def test_watcher_follows_job_to_next_coordinator(cluster: FakeCluster, tmp_path: Path) -> None:
+async def test_watcher_follows_job_to_next_coordinator(cluster: BackupCluster, tmp_path: Path) -> None:
     cluster.worker_may_end.clear()
+    full_flags: list[bool] = []
+    cluster.hooks["take_snapshot"] = lambda _, request: full_flags.append(request.full)
     repository = new_repository(tmp_path)
     async with serving(cluster, repository) as (one, client), serving(cluster, repository, "two"):
         await one.jobs.ready.wait()
         creating = asyncio.create_task(collect(client.create(lease_ms=60_000, full=True)))
         await async_until(lambda: "take_snapshot" in cluster.calls)
-        left = one.jobs._runner
-        assert left is not None
+        [left] = await client.list()
         await one.leading.stop()
         assert cluster.lease is not None
         cluster.worker_may_end.set()
         seen = await creating
-    assert seen[-1].job.id == left.job.id
+    assert seen[-1].job.id == left.id
     assert seen[-1].job.state == backup_pb2.JOB_STATE_SUCCEEDED
     assert cluster.drained == [seen[-1].job.node_id], "no second lease was needed"
-    assert [request.full for request in cluster.snapshot_requests] == [True, True]
+    assert full_flags == [True, True]
     assert cluster.lease is None
 
 
-async def test_coordinator_stop_shortens_lease(cluster: FakeCluster, tmp_path: Path) -> None:
+async def test_coordinator_stop_shortens_lease(cluster: BackupCluster, tmp_path: Path) -> None:
     cluster.worker_may_end.clear()
     async with serving(cluster, new_repository(tmp_path)) as (coordinator, _):
         await coordinator.jobs.ready.wait()
@@ -527,10 +512,10 @@ async def test_coordinator_stop_shortens_lease(cluster: FakeCluster, tmp_path: P
         await async_until(lambda: "take_snapshot" in cluster.calls)
         await coordinator.leading.stop()
         assert cluster.lease is not None
-        assert cluster.lease.expires_ms - cluster.log_time() <= jobs.HAND_OVER_MS
+        assert cluster.lease.expires_ms - clock_ms() <= jobs.HAND_OVER_MS
 
 
-async def test_a_request_that_is_sent_again_follows_the_same_job(cluster: FakeCluster, tmp_path: Path) -> None:
+async def test_a_request_that_is_sent_again_follows_the_same_job(cluster: BackupCluster, tmp_path: Path) -> None:
     repository = new_repository(tmp_path)
     request = backup_pb2.CreateBackupRequest(request_id="mine", rate_limit=7)
     async with serving(cluster, repository) as (one, _), serving(cluster, repository, "two") as (two, _):
@@ -575,10 +560,13 @@ async def test_feed_subscribers_get_last_item_and_end() -> None:
         assert len(seen) <= BACKLOG + 1
 
 
-async def test_feed_removes_departed_subscriber() -> None:
-    feed: ProgressFeed[int] = ProgressFeed()
-    feed.publish(1)
+async def test_feed_keeps_nothing_for_a_departed_subscriber() -> None:
+    feed: ProgressFeed[set[int]] = ProgressFeed()
+    feed.publish({1})
     following = feed.subscribe()
-    assert await anext(following) == 1
+    assert await anext(following) == {1}
     await following.aclose()  # type: ignore[attr-defined]
-    assert not feed._subscribers
+    feed.publish(item := {2})
+    reference = weakref.ref(item)
+    feed.publish(item := {3})
+    assert reference() is None

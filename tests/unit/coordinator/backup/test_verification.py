@@ -16,7 +16,6 @@ from msgspec.structs import replace
 from coordinator.backup import effects as e
 from coordinator.backup import effects as h
 from coordinator.backup.cluster import ReplicaVerification
-from coordinator.backup.effects import ProposeCheckpoint, TakeSnapshot
 from coordinator.backup.jobs import JOBS
 from coordinator.backup.machine import begin_job, step_job
 from coordinator.backup.model import (
@@ -37,17 +36,14 @@ from coordinator.backup.replicas import (
     ReplicaStatus,
     compare_replicas,
 )
-from coordinator.backup.runner import BackupRunner
-from coordinator.repositories.access import Repositories
-from coordinator.state.documents import StoredDocument
-from coordinator.state.runs import RunHistory
 from quiesce.errors import ChecksumMismatch, DamagedStore, NoCheckpoint, ReplicaDiverged, Unavailable
-from quiesce.records import RID
+from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce_core.repository import open_repository
-from quiesce_core.snapshot import decode_manifest
-from tests.support.coordinator.fakes import NOTHING, POLICY, FakeCluster, make_histories, new_repository, new_threads
-from tests.support.virtual_time import in_virtual_time
+from tests.support.cluster.backups import BackupCluster
+from tests.support.cluster.faults import hang
+from tests.support.coordinator.parts import NOTHING, LeadingJobs, new_repository
+from tests.support.nodes import entries
 
 A, B, C = "a" * 64, "b" * 64, "c" * 64
 
@@ -255,11 +251,6 @@ def test_requested_diverged_replica_fails_backup() -> None:
 OTHER = "ab" * 32
 
 
-@pytest.fixture
-def cluster() -> FakeCluster:
-    return FakeCluster()
-
-
 class Held(NamedTuple):
     """What a node has. Without a content id, its records do not match its checksum."""
 
@@ -271,9 +262,10 @@ class Held(NamedTuple):
 SOUND, READING_S = Held(A, C, C), 100
 
 
-class NodesWithChecksums(FakeCluster):
+class NodesWithChecksums:
+    """Scripted answers, also ones that only a bug in all replicas would give."""
+
     def __init__(self, states: dict[int, Held]) -> None:
-        super().__init__()
         self.states, self.diverged, self.readers = states, set[int](), list[int]()
 
     async def compute_content_id(
@@ -293,46 +285,50 @@ class NodesWithChecksums(FakeCluster):
         return outcome(compare_replicas(snapshot, await verification.collect_results(snapshot, timeout_s)))
 
 
+@pytest.fixture
+async def cluster(tmp_path: Path) -> BackupCluster:
+    """Node 2 has the lease, and all nodes have a checkpoint."""
+    cluster = BackupCluster(tmp_path)
+    lease = await cluster.async_client.admin.drain(2, "owner", "reason", 60_000)
+    await cluster.async_client.admin.checkpoint(lease.epoch, verify=True)
+    return cluster
+
+
 async def collect_content_ids(
-    cluster: FakeCluster, within_s: float = 5.0, stall_s: float = 1.0
+    cluster: BackupCluster, within_s: float = 5.0, stall_s: float = 1.0
 ) -> dict[int, ReplicaContentId]:
-    verification = ReplicaVerification(cluster, (1, 3), ComputeContentIdRequest(epoch=1), stall_s=stall_s)
-    found = await verification.collect_results(ReplicaContentId(2, NOTHING), within_s)
-    return {one.node_id: one for one in found}
+    assert cluster.lease is not None
+    request = ComputeContentIdRequest(epoch=cluster.lease.epoch, repository="/unused")
+    verification = ReplicaVerification(cluster.async_client.admin, (1, 3), request, stall_s=stall_s)
+    results = await verification.collect_results(ReplicaContentId(2, NOTHING), within_s)
+    return {result.node_id: result for result in results}
 
 
-@in_virtual_time
-async def test_verification_returns_result_for_each_node(cluster: FakeCluster) -> None:
-    cluster.held[3] = OTHER
-    assert await collect_content_ids(cluster) == {1: ReplicaContentId(1, NOTHING), 3: ReplicaContentId(3, OTHER)}
+async def test_verification_returns_the_error_of_each_node(cluster: BackupCluster) -> None:
     damage = DamagedStore(path="p", detail="checksum")
-    cluster.verification_fails = {1: damage, 3: NoCheckpoint(node_id=3, epoch=1)}
-    found = await collect_content_ids(cluster)
-    assert found[1] == ReplicaContentId(1, reason=damage.message(), damaged=True)
-    assert not found[3].damaged
-    assert "no checkpoint" in found[3].reason
+    cluster.fail["compute_content_id"] = [damage, NoCheckpoint(node_id=3, epoch=1), KeyError("mistake")]
+    results = await collect_content_ids(cluster)
+    assert results[1] == ReplicaContentId(1, reason=damage.message(), damaged=True)
+    assert not results[3].damaged
+    assert "no checkpoint" in results[3].reason
+    assert "KeyError" in (await collect_content_ids(cluster))[1].reason
 
 
-@in_virtual_time
-async def test_briefly_unavailable_node_is_retried(cluster: FakeCluster) -> None:
+async def test_briefly_unavailable_node_is_retried(cluster: BackupCluster) -> None:
     cluster.fail["compute_content_id"] = [Unavailable(addresses="n", seconds=1, detail="restarting")] * 2
-    assert await collect_content_ids(cluster, stall_s=4.0) == {
-        1: ReplicaContentId(1, NOTHING),
-        3: ReplicaContentId(3, NOTHING),
-    }
-    cluster.verification_fails[1] = Unavailable(addresses="n", seconds=1, detail="gone")
-    assert "gone" in (await collect_content_ids(cluster, stall_s=0.2))[1].reason
+    results = await collect_content_ids(cluster, stall_s=4.0)
+    assert results[1].content_id == results[3].content_id != ""
+    cluster.disconnect(3)
+    assert "Connection refused" in (await collect_content_ids(cluster, stall_s=0.2))[3].reason
 
 
-@in_virtual_time
-async def test_verification_does_not_wait_for_stuck_node(cluster: FakeCluster) -> None:
-    cluster.verification_may_end[3].clear()
-    found = await collect_content_ids(cluster, within_s=0.3)
-    assert found[1].content_id == NOTHING
-    assert found[3].reason == "it had read 2 of 3 pages when it was not waited for any longer"
+async def test_verification_does_not_wait_for_stuck_node(cluster: BackupCluster) -> None:
+    cluster.hooks["compute_content_id"] = lambda node_id, _: node_id == 3 and hang()
+    results = await collect_content_ids(cluster, within_s=0.3)
+    assert results[1].content_id
+    assert "not waited for any longer" in results[3].reason
 
 
-@in_virtual_time
 async def test_equal_digests_confirm_a_snapshot_and_no_node_reads() -> None:
     nodes = NodesWithChecksums({1: SOUND, 3: SOUND})
     assert await nodes.verify(SOUND) == (True, (), (1, 2, 3))
@@ -342,7 +338,6 @@ async def test_equal_digests_confirm_a_snapshot_and_no_node_reads() -> None:
     assert nodes.readers == [3], "a diverged node must prove its records"
 
 
-@in_virtual_time
 async def test_any_difference_makes_all_nodes_read_however_long_it_takes() -> None:
     other_schema, other_records = Held(B, C, B), Held(B, B, C)
     for wrong in (other_schema, other_records):
@@ -363,41 +358,16 @@ def test_another_schema_counts_even_if_its_nodes_fail_to_read() -> None:
     assert outcome(compare(2, A, others, checksum=C, definitions_digest=C)) == (False, (2,), ())
 
 
-@in_virtual_time
-async def test_verification_error_does_not_fail_backup(cluster: FakeCluster, monkeypatch: Any) -> None:
-    def broken(*_: object, **__: object) -> None:
-        raise KeyError("mistake")
-
-    monkeypatch.setattr(cluster, "compute_content_id", broken)
-    assert "KeyError" in (await collect_content_ids(cluster))[1].reason
-
-
-async def test_snapshot_includes_content_ids_of_other_replicas(cluster: FakeCluster, tmp_path: Path) -> None:
-    snapshots = Repositories(new_threads())
-    job, _ = begin_job(BackupRequest("job", "r"), replace(POLICY, stall_ms=4_000), ClockReading(0, 0))
-    runner = BackupRunner(
-        job,
-        [],
-        StoredDocument(RID(0, 0), 1, job),
-        history=RunHistory(cluster, JOBS, max_ended=1),
-        histories=make_histories(cluster),
-        nodes=cluster,
-        repositories=snapshots,
-        clock=lambda: ClockReading(0, 0),
-        new_snapshot_id=lambda: "s",
-    )
-    cluster.lease = await cluster.drain(2, "o", "r", 60_000)
-    repository = new_repository(tmp_path)
-    marked = await runner._execute_effect(ProposeCheckpoint(1, cluster.epoch))
-    assert isinstance(marked, h.CheckpointProposed)
-    assert cluster.calls[-1] == "checkpoint"
-    cluster.held[3] = OTHER
-    snapshot_id = "20261119T000000Z-000001"
-    taken = await runner._execute_effect(TakeSnapshot(2, cluster.epoch, 2, snapshot_id, repository, (), 0, (1, 3)))
-    assert isinstance(taken, h.SnapshotUploaded)
-    assert taken.content_id == decode_manifest(taken.draft).content_id == NOTHING
-    assert taken.replica_content_ids == (ReplicaContentId(1, NOTHING), ReplicaContentId(3, OTHER))
-    said = {2: NOTHING, 1: NOTHING, 3: OTHER}
-    await snapshots.publish_snapshot(repository, taken.draft, cluster.epoch, {}, said)
+async def test_snapshot_includes_content_ids_of_other_replicas(tmp_path: Path) -> None:
+    cluster, repository = BackupCluster(tmp_path), new_repository(tmp_path)
+    cluster.apply(entries.new_database())
+    for node_id, replica in cluster.log.replicas.items():
+        replica.write(entries.create("V", is_wrong=node_id == 3))
+    coordinator = LeadingJobs(cluster)
+    coordinator.start()
+    await (await coordinator.jobs.start_backup(CreateBackupRequest(node_id=2), repository)).task
+    await coordinator.stop()
     [manifest] = open_repository(repository).list_snapshots()
-    assert manifest.replica_content_ids == {"1": NOTHING, "2": NOTHING, "3": OTHER}
+    content_ids = manifest.replica_content_ids
+    assert manifest.content_id == content_ids["1"] == content_ids["2"] != content_ids["3"]
+    assert (await cluster.async_client.admin.status(1)).diverged_nodes == [3]

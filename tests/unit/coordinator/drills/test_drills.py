@@ -1,10 +1,9 @@
-"""Drills over real gRPC, with policies on a cluster in memory, by a clock that the test moves."""
+"""Drills with their client and policies, on the cluster in one process, by a clock that the test moves."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
@@ -21,7 +20,6 @@ from coordinator.repositories.access import Repositories
 from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec, DrillSpec
 from coordinator.schedule.scheduler import PolicyStore, Scheduler
 from coordinator.schedule.service import (
-    DRILLS_SERVICE,
     DrillsService,
     PoliciesService,
     policy_to_message,
@@ -36,10 +34,11 @@ from quiesce_core.repository import open_repository
 from quiesce_core.repository.storage import format_manifest_name
 from quiesce_core.repository.summary import read_verified_times
 from quiesce_core.server.access import CALLER, Caller
-from quiesce_core.server.server import RpcServer
 from scripts.harness.waiting import async_until
-from tests.support.coordinator.drills import FakeTemporaryCluster, NoRuns, put_snapshot
-from tests.support.coordinator.fakes import FakeCluster, new_repository, new_threads
+from tests.support.cluster import InProcessCluster
+from tests.support.cluster.network import MemoryServer
+from tests.support.coordinator.drills import FakeTemporaryCluster, NoRuns, put_snapshot, release_file_locks
+from tests.support.coordinator.parts import list_coordinator_tasks, new_repository, new_threads
 
 HOUR = 3_600_000
 START = 1_795_000_000_000 // HOUR * HOUR
@@ -48,14 +47,15 @@ START = 1_795_000_000_000 // HOUR * HOUR
 class Coordinator:
     """The drills of one coordinator; `time_ms` is its clock for schedules, `owner` its place."""
 
-    def __init__(self, cluster: FakeCluster, repository: str, scratch: Path, owner: str = "here") -> None:
+    def __init__(self, cluster: InProcessCluster, repository: str, scratch: Path, owner: str = "here") -> None:
+        self.cluster = cluster
         self.time_ms = START + 1
         self.repository = repository
         self.temporary = FakeTemporaryCluster()
         self.scratch = ScratchDirectory(scratch)
         numbers = iter(range(1, 1_000))
         self.drills = RestoreDrills(
-            client=cluster,
+            client=cluster.async_client,
             repositories=Repositories(new_threads()),
             scratch=self.scratch,
             make_cluster=lambda: self.temporary,
@@ -65,7 +65,7 @@ class Coordinator:
             owner=owner,
             check_is_leader=lambda: None,
         )
-        self.policies = PolicyStore(cluster)
+        self.policies = PolicyStore(cluster.async_client)
         self.scheduler = Scheduler(
             jobs=NoRuns(ready=True),
             drills=self.drills,
@@ -99,13 +99,9 @@ class Coordinator:
         return read_verified_times(open_repository(self.repository), ["s1"])
 
     async def crash(self) -> None:
-        """End without cleaning up."""
-        for task in self.tasks:
+        """End all coordinators without cleaning up."""
+        for task in list_coordinator_tasks():
             task.cancel()
-        for running in list(self.drills._unrecorded.values()):
-            running.recorder.stop()
-            assert running.task is not None
-            running.task.cancel()
         await asyncio.sleep(0)
 
 
@@ -118,7 +114,7 @@ def repository(tmp_path: Path) -> str:
 
 @pytest.fixture
 async def coordinator(repository: str, tmp_path: Path) -> AsyncIterator[Coordinator]:
-    made = Coordinator(FakeCluster(), repository, tmp_path / "scratch")
+    made = Coordinator(InProcessCluster(), repository, tmp_path / "scratch")
     await made.start()
     yield made
     await made.drills.stop(4.0)
@@ -128,19 +124,18 @@ async def coordinator(repository: str, tmp_path: Path) -> AsyncIterator[Coordina
 
 @contextlib.asynccontextmanager
 async def serving(coordinator: Coordinator) -> AsyncIterator[Client]:
-    server = RpcServer("127.0.0.1:0")
+    server = MemoryServer()
     service = DrillsService(
         drills=coordinator.drills,
         scheduler=coordinator.scheduler,
         locate=lambda name: name or coordinator.repository,
     )
     drill_pb2_grpc.add_DrillsServicer_to_server(service, server.grpc)
-    port = await server.start([DRILLS_SERVICE])
-    async with Client(f"127.0.0.1:{port}") as client:
+    async with Client(server.address) as client:
         try:
             yield client
         finally:
-            await server.stop(0)
+            server.close()
 
 
 async def get_outcome(coordinator: Coordinator, drill_id: str) -> str:
@@ -150,13 +145,13 @@ async def get_outcome(coordinator: Coordinator, drill_id: str) -> str:
 
 async def wait_for_outcomes(coordinator: Coordinator, outcomes: list[str]) -> None:
     """Wait until the drills, the latest first, have come to these outcomes, and no policy waits for one."""
-    async with asyncio.timeout(20):
-        while True:
-            found = [str(drill.outcome) for drill in await coordinator.drills.list(0)]
-            entries = await coordinator.policies.load_all()
-            if found == outcomes and not any(e.value.drills and e.value.drills.table.running for e in entries):
-                return
-            await asyncio.sleep(0.02)
+
+    async def have_ended() -> bool:
+        actual = [str(drill.outcome) for drill in await coordinator.drills.list(0)]
+        policies = [entry.value for entry in await coordinator.policies.load_all()]
+        return actual == outcomes and not any(policy.drills and policy.drills.table.running for policy in policies)
+
+    await async_until(have_ended, every_s=0.2)
 
 
 async def test_drill_verifies_streams_progress_and_is_listed(coordinator: Coordinator) -> None:
@@ -204,16 +199,14 @@ async def test_only_one_drill_runs_across_coordinators(
     with pytest.raises(errors.DrillRunning) as refused:
         await coordinator.drills.start(repository, "s1")
     assert refused.value.fields["drill_id"] == running.drill.id
-    cluster = coordinator.drills._history._client
-    assert isinstance(cluster, FakeCluster)
-    other = Coordinator(cluster, repository, tmp_path / "other", owner="there")
+    other = Coordinator(coordinator.cluster, repository, tmp_path / "other", owner="there")
     await other.start()
     with pytest.raises(errors.DrillRunning):
         await other.drills.start(repository, "s1")
     # A coordinator that is silent for long counts as dead. If it still runs, it notices this, and stops its drill.
     other.time_ms += HEARTBEAT_TIMEOUT_MS + 1
     await other.drills.start(repository, "s1")
-    coordinator.drills._unrecorded[running.drill.id].recorder.record_state(running.drill)
+    running.recorder.record_state(running.drill)
     await async_until(lambda: not running.drill.running)
     assert running.drill.outcome is DrillOutcome.INTERRUPTED
     assert coordinator.temporary.alive == 0
@@ -277,9 +270,7 @@ async def test_a_policy_without_snapshot_has_nothing_to_drill(coordinator: Coord
     async def noted() -> bool:
         return any("no snapshot" in event.text for event in (await coordinator.policy()).events)
 
-    async with asyncio.timeout(60):
-        while not await noted():  # noqa: ASYNC110 - no event reports it
-            await asyncio.sleep(0.02)
+    await async_until(noted)
     policy = await coordinator.policy()
     assert policy.drills is not None
     assert not policy.drills.table.running
@@ -298,12 +289,9 @@ async def test_drill_of_crashed_coordinator_is_repeated_by_successor(
     await asyncio.wait_for(coordinator.temporary.restoring.wait(), 10)
     left = coordinator.scratch.create_drill_directory()
     await coordinator.crash()
-    assert coordinator.scratch._lock is not None
-    os.close(coordinator.scratch._lock)
+    release_file_locks(coordinator.scratch.path)
 
-    cluster = coordinator.drills._history._client
-    assert isinstance(cluster, FakeCluster)
-    following = Coordinator(cluster, repository, coordinator.scratch.path)
+    following = Coordinator(coordinator.cluster, repository, coordinator.scratch.path)
     following.time_ms = START + HOUR + 10
     await following.start()
     assert not left.exists()
@@ -312,9 +300,7 @@ async def test_drill_of_crashed_coordinator_is_repeated_by_successor(
         drills = (await following.policy()).drills
         return drills is not None and drills.table.retry_at_ms > 0
 
-    async with asyncio.timeout(60):
-        while not await policy_knows():  # noqa: ASYNC110 - no event reports it
-            await asyncio.sleep(0.02)
+    await async_until(policy_knows)
     assert not (await following.policy()).alarm
     following.set_time(START + HOUR + 61_000)
     await wait_for_outcomes(following, ["verified", "interrupted"])
@@ -360,7 +346,7 @@ async def test_ambiguous_latest_is_rejected_without_failed_drill(coordinator: Co
             _ = [answer async for answer in client.run()]
         assert await client.list() == []
         # With a snapshot of this cluster, `latest` means its history.
-        repository.publish_manifest(msgspec.structs.replace(manifest, snapshot_id="own", cluster_id="fake"))
+        repository.publish_manifest(msgspec.structs.replace(manifest, snapshot_id="own", cluster_id="c1"))
         assert [answer async for answer in client.run()][-1].drill.snapshot_id == "own"
 
 
@@ -368,7 +354,7 @@ async def test_ambiguous_latest_is_rejected_without_failed_drill(coordinator: Co
 async def test_scheduler_finds_drill_of_dead_coordinator_ended(
     coordinator: Coordinator, repository: str, tmp_path: Path, owner: str
 ) -> None:
-    standby = Coordinator(coordinator.drills._client, repository, tmp_path / "standby", owner)
+    standby = Coordinator(coordinator.cluster, repository, tmp_path / "standby", owner)
     await standby.drills.make_ready()
     coordinator.temporary.gate.clear()
     running = await coordinator.drills.start(repository, "s1")

@@ -18,7 +18,6 @@ from hypothesis import strategies as st
 
 from coordinator.backup.model import ClockReading
 from coordinator.config import get_default_drill_directory
-from coordinator.drills import drill as drill_module
 from coordinator.drills.assertions import DrillAssertion
 from coordinator.drills.drill import (
     ARCHIVE_STEPS,
@@ -32,12 +31,13 @@ from coordinator.drills.drill import (
 from coordinator.drills.temporary_cluster import DrillCheckResult, ProcessFailed, ScratchDirectory, TemporaryCluster
 from quiesce import errors
 from quiesce.errors import DirectoryInUse, FileUnusable, NoSpaceForDrill
+from quiesce.v1.node_pb2 import RestoreProgress
 from quiesce_core.daemon.child_process import find_free_port
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.summary import DrillRecord
 from quiesce_core.repository.targets import find_snapshot
-from tests.support.coordinator.drills import RECORDS, FakeTemporaryCluster, put_snapshot
-from tests.support.coordinator.fakes import new_repository, new_threads
+from tests.support.coordinator.drills import RECORDS, FakeTemporaryCluster, put_snapshot, release_file_locks
+from tests.support.coordinator.parts import new_repository, new_threads
 from tests.support.virtual_time import in_virtual_time
 
 STEPS = [step for step in DrillStep if step not in (*ARCHIVE_STEPS, DrillStep.DONE)]
@@ -68,7 +68,7 @@ class DrillHarness:
         self.behaviour = behaviour
         self.begun: list[DrillStep] = []
         self.cluster = FakeTemporaryCluster()
-        self.cluster._called = lambda name: self.perform(DrillStep(name))  # type: ignore[method-assign]
+        self.cluster.run_step = lambda name: self.perform(DrillStep(name))  # type: ignore[method-assign]
         self.records: list[DrillRecord] = []
         self.recorded = FakeRecorder()
         self.known_repositories = new_threads().known_repositories
@@ -135,11 +135,6 @@ def location(tmp_path_factory: pytest.TempPathFactory) -> str:
     made = new_repository(tmp_path_factory.mktemp("drills"))
     put_snapshot(made, "s1")
     return made
-
-
-@pytest.fixture(autouse=True)
-def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(drill_module, "_GRACE_S", 0.01)
 
 
 @pytest.mark.parametrize("how", [is_damaged, ends_its_process, hangs])
@@ -267,7 +262,7 @@ def test_dangling_links_are_no_failure() -> None:
 async def test_a_step_may_take_any_time_while_it_makes_progress(location: str) -> None:
     async def moves(steps: DrillHarness) -> None:
         for done in range(10):
-            steps.running._report_progress(done, 10)
+            steps.cluster.report_restore(RestoreProgress(pages_done=done, pages_total=10))
             await asyncio.sleep(0.05)
 
     limits = DrillTimeouts(stall_ms=200)
@@ -334,9 +329,7 @@ def test_directory_locked_by_another_coordinator_is_untouched(tmp_path: Path) ->
     with pytest.raises(DirectoryInUse):
         other.create_drill_directory()
     assert under_way.exists()
-    # As when its process ends.
-    assert one._lock is not None
-    os.close(one._lock)
+    release_file_locks(one.path)
     assert other.remove_leftovers() == [under_way.name]
 
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import math
+import asyncio
 import os
-import threading
 from dataclasses import replace
 from pathlib import Path
 
@@ -37,6 +36,7 @@ from coordinator.monitoring.metrics import (
 from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec, CopyState, DrillSpec, PolicyRuns, RunKind
 from coordinator.schedule.timetable import Timetable
 from quiesce.errors import NoLeader
+from tests.support.virtual_time import ThreadGate
 
 HOUR = 3_600_000
 NOW = 1_795_000_000_000
@@ -133,7 +133,7 @@ async def test_unreachable_cluster_uses_cached_state_and_limits_requests() -> No
         shown = await collected.collect()
     assert asked == 1
     assert values(shown, "cluster_reachable") == {"": 1}
-    collected._refreshed_at = -math.inf
+    await asyncio.sleep(metrics.REFRESH_INTERVAL_S + 1)
     shown = await collected.collect()
     assert values(shown, "cluster_reachable") == {"": 0}
     assert values(shown, "policy_success_age_seconds") == {"proven": 3_600}
@@ -159,7 +159,7 @@ def test_the_last_successful_backup_of_each_policy_is_shown() -> None:
 
 
 async def test_hanging_file_system_does_not_hide_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    hanging, may_end, asked = tmp_path / "hanging", threading.Event(), list[Path]()
+    hanging, may_end, asked = tmp_path / "hanging", ThreadGate(), list[Path]()
 
     def statvfs(path: Path) -> os.statvfs_result:
         asked.append(path)
@@ -169,7 +169,6 @@ async def test_hanging_file_system_does_not_hide_others(tmp_path: Path, monkeypa
 
     found = os.statvfs(tmp_path)
     monkeypatch.setattr(os, "statvfs", statvfs)
-    monkeypatch.setattr(metrics, "_STATVFS_TIMEOUT_S", 0.1)
     spaces = FreeSpaceReader({"default": str(tmp_path), "tape": str(hanging), "offsite": "s3://backups/shop"})
     for _ in range(2):
         assert (await spaces.read_free_space()).keys() == {"default"}

@@ -6,7 +6,7 @@ import asyncio
 import itertools
 from collections.abc import AsyncGenerator
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -19,15 +19,14 @@ from coordinator.transfer.process import Spool
 from quiesce import errors
 from quiesce.v1 import recovery_pb2 as pb
 from quiesce.v1.access_pb2 import RIGHT_BACKUP, RIGHT_MONITOR, RIGHT_READ, RIGHT_RESTORE
-from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING, DATABASE_STATE_ONLINE, Database
-from quiesce.v1.node_pb2 import MemberList
+from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING
 from quiesce.v1.recovery_pb2 import RecoverRequest, Recovery, RecoveryEvent
 from quiesce_core.recovery.hidden import format_hidden_name
 from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, AdmissionController
 from scripts.harness.waiting import async_until
-from tests.support.coordinator.fakes import FakeDocuments
-from tests.support.virtual_time import in_virtual_time
+from tests.support.cluster import InProcessCluster
+from tests.support.nodes import entries
 
 PART: Any = {"classes": ["Order"]}
 NO_CONTEXT: Any = None
@@ -38,28 +37,17 @@ def fail_with(error: errors.QuiesceError) -> Recovery:
     return Recovery(state=pb.RECOVERY_STATE_FAILED, error=error_to_message(error))
 
 
-class World(FakeDocuments):
+class World(InProcessCluster):
     """The cluster, and the processes of all its coordinators. A process does what the test puts into its queue."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.admin = self
         self.uploads = SnapshotUploads(
             Spool(Path("unused"), AdmissionController(""), "upload", max_bytes=0, max_transfers=0)
         )
         self.attempts: list[tuple[Recovery, asyncio.Queue[Recovery | RecoveryEvent | None]]] = []
         self.tasks: list[asyncio.Task[Any]] = []
         self._ids = itertools.count(1)
-
-    async def members(self) -> MemberList:
-        return MemberList(cluster_id="c1")
-
-    async def list_databases(self, *, all: bool = False) -> list[Database]:  # noqa: A002
-        self._called("list_databases")
-        return [database for database in self.databases.values() if all or database.state == DATABASE_STATE_ONLINE]
-
-    async def drop_database(self, name: str) -> None:
-        del self.databases[name]
 
     async def choose_snapshot(self, request: RecoverRequest, *_: object) -> None:
         request.snapshot_id = request.snapshot_id or f"s{next(self._ids)}"
@@ -70,7 +58,7 @@ class World(FakeDocuments):
         self.attempts.append((recovery, queue))
         if recovery.id and not recovery.request.HasField("selection"):
             name = format_hidden_name(recovery.id, recovery.attempts)
-            self.databases[name] = Database(name=name, state=DATABASE_STATE_IMPORTING, request_id=recovery.id)
+            self.apply(entries.new_database(name, importing=True, request_id=recovery.id))
         self.tasks.append(asyncio.create_task(stop.wait()))
         self.tasks[-1].add_done_callback(lambda _: queue.put_nowait(None))
         while (item := await queue.get()) is not None:
@@ -88,29 +76,30 @@ class World(FakeDocuments):
 
     def publish(self) -> None:
         [name] = self.hidden_names
-        database = self.databases[name]
-        database.name, database.state = "shop", DATABASE_STATE_ONLINE
-        self.databases["shop"] = self.databases.pop(name)
+        self.apply(entries.command(publish_recovered={"database": name, "new_name": "shop"}))
 
     @property
     def hidden_names(self) -> list[str]:
-        return [name for name, database in self.databases.items() if database.state == DATABASE_STATE_IMPORTING]
+        return [
+            name for name, database in self.databases.items() if database.definition.state == DATABASE_STATE_IMPORTING
+        ]
 
     async def start_coordinator(self) -> tuple[RecoveriesService, asyncio.Task[None]]:
         """Start one that leads at once. The previous one does not notice, as if it stood still."""
-        client: Any = self
-        leadership = Leadership(client, holder="me", address="me:1", clock_ms=lambda: 0)
-        await leadership._maintain_lease()
+        client, processes = self.connect(), cast("Any", self)
+        leadership = Leadership(client, holder="me", address="me:1", clock_ms=lambda: 0, ttl_ms=1 << 40)
+        self.tasks.append(asyncio.create_task(leadership.run()))
+        await leadership.gained.wait()
         jobs = RecoveryJobs(
             client=client,
-            processes=client,
+            processes=processes,
             leadership=leadership,
             admission=AdmissionController(""),
             clock_ms=lambda: next(self._ids),
             new_id=lambda: str(next(self._ids)),
         )
         self.tasks.append(asyncio.create_task(jobs.run_as_leader()))
-        return RecoveriesService(jobs, client), self.tasks[-1]
+        return RecoveriesService(jobs, processes), self.tasks[-1]
 
 
 def call_run(service: RecoveriesService, **fields: Any) -> asyncio.Task[list[RecoveryEvent]]:
@@ -124,7 +113,6 @@ async def list_jobs(service: RecoveriesService) -> list[Recovery]:
     return list((await service.List(pb.ListRecoveriesRequest(), NO_CONTEXT)).recoveries)
 
 
-@in_virtual_time
 async def test_watchers_see_the_end_only_after_it_is_recorded() -> None:
     world = World()
     service, _ = await world.start_coordinator()
@@ -139,7 +127,6 @@ async def test_watchers_see_the_end_only_after_it_is_recorded() -> None:
 
 
 @pytest.mark.parametrize("published", [False, True])
-@in_virtual_time
 async def test_takeover_fences_the_old_attempt_and_publishes_once(published: bool) -> None:
     world = World()
     old, _ = await world.start_coordinator()
@@ -165,7 +152,6 @@ async def test_takeover_fences_the_old_attempt_and_publishes_once(published: boo
     assert (job.state, job.attempts, len(world.attempts)) == (pb.RECOVERY_STATE_SUCCEEDED, 2, 1 if published else 2)
 
 
-@in_virtual_time
 async def test_job_that_ends_each_coordinator_is_given_up() -> None:
     world = World()
     service, leader = await world.start_coordinator()
@@ -194,7 +180,6 @@ async def test_job_that_ends_each_coordinator_is_given_up() -> None:
         (PART, [Recovery(writing=True), fail_with(errors.StaleVersion())], False, errors.StaleVersion),
     ],
 )
-@in_virtual_time
 async def test_error_says_whether_anything_was_changed(
     selection: Any, items: list[Recovery | None], cancel: bool, error: type[errors.QuiesceError]
 ) -> None:
@@ -210,7 +195,6 @@ async def test_error_says_whether_anything_was_changed(
     assert not world.hidden_names
 
 
-@in_virtual_time
 async def test_only_the_same_request_continues_an_unfinished_part() -> None:
     world = World()
     service, leader = await world.start_coordinator()
@@ -230,7 +214,6 @@ async def test_only_the_same_request_continues_an_unfinished_part() -> None:
 
 
 @pytest.mark.parametrize("end", [None, fail_with(errors.OutcomeUnknown())])
-@in_virtual_time
 async def test_published_database_is_a_success_whatever_the_process_says(end: Recovery | None) -> None:
     world = World()
     service, _ = await world.start_coordinator()
@@ -243,7 +226,6 @@ async def test_published_database_is_a_success_whatever_the_process_says(end: Re
     assert len(world.attempts) == 1
 
 
-@in_virtual_time
 async def test_whole_database_starts_again_after_the_cluster_was_away() -> None:
     world = World()
     service, _ = await world.start_coordinator()
@@ -253,7 +235,6 @@ async def test_whole_database_starts_again_after_the_cluster_was_away() -> None:
     assert (await call)[-1].recovery.attempts == 2
 
 
-@in_virtual_time
 async def test_hidden_databases_without_a_running_attempt_are_dropped() -> None:
     world = World()
     service, _ = await world.start_coordinator()
@@ -261,13 +242,12 @@ async def test_hidden_databases_without_a_running_attempt_are_dropped() -> None:
     await world.direct(1)
     in_use = world.hidden_names
     for name in (format_hidden_name("recovery-gone", 1), "an-import"):
-        world.databases[name] = Database(name=name, state=DATABASE_STATE_IMPORTING)
+        world.apply(entries.new_database(name, importing=True))
     await asyncio.sleep(60)
     assert world.hidden_names == [*in_use, "an-import"]
     call.cancel()
 
 
-@in_virtual_time
 async def test_requests_are_repeatable_and_exclude_each_other() -> None:
     world = World()
     service, _ = await world.start_coordinator()
@@ -290,7 +270,6 @@ def act_as(user: str) -> None:
 
 
 @pytest.mark.parametrize(("dry_run", "takeover"), [(True, False), (False, False), (False, True)])
-@in_virtual_time
 async def test_user_leaves_slots_for_another_user_and_an_administrator(dry_run: bool, takeover: bool) -> None:
     world = World()
     service, _ = await world.start_coordinator()
@@ -310,7 +289,6 @@ async def test_user_leaves_slots_for_another_user_and_an_administrator(dry_run: 
     assert await count_admitted("ada") == 1
 
 
-@in_virtual_time
 async def test_job_that_cannot_be_recorded_returns_its_slot() -> None:
     world = World()
     service, _ = await world.start_coordinator()
@@ -320,7 +298,6 @@ async def test_job_that_cannot_be_recorded_returns_its_slot() -> None:
             await call_run(service)
 
 
-@in_virtual_time
 async def test_many_jobs_of_one_user_leave_the_ended_jobs_of_others() -> None:
     world = World()
     service, _ = await world.start_coordinator()
@@ -334,7 +311,6 @@ async def test_many_jobs_of_one_user_leave_the_ended_jobs_of_others() -> None:
 
 
 @pytest.mark.parametrize("may_read", [False, True])
-@in_virtual_time
 async def test_only_readers_see_values_of_records(may_read: bool) -> None:
     world = World()
     service, _ = await world.start_coordinator()

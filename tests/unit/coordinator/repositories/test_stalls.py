@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.repositories import access, stalls
 from coordinator.repositories.access import MAX_THREADS, Repositories, RepositoryThreads
 from coordinator.retention.pruner import RetentionRoute
 from quiesce.errors import RepositoryBusy, RepositoryMissing, RepositoryStalled
@@ -18,20 +17,19 @@ from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.removal import read_pin_reasons
 from quiesce_core.repository.storage import ObjectStore
 from scripts.harness.waiting import async_until
+from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.copies import CopierFixture
-from tests.support.coordinator.fakes import FakeCluster, new_repository, new_threads
+from tests.support.coordinator.parts import new_repository, new_threads, run_with_started_tasks
 from tests.support.coordinator.retention import HOUR, START, Coordinator, add_second_site
 from tests.support.repository.stores import OPERATIONS, HangingMount
+from tests.support.virtual_time import ThreadGate
 
 pytestmark = pytest.mark.timeout(60)
-TIMEOUT_S = 0.02
+TIMEOUT_S = 2.0
 
 
 @pytest.fixture
 def mount(monkeypatch: pytest.MonkeyPatch) -> Iterator[HangingMount]:
-    monkeypatch.setattr(stalls, "_FULL_SCAN_S", 0.0)
-    monkeypatch.setattr(stalls, "_MIN_BYTES_PER_S", 1 << 40)
-    monkeypatch.setattr(access, "_STALL_POLL_S", TIMEOUT_S)
     hanging_mount = HangingMount(monkeypatch)
     yield hanging_mount
     hanging_mount.repair()
@@ -61,7 +59,9 @@ async def test_each_storage_operation_has_a_deadline(tmp_path: Path, mount: Hang
 
 async def test_long_call_without_a_pending_operation_has_no_deadline(tmp_path: Path) -> None:
     threads, location = new_impatient_threads(), new_repository(tmp_path)
-    assert await threads.run(location, lambda: threading.Event().wait(10 * TIMEOUT_S)) is False
+    may_end = ThreadGate()
+    asyncio.get_running_loop().call_later(10 * TIMEOUT_S, may_end.set)
+    assert await threads.run(location, may_end.wait)
 
 
 async def test_hanging_repository_takes_only_its_own_threads(tmp_path: Path, mount: HangingMount) -> None:
@@ -97,35 +97,26 @@ async def test_status_reports_a_hanging_write_until_it_returns(tmp_path: Path, m
     await async_until(lambda: not detector.is_stalled(location))
 
 
-async def test_slow_repository_keeps_its_status_until_the_probe_times_out(
-    tmp_path: Path, mount: HangingMount, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_slow_repository_keeps_its_status_until_the_probe_times_out(tmp_path: Path, mount: HangingMount) -> None:
     location, repositories = new_repository(tmp_path), Repositories(new_threads())
-    monkeypatch.setattr(access, "_PROBE_WAIT_S", 0.0)
     status = await repositories.get_status("default", location)
     assert status.actual.id
     mount.hang(location)
     assert await repositories.get_status("default", location) == status
-    monkeypatch.setattr(access, "_PROBE_TIMEOUT_S", TIMEOUT_S)
-    while (await repositories.get_status("default", location)).error_reason != RepositoryStalled.reason():  # noqa: ASYNC110
-        await asyncio.sleep(TIMEOUT_S)
-    mount.repair()
-    await asyncio.gather(*repositories._running_probes)
+    await asyncio.sleep(60)
+    assert (await repositories.get_status("default", location)).error_reason == RepositoryStalled.reason()
 
 
-async def test_only_a_hanging_repository_counts_as_stalled(
-    tmp_path: Path, mount: HangingMount, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_only_a_hanging_repository_counts_as_stalled(tmp_path: Path, mount: HangingMount) -> None:
     location, repositories = new_repository(tmp_path), Repositories(new_threads())
     for answering in (location, str(tmp_path / "missing")):
         assert await repositories.find_stall(answering) is None
     mount.hang(location)
-    monkeypatch.setattr(access, "_PROBE_TIMEOUT_S", TIMEOUT_S)
     assert isinstance(await repositories.find_stall(location), RepositoryStalled)
 
 
 async def test_pin_of_a_stalled_call_is_removed(tmp_path: Path, mount: HangingMount) -> None:
-    coordinator = Coordinator(FakeCluster(), new_repository(tmp_path))
+    coordinator = Coordinator(InProcessCluster(), new_repository(tmp_path))
     coordinator.snapshot("s0", START)
     repository, repositories = open_repository(coordinator.repository), Repositories(new_impatient_threads())
     mount.hang(coordinator.repository, "put_if_absent")
@@ -139,7 +130,7 @@ async def test_pin_of_a_stalled_call_is_removed(tmp_path: Path, mount: HangingMo
 
 
 async def test_retention_continues_beside_a_hanging_repository(tmp_path: Path, mount: HangingMount) -> None:
-    coordinator = Coordinator(FakeCluster(), new_repository(tmp_path))
+    coordinator = Coordinator(InProcessCluster(), new_repository(tmp_path))
     offsite, ready = await add_second_site(coordinator, tmp_path), asyncio.Event()
     await coordinator.add("other", last=1)
     mount.hang(offsite)
@@ -156,7 +147,7 @@ async def test_retention_continues_beside_a_hanging_repository(tmp_path: Path, m
 
 
 async def test_retention_stays_due_until_all_repositories_are_pruned(tmp_path: Path) -> None:
-    coordinator = Coordinator(FakeCluster(), new_repository(tmp_path))
+    coordinator = Coordinator(InProcessCluster(), new_repository(tmp_path))
     offsite = await add_second_site(coordinator, tmp_path)
     for location, is_due in ((coordinator.repository, True), (offsite, False)):
         await coordinator.keeper.run_due_retention(RetentionRoute(coordinator.repository, location))
@@ -169,20 +160,14 @@ async def test_stalled_copy_counts_as_failed(tmp_path: Path, mount: HangingMount
     await site.backup(10)
     site.known.stalls.timeout_s = TIMEOUT_S
     mount.hang(site.there)
-    await site.copier.start_due_copies()
-    await asyncio.gather(*site.copier._tasks.values())
+    await run_with_started_tasks(site.copier.start_due_copies())
     state = (await site.policy()).get_copy_state("offsite")
     assert (state.failures, "has not answered" in state.last_error) == (1, True)
 
 
-async def test_new_repository_that_hangs_is_not_reported_as_missing(
-    tmp_path: Path, mount: HangingMount, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_new_repository_that_hangs_is_not_reported_as_missing(tmp_path: Path, mount: HangingMount) -> None:
     location, repositories = str(tmp_path / "new"), Repositories(new_threads())
-    monkeypatch.setattr(access, "_PROBE_WAIT_S", 0.0)
     assert (await repositories.get_status("default", location)).error_reason == RepositoryMissing.reason()
     await repositories.check_writable(location)
     mount.hang(location)
     assert (await repositories.get_status("default", location)).error_reason == RepositoryStalled.reason()
-    mount.repair()
-    await asyncio.gather(*repositories._running_probes)

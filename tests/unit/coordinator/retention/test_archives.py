@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -20,8 +19,13 @@ from quiesce_core.repository.archive import Archive
 from quiesce_core.repository.archive_upkeep import ABANDONED_ARCHIVE_MS
 from quiesce_core.repository.removal import remove_snapshot
 from scripts.harness.archives import START_MS, make_change, publish_empty_snapshot, read_timeline, write_archive
+from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.copies import CopierFixture
-from tests.support.coordinator.fakes import FakeCluster, make_histories, new_repository
+from tests.support.coordinator.parts import (
+    make_histories,
+    new_repository,
+    run_with_started_tasks,
+)
 from tests.support.coordinator.retention import HOUR, Coordinator
 
 CHANGES = [make_change(index) for index in range(1, 31)]
@@ -33,14 +37,14 @@ def small_groups(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def start(tmp_path: Path, window_ms: int, snapshots: list[int], **rules: int) -> tuple[Coordinator, Archive]:
-    coordinator = Coordinator(FakeCluster(), new_repository(tmp_path))
+    coordinator = Coordinator(InProcessCluster(), new_repository(tmp_path))
     spec = BackupPolicySpec("nightly", every_ms=HOUR, retention=RetentionSettings(**rules), continuous_ms=window_ms)
     await coordinator.policies.add_policy(BackupPolicy.from_spec(spec, START_MS))
     repository = open_repository(coordinator.repository)
     for index in snapshots:
-        publish_empty_snapshot(repository, "fake", index, policy="nightly")
+        publish_empty_snapshot(repository, "c1", index, policy="nightly")
     coordinator.time_ms = START_MS + 30_000
-    return coordinator, write_archive(repository, "fake", CHANGES, commands_per_file=1)
+    return coordinator, write_archive(repository, "c1", CHANGES, commands_per_file=1)
 
 
 async def test_retention_keeps_the_whole_window_restorable(tmp_path: Path) -> None:
@@ -82,7 +86,7 @@ async def test_an_archive_that_has_ended_goes_with_its_last_snapshot(tmp_path: P
     assert (await coordinator.keeper.apply_retention("nightly")).removed_change_files == 0
     coordinator.time_ms = later_ms
     assert (await coordinator.keeper.apply_retention("nightly")).removed_change_files == 32
-    write_archive(archive.repository, "fake", [make_change(50)], after=ChangePosition(45))
+    write_archive(archive.repository, "c1", [make_change(50)], after=ChangePosition(45))
     assert read_timeline(archive).outline.gaps == []
 
 
@@ -101,23 +105,22 @@ async def test_new_changes_are_copied_and_failures_are_recorded(tmp_path: Path) 
     copier = ChangeCopier(
         known_repositories=site.known,
         policies=site.policies,
-        histories=(histories := make_histories(FakeCluster())),
+        histories=(histories := make_histories(InProcessCluster())),
         on_stored=lambda *_: None,
         read_change_log=read_change_log,
         clock=lambda: site.time_ms,
-        locate=site.copier._locate,
+        locate=site.locate,
         throttle=Throttle(0),
     )
 
     def archive_changes(first: int, last: int) -> None:
-        write_archive(open_repository(str(site.here)), "fake", CHANGES[first - 1 : last])
+        write_archive(open_repository(str(site.here)), "c1", CHANGES[first - 1 : last])
         change_log.last.CopyFrom(CHANGES[last - 1].position)
         change_log.archived.CopyFrom(ChangePosition(last).to_message())
 
     async def copy() -> int:
         """Do what is due, and return the number of copies that were started."""
-        await copier.start_due_copies()
-        return len(await asyncio.gather(*filter(None, (progress.task for progress in copier._progress.values()))))
+        return await run_with_started_tasks(copier.start_due_copies())
 
     await site.backup(1)
     await site.policies.update_policy("nightly", lambda old: replace(old, spec=replace(old.spec, continuous_ms=HOUR)))
@@ -136,7 +139,7 @@ async def test_new_changes_are_copied_and_failures_are_recorded(tmp_path: Path) 
     site.time_ms += 60_000
     assert await copy() == 1
     assert (await site.policy()).get_copy_state("offsite").failures == 0
-    assert list(Archive(open_repository(str(site.there)), "fake").read_changes(ChangePosition(0))) == CHANGES[:20]
+    assert list(Archive(open_repository(str(site.there)), "c1").read_changes(ChangePosition(0))) == CHANGES[:20]
     # The first repository is set back together with the nodes, so only the copy can show that.
     shutil.rmtree(site.here)
     shutil.move(old_disk, site.here)

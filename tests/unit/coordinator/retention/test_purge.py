@@ -20,7 +20,8 @@ from quiesce_core.repository import markers, open_repository, storage
 from quiesce_core.repository.removal import list_active_pins, pin_snapshot
 from quiesce_core.repository.repository import list_snapshot_objects
 from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Caller, get_required_right
-from tests.support.coordinator.fakes import FakeCluster, make_snapshots_service, new_repository
+from tests.support.cluster import InProcessCluster
+from tests.support.coordinator.parts import make_snapshots_service, new_repository
 from tests.support.coordinator.retention import HOUR, START, Coordinator
 
 ADMIN = Caller("admin", ROLE_RIGHTS[ROLE_ADMIN])
@@ -29,7 +30,7 @@ PURGER = Caller("purger", ROLE_RIGHTS[ROLE_ADMIN] | ROLE_RIGHTS[ROLE_PURGER])
 
 @pytest.fixture
 def coordinator(tmp_path: Path) -> Coordinator:
-    return Coordinator(FakeCluster(), new_repository(tmp_path))
+    return Coordinator(InProcessCluster(), new_repository(tmp_path))
 
 
 async def call(coordinator: Coordinator, caller: Caller, method: str, request: Any) -> Any:

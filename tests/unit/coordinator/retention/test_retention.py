@@ -31,7 +31,7 @@ from coordinator.schedule.policies import (
 )
 from coordinator.schedule.timetable import Timetable
 from coordinator.snapshots.copier import record_copy_success
-from coordinator.snapshots.service import RETENTION_SERVICE, RetentionService
+from coordinator.snapshots.service import RetentionService
 from quiesce import errors
 from quiesce.client import AsyncRetention, AsyncSnapshots
 from quiesce.errors import InvalidRequest
@@ -39,27 +39,27 @@ from quiesce.limits import COPY_WAIT_DAYS
 from quiesce.v1 import retention_pb2_grpc, snapshot_pb2_grpc
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.removal import pin_snapshot, pin_while_reading
-from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot import decode_manifest
 from scripts.harness.waiting import async_until
-from tests.support.coordinator.fakes import FakeCluster, make_snapshots_service, new_repository
+from tests.support.cluster import InProcessCluster
+from tests.support.cluster.network import MemoryServer
+from tests.support.coordinator.parts import make_snapshots_service, new_repository
 from tests.support.coordinator.retention import HOUR, START, Coordinator, add_second_site
 
 
 @pytest.fixture
 async def running(tmp_path: Path) -> AsyncIterator[tuple[Coordinator, AsyncRetention]]:
-    coordinator = Coordinator(FakeCluster(), new_repository(tmp_path))
-    server = RpcServer("127.0.0.1:0")
+    coordinator = Coordinator(InProcessCluster(), new_repository(tmp_path))
+    server = MemoryServer()
     retention_pb2_grpc.add_RetentionServicer_to_server(
         RetentionService(pruner=coordinator.keeper, locate=lambda name: name or coordinator.repository), server.grpc
     )
     service = make_snapshots_service(coordinator.keeper, coordinator.repository, lambda: coordinator.time_ms)
     snapshot_pb2_grpc.add_SnapshotsServicer_to_server(service, server.grpc)
-    port = await server.start([RETENTION_SERVICE])
-    async with AsyncRetention(f"127.0.0.1:{port}") as client, AsyncSnapshots(f"127.0.0.1:{port}") as snapshots:
+    async with AsyncRetention(server.address) as client, AsyncSnapshots(server.address) as snapshots:
         coordinator.snapshots = snapshots
         yield coordinator, client
-    await server.stop(0)
+    server.close()
 
 
 async def test_retention_deletes_only_expired_snapshots_of_policy(running: tuple[Coordinator, AsyncRetention]) -> None:
@@ -296,7 +296,7 @@ async def test_snapshot_retained_since_plan_is_not_deleted(running: tuple[Coordi
     coordinator.snapshot("new", START + HOUR)
     assert not (await client.plan("nightly"))[-1].keep
     await coordinator.snapshots.delete("new")
-    owner = SnapshotOwner("fake", "nightly", RetentionSettings(last=1))
+    owner = SnapshotOwner("c1", "nightly", RetentionSettings(last=1))
     with pytest.raises(StillRetained, match="last 1 of 1"):
         remove_expired_snapshot(
             open_repository(coordinator.repository), owner, CopyConstraints(), "old", ["new"], START

@@ -1,4 +1,4 @@
-"""Policies over real gRPC, on a cluster in memory, by a clock that the test moves."""
+"""Policies with their client, on the cluster in one process, by a clock that the test moves."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import pytest
 from coordinator.repositories.access import Repositories, resolve_repository
 from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec, PolicyRuns
 from coordinator.schedule.scheduler import POLICIES, PolicyStore, Scheduler
-from coordinator.schedule.service import POLICIES_SERVICE, PoliciesService, policy_to_message, spec_from_message
+from coordinator.schedule.service import PoliciesService, policy_to_message, spec_from_message
 from coordinator.schedule.timetable import MissedRunMode, OverlapMode, Timetable
 from quiesce import errors
 from quiesce.client import AsyncPolicies
@@ -24,12 +24,12 @@ from quiesce.errors import InvalidRequest
 from quiesce.records import create, decode_document, encode_document
 from quiesce.v1 import backup_pb2, policy_pb2, policy_pb2_grpc
 from quiesce.v1.backup_pb2 import CreateBackupRequest
-from quiesce.v1.database_pb2 import Database
-from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot.manifest import PolicyDocument
 from scripts.harness.waiting import async_until
+from tests.support.cluster.backups import BackupCluster
+from tests.support.cluster.network import MemoryServer
 from tests.support.coordinator.drills import NoRuns
-from tests.support.coordinator.fakes import FakeCluster, LeadingJobs, make_draft, new_repository, new_threads
+from tests.support.coordinator.parts import LeadingJobs, make_draft, new_repository, new_threads
 
 MINUTE = 60_000
 HOUR = 60 * MINUTE
@@ -46,7 +46,7 @@ def make_policy_spec(name: str = "hourly", **fields: object) -> policy_pb2.Polic
 class Coordinator:
     """The jobs, policies and scheduler of one coordinator; `time_ms` is its clock for schedules."""
 
-    def __init__(self, cluster: FakeCluster, repository: str, name: str = "one", ttl_ms: int = 1_000) -> None:
+    def __init__(self, cluster: BackupCluster, repository: str, name: str = "one", ttl_ms: int = 1_000) -> None:
         self.time_ms = START + 1
         self.locate = partial(
             resolve_repository, repositories={"default": repository, "offsite": f"{repository}-offsite"}
@@ -54,7 +54,7 @@ class Coordinator:
         self.cluster = cluster
         self.leading = LeadingJobs(cluster, name=name, ttl_ms=ttl_ms)
         self.jobs = self.leading.jobs
-        self.policies = PolicyStore(cluster)
+        self.policies = PolicyStore(cluster.async_client)
         self.scheduler = Scheduler(
             jobs=self.jobs,
             drills=NoRuns(ready=False),
@@ -100,26 +100,25 @@ class Coordinator:
 
 @contextlib.asynccontextmanager
 async def serving(coordinator: Coordinator, *, leads: bool = True) -> AsyncIterator[AsyncPolicies]:
-    server = RpcServer("127.0.0.1:0")
+    server = MemoryServer()
     policy_pb2_grpc.add_PoliciesServicer_to_server(coordinator.service, server.grpc)
-    port = await server.start([POLICIES_SERVICE])
     await coordinator.start(leads=leads)
-    async with AsyncPolicies(f"127.0.0.1:{port}") as client:
+    async with AsyncPolicies(server.address) as client:
         try:
             yield client
         finally:
             if not coordinator.dead:
                 await coordinator.leading.stop()
-            await server.stop(0)
+            server.close()
 
 
 @pytest.fixture
-def cluster() -> FakeCluster:
-    return FakeCluster()
+def cluster(tmp_path: Path) -> BackupCluster:
+    return BackupCluster(tmp_path)
 
 
 @pytest.fixture
-async def running(cluster: FakeCluster, tmp_path: Path) -> AsyncIterator[tuple[Coordinator, AsyncPolicies]]:
+async def running(cluster: BackupCluster, tmp_path: Path) -> AsyncIterator[tuple[Coordinator, AsyncPolicies]]:
     coordinator = Coordinator(cluster, new_repository(tmp_path))
     async with serving(coordinator) as client:
         yield coordinator, client
@@ -136,7 +135,7 @@ async def wait_for_jobs(coordinator: Coordinator, count: int, state: str = "succ
         idle = not any(entry.value.backups.table.running for entry in await coordinator.policies.load_all())
         return idle and len(await list_job_ids(coordinator, state)) == count
 
-    await async_until(are)
+    await async_until(are, every_s=0.2)
     return await list_job_ids(coordinator, state)
 
 
@@ -211,7 +210,7 @@ async def test_paused_policy_starts_no_runs_and_does_not_catch_up(running: tuple
 
 
 async def test_second_manual_run_waits_for_first(
-    running: tuple[Coordinator, AsyncPolicies], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncPolicies], cluster: BackupCluster
 ) -> None:
     coordinator, client = running
     await client.create(make_policy_spec(overlap=policy_pb2.OVERLAP_WAIT))
@@ -226,7 +225,7 @@ async def test_second_manual_run_waits_for_first(
 
 
 async def test_overlap_cancel_cancels_running_backup(
-    running: tuple[Coordinator, AsyncPolicies], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncPolicies], cluster: BackupCluster
 ) -> None:
     coordinator, client = running
     await client.create(make_policy_spec(overlap=policy_pb2.OVERLAP_CANCEL))
@@ -241,7 +240,7 @@ async def test_overlap_cancel_cancels_running_backup(
 
 
 async def test_failed_run_is_retried_then_alarms_until_success(
-    running: tuple[Coordinator, AsyncPolicies], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncPolicies], cluster: BackupCluster
 ) -> None:
     coordinator, client = running
     await client.create(make_policy_spec(retries=1, retry_pause_ms=MINUTE))
@@ -272,16 +271,16 @@ async def test_failed_run_is_retried_then_alarms_until_success(
 
 
 async def test_a_run_that_cannot_begin_fails_or_waits(
-    running: tuple[Coordinator, AsyncPolicies], cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    running: tuple[Coordinator, AsyncPolicies], cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coordinator.schedule.scheduler.RETRY_PAUSE_S", 0.05)
     coordinator, client = running
     # A run that can never succeed counts as failed.
     wrong = make_policy_spec("wrong")
     wrong.databases.append("atlantis")
-    await cluster.create_database("atlantis")
+    await cluster.async_client.create_database("atlantis")
     await client.create(wrong)
-    del cluster.databases["atlantis"]
+    cluster.drop_database("atlantis")
     await client.run("wrong")
 
     async def refused() -> bool:
@@ -291,7 +290,7 @@ async def test_a_run_that_cannot_begin_fails_or_waits(
     await client.pause("wrong")
     # Somebody's backup is under way: that will be over.
     cluster.worker_may_end.clear()
-    await coordinator.jobs.start_backup(CreateBackupRequest(), coordinator.scheduler._locate(""))
+    await coordinator.jobs.start_backup(CreateBackupRequest(), coordinator.locate(""))
     await async_until(lambda: cluster.drained)
     await client.create(make_policy_spec())
     await client.run("hourly")
@@ -306,7 +305,7 @@ async def test_a_run_that_cannot_begin_fails_or_waits(
     assert sum("waits" in event.text for event in (await client.get("hourly")).events) == 1
 
 
-async def test_policies_take_turns(running: tuple[Coordinator, AsyncPolicies], cluster: FakeCluster) -> None:
+async def test_policies_take_turns(running: tuple[Coordinator, AsyncPolicies], cluster: BackupCluster) -> None:
     coordinator, client = running
     cluster.worker_may_end.clear()
     for name in ("a", "b"):
@@ -323,7 +322,7 @@ async def test_policies_take_turns(running: tuple[Coordinator, AsyncPolicies], c
 
 
 async def test_repository_that_leaves_the_configuration_does_not_stop_other_policies(
-    running: tuple[Coordinator, AsyncPolicies], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncPolicies], cluster: BackupCluster
 ) -> None:
     coordinator, client = running
     cluster.worker_may_end.clear()
@@ -335,14 +334,13 @@ async def test_repository_that_leaves_the_configuration_does_not_stop_other_poli
     await coordinator.policies.update_policy(
         "a", lambda policy: replace(policy, spec=replace(policy.spec, repositories=("unknown",)))
     )
-    coordinator.scheduler._started_s.clear()
     await client.run("b")
     cluster.worker_may_end.set()
     await wait_for_jobs(coordinator, 2)
 
 
-async def test_policy_with_unknown_time_zone_is_named(cluster: FakeCluster) -> None:
-    store, spec = PolicyStore(cluster), BackupPolicySpec(name="p", every_ms=HOUR)
+async def test_policy_with_unknown_time_zone_is_named(cluster: BackupCluster) -> None:
+    store, spec = PolicyStore(cluster.async_client), BackupPolicySpec(name="p", every_ms=HOUR)
     await store.add_policy(BackupPolicy.from_spec(spec, START))
     [entry] = await store.list_policies()
     object.__setattr__(entry.value.spec, "zone", "Lost/Zone")
@@ -368,7 +366,7 @@ async def test_hanging_repository_does_not_delay_other_policies(running: tuple[C
 
 @pytest.mark.parametrize("died", ["before the job began", "during the job", "after the job had ended"])
 async def test_next_coordinator_continues_run(
-    cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, died: str
+    cluster: BackupCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, died: str
 ) -> None:
     repository = new_repository(tmp_path)
     first = Coordinator(cluster, repository)
@@ -384,7 +382,7 @@ async def test_next_coordinator_continues_run(
         await client.create(make_policy_spec(retry_pause_ms=MINUTE))
         if died == "after the job had ended":
             # The news does not reach the scheduler.
-            monkeypatch.setattr(first.scheduler, "_record_backup_end", lambda *_: asyncio.Event().wait())
+            first.jobs.on_ended.clear()
         first.at(START + HOUR)
 
         async def begun() -> bool:
@@ -398,6 +396,7 @@ async def test_next_coordinator_continues_run(
             await async_until(lambda: cluster.drained)
         elif died == "after the job had ended":
             await async_until(ended)
+        assert await begun()
         await first.die()
     cluster.worker_may_end.set()
     second = Coordinator(cluster, repository)
@@ -411,7 +410,7 @@ async def test_next_coordinator_continues_run(
         assert len(await list_job_ids(second)) == 1
 
 
-async def test_two_coordinators_start_each_run_once(cluster: FakeCluster, tmp_path: Path) -> None:
+async def test_two_coordinators_start_each_run_once(cluster: BackupCluster, tmp_path: Path) -> None:
     repository = new_repository(tmp_path)
     one, other = Coordinator(cluster, repository), Coordinator(cluster, repository, "other")
     async with serving(one) as client, serving(other, leads=False):
@@ -424,7 +423,7 @@ async def test_two_coordinators_start_each_run_once(cluster: FakeCluster, tmp_pa
 
 
 async def test_slow_coordinator_does_not_start_duplicate_run(
-    cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: BackupCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     repository = new_repository(tmp_path)
     # The second takes the lease at once, because it has the same name. The first must not notice that by a renewal.
@@ -489,10 +488,10 @@ async def test_rules_that_keep_snapshots_longer_than_their_locks_cause_a_warning
 
 
 async def test_an_update_changes_one_setting_and_keeps_the_rest(
-    running: tuple[Coordinator, AsyncPolicies], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncPolicies], cluster: BackupCluster
 ) -> None:
     coordinator, client = running
-    await cluster.create_database("shop")
+    await cluster.async_client.create_database("shop")
     spec = make_policy_spec(zone="Europe/Berlin", retries=7)
     spec.retention.daily = 3
     await client.create(spec)
@@ -514,21 +513,15 @@ async def test_an_update_changes_one_setting_and_keeps_the_rest(
 
 
 async def test_concurrent_updates_are_all_applied(
-    running: tuple[Coordinator, AsyncPolicies], cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    running: tuple[Coordinator, AsyncPolicies], cluster: BackupCluster
 ) -> None:
     _, client = running
-    await cluster.create_database("shop")
+    await cluster.async_client.create_database("shop")
     named = make_policy_spec()
     named.databases.append("shop")
     await client.create(named)
-    database = cluster.database
-
-    async def slow(name: str) -> Database:
-        # Each has seen the policy before another one changes it.
-        await asyncio.sleep(0.05)
-        return await database(name)
-
-    monkeypatch.setattr(cluster, "database", slow)
+    # Each has seen the policy before another one changes it.
+    cluster.hooks["database"] = lambda _: asyncio.sleep(0.05)
     spec = policy_pb2.PolicySpec(rate_limit=5, lease_ms=60_000, latency_budget_ms=50)
     spec.retention.daily = 4
     paths = ["rate_limit", "lease_ms", "latency_budget_ms", "retention.daily"]
@@ -548,16 +541,16 @@ async def test_schedule_change_causes_no_missed_runs(running: tuple[Coordinator,
 
 
 async def test_policy_must_name_existing_databases_and_repositories(
-    running: tuple[Coordinator, AsyncPolicies], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncPolicies], cluster: BackupCluster
 ) -> None:
     coordinator, client = running
     spec = make_policy_spec()
     spec.databases.append("shop")
     with pytest.raises(errors.UnknownDatabase):
         await client.create(spec)
-    await cluster.create_database("shop")
+    await cluster.async_client.create_database("shop")
     await client.create(spec)
-    own = coordinator.scheduler._locate("")
+    own = coordinator.locate("")
     for change, path, error in [
         (policy_pb2.PolicySpec(databases=["shop", "gone"]), "databases", errors.UnknownDatabase),
         (policy_pb2.PolicySpec(repository="/of/a/stranger"), "repository", errors.UnknownRepository),
@@ -586,10 +579,12 @@ async def test_a_restored_cluster_has_the_policies_paused(
     spec.drill.schedule.every_ms = HOUR
     await client.create(spec)
     documents = await running[0].policies.build_manifest_documents()
-    restored = FakeCluster()
+    restored = BackupCluster(tmp_path / "restored")
     coordinator = Coordinator(restored, new_repository(tmp_path / "other"))
     await coordinator.policies.ensure_class()
-    await restored.write("system", [create(msgspec.structs.asdict(one), class_name="Policy") for one in documents])
+    await restored.async_client.write(
+        "system", [create(msgspec.structs.asdict(one), class_name="Policy") for one in documents]
+    )
     async with serving(coordinator) as other:
         [found] = await other.list()
         assert (found.spec, found.paused, found.next_ms) == ((await client.get("hourly")).spec, True, 0)

@@ -1,10 +1,9 @@
-"""Copies of a policy's snapshots in other repositories: real directories, policies in memory, a clock that stands."""
+"""Copies of a policy's snapshots in other repositories: real directories, a clock that stands."""
 
 from __future__ import annotations
 
 import asyncio
 import shutil
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -20,7 +19,8 @@ from quiesce_core.repository.removal import pin_snapshot, read_pin_reasons, remo
 from quiesce_core.snapshot import Manifest, decode_manifest
 from scripts.harness.waiting import async_until
 from tests.support.coordinator.copies import HOUR, START, CopierFixture
-from tests.support.coordinator.fakes import make_draft
+from tests.support.coordinator.parts import list_coordinator_tasks, make_draft, run_with_started_tasks
+from tests.support.virtual_time import ThreadGate
 
 
 @pytest.fixture
@@ -45,17 +45,15 @@ async def test_a_copy_that_fails_is_tried_again_and_raises_the_alarm(site: Copie
     snapshot_id = await site.backup(10)
     site.there.write_text("not a directory")
     for failures, pause_ms in ((1, 60_000), (2, 120_000), (3, 240_000)):
-        await site.copier.start_due_copies()
-        await asyncio.gather(*site.copier._tasks.values())
+        await run_with_started_tasks(site.copier.start_due_copies())
         state = (await site.policy()).get_copy_state("offsite")
         assert (state.failures, str(site.there) in state.last_error) == (failures, True)
         site.time_ms += pause_ms - 1
         assert await site.copier.start_due_copies() <= 0.001
-        assert not site.copier._tasks, "it waits"
+        assert not list_coordinator_tasks(), "it waits"
         assert not (await site.policy()).alarm
         site.time_ms += 1
-    await site.copier.start_due_copies()
-    await asyncio.gather(*site.copier._tasks.values())
+    await run_with_started_tasks(site.copier.start_due_copies())
     assert (await site.policy()).alarm
     assert (await site.policy()).backups.table.failures == 0
     site.there.unlink()
@@ -90,8 +88,7 @@ async def test_a_file_system_that_is_not_mounted_gets_no_copies(site: CopierFixt
     shutil.rmtree(site.there)
     site.there.mkdir()
     await site.backup(20)
-    await site.copier.start_due_copies()
-    await asyncio.gather(*site.copier._tasks.values())
+    await run_with_started_tasks(site.copier.start_due_copies())
     assert "mount it" in (await site.policy()).get_copy_state("offsite").last_error
     assert list(site.there.iterdir()) == []
 
@@ -107,14 +104,13 @@ async def test_an_accepted_new_target_gets_all_snapshots_at_once(site: CopierFix
     assert await site.copy() == sorted(snapshot_ids)
     assert list(read_pin_reasons(open_repository(str(site.there)), START)) == snapshot_ids[:1]
     await site.copier.start_due_copies()
-    assert not site.copier._tasks
+    assert not list_coordinator_tasks()
 
 
 async def test_a_retry_ends_the_pause_after_a_failure(site: CopierFixture) -> None:
     snapshot_id = await site.backup(10)
     site.there.write_text("not a directory")
-    await site.copier.start_due_copies()
-    await asyncio.gather(*site.copier._tasks.values())
+    await run_with_started_tasks(site.copier.start_due_copies())
     site.there.unlink()
     site.copier.reset_backoff()
     assert await site.copy() == [snapshot_id]
@@ -128,8 +124,7 @@ async def test_encrypted_snapshots_need_an_encrypted_copy(
     monkeypatch.setenv("QUIESCE_KEY_FILE", str(tmp_path / "key"))
     create_repository(str(site.here), {"cluster": key}, 1)
     await site.backup(10)
-    await site.copier.start_due_copies()
-    await asyncio.gather(*site.copier._tasks.values())
+    await run_with_started_tasks(site.copier.start_due_copies())
     assert "encrypted" in (await site.policy()).get_copy_state("offsite").last_error
     assert not site.there.exists()
     with monkeypatch.context() as patch:
@@ -137,25 +132,25 @@ async def test_encrypted_snapshots_need_an_encrypted_copy(
         create_repository(str(site.there), {}, 1)
     while not (await site.policy()).alarm:
         site.time_ms += HOUR
-        await site.copier.start_due_copies()
-        await asyncio.gather(*site.copier._tasks.values())
+        await run_with_started_tasks(site.copier.start_due_copies())
         assert "is not encrypted" in (await site.policy()).get_copy_state("offsite").last_error
     assert [path.name for path in site.there.iterdir()] == ["format.json"]
 
 
 async def test_copy_stops_when_leadership_is_lost(site: CopierFixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    began, ended = list[str](), list[str]()
+    began, ended, may_continue = list[str](), list[str](), ThreadGate()
 
     def copy(
         _source: Repository, _target: Repository, one: Manifest, progress: Callable[[int, int], None], _limit: object
     ) -> bool:
         began.append(one.snapshot_id)
         try:
-            while True:
-                progress(1, 2)
-                time.sleep(0.001)
-        finally:
+            may_continue.wait()
+            progress(1, 2)
+            return True
+        except BaseException:
             ended.append(one.snapshot_id)
+            raise
 
     monkeypatch.setattr(copier, "copy_snapshot", copy)
     await site.backup(10)
@@ -164,6 +159,8 @@ async def test_copy_stops_when_leadership_is_lost(site: CopierFixture, monkeypat
     running = asyncio.create_task(site.copier.run(ready))
     await async_until(lambda: began)
     running.cancel()
+    await async_until(lambda: not list_coordinator_tasks())
+    may_continue.set()
     await async_until(lambda: ended)
     monkeypatch.undo()
     assert (await site.policy()).get_copy_state("offsite").failures == 0
@@ -173,7 +170,7 @@ async def test_copy_stops_when_leadership_is_lost(site: CopierFixture, monkeypat
 async def test_a_copy_into_another_history_of_the_same_name_fails(site: CopierFixture) -> None:
     there = open_repository(str(site.there), create=True)
     lost = decode_manifest(make_draft(str(site.there), "lost", 2, 5))
-    there.publish_manifest(msgspec.structs.replace(lost, cluster_id="earlier", cluster_name="fake"))
+    there.publish_manifest(msgspec.structs.replace(lost, cluster_id="earlier", cluster_name="c1"))
     await site.backup(10)
     assert await site.copy() == ["lost"]
     assert "snapshots new-history" in (await site.policy()).get_copy_state("offsite").last_error

@@ -11,8 +11,8 @@ from coordinator.state.documents import DocumentClass, DocumentStore
 from coordinator.state.leadership import LEASES, LeaderLease, Leadership, LeaseWatch
 from quiesce import errors
 from scripts.harness.waiting import async_until
-from tests.support.coordinator.fakes import FakeCluster
-from tests.support.virtual_time import in_virtual_time
+from tests.support.cluster import InProcessCluster
+from tests.support.cluster.faults import hang
 
 NOTES = DocumentClass(
     "Note", key="name", encode=lambda name: {"name": name}, decode=lambda document: str(document["name"])
@@ -41,16 +41,18 @@ class Candidates:
     """Coordinators over one cluster, with a clock that each reads its own way."""
 
     def __init__(self) -> None:
-        self.cluster = FakeCluster()
+        self.cluster = InProcessCluster()
         self.tasks: dict[str, asyncio.Task[None]] = {}
         self.of: dict[str, Leadership] = {}
         self.late_ms: dict[str, int] = {}
 
-    def start(self, name: str) -> Leadership:
+    def start(self, name: str, ttl_ms: int = 500) -> Leadership:
         def clock_ms() -> int:
             return int(asyncio.get_running_loop().time() * 1000) + self.late_ms.get(name, 0)
 
-        self.of[name] = Leadership(self.cluster, holder=name, address=f"{name}:1", clock_ms=clock_ms, ttl_ms=500)
+        self.of[name] = Leadership(
+            self.cluster.async_client, holder=name, address=f"{name}:1", clock_ms=clock_ms, ttl_ms=ttl_ms
+        )
         self.tasks[name] = asyncio.create_task(self.of[name].run())
         return self.of[name]
 
@@ -59,18 +61,16 @@ class Candidates:
         await asyncio.gather(self.tasks[name], return_exceptions=True)
 
 
-@in_virtual_time
-async def test_a_cluster_that_hangs_does_not_delay_the_release(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_cluster_that_hangs_does_not_delay_the_release() -> None:
     candidates = Candidates()
     leader = candidates.start("one")
     await asyncio.wait_for(leader.gained.wait(), 5)
-    monkeypatch.setattr(candidates.cluster, "write", lambda *_, **__: asyncio.Event().wait())
+    candidates.cluster.hooks["write"] = hang
     await asyncio.wait_for(leader.release(0.1), 5)
     assert not leader.is_leader
     await candidates.kill("one")
 
 
-@in_virtual_time
 async def test_standby_takes_over_when_leader_dies() -> None:
     candidates = Candidates()
     one = candidates.start("one")
@@ -96,12 +96,13 @@ async def test_standby_takes_over_when_leader_dies() -> None:
 
 
 def test_not_leading_error_has_no_address_without_known_leader() -> None:
-    refusal = Leadership(FakeCluster(), holder="one", address="one:1", clock_ms=lambda: 0).build_not_leading_error()
+    refusal = Leadership(
+        InProcessCluster().async_client, holder="one", address="one:1", clock_ms=lambda: 0
+    ).build_not_leading_error()
     assert "leader_address" not in refusal.fields
     assert "The leader is unknown." in str(refusal)
 
 
-@in_virtual_time
 async def test_restarted_leader_reacquires_lease_at_once() -> None:
     candidates = Candidates()
     await asyncio.wait_for(candidates.start("one").gained.wait(), 5)
@@ -110,21 +111,17 @@ async def test_restarted_leader_reacquires_lease_at_once() -> None:
     await candidates.kill("one")
 
 
-@in_virtual_time
 async def test_paused_coordinator_is_fenced() -> None:
     candidates = Candidates()
-    notes = DocumentStore(candidates.cluster, NOTES)
-    one = candidates.start("one")
+    notes = DocumentStore(candidates.cluster.async_client, NOTES)
+    # It neither renews its lease nor sees it end, like one whose clock stands still with it.
+    one = candidates.start("one", ttl_ms=3_600_000)
     await asyncio.wait_for(one.gained.wait(), 5)
     await notes.ensure_class()
     created = await one.create_fenced_document(notes, "first")
     assert created.value == "first"
-    await candidates.kill("one")
-    other = candidates.start("other")
-    # It believes to lead still, as one does whose clock stood still with it.
-    one._expires_ms = 1 << 60
-    one._entry = next(iter(await DocumentStore(candidates.cluster, LEASES).load_all()))
-    await asyncio.wait_for(other.gained.wait(), 5)
+    await asyncio.wait_for(candidates.start("other").gained.wait(), 5)
+    assert one.is_leader
     with pytest.raises(errors.NotLeading):
         await one.create_fenced_document(notes, "late")
     assert [entry.value for entry in await notes.load_all()] == ["first"]
@@ -133,7 +130,6 @@ async def test_paused_coordinator_is_fenced() -> None:
 
 
 @pytest.mark.parametrize("call", ["write", "write_answer", "scan"])
-@in_virtual_time
 async def test_lost_responses_do_not_change_leader(call: str) -> None:
     candidates = Candidates()
     one = candidates.start("one")
@@ -144,15 +140,14 @@ async def test_lost_responses_do_not_change_leader(call: str) -> None:
         await asyncio.sleep(0.15)
     candidates.cluster.fail.clear()
     assert one.is_leader
-    [entry] = await DocumentStore(candidates.cluster, LEASES).load_all()
+    [entry] = await DocumentStore(candidates.cluster.async_client, LEASES).load_all()
     assert (entry.value.holder, entry.value.term) == ("one", 1)
     await candidates.kill("one")
 
 
-@in_virtual_time
 async def test_fenced_write_is_applied_once_despite_lost_response() -> None:
     candidates = Candidates()
-    notes = DocumentStore(candidates.cluster, NOTES)
+    notes = DocumentStore(candidates.cluster.async_client, NOTES)
     one = candidates.start("one")
     await asyncio.wait_for(one.gained.wait(), 5)
     await notes.ensure_class()

@@ -20,23 +20,24 @@ from quiesce_core.repository.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
 from quiesce_core.server.access import Caller, get_required_right
 from quiesce_core.snapshot.containers import seal_json
 from scripts.harness.s3_server import LOCKED_BUCKET, S3Server
+from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.copies import HOUR, CopierFixture
-from tests.support.coordinator.fakes import FakeCluster, make_draft, make_monitor
+from tests.support.coordinator.parts import make_draft, make_monitor
 
 KEY = generate_key()
 
 
-def start(cluster: FakeCluster, location: str) -> Repositories:
-    return Repositories(RepositoryThreads(KnownRepositories(cluster, {"default": location})))
+def start(cluster: InProcessCluster, location: str) -> Repositories:
+    return Repositories(RepositoryThreads(KnownRepositories(cluster.async_client, {"default": location})))
 
 
 @pytest.fixture
-def cluster() -> FakeCluster:
-    return FakeCluster()
+def cluster() -> InProcessCluster:
+    return InProcessCluster()
 
 
 @pytest.fixture
-async def location(cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+async def location(cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     """An encrypted repository that the cluster has seen, without a backup: as after an upgrade."""
     (tmp_path / "key").write_text(KEY)
     monkeypatch.setenv(KEY_FILE_VARIABLE, str(tmp_path / "key"))
@@ -48,7 +49,7 @@ async def location(cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.Mon
 
 @pytest.mark.parametrize("change", ["same key", "key no longer configured", "exempted"])
 async def test_a_replaced_repository_is_refused_until_it_is_accepted(
-    cluster: FakeCluster, location: str, change: str, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, location: str, change: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     running = start(cluster, location)
     await running.check_writable(location)
@@ -75,7 +76,9 @@ async def test_a_replaced_repository_is_refused_until_it_is_accepted(
 
 
 @pytest.mark.xdist_group("s3")
-async def test_the_remedy_for_a_missing_copy_has_the_locks_of_its_source(cluster: FakeCluster, s3: S3Server) -> None:
+async def test_the_remedy_for_a_missing_copy_has_the_locks_of_its_source(
+    cluster: InProcessCluster, s3: S3Server
+) -> None:
     source, target = (s3.address(os.urandom(8).hex(), bucket=LOCKED_BUCKET) for _ in range(2))
     create_repository(source, {}, 1, lock_days=3)
     repositories = start(cluster, source)
@@ -84,7 +87,7 @@ async def test_the_remedy_for_a_missing_copy_has_the_locks_of_its_source(cluster
 
 
 async def test_a_lost_or_new_address_never_gets_a_weaker_repository(
-    cluster: FakeCluster, location: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, location: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv(KEY_FILE_VARIABLE)
     shutil.rmtree(location)
@@ -101,7 +104,7 @@ async def test_a_lost_or_new_address_never_gets_a_weaker_repository(
 
 
 @pytest.mark.xdist_group("s3")
-async def test_locks_cannot_be_shortened_and_return_after_a_wipe(cluster: FakeCluster, s3: S3Server) -> None:
+async def test_locks_cannot_be_shortened_and_return_after_a_wipe(cluster: InProcessCluster, s3: S3Server) -> None:
     address = s3.address(os.urandom(8).hex(), bucket=LOCKED_BUCKET)
     create_repository(address, {}, 1, 30)
     await start(cluster, address).check_writable(address)
@@ -136,7 +139,7 @@ async def test_a_policy_copies_to_a_site_without_locks_only_after_it_is_accepted
     assert await site.copy() == [snapshot_id]
 
 
-async def test_without_the_cluster_snapshots_are_read_but_not_written(cluster: FakeCluster, location: str) -> None:
+async def test_without_the_cluster_snapshots_are_read_but_not_written(cluster: InProcessCluster, location: str) -> None:
     cluster.fail["scan"] = [NoLeader(), NoLeader()]
     repositories = start(cluster, location)
     assert await repositories.list_snapshots(location) == []

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import AsyncIterator
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
@@ -19,7 +19,8 @@ from coordinator.monitoring.alerts import HOLD_MS, REPEAT_MS, AlertTracker
 from coordinator.monitoring.webhook import FOLLOWER_DELAY_MS, Webhook
 from quiesce.errors import NoLeader
 from scripts.harness.waiting import async_until
-from tests.support.coordinator.fakes import FakeCluster
+from tests.support.cluster import InProcessCluster
+from tests.support.cluster.faults import hang
 from tests.support.http_receiver import HttpReceiver, running_receiver
 
 STEP_MS = 5_000
@@ -34,8 +35,7 @@ class Site:
     def __init__(self, receiver: HttpReceiver) -> None:
         self.receiver = receiver
         self.time_ms = 1_795_046_400_000
-        self.cluster: Any = FakeCluster()
-        self.cluster.cluster_id = "c1"
+        self.cluster = InProcessCluster()
         self.webhooks: dict[str, Webhook] = {}
         self.restart("a")
         self.restart("b")
@@ -53,7 +53,9 @@ class Site:
         for _ in range(duration_ms // STEP_MS):
             self.time_ms += STEP_MS
             for index, name in enumerate(conditions):
-                await self.webhooks[name].report_conditions(conditions[name], self.cluster, is_leader=index == 0)
+                await self.webhooks[name].report_conditions(
+                    conditions[name], self.cluster.async_client, is_leader=index == 0
+                )
         return [
             f"{body['commonAnnotations']['coordinator']} {alert['status']} {alert['labels']['kind']}"
             for body in self.receiver.reports[known_count:]
@@ -62,9 +64,12 @@ class Site:
 
 
 @pytest.fixture
-def site() -> Iterator[Site]:
+async def site() -> AsyncIterator[Site]:
     with running_receiver() as receiver:
-        yield Site(receiver)
+        site = Site(receiver)
+        # The client learns the id of the cluster.
+        await site.cluster.async_client.admin.members()
+        yield site
 
 
 async def test_condition_is_reported_once_and_then_its_end(site: Site) -> None:
@@ -87,7 +92,7 @@ async def test_alert_that_is_sent_during_a_stop_ends_after_the_restart(site: Sit
 
     monitor: Any = SimpleNamespace(refreshed=asyncio.Event(), conditions=[TOO_OLD])
     monitor.refreshed.set()
-    task = asyncio.create_task(site.webhooks["a"].run(monitor, site.cluster, is_leader=stop_coordinator))
+    task = asyncio.create_task(site.webhooks["a"].run(monitor, site.cluster.async_client, is_leader=stop_coordinator))
     await asyncio.wait([task])
     assert task.cancelled()
     site.restart("a")
@@ -170,13 +175,10 @@ async def test_each_coordinator_reports_once_without_the_cluster(
     def refuse(*_: object, **__: object) -> None:
         raise NoLeader
 
-    async def hang(*_: object, **__: object) -> Any:
-        yield await asyncio.Event().wait()
-
     await site.run(a=[DISK_LOW], b=[DISK_LOW])
     with monkeypatch.context() as patch:
-        patch.setattr(webhook_module, "_SYNC_TIMEOUT_S", 0.001 if fault == "hang" else 3)
-        patch.setattr(site.cluster, *(("scan", hang) if fault == "hang" else (fault, refuse)))
+        patch.setattr(webhook_module, "SYNC_TIMEOUT_S", 0.001 if fault == "hang" else 3)
+        patch.setitem(site.cluster.hooks, *(("scan", hang) if fault == "hang" else (fault, refuse)))
         reports = await site.run(a=[UNREACHABLE], b=[UNREACHABLE])
     # The low disk is unknown now, not resolved.
     assert reports == ["a firing cluster-unreachable", "b firing cluster-unreachable"]
@@ -191,7 +193,7 @@ async def test_a_report_is_repeated_until_it_is_accepted(
 ) -> None:
     site.receiver.status = status
     with monkeypatch.context() as patch, capture_logs() as logs:
-        patch.setattr(receiver_module, "_RESPONSE_TIMEOUT_S", 10 if status else 0.05)
+        patch.setattr(receiver_module, "RESPONSE_TIMEOUT_S", 10 if status else 0.05)
         assert await site.run(30_000, a=[TOO_OLD]) == []
     assert len(logs) == 3, "after 0, 5 and 15 s"
     assert "secret" not in str(logs)

@@ -9,7 +9,6 @@ from contextlib import asynccontextmanager
 import pytest
 from structlog.testing import capture_logs
 
-from coordinator.monitoring import heartbeats as heartbeats_module
 from coordinator.monitoring.heartbeats import Heartbeats
 from scripts.harness.waiting import async_until
 from tests.support.http_receiver import running_receiver
@@ -41,13 +40,12 @@ async def test_each_snapshot_gets_one_heartbeat_although_another_receiver_hangs(
 
 
 @pytest.mark.parametrize("status", [500, 302])
-async def test_refused_heartbeat_is_repeated(monkeypatch: pytest.MonkeyPatch, status: int) -> None:
-    monkeypatch.setattr(heartbeats_module, "_ATTEMPT_PAUSES_S", [0.01] * 10_000)
+async def test_refused_heartbeat_is_repeated(status: int) -> None:
     with running_receiver() as receiver, capture_logs() as logs:
         receiver.status = status
         async with running_heartbeats({"nightly": f"{receiver.url}/secret"}) as heartbeats:
             heartbeats.report_snapshot("nightly", "s1")
-            await async_until(lambda: receiver.refused_count >= 2)
+            await async_until(lambda: receiver.refused_count)
             receiver.status = 200
             await async_until(lambda: receiver.heartbeats == ["/secret"])
     assert logs

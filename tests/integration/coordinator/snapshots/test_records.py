@@ -10,7 +10,6 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar, cast
-from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -19,7 +18,6 @@ from coordinator.repositories.access import resolve_repository
 from coordinator.repositories.known_repositories import KnownRepositories
 from coordinator.snapshots import records
 from coordinator.snapshots.records import SnapshotRecordsService
-from coordinator.snapshots.service import SnapshotsService
 from coordinator.snapshots.statements import StatementSearch
 from quiesce.client import AsyncSnapshotRecords, ServedDatabase, SnapshotRecords
 from quiesce.errors import (
@@ -40,7 +38,7 @@ from quiesce.v1 import snapshot_records_pb2 as messages
 from quiesce.v1.access_pb2 import ROLE_OPERATOR, ROLE_READER, User
 from quiesce.v1.node_pb2 import ClusterAncestor, MemberList
 from quiesce.v1.record_pb2 import RecordId
-from quiesce.v1.snapshot_pb2 import GetSnapshotRequest, SnapshotDetails
+from quiesce.v1.snapshot_pb2 import GetSnapshotRequest
 from quiesce.v1.snapshot_records_pb2_grpc import add_SnapshotRecordsServicer_to_server
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.recovery_point import RecoveryPoint
@@ -49,9 +47,10 @@ from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, CallerClass, Principal
 from quiesce_core.snapshot import compress, decode_manifest
-from quiesce_core.snapshot.manifest import PolicyDocument, encode_manifest
+from quiesce_core.snapshot.manifest import PolicyDocument
 from scripts.harness.waiting import async_until
-from tests.support.coordinator.fakes import FakeDocuments, new_threads
+from tests.support.cluster import InProcessCluster
+from tests.support.coordinator.parts import make_pruner, make_snapshots_service, new_threads
 from tests.support.nodes.entries import alter, create, new_class, new_database, write
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot, take_snapshot_with_delta
 from tests.support.repository.archived import ArchivedReplica
@@ -101,7 +100,7 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
         return members
 
     service = SnapshotRecordsService(
-        known_repositories=KnownRepositories(FakeDocuments(), configured),
+        known_repositories=KnownRepositories(InProcessCluster().async_client, configured),
         locate=lambda name: resolve_repository(name, configured),
         fetch_members=fetch_members,
         statements=StatementSearch(cast("Any", None), new_threads(), cast("Any", None)),
@@ -123,7 +122,7 @@ async def test_served_database_equals_that_in_the_repository(
 ) -> None:
     """Small answers end inside pages and segments."""
     monkeypatch.setattr(records, "SNAPSHOT_READ_BYTES", answer_bytes)
-    monkeypatch.setattr(records, "_GET_PAGES_BYTES", answer_bytes * 100)
+    monkeypatch.setattr(records, "GET_PAGES_BYTES", answer_bytes * 100)
     # A page of three segments.
     for position in (1, 2, 3):
         site.store.put(1, 9, position, b'{"text":"%s"}' % (b"x" * (3 << 20)))
@@ -241,7 +240,7 @@ async def test_hanging_repository_keeps_its_slots_and_delays_no_other(
     try:
         with monkeypatch.context() as impatient:
             impatient.setattr(records, "SNAPSHOT_READ_S", 0)
-            impatient.setattr(records, "_QUEUE_S", 0.01)
+            impatient.setattr(records, "QUEUE_S", 0.01)
             # The rest is for other callers.
             share = SNAPSHOT_READS - 1
             for _ in range(share):
@@ -253,7 +252,7 @@ async def test_hanging_repository_keeps_its_slots_and_delays_no_other(
         assert (await site.get("s1", "other")).records
     finally:
         mount.repair()
-    monkeypatch.setattr(records, "_QUEUE_S", 60)
+    monkeypatch.setattr(records, "QUEUE_S", 60)
     assert (await site.get("s1")).records
 
 
@@ -297,7 +296,12 @@ async def test_reader_of_many_snapshots_closes_only_its_own(site: Site) -> None:
     for snapshot_id in snapshot_ids:
         take_snapshot(site.store, site.repository, snapshot_id)
         await site.get(snapshot_id)
-    assert [key.snapshot_id for key in site.service._open_databases] == ["s1", *snapshot_ids[1:]]
+    # Only a snapshot that is still open can be read without its table.
+    shutil.rmtree(Path(site.repository.location) / "tables")
+    for snapshot_id in ("s1", *snapshot_ids[1:]):
+        await site.get(snapshot_id)
+    with pytest.raises(QuiesceError):
+        await site.get(snapshot_ids[0])
 
 
 async def test_errors_show_a_reader_no_address(site: Site, tmp_path: Path) -> None:
@@ -317,13 +321,21 @@ async def test_errors_show_a_reader_no_address(site: Site, tmp_path: Path) -> No
 
 async def test_manifest_has_assertions_only_for_readers_of_all_databases(site: Site) -> None:
     manifest = replace(site.repository.read_manifest("s1"), policies=[PolicyDocument("nightly", "secret")])
-    service = Mock(_repositories=AsyncMock())
+    site.repository.publish_manifest(replace(manifest, snapshot_id="s2"))
+    location = site.repository.location
+    service = make_snapshots_service(make_pruner(InProcessCluster(), location, int), location, int)
     for role, databases, settings in (
         (ROLE_OPERATOR, (), "{}"),
         (ROLE_READER, ("a",), "{}"),
         (ROLE_READER, (), "secret"),
     ):
         log_in(role, databases=databases)
-        service._repositories.get_snapshot_details.return_value = SnapshotDetails(manifest=encode_manifest(manifest))
-        details = await SnapshotsService.Get(service, GetSnapshotRequest(snapshot_id="s1"), NO_CONTEXT)
+        details = await service.Get(GetSnapshotRequest(snapshot_id="s2"), NO_CONTEXT)
         assert decode_manifest(details.manifest).policies == [PolicyDocument("nightly", settings)]
+
+
+async def test_https_proxy_does_not_capture_calls(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("https_proxy", "http://127.0.0.1:1")
+    monkeypatch.delenv("no_proxy", raising=False)
+    with SnapshotRecords(site.address, insecure=True) as client:
+        await asyncio.to_thread(client.open, "s1", "world")

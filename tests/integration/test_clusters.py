@@ -1,0 +1,79 @@
+"""The cluster in one process gives a client the same answers and errors as the cluster of real processes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from quiesce import Client, errors
+from quiesce.records import create, update
+from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED, SERVING_STATE_SERVING
+from scripts.harness.cluster import STABLE_LEADER, Cluster
+from scripts.harness.waiting import until
+from tests.support.cluster import AnyCluster, InProcessCluster
+
+CLUSTERS: dict[str, Callable[[Path], AnyCluster]] = {
+    "in memory": lambda _: InProcessCluster(size=3),
+    "in process": lambda directory: InProcessCluster(directory, size=3),
+    "real processes": lambda directory: Cluster(directory, node_options=STABLE_LEADER),
+}
+
+
+@pytest.mark.parametrize("kind", CLUSTERS)
+def test_clusters_conform(kind: str, tmp_path: Path) -> None:
+    with CLUSTERS[kind](tmp_path) as cluster, cluster.client() as client:
+        until(lambda: client.admin.status(cluster.leader()).has_checksums)
+        check_writes(client)
+        check_index_build(client)
+        check_watch(client)
+        check_lease(cluster, client)
+        successor = cluster.followers()[0]
+        assert client.admin.transfer_leadership(successor) == successor
+        assert client.command("shop", "DELETE FROM Item WHERE code = 'a'").count == 1
+
+
+def check_writes(client: Client) -> None:
+    client.create_database("shop")
+    for statement in ("CREATE CLASS Item", "CREATE PROPERTY Item.code STRING", "CREATE INDEX Item.code UNIQUE"):
+        client.command("shop", statement)
+    [(rid, version)] = client.write("shop", [create({"code": "a"}, class_name="Item")])
+    with pytest.raises(errors.DuplicateKey):
+        client.write("shop", [create({"code": code}, class_name="Item") for code in "ba"])
+    change = update(rid, {"@class": "Item", "code": "a", "price": 1}, expected_version=version)
+    with client.open_view("shop") as view:
+        client.write("shop", [change])
+        assert view.get([rid])[0].version == version
+    with pytest.raises(errors.StaleVersion):
+        client.write("shop", [change])
+    assert [(record.rid, record["price"]) for record in client.scan("shop")] == [(rid, 1)]
+    with pytest.raises(errors.UnknownDatabase):
+        list(client.scan("nowhere"))
+
+
+def check_index_build(client: Client) -> None:
+    """So many records need several steps of the build, and several messages of a scan."""
+    client.write("shop", [create({"number": number}, class_name="V") for number in range(5_000)])
+    for statement in ("CREATE PROPERTY V.number INTEGER", "CREATE INDEX V.number UNIQUE"):
+        client.command("shop", statement)
+    assert [len(matches) for matches in client.lookup("shop", "V.number", [[4_999], [5_000]])] == [1, 0]
+    assert len(list(client.scan("shop", class_name="V"))) == 5_000
+
+
+def check_watch(client: Client) -> None:
+    with pytest.raises(errors.ChangeLogOff):
+        next(client.watch("shop"))
+
+
+def check_lease(cluster: AnyCluster, client: Client) -> None:
+    node, other = cluster.followers()
+    lease = client.admin.drain(node, "owner", "reason", 600_000)
+    until(lambda: client.admin.status(node).serving == SERVING_STATE_DRAINED)
+    with pytest.raises(errors.LeaseInUse):
+        client.admin.drain(other, "owner", "reason", 600_000)
+    assert [row["code"] for row in client.query("shop", "SELECT FROM Item")] == ["a"]
+    client.admin.undrain(lease.epoch)
+    until(lambda: client.admin.status(node).serving == SERVING_STATE_SERVING)
+    with pytest.raises(errors.LeaseLost):
+        client.admin.renew_drain(lease.epoch, 600_000)

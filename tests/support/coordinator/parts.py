@@ -1,0 +1,211 @@
+"""Builds the parts of a coordinator on the cluster in one process."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock
+
+from coordinator.archive.repository_monitor import RepositoryMonitor
+from coordinator.backup.jobs import JOBS, MAX_ENDED_JOBS, BackupJobManager
+from coordinator.backup.lineage import LineageChecker
+from coordinator.backup.model import JobTimeouts
+from coordinator.daemon import read_clocks
+from coordinator.repositories.access import Repositories, RepositoryThreads
+from coordinator.repositories.known_repositories import KnownRepositories
+from coordinator.retention.pruner import Pruner
+from coordinator.schedule.scheduler import PolicyStore
+from coordinator.snapshots.service import SnapshotsService
+from coordinator.state.leadership import Leadership, run_while_leading
+from coordinator.state.runs import RunHistory
+from quiesce import AsyncClient
+from quiesce.text import DAY_MS
+from quiesce_core.base.throttle import Throttle
+from quiesce_core.repository import open_repository
+from quiesce_core.snapshot import (
+    Manifest,
+    ManifestPosition,
+    PageTable,
+    TableSummary,
+    Totals,
+    build_snapshot_id,
+    compute_table_content_id,
+    encode_manifest,
+)
+from tests.support.cluster import InProcessCluster
+
+POLICY = JobTimeouts(
+    lease_ms=3_000, drain_ms=2_000, checkpoint_ms=2_000, stall_ms=2_000, recover_ms=1_500, poll_ms=50, return_ms=500
+)
+
+
+NOTHING = compute_table_content_id(PageTable([], [], []))
+
+
+def make_draft(repository: str, snapshot_id: str, node_id: int, epoch: int, content: str = NOTHING) -> bytes:
+    """The draft of a manifest with nothing in it, whose table is in the repository."""
+    table = PageTable([], [], [])
+    digest, size = open_repository(repository).put_table(table)
+    return encode_manifest(
+        Manifest(
+            snapshot_id=snapshot_id,
+            cluster_id="c1",
+            node_id=node_id,
+            log_position=ManifestPosition(1, 50, 5, epoch),
+            content_id=content,
+            complete=True,
+            databases=[],
+            table=TableSummary(digest, size, 0),
+            packs=[],
+            totals=Totals(0, 0, 0, 0, 0, 0, 0, 0, 0),
+            base=None,
+            started_ms=1,
+            ended_ms=2,
+        )
+    )
+
+
+def make_snapshot_id_generator(name: str = "one") -> Callable[[], str]:
+    numbers = itertools.count(1)
+    seed = sum(name.encode()) << 12
+    return lambda: build_snapshot_id(1_795_000_000_000, seed + next(numbers))
+
+
+def new_threads(cluster: InProcessCluster | None = None) -> RepositoryThreads:
+    """Return the threads of a coordinator that keeps the known repositories in `cluster`, or in one of its own."""
+    return RepositoryThreads(KnownRepositories((cluster or InProcessCluster()).async_client, {}))
+
+
+def new_repository(path: Path) -> str:
+    return open_repository(path / "repository", create=True).location
+
+
+def make_histories(cluster: InProcessCluster) -> LineageChecker:
+    return LineageChecker(
+        cluster.async_client,
+        RunHistory(cluster.async_client, JOBS, max_ended=MAX_ENDED_JOBS),
+        new_threads().known_repositories,
+    )
+
+
+def make_monitor(cluster: InProcessCluster, known: KnownRepositories, clock: Callable[[], int]) -> RepositoryMonitor:
+    return RepositoryMonitor(
+        cluster.async_client,
+        known,
+        make_histories(cluster),
+        clock=clock,
+        start_backup=AsyncMock(),
+        throttle=Throttle(0),
+        scrub_period_ms=0,
+    )
+
+
+def make_pruner(
+    cluster: InProcessCluster, repository: str, clock: Callable[[], int], cluster_clock: Callable[[], int] = lambda: 0
+) -> Pruner:
+    """Return the retention of a coordinator whose default repository is `repository`."""
+
+    async def ask_nodes() -> int:
+        return cluster_clock()
+
+    return Pruner(
+        policies=PolicyStore(cluster.async_client),
+        cluster_id=lambda: "c1",
+        load_decisions=make_histories(cluster).load_decisions,
+        threads=new_threads(),
+        clock=clock,
+        cluster_clock=ask_nodes,
+        locate=lambda name: name or repository,
+        default_repository=repository,
+        grace_ms=DAY_MS,
+    )
+
+
+def make_snapshots_service(pruner: Pruner, repository: str, clock: Callable[[], int]) -> SnapshotsService:
+    """Return the service for the snapshots in `repository`. It cannot restore, because no nodes wait."""
+
+    cluster = InProcessCluster()
+
+    @contextlib.asynccontextmanager
+    async def connect(_addresses: list[str]) -> AsyncIterator[AsyncClient]:
+        yield cluster.async_client
+
+    return SnapshotsService(
+        repositories=Repositories(pruner.threads),
+        pruner=pruner,
+        monitor=make_monitor(cluster, KnownRepositories(cluster.async_client, {"default": repository}), clock),
+        histories=make_histories(cluster),
+        locate=lambda name: name or repository,
+        clock=clock,
+        connect=connect,
+        idle_s=1.0,
+    )
+
+
+class LeadingJobs:
+    """The jobs of one coordinator in a process of several, and its leadership; `beside` runs while it leads."""
+
+    def __init__(
+        self,
+        cluster: InProcessCluster,
+        *,
+        name: str = "one",
+        address: str = "",
+        timeouts: JobTimeouts = POLICY,
+        ttl_ms: int = 1_000,
+    ) -> None:
+        self.leadership = Leadership(
+            cluster.async_client,
+            holder=name,
+            address=address or f"{name}:1",
+            clock_ms=lambda: read_clocks().mono_ms,
+            ttl_ms=ttl_ms,
+        )
+        self.snapshots = Repositories(new_threads())
+        self.jobs = BackupJobManager(
+            client=cluster.async_client,
+            repositories=self.snapshots,
+            timeouts=timeouts,
+            clock=read_clocks,
+            new_snapshot_id=make_snapshot_id_generator(name),
+            addresses="n:1",
+            leadership=self.leadership,
+        )
+        self.tasks: list[asyncio.Task[None]] = []
+
+    def start(self, *other_loops: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        works = [self.jobs.run_as_leader, *other_loops]
+        self.tasks = [
+            asyncio.create_task(self.leadership.run()),
+            asyncio.create_task(run_while_leading(self.leadership, works, self.jobs.abandon_jobs)),
+        ]
+
+    async def die(self) -> None:
+        """End without giving anything back."""
+        for task in self.tasks:
+            task.cancel()
+        await asyncio.gather(*self.tasks, return_exceptions=True)
+        await self.jobs.abandon_jobs()
+
+    async def stop(self) -> None:
+        """End in good order."""
+        await self.jobs.stop(4.0)
+        await self.leadership.release(3)
+        await self.die()
+
+
+async def run_with_started_tasks(start: Awaitable[object]) -> int:
+    """Await a call, and then the background tasks of the coordinator that it has started. Return their number."""
+    earlier_tasks = asyncio.all_tasks()
+    await start
+    return len(await asyncio.gather(*list_coordinator_tasks() - earlier_tasks))
+
+
+def list_coordinator_tasks() -> set[asyncio.Task[Any]]:
+    return {
+        task for task in asyncio.all_tasks() if task.get_stack()[0].f_globals["__name__"].startswith("coordinator.")
+    }
