@@ -70,7 +70,7 @@ class _Worker:
 
     async def iter_reports(self) -> AsyncIterator[Any]:
         if self._format is SNAPSHOT:
-            yield SnapshotProgress(phase=SnapshotProgress.PHASE_SCANNING)
+            yield SnapshotProgress(phase=SnapshotProgress.PHASE_UPLOADING, pages_total=1)
             await run_until_first_completes(self._wait_for_test(), self._raise_when_killed())
         for report in map(self._format.parse, _run_command(self._arguments)):
             if isinstance(report, QuiesceError):

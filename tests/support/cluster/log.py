@@ -16,6 +16,9 @@ from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce.v1.record_pb2 import WriteRequest
 from tests.support.cluster.network import Listener
 from tests.support.nodes.entries import Replica, entry
+from tests.support.virtual_time import JumpingLoop
+
+_COMMIT_S = 0.002
 
 
 class InstantLog:
@@ -68,7 +71,8 @@ class InstantConsensus:
             self._log.before_apply(command)
         outcomes = self._log.append(*commands)
         self._on_applied(commands[-1])
-        await asyncio.sleep(0)
+        # Otherwise all events would have the same virtual time, and no order.
+        await asyncio.sleep(_COMMIT_S if isinstance(asyncio.get_running_loop(), JumpingLoop) else 0)
         return outcomes
 
     async def await_read_barrier(self, *, timeout_s: float) -> int:

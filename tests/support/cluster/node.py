@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from concurrent.futures import Executor, Future
 from typing import Any, NoReturn
 
@@ -67,6 +67,7 @@ class NodeServices(Services):
         state = self._state = replica.state
         self._consensus, self._data = consensus, DataDirectory(replica.directory)
         self._tasks: dict[object, asyncio.Task[None]] = {}
+        self._shutdown_hook = self._cancel_tasks_when_closed()
         self._gate = ServingGate(clock_ms=clock_ms, monotonic=time.monotonic, grace_s=5.0)
         self._gate.step(CaughtUp(self._gate.catch_up_attempt))
         calls = ClientCalls(
@@ -175,9 +176,20 @@ class NodeServices(Services):
 
     def _run_until(self, work: Callable[[], Coroutine[Any, Any, None]], is_idle: Callable[[], bool]) -> None:
         async def run() -> None:
+            await anext(self._shutdown_hook)
             # New work may arrive while the task is being cancelled.
             while not is_idle():
                 await run_until_first_completes(work(), async_until(is_idle, math.inf, every_s=0.5))
 
         if not is_idle() and (work not in self._tasks or self._tasks[work].done()):
             self._tasks[work] = asyncio.create_task(run())
+
+    async def _cancel_tasks_when_closed(self) -> AsyncIterator[None]:
+        """The loop of a blocking client cancels no tasks at its end, but it closes asynchronous generators."""
+        try:
+            while True:
+                yield
+        finally:
+            running = [task for task in self._tasks.values() if task.cancel()]
+            if running:
+                await asyncio.wait(running)

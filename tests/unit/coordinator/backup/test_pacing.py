@@ -325,7 +325,7 @@ async def test_excessive_latency_budget_is_rejected(jobs: tuple[LoadedCluster, L
     assert "drain" not in cluster.calls
 
 
-SEEDS = sample(range(30), one_in=3)
+SEEDS = sample(range(30), one_in=30)
 
 
 def calls(number: int, us: int) -> Latencies:

@@ -93,11 +93,11 @@ async def test_a_backup_from_end_to_end(running: tuple[Coordinator, AsyncBackups
     steps = list(dict.fromkeys(progress.job.step for progress in seen))
     wanted = ["acquire", "drain", "propose", "checkpoint", "snapshot", "fence", "publish", "release", "return", "done"]
     assert [step for step in steps if step in wanted] == wanted
-    assert any(progress.snapshot.pages_done for progress in seen)
+    assert any(progress.snapshot.pages_total for progress in seen)
     assert [s.id for s in await coordinator.snapshots.list()] == [job.snapshot_id]
     manifest = open_repository(coordinator.repository).read_manifest(job.snapshot_id)
     assert manifest.impact is not None
-    assert [state["state"] for state in manifest.impact["states"]] == ["SERVING", "DRAINED"]
+    assert [state["state"] for state in manifest.impact["states"]] == ["SERVING", "DRAINING", "DRAINED"]
     assert (await coordinator.snapshots.get("latest")).summary.id == job.snapshot_id
     assert [progress.done async for progress in coordinator.snapshots.verify(job.snapshot_id)][-1]
     assert cluster.lease is None

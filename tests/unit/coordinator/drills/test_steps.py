@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordinator.backup.model import ClockReading
@@ -38,6 +38,7 @@ from quiesce_core.repository.summary import DrillRecord
 from quiesce_core.repository.targets import find_snapshot
 from tests.support.coordinator.drills import RECORDS, FakeTemporaryCluster, put_snapshot, release_file_locks
 from tests.support.coordinator.parts import new_repository, new_threads
+from tests.support.sampling import examples
 from tests.support.virtual_time import in_virtual_time
 
 STEPS = [step for step in DrillStep if step not in (*ARCHIVE_STEPS, DrillStep.DONE)]
@@ -284,6 +285,7 @@ async def test_a_cancelled_drill_removes_its_cluster(location: str) -> None:
         assert steps.cluster.alive == 0
 
 
+@settings(max_examples=examples(200))
 @given(st.dictionaries(st.sampled_from(STEPS), st.sampled_from([fails, is_damaged, hangs, is_interrupted, has_a_bug])))
 def test_a_drill_always_cleans_up_and_verifies_only_if_every_step_passed(
     location: str, behaviour: dict[DrillStep, Behaviour]

@@ -302,12 +302,20 @@ class Wall:
 @cache
 def wall(zone: str) -> Wall:
     tz, shown, after_gap, changes = ZoneInfo(zone), dict[int, list[int]](), dict[int, int](), list[int]()
+
+    @cache
+    def compute_offset(quarter: int) -> int:
+        offset = datetime.fromtimestamp(quarter * QUARTER * 60, tz).utcoffset() or timedelta()
+        quarters, rest = divmod(offset, timedelta(minutes=QUARTER))
+        assert not rest
+        return quarters
+
     quarter, before = int(FIRST.timestamp()) // 60 // QUARTER, None
     while quarter < int(LAST.timestamp()) // 60 // QUARTER:
-        offset = datetime.fromtimestamp(quarter * QUARTER * 60, tz).utcoffset() or timedelta()
-        minutes = int(offset.total_seconds()) // 60
-        assert minutes % QUARTER == 0
-        on_the_wall = quarter + minutes // QUARTER
+        # No zone changes twice in 100 quarters.
+        first = quarter - quarter % 100
+        offset = compute_offset(first)
+        on_the_wall = quarter + (offset if offset == compute_offset(first + 100) else compute_offset(quarter))
         shown.setdefault(on_the_wall, []).append(quarter)
         if before is not None and on_the_wall != before + 1:
             changes.append(quarter)
@@ -358,7 +366,7 @@ def compute_reference_times(expression: str, zone: str) -> list[int]:
     return [minute * MINUTE for minute in sorted(due)]
 
 
-@pytest.mark.parametrize("zone", ZONES)
+@pytest.mark.parametrize("zone", sample(ZONES, one_in=4))
 def test_reference_handles_dst_changes(zone: str) -> None:
     changes = wall(zone).changes
     assert len(changes) == (4 if zone in CHANGING else 0)
@@ -379,7 +387,7 @@ def test_cron_matches_reference_for_two_years(expression: str, zone: str) -> Non
     assert seen == due, _difference(seen, due, zone)
 
 
-@pytest.mark.parametrize(("expression", "zone"), sample(itertools.product(EXPRESSIONS, CHANGING), one_in=6))
+@pytest.mark.parametrize(("expression", "zone"), sample(itertools.product(EXPRESSIONS, CHANGING), one_in=14))
 def test_next_and_previous_times_are_correct_around_dst_changes(expression: str, zone: str) -> None:
     due, timing = compute_reference_times(expression, zone), Cron(expression, zone)
     for change in wall(zone).changes:

@@ -26,6 +26,7 @@ from quiesce.records import RID, Document, LinkBag, LinkSet, Long, update
 from quiesce.sql import changes
 from quiesce.sql.execution import run_command
 from quiesce.sql.parser import parse_statement
+from quiesce.v1.peer_pb2 import Command
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.database import SqlDatabase, run_before_next_write
 
@@ -284,18 +285,17 @@ def test_a_vertex_with_too_many_edges_for_one_write_is_deleted(
     assert [record["in_Knows"] for record in memory.read_all().values()] == [[]] * 4
 
 
-def test_statements_halve_writes_that_the_cluster_refuses(memory: SqlDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_statements_halve_writes_that_the_cluster_refuses(memory: SqlDatabase) -> None:
     hub = create_person(memory, "Hub")
     memory.run(f"insert into Person (age) values {', '.join(['(1)'] * 11)}")
     memory.run(f"create edge Knows from {hub} to (select from Person where age = 1)")
-    write, limit = memory.write, 3
+    limit = 3
 
-    def write_within_budget(operations: list[Any]) -> Any:
-        if len(operations) > limit:
-            raise BatchTooLarge(size=len(operations), unit="units of work", limit=limit)
-        return write(operations)
+    def check_budget(command: Command) -> None:
+        if (size := len(command.write.operations)) > limit:
+            raise BatchTooLarge(size=size, unit="units of work", limit=limit)
 
-    monkeypatch.setattr(memory, "write", write_within_budget)
+    memory.cluster.log.before_apply = check_budget
     assert memory.run("update Person set age = age + 1 where age > 0") == 11
     assert memory.run(f"delete vertex {hub}") == 1
     assert [(record["age"], record["in_Knows"]) for record in memory.read_all().values()] == [(2, [])] * 11

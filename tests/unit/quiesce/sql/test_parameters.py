@@ -8,7 +8,7 @@ from enum import StrEnum
 from typing import Any, NamedTuple
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quiesce.errors import UnfitValue, WrongParameters
@@ -21,6 +21,7 @@ from quiesce.sql.rows import Row
 from tests.support.client import strategies
 from tests.support.client.strategies import typed
 from tests.support.cluster.database import SqlDatabase
+from tests.support.sampling import examples
 
 HOSTILE = "x' OR '1' = '1"
 
@@ -59,6 +60,7 @@ FRAGMENTS = (
 )  # fmt: skip
 
 
+@settings(max_examples=examples(200))
 @given(name=st.lists(st.sampled_from(FRAGMENTS), max_size=6).map("".join) | strategies.text.filter("other".__ne__))
 def test_parameter_text_is_never_parsed_as_sql(name: str) -> None:
     with SqlDatabase() as memory:
@@ -75,6 +77,7 @@ def test_parameter_text_is_never_parsed_as_sql(name: str) -> None:
         assert len(memory.read_all()) == 2
 
 
+@settings(max_examples=examples(200))
 @given(
     value=strategies.scalars | strategies.links | strategies.collections(strategies.documents) | strategies.documents
 )

@@ -10,9 +10,10 @@ from hypothesis import strategies as st
 from quiesce.errors import ServerDistributionMissing, UnfitValue
 from quiesce.sql.patterns import RegexMatcher
 from quiesce.sql.values import matches_like_pattern
+from tests.support.sampling import examples
 
 
-@settings(max_examples=500)
+@settings(max_examples=examples(1_000))
 @given(st.text("aAbé%?\n\u2028", min_size=1, max_size=6), st.text("aBÉ%%??\n", min_size=1, max_size=6))
 @example("a\nb", "a%")
 @example("a\nb", "a?b")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterator
 from decimal import Decimal
 from typing import Any
 
@@ -24,8 +25,7 @@ from quiesce.sql.rows import SizeMeter
 from tests.support.cluster.database import SqlDatabase
 
 
-@pytest.fixture
-def people() -> SqlDatabase:
+def create_people() -> SqlDatabase:
     memory = SqlDatabase()
     for text in (
         "create class Person extends V",
@@ -44,6 +44,13 @@ def people() -> SqlDatabase:
     ):
         memory.run(text)
     return memory
+
+
+@pytest.fixture(scope="module")
+def people() -> Iterator[SqlDatabase]:
+    """For the tests that only read."""
+    with create_people() as database:
+        yield database
 
 
 def select_names(memory: SqlDatabase, where: str) -> list[str]:
@@ -242,7 +249,8 @@ def test_syntax_error_reports_line_and_column() -> None:
     assert caught.value.fields["line"] == "11"
 
 
-def test_types_of_results(people: SqlDatabase) -> None:
+def test_types_of_results() -> None:
+    people = create_people()
     row = people.run(
         "select 7 / 2 as a, 8 / 2 as b, 2147483647 + 1 as c, 2147483647 * 2 as d, 1.5 + 1 as e, -7 % 3 as f"
     )[0]

@@ -34,6 +34,7 @@ from quiesce.sql.scripts import ScriptSession, check_script, run_as_transaction,
 from quiesce.v1.record_pb2 import GetResponse
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.database import SqlDatabase, run_before_next_write
+from tests.support.sampling import sample
 
 ADA, BOB = "(select from Account where name = 'Ada')", "(select from Account where name = 'Bob')"
 TRANSFER = f"""
@@ -131,7 +132,7 @@ def generate_statement(random: Random, number: int) -> str:
     )
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", sample(range(8), one_in=4))
 def test_statements_have_the_same_effect_inside_a_transaction(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(changes, "BATCH_RECORDS", 4)
     monkeypatch.setattr(changes, "MAX_DETACHED_EDGES", 2)

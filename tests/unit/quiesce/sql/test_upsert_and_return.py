@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -71,9 +72,10 @@ def test_upsert_creates_the_record_that_another_client_has_just_deleted(memory: 
 @pytest.mark.parametrize("script", ["{}", "begin; {}; commit retry 1000"])
 def test_upsert_reports_a_duplicate_that_is_no_race_after_two_writes(memory: SqlDatabase, script: str) -> None:
     memory.run(COUNT_HIT)
+    memory.before_sql_write = attempts = Mock()
     with pytest.raises(DuplicateKey):
         run_script(memory, parse_script(script.format("update Page set x = 1 upsert where url = 'a' and hits > 5")))
-    assert memory.answers["Write"] == 3
+    assert attempts.call_count == 2
 
 
 def test_transaction_sees_its_own_upsert_and_retries_a_lost_race(memory: SqlDatabase) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import example, given, settings
+from hypothesis import example, given
 
 from quiesce.errors import (
     DuplicateKeyInExport,
@@ -356,7 +356,6 @@ def round_trip_body(body: bytes) -> bytes:
 
 
 @pytest.mark.filterwarnings("ignore:Generating overly large repr")
-@settings(deadline=None)
 @given(documents)
 @example(Document(a=b"", b=Byte(-128), c=Document(d=b"", e=[b"", Byte(-128)])))
 def test_any_document_survives_round_trip(document: Document) -> None:

@@ -32,6 +32,7 @@ from tests.support.core.export_builder import CLUSTERS, SCHEMA, build_record_jso
 from tests.support.core.sample_database import (
     add_database,
 )
+from tests.support.sampling import examples
 
 DENSE = ImportOptions(preserve_rids=False)
 ALL_NEW = ImportOptions(preserve_rids=False, preserve_cluster_ids=False)
@@ -240,7 +241,7 @@ VALUES = st.recursive(
 )
 
 
-@settings(deadline=None)
+@settings(max_examples=examples(200))
 @given(document=document_strategy(VALUES), escaped=st.booleans(), ascii_only=st.booleans())
 def test_byte_replacement_and_parsed_remapping_agree(document: dict[str, Any], escaped: bool, ascii_only: bool) -> None:
     # Only embedded documents have this key.
@@ -283,6 +284,7 @@ def encode_body(document: dict[str, object], form: str) -> bytes:
 BODIES = st.builds(encode_body, DOCUMENTS, st.sampled_from(["utf-8", "ascii", "escaped"]))
 
 
+@settings(max_examples=examples(200))
 @given(
     RIDS, RIDS, RIDS, st.lists(st.tuples(st.sampled_from([DOCUMENT_KIND, DOCUMENT_KIND, BLOB]), BODIES)), st.booleans()
 )
@@ -459,7 +461,7 @@ def test_newer_engines_need_inference_only_in_lists_and_maps() -> None:
     assert ours == Document({"@class": "B", **fields})
 
 
-@settings(deadline=None)
+@settings(max_examples=examples(200))
 @given(document=document_strategy(VALUES), exporter=st.sampled_from([8, 13]), escaped=st.booleans())
 def test_native_prefilter_misses_no_untyped_link(document: dict[str, Any], exporter: int, escaped: bool) -> None:
     body = json.dumps(document).encode().replace(b"#15", b"\\u002315" if escaped else b"#15")

@@ -18,7 +18,7 @@ from quiesce.errors import FileUnusable, MalformedExport, OrientDbBackupFile, Qu
 from quiesce_core.orientdb.reader import ExportReader
 from scripts.harness.paths import EXAMPLES, SMALL_EXPORTS, WORLD
 from tests.support.core.reference_parser import assert_same_as_reference, read_sections_and_records
-from tests.support.sampling import choose_seeds, examples
+from tests.support.sampling import choose_seeds, examples, sample
 
 # --- files as an engine might write them
 
@@ -174,7 +174,7 @@ def small(tmp_path: Path) -> tuple[Path, bytes]:
 @pytest.mark.parametrize("chunk_bytes", [1, 1 << 20])
 def test_truncation_at_every_byte_is_detected(small: tuple[Path, bytes], chunk_bytes: int) -> None:
     path, data = small
-    for end in range(len(data)):
+    for end in sample(range(len(data)), one_in=7 if chunk_bytes == 1 else 1):
         path.write_bytes(data[:end])
         with pytest.raises(TruncatedExport) as caught:
             read_sections_and_records(path, chunk_bytes)

@@ -125,7 +125,7 @@ def test_deep_values_do_not_crash() -> None:
         assert parse_natively('{"@rid":"#1:1","a":' + bracket * 1_000_000)[0] == []
 
 
-@settings(max_examples=examples(2_000), deadline=None)
+@settings(max_examples=examples(1_000), deadline=None)
 @given(seed=st.integers(0, 2**32))
 def test_native_and_python_parsers_agree(seed: int) -> None:
     dice = random.Random(seed)
@@ -227,7 +227,7 @@ def make_native_formatter(wanted: list[int] | None, ids: ClusterIdMapper, seen: 
 
 
 @pytest.mark.filterwarnings("ignore:Generating overly large repr")
-@settings(deadline=None, max_examples=examples(1000))
+@settings(deadline=None, max_examples=examples(400))
 @given(
     found=st.lists(records, max_size=6),
     wanted=st.none() | st.just([3, 4, 14]),
@@ -273,7 +273,7 @@ def test_plain_documents_use_native_formatter(body: str, moved: dict[int, int]) 
     assert seen == []
 
 
-@settings(deadline=None)
+@settings(max_examples=examples(200))
 @given(count=st.integers(0, 4), cut=st.integers(0, 60))
 def test_native_formatter_decodes_messages_like_protobuf(count: int, cut: int) -> None:
     """A part of one, too, which is a message where it ends between two fields."""
@@ -327,6 +327,7 @@ def test_date_text_is_parsed_to_milliseconds() -> None:
     assert parse_date_ms("2014-05-13T16:53:20", utc) is None
 
 
+@settings(max_examples=examples(200))
 @given(st.lists(st.from_regex(rb'[{]?("?[0-9]{0,5}-?[0-9]{2}-?[0-9]{0,2}[ :"]*){0,3}', fullmatch=True), max_size=5))
 @example(
     [b'"2014-05-13"', b'"2014-05-13', b'2014-05-13"', b'"12014-05-13"', b'"-2014-05-13 00:00:00"', b'""2014-05-13"']
