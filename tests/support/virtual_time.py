@@ -70,6 +70,12 @@ class JumpingLoop(asyncio.SelectorEventLoop):
         future.add_done_callback(self._jumping.in_threads.discard)
         return future
 
+    async def shutdown_asyncgens(self) -> None:
+        # The cleanup of a cancelled task may start others. In a closed loop, they would fail whichever test runs later.
+        while tasks := [task for task in asyncio.all_tasks() - {asyncio.current_task()} if task.cancel()]:
+            await asyncio.gather(*tasks, return_exceptions=True)
+        await super().shutdown_asyncgens()
+
     async def shutdown_default_executor(self, *_timeout: Any) -> None:  # type: ignore[override]
         # A timeout would expire at once.
         await super().shutdown_default_executor()

@@ -114,6 +114,9 @@ class SimulatedIterator:
     def seek(self, key: bytes) -> None:
         self._at = bisect.bisect_left(self._table.keys, key)
 
+    def seek_for_prev(self, key: bytes) -> None:
+        self._at = min(bisect.bisect_right(self._table.keys, key), self._end) - 1
+
     def seek_to_last(self) -> None:
         self._at = self._end - 1
 

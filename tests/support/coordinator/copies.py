@@ -28,7 +28,7 @@ class CopierFixture:
     def __init__(self, directory: Path, source: str = "") -> None:
         self.time_ms = START
         self.here, self.there = source or directory / "here", directory / "there"
-        cluster = InProcessCluster()
+        cluster = self.cluster = InProcessCluster()
         self.policies = PolicyStore(cluster.async_client)
         self.histories = make_histories(cluster)
         names = {"default": str(self.here), "offsite": str(self.there)}
@@ -45,6 +45,8 @@ class CopierFixture:
 
     async def backup(self, index: int, *, policy: str = "nightly", cluster_id: str = "c1") -> str:
         """Publish a snapshot with this log index. Its id is not in the order of time, as if a clock was set back."""
+        while self.cluster.replica.state.applied[0] < index:
+            self.cluster.log.append()
         snapshot_id = f"{policy or 'manual'}-{99 - index}"
         repository = open_repository(str(self.here), create=True)
         made = decode_manifest(make_draft(str(self.here), snapshot_id, 2, 5))

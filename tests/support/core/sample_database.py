@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Any
+from unittest import mock
 
 from quiesce.records import RID, Document, LinkBag, encode_document
 from quiesce.v1.database_pb2 import (
@@ -17,7 +18,9 @@ from quiesce.v1.database_pb2 import (
 )
 from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.record_pb2 import Record, RecordKind
+from quiesce_core.schema.database_schema import DatabaseSchema
 from tests.support.cluster import InProcessCluster
+from tests.support.nodes import entries
 
 IMPORTING = DatabaseState.DATABASE_STATE_IMPORTING
 ONLINE = DatabaseState.DATABASE_STATE_ONLINE
@@ -85,7 +88,9 @@ def add_sample_database(cluster: InProcessCluster, name: str = "own") -> None:
 def add_database(
     cluster: InProcessCluster, name: str, records: Sequence[Record], clusters: Sequence[RecordCluster], **fields: Any
 ) -> None:
-    cluster.load_database(Database(name=name, clusters=clusters, **fields), records)
+    """Records may also be in the record clusters of OrientDB's engine. Nodes refuse that, but exports expect it."""
+    with mock.patch.object(DatabaseSchema, "check_cluster_exportable"):
+        cluster.load_database(Database(name=name, clusters=clusters, **fields), records)
 
 
 def capture_database(cluster: InProcessCluster, name: str) -> tuple[Database, dict[tuple[int, int], bytes]]:
@@ -98,3 +103,9 @@ def capture_database(cluster: InProcessCluster, name: str) -> tuple[Database, di
 def lose_last_record_of_each_batch(command: Command) -> None:
     for fill in (operation.fill for operation in command.write.operations):
         del fill.positions[-1], fill.versions[-1], fill.bodies[-1]
+
+
+def allocate_record_cluster(cluster: InProcessCluster, name: str) -> int:
+    """Return the id that the record cluster of a new class gets."""
+    database = cluster.apply(entries.alter(entries.new_class("New"), database=name)).database
+    return max(record_cluster.id for record_cluster in database.clusters)

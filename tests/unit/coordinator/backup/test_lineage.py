@@ -96,7 +96,7 @@ async def test_a_confirmed_history_is_kept_and_the_next_one_is_refused(
     await histories.confirm_new_history(repository, new_threads(), dry_run=False)
     await histories.check_history_conflicts(repository)
 
-    publish(repository, "new", "c1", 7, await histories.fetch_timeline_id())
+    publish(repository, "new", "c1", 2, await histories.fetch_timeline_id())
     owner = SnapshotOwner("c1", "nightly", RetentionSettings(last=1), await histories.load_decisions())
     assert [
         decision.snapshot_id

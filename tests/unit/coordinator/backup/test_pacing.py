@@ -89,10 +89,14 @@ async def jobs(tmp_path: Path) -> AsyncIterator[tuple[LoadedCluster, LeadingJobs
     await leading.stop()
 
 
-async def test_all_workers_slow_down_over_budget(jobs: tuple[LoadedCluster, LeadingJobs, str]) -> None:
+async def test_all_workers_slow_down_over_budget(
+    jobs: tuple[LoadedCluster, LeadingJobs, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     cluster, leading, repository = jobs
     cluster.writes, cluster.write_us = 500, QUICK
     cluster.worker_may_end.clear()
+    # The waiting worker reads nothing, which alone would keep the rate from rising.
+    monkeypatch.setattr(Pacer, "record_bytes_read", lambda *_: None)
     running = await leading.jobs.start_backup(CreateBackupRequest(latency_budget_ms=50), repository)
     await async_until(lambda: all(max(rates, default=0) > INITIAL_RATE for rates in cluster.rates.values()))
     cluster.write_us = SLOW

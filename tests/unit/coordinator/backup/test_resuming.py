@@ -11,7 +11,6 @@ from unittest.mock import AsyncMock
 import pytest
 from msgspec.structs import replace
 
-from coordinator.backup import cluster as backup_cluster
 from coordinator.backup.jobs import JOBS, MAX_ENDED_JOBS
 from coordinator.backup.model import (
     BackupJob,
@@ -63,7 +62,7 @@ async def wait_for_job_end(jobs: LeadingJobs, job_id: str) -> BackupJob:
 
 HOLD = {
     "check": (Repositories, "check_writable"),
-    "choose": (backup_cluster, "survey_cluster"),
+    "choose": (AsyncAdmin, "statuses"),
     "acquire": (AsyncAdmin, "drain"),
     "propose": (AsyncAdmin, "checkpoint"),
     "snapshot": (AsyncAdmin, "take_snapshot"),
@@ -81,7 +80,10 @@ async def test_another_coordinator_resumes_from_any_step(
 
     owner, name = HOLD[step]
     with monkeypatch.context() as held:
-        if owner is AsyncAdmin:
+        if step == "choose":
+            # The check of the repository asks for the statuses too.
+            held.setitem(cluster.hooks, name, lambda: cluster.calls["check_repository"] and hang())
+        elif owner is AsyncAdmin:
             held.setitem(cluster.hooks, name, hang)
         else:
             held.setattr(owner, name, hang)
@@ -461,7 +463,7 @@ async def test_unrecorded_end_is_written_when_coordinator_leads_again(
         unreachable.setattr("coordinator.backup.jobs.FLUSH_TIMEOUT_S", 0)
         unreachable.setattr(RunHistory, "compare_and_set", AsyncMock(side_effect=errors.NoLeader))
         running.cancel("enough")
-        await async_until(lambda: one.jobs.find_runner(running.job.id) is None)
+        await async_until(lambda: not running.job.running)
         await one.die()
     cluster.worker_may_end.set()
     one.start()

@@ -35,6 +35,7 @@ class Coordinator:
     def __init__(self, cluster: BackupCluster, repository: str, name: str, address: str) -> None:
         self.cluster = cluster
         self.repository = repository
+        self.address = address
         self.leading = LeadingJobs(cluster, name=name, address=address, timeouts=replace(POLICY, move_ms=4_000))
         self.jobs = self.leading.jobs
         places = {name: str(Path(repository).with_name(name)) for name in ("mount", "other")}
@@ -54,6 +55,8 @@ async def serving(
     service = make_snapshots_service(make_pruner(cluster, repository, clock_ms), repository, clock_ms)
     snapshot_pb2_grpc.add_SnapshotsServicer_to_server(service, server.grpc)
     coordinator.leading.start()
+    # The first coordinator wins the election.
+    await asyncio.sleep(0.1)
     async with (
         AsyncBackups(server.address) as client,
         AsyncSnapshots(server.address) as coordinator.snapshots,
@@ -97,7 +100,13 @@ async def test_a_backup_from_end_to_end(running: tuple[Coordinator, AsyncBackups
     assert [s.id for s in await coordinator.snapshots.list()] == [job.snapshot_id]
     manifest = open_repository(coordinator.repository).read_manifest(job.snapshot_id)
     assert manifest.impact is not None
-    assert [state["state"] for state in manifest.impact["states"]] == ["SERVING", "DRAINING", "DRAINED"]
+    assert [state["state"] for state in manifest.impact["states"]] == [
+        "SERVING",
+        "DRAINING",
+        "DRAINED",
+        "CATCHING_UP",
+        "SERVING",
+    ]
     assert (await coordinator.snapshots.get("latest")).summary.id == job.snapshot_id
     assert [progress.done async for progress in coordinator.snapshots.verify(job.snapshot_id)][-1]
     assert cluster.lease is None
@@ -488,7 +497,11 @@ async def test_watcher_follows_job_to_next_coordinator(cluster: BackupCluster, t
     full_flags: list[bool] = []
     cluster.hooks["take_snapshot"] = lambda _, request: full_flags.append(request.full)
     repository = new_repository(tmp_path)
-    async with serving(cluster, repository) as (one, client), serving(cluster, repository, "two"):
+    async with (
+        serving(cluster, repository) as (one, _),
+        serving(cluster, repository, "two") as (two, _),
+        AsyncBackups(f"{one.address},{two.address}") as client,
+    ):
         await one.jobs.ready.wait()
         creating = asyncio.create_task(collect(client.create(lease_ms=60_000, full=True)))
         await async_until(lambda: "take_snapshot" in cluster.calls)

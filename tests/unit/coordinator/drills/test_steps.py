@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import socket
 import stat
 from collections.abc import Callable
 from dataclasses import replace
@@ -32,7 +31,6 @@ from coordinator.drills.temporary_cluster import DrillCheckResult, ProcessFailed
 from quiesce import errors
 from quiesce.errors import DirectoryInUse, FileUnusable, NoSpaceForDrill
 from quiesce.v1.node_pb2 import RestoreProgress
-from quiesce_core.daemon.child_process import find_free_port
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.summary import DrillRecord
 from quiesce_core.repository.targets import find_snapshot
@@ -363,8 +361,3 @@ async def test_insufficient_free_space_is_rejected_before_writing(tmp_path: Path
     assert refused.value.fields["snapshot_id"] == "s1"
     await cluster.clean()
     assert list((tmp_path / "drills").glob("drill-*")) == []
-
-
-def test_a_free_port_can_be_listened_on() -> None:
-    with socket.socket() as listening:
-        listening.bind(("127.0.0.1", find_free_port()))

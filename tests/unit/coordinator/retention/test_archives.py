@@ -51,10 +51,10 @@ async def test_retention_keeps_the_whole_window_restorable(tmp_path: Path) -> No
     coordinator, archive = await start(tmp_path, 10_000, [2, 9, 13, 22, 28], last=1)
     other = write_archive(archive.repository, "other", CHANGES)
     plan = {decision.snapshot_id: decision.reasons for decision in await coordinator.keeper.plan_retention("nightly")}
-    assert plan["fake-22"] == ("in the recovery window of 10 s",)
-    assert plan["fake-13"] == ("the recovery window of 10 s starts from it, and older change files are deleted",)
+    assert plan["c1-22"] == ("in the recovery window of 10 s",)
+    assert plan["c1-13"] == ("the recovery window of 10 s starts from it, and older change files are deleted",)
     result = await coordinator.keeper.apply_retention("nightly")
-    assert (result.removed, result.removed_change_files) == (["fake-2", "fake-9"], 12)
+    assert (result.removed, result.removed_change_files) == (["c1-2", "c1-9"], 12)
     assert "12 change files deleted: no restore needs them" in await coordinator.events()
     ranges = read_timeline(archive).ranges
     assert (ranges[0].start, ranges[-1].end) == (ChangePosition(13), ChangePosition(30))
@@ -81,7 +81,7 @@ async def test_an_archive_that_has_ended_goes_with_its_last_snapshot(tmp_path: P
     later_ms = max(clock_ms(), START_MS) + ABANDONED_ARCHIVE_MS + HOUR
     coordinator.time_ms = later_ms
     assert (await coordinator.keeper.apply_retention("nightly")).removed_change_files == 0
-    remove_snapshot(archive.repository, "fake-5", lambda _: None, now_ms=later_ms)
+    remove_snapshot(archive.repository, "c1-5", lambda _: None, now_ms=later_ms)
     coordinator.time_ms = START_MS + HOUR
     assert (await coordinator.keeper.apply_retention("nightly")).removed_change_files == 0
     coordinator.time_ms = later_ms
@@ -93,7 +93,7 @@ async def test_an_archive_that_has_ended_goes_with_its_last_snapshot(tmp_path: P
 async def test_clock_that_is_ahead_does_not_shorten_the_window(tmp_path: Path) -> None:
     coordinator, _ = await start(tmp_path, 10_000, [2, 13, 22, 28], last=1)
     coordinator.time_ms += 1_000 * HOUR
-    assert (await coordinator.keeper.apply_retention("nightly")).removed == ["fake-2"]
+    assert (await coordinator.keeper.apply_retention("nightly")).removed == ["c1-2"]
 
 
 async def test_new_changes_are_copied_and_failures_are_recorded(tmp_path: Path) -> None:

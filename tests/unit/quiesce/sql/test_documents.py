@@ -12,14 +12,15 @@ import pytest
 from quiesce.errors import StatementNotSupported, UnfitValue
 from quiesce.records import RID, Document, Long
 from quiesce.sql.conversion import to_text
-from tests.support.cluster.database import SqlDatabase
+from tests.support.cluster import StoredDatabase
+from tests.support.cluster.database import NAME, SqlDatabase
 
 # The two records of class A.
 FIRST, SECOND = RID(6, 0), RID(6, 1)
 
 
-@pytest.fixture
-def memory() -> SqlDatabase:
+@pytest.fixture(scope="module")
+def template() -> StoredDatabase:
     database = SqlDatabase()
     for text in (
         "create class A", "insert into A (k) values (1), (2)", "create class Address",
@@ -31,6 +32,15 @@ def memory() -> SqlDatabase:
         f"update W set links = [{FIRST}, {SECOND}], lk = {FIRST}, labels = ['a', 'b']",
     ):  # fmt: skip
         database.run(text)
+    with database:
+        return database.cluster.databases[NAME]
+
+
+@pytest.fixture
+def memory(template: StoredDatabase) -> SqlDatabase:
+    database = SqlDatabase()
+    database.cluster.drop_database(NAME)
+    database.cluster.load_database(template.definition, template.records.values())
     return database
 
 

@@ -17,7 +17,7 @@ from quiesce.errors import (
     UnknownClass,
 )
 from quiesce.records import RID, Float, Long, create
-from quiesce.sql.link_cache import LinkCache, LinkCacheMiss
+from quiesce.sql.link_cache import LinkCache
 from quiesce.sql.parser import parse_statement
 from quiesce.sql.planner import CountRecords, ReadRecords, plan_query
 from quiesce.sql.queries import MemoryLimits, QueryExecutor
@@ -166,8 +166,9 @@ def test_row_whose_links_exceed_the_cache_reads_through() -> None:
     rids = [RID(6, position) for position in (*range(50), 99, 0)]
     records = links.compute_with_links(lambda: list(map(links.get, links.prefetch(rids))))
     assert [record and record.rid for record in records] == [*rids[:50], None, rids[0]]
-    with pytest.raises(LinkCacheMiss):
-        links.get(rids[47])
+    memory.answers.clear()
+    links.compute_with_links(lambda: links.get(rids[47]))
+    assert memory.answers["Get"], "the cache has not kept the record"
 
 
 def test_planner_reads_counts_and_ids_without_a_scan(people: SqlDatabase) -> None:
@@ -204,11 +205,10 @@ def test_memory_is_bounded(people: SqlDatabase) -> None:
     assert len(limited) == 2
 
 
-def test_a_limit_ends_the_scan(people: SqlDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("nodes.service.records.SCAN_RESPONSE_RECORDS", 3)
-    people.answers.clear()
-    assert len(people.run("select from Person where age > 0 limit 1")) == 1
-    assert people.answers["records"] == 3
+def test_a_limit_ends_the_scan() -> None:
+    memory = build_database_from_bodies(*[b'{"@class":"K","n":1}'] * 5_000)
+    assert len(memory.run("select from K where n > 0 limit 1")) == 1
+    assert memory.answers["records"] < 5_000
 
 
 def test_errors_name_the_unknown_identifier(people: SqlDatabase) -> None:

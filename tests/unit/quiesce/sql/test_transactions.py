@@ -320,7 +320,7 @@ def test_a_script_survives_the_loss_of_its_view(bank: SqlDatabase) -> None:
 
 
 @pytest.mark.parametrize(
-    "statements", [["commit"], ["update $source set x = 1", "insert into V set x = 1", "commit retry 2"]]
+    "statements", [["commit"], ["update #6:99 set x = 1", "insert into V set x = 1", "commit retry 2"]]
 )
 def test_an_open_transaction_ends_with_its_view(bank: SqlDatabase, statements: list[str]) -> None:
     session = ScriptSession(bank)

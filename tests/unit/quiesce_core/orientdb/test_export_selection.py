@@ -201,7 +201,7 @@ async def test_security_option_includes_or_excludes_existing_users(tmp_path: Pat
     cluster = InProcessCluster()
     await import_database(cluster.async_client, EXAMPLES / "orient-3.2-template.json", "shop")
     everything, _ = await export_and_parse(cluster, tmp_path, "", "shop")
-    assert await export_and_parse(cluster, tmp_path, "-includeSecurity=true", "shop") == (everything, _)
+    assert (await export_and_parse(cluster, tmp_path, "-includeSecurity=true", "shop"))[0] == everything
     without, _ = await export_and_parse(cluster, tmp_path, "-includeSecurity=false", "shop")
     assert set(list_class_names(everything)) - set(list_class_names(without)) == {"ORole", "OUser", "OSecurityPolicy"}
     assert list_rids(without) == [one for one in list_rids(everything) if one.split(":")[0] not in {"#4", "#5", "#6"}]

@@ -16,7 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quiesce.errors import FileExists, FileUnusable, InvalidOption, InvalidRequest, Unavailable, UnknownDatabase
-from quiesce.v1.database_pb2 import ClassDefinition, RecordCluster, SchemaChange
+from quiesce.v1.database_pb2 import ClassDefinition, RecordCluster
 from quiesce.v1.record_pb2 import Record, RecordKind
 from quiesce_core.orientdb import (
     ExportOptions,
@@ -264,7 +264,8 @@ async def test_broken_scan_restarts_export(
     assert (tmp_path / "whole").read_bytes() == (tmp_path / "broken").read_bytes()
 
 
-async def test_record_at_reserved_rid_is_omitted(cluster: InProcessCluster, tmp_path: Path) -> None:
+async def test_record_at_reserved_rid_is_omitted(tmp_path: Path) -> None:
+    cluster = InProcessCluster()
     ours = Record(cluster=0, position=1, version=1, kind=DOCUMENT, body=b"{}")
     add_database(cluster, "x", [ours], [RecordCluster(id=0, name="internal")])
     report = await export_database(cluster.async_client, "x", tmp_path / "x")
@@ -286,9 +287,10 @@ async def test_recreated_index_does_not_reuse_imported_json(cluster: InProcessCl
     out = tmp_path / "out.json"
     await export_database(cluster.async_client, "x", out, gzip=False)
     assert json.loads(out.read_text())["indexes"] == [json.loads(text)]
-    index = cluster.databases["x"].definition.indexes[0]
-    index.type = "NOTUNIQUE"
-    await cluster.async_client.alter_schema("x", [SchemaChange(drop_index="m"), SchemaChange(create_index=index)])
+    definition = cluster.databases["x"].definition
+    definition.indexes[0].type = "NOTUNIQUE"
+    cluster.drop_database("x")
+    cluster.load_database(definition)
     await export_database(cluster.async_client, "x", out, gzip=False, overwrite=True)
     assert json.loads(out.read_text())["indexes"] == []
 

@@ -315,10 +315,11 @@ async def test_import_counts_omitted_records(file: Path, dry_run: bool) -> None:
 
 
 def test_import_command_reports_omitted_records(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(["import", str(file), "--database", "x", "--dry-run"]) == 0
+    arguments = ["import", str(file), "--database", "x", "--dry-run", "--cluster", InProcessCluster().addresses]
+    assert run(arguments) == 0
     said = capsys.readouterr().out
     assert "3 internal records of OrientDB would not be imported: 2 of `internal`, 1 of `index`." in said
-    assert run(["import", str(file), "--database", "x", "--dry-run", "--output", "json"]) == 0
+    assert run([*arguments, "--output", "json"]) == 0
     assert json.loads(capsys.readouterr().out.splitlines()[-1])["left_out"] == {"internal": 2, "index": 1}
 
 

@@ -90,7 +90,7 @@ async def test_dangling_links_are_kept_and_listed(cluster: InProcessCluster, tmp
         build_record_json(
             14, 1, text="#15:79", more=["#15:80", "#14:0"], map={"k": "#15:81"}, **{"@fieldTypes": "more=z"}
         ),
-        build_record_json(14, 2, inside={"@type": "d", "@version": 0, "far": "#0:1", "@fieldTypes": "far=x"}),
+        build_record_json(14, 2, code="c", inside={"@type": "d", "@version": 0, "far": "#0:1", "@fieldTypes": "far=x"}),
     )
     report = await import_database(cluster.async_client, path, "x")
     # Texts that look like record ids, in a STRING and in a field without type, are no links.
@@ -226,7 +226,7 @@ async def test_lost_publish_response_is_not_a_failure(cluster: InProcessCluster,
 @in_virtual_time
 async def test_batches_are_bounded(cluster: InProcessCluster, tmp_path: Path) -> None:
     path = write_export(
-        tmp_path / "x.json", *(build_record_json(14, n, code=str(n), text="x" * 20_000) for n in range(400))
+        tmp_path / "x.json", *(build_record_json(14, n, code=str(n), text="x" * 20_000) for n in range(500))
     )
     sizes, in_flight = [], []
 

@@ -31,6 +31,7 @@ from tests.support.comparison import compare_with_database
 from tests.support.core.export_builder import CLUSTERS, SCHEMA, build_record_json, write_export
 from tests.support.core.sample_database import (
     add_database,
+    allocate_record_cluster,
 )
 from tests.support.sampling import examples
 
@@ -147,7 +148,7 @@ async def test_links_of_every_form_are_remapped(cluster: InProcessCluster, tmp_p
     assert found[two]["map"]["k"] == end
     gone = found[two]["map"]["gone"]
     assert gone not in found
-    assert cluster.databases["x"].next_positions.items() >= {gone.cluster: gone.position + 1}.items()
+    assert cluster.databases["x"].next_positions[gone.cluster] == gone.position + 1
 
 
 async def test_dangling_link_targets_are_reserved(cluster: InProcessCluster, tmp_path: Path) -> None:
@@ -155,10 +156,10 @@ async def test_dangling_link_targets_are_reserved(cluster: InProcessCluster, tmp
     path = write_export(tmp_path / "x.json", build_record_json(14, 0, list=links[:3], **{"@fieldTypes": "list=z"}))
     report = await import_database(cluster.async_client, path, "x")
     assert report.dangling == 3
-    assert cluster.databases["x"].next_positions.items() >= {15: 41, 77: 3}.items()
+    assert cluster.databases["x"].next_positions[15] == 41
     path = write_export(tmp_path / "y.json", build_record_json(14, 0, list=links, **{"@fieldTypes": "list=z"}))
     assert (await import_database(cluster.async_client, path, "y")).dangling == 5
-    assert cluster.databases["y"].next_positions.items() >= {77: 3}.items()
+    assert allocate_record_cluster(cluster, "x") == allocate_record_cluster(cluster, "y") == 78
 
 
 async def test_preserved_sections_are_remapped(cluster: InProcessCluster, tmp_path: Path) -> None:

@@ -28,7 +28,12 @@ from quiesce_core.orientdb import (
 )
 from tests.support.cluster import InProcessCluster
 from tests.support.core.export_builder import CLUSTERS, INDEXES, SCHEMA, build_record_json, write_export
-from tests.support.core.sample_database import ONLINE, capture_database, lose_last_record_of_each_batch
+from tests.support.core.sample_database import (
+    ONLINE,
+    allocate_record_cluster,
+    capture_database,
+    lose_last_record_of_each_batch,
+)
 from tests.support.nodes import entries
 
 MERGE = ImportOptions(merge=True)
@@ -99,8 +104,8 @@ async def test_dangling_link_never_resolves_to_existing_record(cluster: InProces
         b'{"@class":"A","code":"m","next":"#16:0","@fieldTypes":"next=x"}',
     ]
     assert (17, 3) not in records
-    assert cluster.databases["x"].next_positions.items() >= {16: 11, 17: 4}.items()
     assert [one.id for one in cluster.databases["x"].definition.clusters] == [0, 14, 15, 16]
+    assert allocate_record_cluster(cluster, "x") == 18
 
 
 def build_record_without_rid(**fields: object) -> str:
@@ -220,7 +225,7 @@ async def test_conflicting_definitions_are_rejected(
 
 async def test_new_properties_and_indexes_are_added(cluster: InProcessCluster, tmp_path: Path) -> None:
     schema = SCHEMA.replace('{"name":"next","type":"LINK"}', '{"name":"next","type":"LINK"},{"name":"n","type":"LONG"}')
-    index = INDEXES.replace('"A.code"', '"A.n"').replace('"field":"code"', '"field":"n"')
+    index = INDEXES.replace('"A.code"', '"A.n"').replace('"field":"code"', '"field":"n"').replace("UNIQUE", "NOTUNIQUE")
     path = write_export(
         tmp_path / "x.json", build_record_json(14, 0, n=1, code="z"), sections=(CLUSTERS, schema, index)
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -116,7 +117,9 @@ class RecoveredHistories(histories.OriginalAndRestored):
         while not replica.state.store.state.has_checksums:
             replica.apply_ok(command(compute_checksums={"records": 1_000, "bytes": 1 << 20}))
         manifest = back_up(replica, self.repository, f"s{self.snapshots}")
-        recover_whole(cluster, RecoveryPoint(self.repository, manifest), target="copy")
+        # The random commands have not passed a service, which would refuse some of their preserved sections.
+        with mock.patch("nodes.service.databases.validate_alter_request"):
+            recover_whole(cluster, RecoveryPoint(self.repository, manifest), target="copy")
         assert describe_database(replica, "copy") == describe_database(replica, "people")
 
 
