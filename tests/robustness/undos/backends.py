@@ -98,7 +98,6 @@ class InProcess:
             contextlib.closing(ArchivedSite(Path(directory))) as self._site,
             pytest.MonkeyPatch.context() as self._patch,
         ):
-            self._patch.setattr(writer, "_MAX_PAUSE_S", 0)
             self._has_small_writes = bool(seed % 3)
             if self._has_small_writes:
                 self._patch.setattr(writer, "MAX_ATOMIC_TASKS", 3)

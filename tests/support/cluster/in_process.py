@@ -83,6 +83,8 @@ class InProcessCluster(Faults):
         else:
             self._own_replicas += (_create_replica(storage, node) for node in self.members)
             self.log = InstantLog(dict(enumerate(self._own_replicas, 1)), self.listeners)
+            nodes = [{"node_id": node, "address": address} for node, address in self.members.items()]
+            self.apply(entries.command(adopt_membership={"nodes": nodes}))
             self.raise_level(level)
 
     def __enter__(self) -> Self:

@@ -81,6 +81,8 @@ class NodeServices(Services):
             max_scans=64,
         )
         clock, latencies = LogClock(consensus.get_quorum_time_ms, time.monotonic), ClientLatencies()
+        # Otherwise the clock starts at 0 if no virtual time passes before the first command.
+        clock.observe(clock_ms())
         proposals = self._proposals = Proposer(consensus, clock, lambda: state.level)
         reads, scheduler = ViewProvider(consensus, state), ReadScheduler(calls, _InlineExecutor())
         records = RecordsService(calls, reads, proposals, scheduler, latencies, scan_stall_s=_STALL_S)
