@@ -84,7 +84,7 @@ def site(tmp_path: Path) -> Site:
     return Site(tmp_path)
 
 
-def describe_database(replica: Replica, name: str) -> dict[str, object]:
+def describe_database(replica: Replica, name: str) -> dict[str, Any]:
     """Return what clients can see of a database, without the ids of the database and its indexes."""
     engine = replica.state.store.engine
     with replica.state.store.open_view() as view:
@@ -120,7 +120,14 @@ class RecoveredHistories(histories.OriginalAndRestored):
         # The random commands have not passed a service, which would refuse some of their preserved sections.
         with mock.patch("nodes.service.databases.validate_alter_request"):
             recover_whole(cluster, RecoveryPoint(self.repository, manifest), target="copy")
-        assert describe_database(replica, "copy") == describe_database(replica, "people")
+        copy, original = describe_database(replica, "copy"), describe_database(replica, "people")
+        former = FormerDatabases.FromString(replica.state.store.engine.get(META, keys.FORMER_DATABASES) or b"")
+        if any(database.name == "people" for database in former.databases):
+            # The copy also skips the ids of earlier databases of that name. The numbers are big-endian.
+            positions = copy.pop("positions")
+            assert all(positions[key] >= position for key, position in original.pop("positions").items())
+            assert copy.pop("next cluster") >= original.pop("next cluster")
+        assert copy == original
 
 
 TestRecoveredHistories = RecoveredHistories.TestCase
