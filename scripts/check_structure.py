@@ -2,9 +2,12 @@
 
 * A class name is used once, so that a reader finds the right class. Private classes are excepted.
 * The name of a test has at most 80 characters. What does not fit belongs into its docstring.
+* No file imports from a test file, and only tests import `tests`.
+* A test patches no private name. ruff finds the other uses of private names.
 """
 
 import ast
+import re
 import sys
 from collections import defaultdict
 from collections.abc import Iterator
@@ -39,16 +42,48 @@ def long_test_names(trees: Trees) -> Iterator[str]:
                     yield f"{path}:{node.lineno}: {node.name} has {length} characters, more than {TEST_NAME_LENGTH}"
 
 
+def find_imports_of_tests(trees: Trees) -> Iterator[str]:
+    for path, tree in trees.items():
+        forbidden = r"tests\b.*\.(test_|conftest)" if path.parts[0] == "tests" else r"tests\b"
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Import | ast.ImportFrom):
+                prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+                if any(re.match(forbidden, prefix + alias.name) for alias in node.names):
+                    yield f"{path}:{node.lineno}: move the imported code to tests/support or scripts/harness"
+
+
+def find_private_patches(trees: Trees) -> Iterator[str]:
+    for path, tree in trees.items():
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Call) and getattr(node.func, "attr", "") in ("setattr", "patch", "object"):
+                for argument in node.args[:2]:
+                    if isinstance(argument, ast.Constant) and re.fullmatch(
+                        r"([\w.]+\.)?_[^_][\w.]*", str(argument.value)
+                    ):
+                        yield f"{path}:{node.lineno}: {argument.value} is private: test the behaviour through a public name"
+
+
 def complaints(sources: dict[Path, str]) -> list[str]:
     """Return the faults of the given modules as `path:line: text`. The paths are relative to the project's folder."""
     parsed = {path: ast.parse(source, str(path)) for path, source in sources.items()}
     tests = {path: tree for path, tree in parsed.items() if path.parts[0] == "tests"}
-    trees = {path: tree for path, tree in parsed.items() if path not in tests}
-    return [*repeated_classes(trees), *long_test_names(tests)]
+    trees = {path: tree for path, tree in parsed.items() if path.parts[0] in PACKAGES}
+    # It patches Hypothesis, not the product.
+    tests.pop(Path("tests/conftest.py"), None)
+    return [
+        *repeated_classes(trees),
+        *long_test_names(tests),
+        *find_imports_of_tests(parsed),
+        *find_private_patches(tests),
+    ]
 
 
 def main() -> int:
-    paths = (path.relative_to(ROOT) for top in (*PACKAGES, "tests") for path in sorted((ROOT / top).rglob("*.py")))
+    paths = (
+        path.relative_to(ROOT)
+        for top in (*PACKAGES, "tests", "benchmarks", "demo", "scripts")
+        for path in sorted((ROOT / top).rglob("*.py"))
+    )
     found = complaints({path: (ROOT / path).read_text() for path in paths if not path.is_relative_to(GENERATED)})
     for text in found:
         print(text, file=sys.stderr)

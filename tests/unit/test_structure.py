@@ -61,6 +61,9 @@ def test_client_imports_only_its_dependencies_and_portable_modules() -> None:
             "class Same is also in nodes/a.py:1",
         ),
         ({"tests/unit/test_a.py": f"async def test_{'a' * 76}(): ...\n"}, "81 characters"),
+        ({"tests/unit/test_a.py": "from tests.unit import test_b"}, "move the imported code"),
+        ({"benchmarks/a.py": "import tests.support"}, "move the imported code"),
+        ({"tests/unit/test_a.py": "monkeypatch.setattr(module, '_run', None)"}, "_run is private"),
     ],
 )
 def test_violation_is_reported(sources: dict[str, str], complaint: str) -> None:

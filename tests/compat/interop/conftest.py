@@ -6,11 +6,18 @@ from collections.abc import Iterator
 
 import pytest
 
-from scripts.harness.cluster import Cluster
+from scripts.harness.cluster import Cluster, set_variables
 from scripts.harness.orientdb.engine import OrientDbEngine
 from scripts.harness.orientdb.jars import EngineUnavailable
 from scripts.harness.paths import skip_for_missing_tool
 from tests.compat.interop.round_trip import RoundTripRunner
+
+
+@pytest.fixture(scope="session", autouse=True)
+def quick_jvm() -> Iterator[None]:
+    """These JVMs end before their optimizing compiler pays off. The benchmarks keep that compiler."""
+    with set_variables(JDK_JAVA_OPTIONS="-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"):
+        yield
 
 
 @pytest.fixture(scope="session")

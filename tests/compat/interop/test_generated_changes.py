@@ -127,6 +127,7 @@ def compare_changes(pair: DatabasePair, seed: int, count: int) -> Iterator[tuple
 
 
 @pytest.mark.timeout(600 + CHANGE_COUNT)
+@pytest.mark.promise("P18")
 def test_generated_changes_are_right_or_refused(pair: DatabasePair) -> None:
     outcomes = list(compare_changes(pair, FIRST_SEED, CHANGE_COUNT))
     verdicts = Counter(verdict for verdict, _ in outcomes)
@@ -139,6 +140,7 @@ def test_generated_changes_are_right_or_refused(pair: DatabasePair) -> None:
     assert verdicts["documented"] <= MAX_EXCUSED_SHARE * accepted, verdicts
 
 
+@pytest.mark.promise("P18")
 def test_metadata_is_that_of_the_engine(pair: DatabasePair) -> None:
     pair.run_on_engine(UPSERT_INDEX)
     classes = "(SELECT expand(classes) FROM metadata:schema)"
@@ -154,6 +156,7 @@ def test_metadata_is_that_of_the_engine(pair: DatabasePair) -> None:
         assert rows == [format_engine_row(row) for row in pair.run_on_engine(text)] != [], text
 
 
+@pytest.mark.promise("P18")
 def test_times_follow_the_time_zone_of_the_database(pair: DatabasePair) -> None:
     pair.run_on_engine("ALTER DATABASE TIMEZONE 'Europe/Rome'")
     pair.memory.set_time_zone("Europe/Rome")

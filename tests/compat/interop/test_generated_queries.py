@@ -106,6 +106,7 @@ def compare_queries(
 
 
 @pytest.mark.timeout(600 + QUERY_COUNT)
+@pytest.mark.promise("P18")
 def test_generated_queries_are_right_or_refused(engine: OrientDbEngine, tmp_path: Path) -> None:
     verdicts: Counter[str] = Counter()
     differences = []

@@ -21,6 +21,7 @@ SEEDS = int(os.environ.get("SEEDS") or 3)
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + SEEDS))
+@pytest.mark.promise("P10")
 def test_random_writes_round_trip_through_orientdb(passages: RoundTripRunner, seed: int) -> None:
     passages.bring_in(EXAMPLES / "orient-3.2-template.json", "scribbled")
     try:
@@ -38,6 +39,7 @@ def test_random_writes_round_trip_through_orientdb(passages: RoundTripRunner, se
     assert passage.limits["versions"]
 
 
+@pytest.mark.promise("P10")
 def test_the_export_of_orientdb_removes_dangling_links_at_the_start_of_a_list(
     passages: RoundTripRunner, engine: OrientDbEngine, tmp_path: Path
 ) -> None:

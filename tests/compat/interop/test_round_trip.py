@@ -17,6 +17,7 @@ FILES = [*find_export_files(), *([] if THIRD_PARTY.is_dir() else [pytest.param(T
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.name)
+@pytest.mark.promise("P10")
 def test_export_round_trips_through_quiesce_and_orientdb(passages: RoundTripRunner, path: Path) -> None:
     if path.stat().st_size > LARGE_BYTES and not os.environ.get("LARGE"):
         pytest.skip("a large file: `make interop LARGE=1` runs it")

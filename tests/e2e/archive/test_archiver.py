@@ -106,6 +106,7 @@ def test_policy_turns_the_archive_on_and_off(archived: Cluster) -> None:
         until(lambda: not is_change_log_on(client), 60, "the change log is off")
 
 
+@pytest.mark.promise("P17", fault="the repository is unreachable until the change log is full")
 def test_writes_continue_without_the_repository_and_leave_a_named_gap(archived: Cluster) -> None:
     """pgbackrest/pgbackrest#2629: one failing file defeated the limit of the queue, and the disk filled."""
     cluster = archived

@@ -32,6 +32,7 @@ def site(production: Production) -> Production:
     return production
 
 
+@pytest.mark.promise("P17")
 def test_commands_and_page_read_a_time_between_snapshots(site: Production, page: Page) -> None:  # noqa: F811
     with site.connect_application() as client:
         client.command(DATABASE, "UPDATE Person SET name = 'Good' WHERE number < 5")
@@ -97,6 +98,7 @@ def write_pairs(client: Client, first: int, confirmed: list[ConfirmedWrite], los
             return
 
 
+@pytest.mark.promise("P15", "P17", fault="the site is lost under load")
 def test_loss_of_all_machines_under_load_costs_only_seconds(site: Production) -> None:
     confirmed, lost = list[ConfirmedWrite](), threading.Event()
     with site.connect_application() as client:

@@ -58,6 +58,7 @@ def find_change_file(repository: Path, tag: str) -> Path:
     return repository / timeline.archive.format_name(number)
 
 
+@pytest.mark.promise("P17", fault="all clocks jump")
 def test_jump_of_all_clocks_gives_no_wrong_state_and_deletes_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -99,6 +100,7 @@ def test_jump_of_all_clocks_gives_no_wrong_state_and_deletes_nothing(
     assert "4 records" in shop.restore("--at", "end").output
 
 
+@pytest.mark.promise("P17", fault="a second cluster writes to the repository")
 def test_trial_restore_is_named_and_never_chosen_silently(tmp_path: Path) -> None:
     with open_shop(tmp_path / "production") as shop:
         shop.insert("a")
@@ -126,6 +128,7 @@ def test_trial_restore_is_named_and_never_chosen_silently(tmp_path: Path) -> Non
     )
 
 
+@pytest.mark.promise("P17", "P19", fault="a change file is lost")
 def test_lost_file_of_a_summarized_group_raises_an_alarm_and_starts_a_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -153,6 +156,7 @@ def test_lost_file_of_a_summarized_group_raises_an_alarm_and_starts_a_snapshot(
         shop.wait_for_conditions()
 
 
+@pytest.mark.promise("P19", fault="objects are lost or damaged in both copies")
 def test_copy_fills_its_holes_and_damage_costs_only_what_depends_on_it(tmp_path: Path) -> None:
     first, offsite = tmp_path / "repository", tmp_path / "offsite"
     with open_shop(tmp_path, repositories=["offsite"], coordinator_options={"scrub-period": "4s"}) as shop:
@@ -204,6 +208,7 @@ def test_copy_fills_its_holes_and_damage_costs_only_what_depends_on_it(tmp_path:
 
 
 @pytest.mark.parametrize("coordinator_survives", [False, True])
+@pytest.mark.promise("P17", fault="all disks are set back")
 def test_disks_that_were_set_back_stop_backups_until_a_new_history_begins(
     tmp_path: Path, coordinator_survives: bool
 ) -> None:

@@ -236,6 +236,7 @@ def reads_of_one_node(stack: contextlib.ExitStack, address: str, client: Client)
 
 
 @pytest.mark.parametrize("role", ["follower", pytest.param("leader", marks=pytest.mark.long)])
+@pytest.mark.promise("P2")
 def test_short_requests_succeed_during_a_backup(cluster: Cluster, web: Web, role: str) -> None:
     leader, follower = cluster.leader(), cluster.followers()[0]
     with contextlib.ExitStack() as stack:
@@ -254,6 +255,7 @@ def test_short_requests_succeed_during_a_backup(cluster: Cluster, web: Web, role
             back_up(cluster, leader if role == "leader" else follower)
 
 
+@pytest.mark.promise("P2")
 def test_haproxy_keeps_old_connections_and_sends_new_ones_elsewhere(cluster: Cluster, haproxy: HAProxy) -> None:
     node = cluster.followers()[0]
     haproxy.wait_until_up(set(cluster.members))
@@ -299,6 +301,7 @@ def count_client_calls(cluster: Cluster, node: int) -> float:
     return sum(count for labels, count in counts.items() if "Records/" in labels or "Databases/" in labels)
 
 
+@pytest.mark.promise("P2")
 def test_library_sends_no_new_call_to_the_drained_node(
     cluster: Cluster, web: Web, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -336,6 +339,7 @@ def wait_for_long_read(cluster: Cluster, client: Client) -> int:
     return until(busy_nodes, 20, "a long read")[0]
 
 
+@pytest.mark.promise("P2")
 def test_update_finishes_on_the_drained_node(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     backed_up, write = threading.Event(), ClientDatabase.write_records
 
@@ -359,6 +363,7 @@ def test_update_finishes_on_the_drained_node(cluster: Cluster, monkeypatch: pyte
 
 
 @pytest.mark.long
+@pytest.mark.promise("P2")
 def test_slow_readers_finish_on_the_drained_node(cluster: Cluster, web: Web) -> None:
     # More than the buffers of gRPC and TCP hold.
     records = 5_000
@@ -398,6 +403,7 @@ def exported_pages(stream: Any) -> Iterator[object]:
 
 
 @pytest.mark.long
+@pytest.mark.promise("P2")
 def test_large_statements_finish_on_the_drained_node(cluster: Cluster, web: Web) -> None:
     records = 60_000
     with cluster.client() as client, ThreadPoolExecutor(1) as pool:
@@ -415,6 +421,7 @@ def test_large_statements_finish_on_the_drained_node(cluster: Cluster, web: Web)
 
 
 @pytest.mark.long
+@pytest.mark.promise("P2", fault="the drained node stops")
 def test_drain_stays_soft_if_the_node_stops_and_the_lease_moves(cluster: Cluster) -> None:
     followers = set(cluster.followers())
     with cluster.client() as client, slow_backup(cluster, 0) as backup, contextlib.ExitStack() as stack:

@@ -43,6 +43,7 @@ def empty(cluster: Cluster) -> str:
     return next(name for name in REPOSITORIES if not (cluster.directory / name).exists())
 
 
+@pytest.mark.promise("P3", fault="the coordinator is killed")
 def test_backup_ends_after_coordinator_is_killed(cluster: Cluster, empty: str) -> None:
     backup = Backup(cluster, repository=empty, rate_limit=SLOW * 2)
     job = backup.wait_for("snapshot")
@@ -85,6 +86,7 @@ def test_backup_ends_on_graceful_coordinator_stop(cluster: Cluster, empty: str) 
     assert Backup(cluster).end().state == backup_pb2.JOB_STATE_SUCCEEDED
 
 
+@pytest.mark.promise("P3", fault="the drained replica is killed")
 def test_backup_ends_after_replica_is_killed_and_restarted(cluster: Cluster, empty: str) -> None:
     backup = Backup(cluster, repository=empty, rate_limit=SLOW * 2, lease_ms=60_000)
     job = backup.wait_for("snapshot")
@@ -102,6 +104,7 @@ def test_backup_ends_after_replica_is_killed_and_restarted(cluster: Cluster, emp
 
 
 @pytest.mark.long
+@pytest.mark.promise("P3", "P4", fault="the drained replica is lost")
 def test_backup_ends_after_replica_is_killed_permanently(cluster: Cluster, empty: str) -> None:
     backup = Backup(cluster, repository=empty, rate_limit=SLOW * 4)
     job = backup.wait_for("snapshot")
@@ -122,6 +125,7 @@ def test_backup_ends_after_replica_is_killed_permanently(cluster: Cluster, empty
 
 
 @pytest.mark.long
+@pytest.mark.promise("P3", fault="the leader is killed")
 def test_backup_ends_after_leader_is_killed(cluster: Cluster, empty: str) -> None:
     # The lease is longer than an election, so the backup continues under the new leader.
     backup = Backup(cluster, repository=empty, rate_limit=SLOW * 3, lease_ms=60_000)
@@ -138,6 +142,7 @@ def test_backup_ends_after_leader_is_killed(cluster: Cluster, empty: str) -> Non
 
 
 @pytest.mark.long
+@pytest.mark.promise("P3", fault="SIGSTOP of the drained replica")
 def test_backup_ends_if_replica_hangs(cluster: Cluster, empty: str) -> None:
     cluster.coordinator.stop()
     cluster.coordinator.arguments += ["--stall-timeout", "4s"]

@@ -45,6 +45,7 @@ def test_writes_continue_with_one_node_drained_and_another_dead(cluster: Cluster
     assert len(contents(people)) == 20
 
 
+@pytest.mark.promise("P4", fault="the leader is killed while another node is drained")
 def test_writes_continue_if_leader_dies_while_another_node_is_drained(cluster: Cluster, people: Client) -> None:
     leader, drained = cluster.leader(), cluster.followers()[0]
     lease = people.admin.drain(drained, "a test", "to be short of one", 600_000)
@@ -71,6 +72,7 @@ def test_lease_of_dead_owner_expires(cluster: Cluster, people: Client) -> None:
     assert node_pb2.SERVING_STATE_DRAINED in states()
 
 
+@pytest.mark.promise("P4", fault="a node is killed")
 def test_a_cluster_with_a_dead_node_is_backed_up_also_on_schedule(
     cluster: Cluster, people: Client, tmp_path: Path
 ) -> None:

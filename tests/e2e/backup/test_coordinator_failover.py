@@ -75,6 +75,7 @@ def test_standby_coordinator_resumes_job(cluster: Cluster) -> None:
     cluster.start()
 
 
+@pytest.mark.promise("P3", fault="SIGSTOP of the coordinator beyond its lease")
 def test_paused_coordinator_is_fenced(cluster: Cluster) -> None:
     backup = Backup(cluster, rate_limit=SLOW * 4, repository="other")
     job = backup.recorded()

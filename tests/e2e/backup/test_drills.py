@@ -124,6 +124,7 @@ def outcome_of(cluster: Cluster, drill_id: str) -> str:
     return next((str(one["outcome"]) for one in found if one["id"] == drill_id), "")
 
 
+@pytest.mark.promise("P8")
 def test_good_snapshot_is_verified_and_drill_cleans_up(cluster: Cluster) -> None:
     snapshot_id = backup(cluster)
     before_ms = time.time_ns() // 1_000_000
@@ -150,6 +151,7 @@ def test_good_snapshot_is_verified_and_drill_cleans_up(cluster: Cluster) -> None
 
 
 @pytest.mark.long
+@pytest.mark.promise("P8", fault="a pack is damaged")
 def test_corrupt_pack_is_named_and_snapshot_becomes_unverified(
     cluster: Cluster,
 ) -> None:
@@ -207,6 +209,7 @@ def test_policy_reports_verification_age_and_raises_alarm(cluster: Cluster) -> N
 
 
 @pytest.mark.long
+@pytest.mark.promise("P8", fault="the coordinator is killed")
 def test_coordinator_killed_during_drill_leaves_no_files(cluster: Cluster, tmp_path: Path) -> None:
     snapshot_id = backup(cluster)
     held = tmp_path / "held"

@@ -61,6 +61,7 @@ def write(cluster: Cluster, first: int, count: int) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.promise("P9")
 def test_retention_applies_rules_and_respects_pins(cluster: Cluster, tmp_path: Path) -> None:
     command(cluster, "policies", "create", "nightly", "--cron", LEAP_DAY, "--keep-last", "2")
     assert "Keeps:        last 2" in command(cluster, "policies", "show", "nightly").output
@@ -135,6 +136,7 @@ def workers(cluster: Cluster) -> list[int]:
 
 
 @pytest.mark.long
+@pytest.mark.promise("P9", fault="SIGSTOP of a worker during a collection")
 def test_objects_reusable_by_paused_worker_are_not_collected(cluster: Cluster) -> None:
     command(cluster, "backup")
     before = snapshots(cluster)
@@ -170,6 +172,7 @@ def test_objects_reusable_by_paused_worker_are_not_collected(cluster: Cluster) -
 
 
 @pytest.mark.long
+@pytest.mark.promise("P9", fault="the coordinator is killed")
 def test_coordinator_killed_during_removal(cluster: Cluster) -> None:
     command(cluster, "policies", "create", "daily", "--cron", LEAP_DAY)
     for number in range(5):

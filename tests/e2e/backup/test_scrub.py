@@ -38,6 +38,7 @@ def lead(cluster: Cluster, client: Client, node: int) -> None:
     cluster.wait_until_serving()
 
 
+@pytest.mark.promise("P5", fault="a state transfer spreads damage")
 def test_damage_that_a_state_transfer_spreads_reaches_no_snapshot(tmp_path: Path) -> None:
     """Two of three replicas get the same wrong record, and then the same wrong checksum. The third one is right."""
     with Cluster(tmp_path, size=2, spare=1, node_options=STABLE_LEADER) as cluster, cluster.client() as client:
@@ -68,6 +69,7 @@ def test_damage_that_a_state_transfer_spreads_reaches_no_snapshot(tmp_path: Path
         assert restored_contents(cluster, str(job["snapshot_id"])) == contents(client)
 
 
+@pytest.mark.promise("P5", fault="the store of a replica is damaged")
 def test_scrub_names_the_damaged_replica_and_no_other(tmp_path: Path) -> None:
     options = {**STABLE_LEADER, "scrub-period": "60s"}
     with Cluster(tmp_path, metrics=True, node_options=options) as cluster, cluster.client() as client:

@@ -39,6 +39,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
+@pytest.mark.promise("P6")
 def test_two_replicas_give_the_same_pages_and_content_id(cluster: Cluster, people: Client) -> None:
     write_people(people, 5000)
     one, other = cluster.followers()
@@ -60,6 +61,7 @@ def test_two_replicas_give_the_same_pages_and_content_id(cluster: Cluster, peopl
     assert again.pages_uploaded == 0, "the repository had all of it, from the other replica"
 
 
+@pytest.mark.promise("P7")
 def test_the_next_snapshot_uploads_the_changed_pages_only(cluster: Cluster, people: Client) -> None:
     made = write_people(people, 10 * PAGE_POSITIONS)
     backup(cluster)
@@ -77,6 +79,7 @@ def test_the_next_snapshot_uploads_the_changed_pages_only(cluster: Cluster, peop
 
 
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.long)])
+@pytest.mark.promise("P1", fault="a byte changes in each object of the repository")
 def test_restore_matches_log_position_and_refuses_damaged_snapshot(
     cluster: Cluster, people: Client, tmp_path: Path, nodes: int
 ) -> None:

@@ -302,6 +302,7 @@ def test_guide_runs_on_production_fixture(page: str, tmp_path: Path, project_roo
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.promise("P15", fault="the site is lost under writes")
 def test_production_then_disaster_guide_keeps_writes_users_and_alarms(tmp_path: Path, project_root: Path) -> None:
     """P15, for an operator who does only what the two pages say."""
     guides = project_root / "docs" / "guide"

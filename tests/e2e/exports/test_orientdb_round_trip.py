@@ -62,6 +62,7 @@ async def differences(cluster: Cluster, path: Path, database: str) -> list[str]:
         return [str(one) for one in (await compare_with_database(path, client, database)).listed]
 
 
+@pytest.mark.promise("P10")
 def test_the_export_of_an_imported_export_is_the_same(cluster: Cluster, tmp_path: Path) -> None:
     source, texts = ROOT / "examples" / "all-types-3.2.34.json.gz", []
     for name in ("first", "second"):
@@ -75,6 +76,7 @@ def test_the_export_of_an_imported_export_is_the_same(cluster: Cluster, tmp_path
 
 
 @pytest.mark.long
+@pytest.mark.promise("P10")
 def test_every_export_version_is_imported(cluster: Cluster, tmp_path: Path) -> None:
     for path in SMALL_EXPORTS:
         done(cluster, "import", str(path), "--database", "any")

@@ -8,6 +8,7 @@ import urllib.request
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import fields
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -34,10 +35,12 @@ from tests.support.e2e.production import Production, open_empty_site
 from tests.support.e2e.small_disks import mount_small_disk
 from tests.support.http_receiver import HttpReceiver, running_receiver
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 # The severities of conditions, by kind and subject.
 Severities = dict[tuple[str, str], str]
-_ORDERED_CASES = sorted(CASES, key=lambda case: case.runs_last)
+_CASES_IN_CI = ("suspend_node", "delete_manifest")
+# The cases mostly wait, so several sites share them.
+_SITE_COUNT = 3
 _METRICS_PORT, _WEB_PORT, _PASSWORD = 7200, 2480, "a password of the tests"
 # Python runs this at the start of the coordinators. With the real waits, each case would take a minute more.
 _SHORT_WAITS = """
@@ -169,6 +172,8 @@ class SharedSite(contextlib.ExitStack):
     """The site that all cases use. After a failed case it is closed, and the next case gets a new one."""
 
     views: Views | None = None
+    # A case with `runs_last` has changed it for good.
+    is_spent = False
 
 
 @pytest.fixture(scope="module")
@@ -177,13 +182,28 @@ def shared_site() -> Iterator[SharedSite]:
         yield site
 
 
-@pytest.mark.parametrize("case", _ORDERED_CASES, ids=lambda case: case.provoke.__name__)
+def list_parameters() -> Iterator[Any]:
+    for number, case in enumerate(sorted(CASES, key=lambda case: case.runs_last)):
+        name = case.provoke.__name__
+        if name in _CASES_IN_CI:
+            yield pytest.param(case, id=name, marks=pytest.mark.xdist_group("0"))
+        else:
+            yield pytest.param(
+                case, id=name, marks=[pytest.mark.long, pytest.mark.xdist_group(f"{number % _SITE_COUNT}")]
+            )
+
+
+@pytest.mark.parametrize("case", list(list_parameters()))
+@pytest.mark.promise("P19", fault="one for each condition; CI runs a sample")
 def test_condition_is_shown_and_its_remedy_ends_it(
     shared_site: SharedSite, case: ConditionCase, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     try:
-        if shared_site.views is None:
+        if shared_site.views is None or (shared_site.is_spent and not case.runs_last):
+            shared_site.close()
+            shared_site.is_spent = False
             shared_site.views = shared_site.enter_context(open_watched_site(tmp_path_factory.mktemp("site")))
+        shared_site.is_spent |= case.runs_last
         run_case(shared_site.views, case)
     except (Exception, pytest.fail.Exception):
         shared_site.views = None

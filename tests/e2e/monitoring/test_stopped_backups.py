@@ -378,6 +378,7 @@ def check_round(site: WatchedSite, reasons: Sequence[Reason], interval_s: int, h
     ],
     ids=lambda reason: reason.fault.__name__,
 )
+@pytest.mark.promise("P19", fault="faults that stop all backups")
 def test_fault_of_the_site_raises_both_alarms(site: WatchedSite, reason: Reason) -> None:
     check_round(site, [reason], DAY_S)
 

@@ -69,6 +69,7 @@ def try_backup(cluster: Cluster) -> str:
     return quiesce("backup", "--coordinator", cluster.coordinator_address).error
 
 
+@pytest.mark.promise("P9", "P11", fault="the cluster is wiped and installed again")
 def test_an_empty_cluster_with_the_same_name_backs_up_only_after_a_confirmation(tmp_path: Path) -> None:
     with Cluster(tmp_path, size=1) as cluster, cluster.client() as old_client:
         write(cluster, "lost")

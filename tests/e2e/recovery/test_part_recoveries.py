@@ -70,6 +70,7 @@ def keep_adding_edges(client: Client, source: RID, target: RID) -> Iterator[list
         thread.join()
 
 
+@pytest.mark.promise("P16", fault="records are deleted")
 def test_parts_come_back_while_others_serve(production: Production) -> None:
     site = production
     with site.connect_application() as client:

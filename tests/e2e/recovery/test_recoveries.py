@@ -49,6 +49,7 @@ def read_bodies(client: Client, database: str) -> dict[Any, bytes]:
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
+@pytest.mark.promise("P16")
 def test_whole_database_comes_back_while_others_serve(production: Production) -> None:
     site = production
     with site.connect_application() as client:
@@ -139,6 +140,7 @@ def create_hub(client: Client) -> RID:
 
 
 @pytest.mark.timeout(1_800)
+@pytest.mark.promise("P16", fault="wrong statements and drops")
 def test_each_disaster_in_the_guide_takes_one_command(production: Production) -> None:
     site, commands = production, read_table_commands(0)
     with site.connect_application() as client:

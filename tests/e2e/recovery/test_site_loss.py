@@ -81,6 +81,7 @@ def test_nodes_without_data_wait_for_restore_and_keep_users(production: Producti
 
 
 @pytest.mark.timeout(400)
+@pytest.mark.promise("P15", fault="the site is lost twice")
 def test_lost_site_recovers_with_three_commands(production: Production) -> None:
     recover_site(production, write_and_back_up(production, 100), 4, 5, 6)
     check_recovered_cluster(production, 4, 5, 6)
@@ -88,6 +89,7 @@ def test_lost_site_recovers_with_three_commands(production: Production) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
+@pytest.mark.promise("P15", fault="the site and its first bucket are lost")
 def test_lost_site_recovers_from_copy(production: Production) -> None:
     expected = write_and_back_up(production, 100)
     production.s3.kill()
@@ -98,6 +100,7 @@ def test_lost_site_recovers_from_copy(production: Production) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
+@pytest.mark.promise("P15", fault="the site is lost, and the kit is old")
 def test_lost_site_recovers_with_old_kit_after_key_rotation(production: Production) -> None:
     write_and_back_up(production, 100)
     key_file = str(next(iter(production.hosts.values())).config / "repository.key")
@@ -111,6 +114,7 @@ def test_lost_site_recovers_with_old_kit_after_key_rotation(production: Producti
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
+@pytest.mark.promise("P15", fault="the site and the key objects are lost")
 def test_lost_site_recovers_without_format_file_and_keys(production: Production) -> None:
     expected = write_and_back_up(production, 100)
     bucket = production.s3.client()

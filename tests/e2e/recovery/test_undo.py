@@ -36,6 +36,7 @@ def find_last_statement(site: Production, *filters: str) -> Any:
     return site.run_json(*HISTORY, *filters)["statements"][-1]
 
 
+@pytest.mark.promise("P20", fault="the coordinator is killed between two steps")
 def test_statements_are_found_and_undone_while_others_serve(production: Production) -> None:
     site = production
     refused(site.try_run(*HISTORY), ChangeLogOff, "--continuous")

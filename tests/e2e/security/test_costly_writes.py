@@ -77,6 +77,7 @@ def flooder(bystanders: Bystanders) -> Iterator[Client]:
         yield client
 
 
+@pytest.mark.promise("P13", fault="costly writes")
 def test_expectations_on_a_large_record_harm_no_other_user(bystanders: Bystanders, flooder: Client) -> None:
     [(large, _)] = flooder.write("mine", [create({"text": "x" * 8_000_000}, class_name="Large")])
     with pytest.raises(BatchTooLarge, match="units of work"):
@@ -87,6 +88,7 @@ def test_expectations_on_a_large_record_harm_no_other_user(bystanders: Bystander
         until(lambda: results["BatchTooLarge"] >= 3, 120, "the flood has begun")
 
 
+@pytest.mark.promise("P22", fault="a flood of costly writes")
 def test_flood_of_costly_writes_harms_no_other_user(bystanders: Bystanders, flooder: Client) -> None:
     document = {"@class": "Tagged", "tags": [str(number) for number in range(100_000)]}
     [(tagged, _)] = flooder.write("mine", [create(document)])

@@ -82,6 +82,7 @@ def repeated(attack: Callable[[], object], pause_s: float) -> Iterator[None]:
         running.result()
 
 
+@pytest.mark.promise("P22", fault="thousands of idle connections")
 def test_idle_connections_to_the_internal_port(
     cluster: Cluster, bystanders: Bystanders, held: contextlib.ExitStack
 ) -> None:
@@ -106,6 +107,7 @@ def test_idle_connections_to_the_internal_port(
         cluster.start()
 
 
+@pytest.mark.promise("P22", fault="thousands of open calls")
 def test_health_watches_without_a_token(cluster: Cluster, bystanders: Bystanders, held: contextlib.ExitStack) -> None:
     addresses, watches = (cluster.members[cluster.leader()], cluster.coordinator_address), []
     with bystanders.unharmed():
@@ -122,6 +124,7 @@ def test_health_watches_without_a_token(cluster: Cluster, bystanders: Bystanders
             assert answer.code == 0, answer.error
 
 
+@pytest.mark.promise("P22", fault="four readers leak views")
 def test_leaked_views(cluster: Cluster, bystanders: Bystanders, held: contextlib.ExitStack) -> None:
     """The first reader leaves some views. The other readers take those too."""
     views = []

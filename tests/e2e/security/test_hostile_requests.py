@@ -292,6 +292,7 @@ def run_attack(attack: Attack, methods: dict[str, list[str]], begun: Event) -> N
     [*ATTACKS, *(pytest.param(attack, marks=pytest.mark.long) for attack in LONG_ATTACKS)],
     ids=lambda attack: attack.__name__,
 )
+@pytest.mark.promise("P13", fault="hostile requests")
 async def test_other_clients_are_served(attack: Attack, cluster: Cluster, methods: dict[str, list[str]]) -> None:
     others, memory = Others(cluster), Memory(cluster)
     async with others.calling(), memory.sampled():

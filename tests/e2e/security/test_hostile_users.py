@@ -47,6 +47,7 @@ def declare(client: Client, class_name: str, regexps: list[str]) -> None:
     client.alter_schema("attacked", changes)
 
 
+@pytest.mark.promise("P13", fault="costly patterns and requests")
 def test_costly_patterns_and_uncountable_requests_harm_no_other_user(cluster: Cluster, bystanders: Bystanders) -> None:
     token, stop = bystanders.create_user("attacker", [ROLE_DEVELOPER], database="attacked"), threading.Event()
     uncountable = b"\x18" + b"\x80" * 9 + b"\x02" + b"\x12\x00" * 12_000_000

@@ -106,6 +106,7 @@ def test_a_record_of_100_mebibytes(cluster: Cluster, client: Client) -> None:
         *(pytest.param(damage, marks=pytest.mark.long) for damage in ("cut in the text", "not JSON")),
     ],
 )
+@pytest.mark.promise("P12", fault="a damaged export")
 def test_a_damaged_export_leaves_nothing_behind(cluster: Cluster, client: Client, tmp_path: Path, damage: str) -> None:
     file = tmp_path / "world.json.gz"
     text = gzip.decompress(WORLD.read_bytes())
@@ -134,6 +135,7 @@ def test_a_repository_that_cannot_be_written(cluster: Cluster) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="a small file system is mounted, which only root may")
+@pytest.mark.promise("P12", fault="a full repository")
 def test_a_repository_that_is_full(cluster: Cluster, client: Client) -> None:
     client.create_database("bulk")
     noise = [create({"noise": os.urandom(48_000)}, class_name="V") for _ in range(100)]

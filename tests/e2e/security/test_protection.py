@@ -21,6 +21,7 @@ from scripts.harness.cluster import Cluster
 from scripts.harness.waiting import until
 
 
+@pytest.mark.promise("P14", fault="the repository loses its encryption")
 def test_a_cluster_keeps_its_encryption_through_attack_loss_and_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

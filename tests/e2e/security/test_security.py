@@ -47,6 +47,7 @@ def nobody(cluster: Cluster) -> Iterator[str]:
         yield client.users.log_in("nobody", PASSWORD).token
 
 
+@pytest.mark.promise("P14", fault="calls without a token or a right")
 def test_every_method_refuses_unauthenticated_and_unauthorized_callers(cluster: Cluster, nobody: str) -> None:
     with (
         cluster.client() as client,
@@ -66,6 +67,7 @@ def test_every_method_refuses_unauthenticated_and_unauthorized_callers(cluster: 
         assert contents(client) == before
 
 
+@pytest.mark.promise("P14", fault="calls with a revoked token")
 def test_revoked_token_is_refused_everywhere(cluster: Cluster) -> None:
     with cluster.client() as client:
         client.users.create("ada", password=PASSWORD, roles=[ROLE_WRITER])

@@ -170,6 +170,7 @@ def test_strangers_get_little(site: AttackedSite) -> None:
         assert len(list(Path(f"/proc/{site.web.pid}/fd").iterdir())) < HTTP_CONNECTIONS + 100
 
 
+@pytest.mark.promise("P22", fault="costly queries through HTTP")
 def test_a_reader_cannot_take_the_memory(site: AttackedSite) -> None:
     def read_peak_mib() -> int:
         status = Path(f"/proc/{site.web.pid}/status").read_text()
