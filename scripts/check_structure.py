@@ -60,7 +60,7 @@ def find_private_patches(trees: Trees) -> Iterator[str]:
                     if isinstance(argument, ast.Constant) and re.fullmatch(
                         r"([\w.]+\.)?_[^_][\w.]*", str(argument.value)
                     ):
-                        yield f"{path}:{node.lineno}: {argument.value} is private: test the behaviour through a public name"
+                        yield f"{path}:{node.lineno}: {argument.value} is private: test through a public name"
 
 
 def complaints(sources: dict[Path, str]) -> list[str]:

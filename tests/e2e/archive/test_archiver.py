@@ -24,7 +24,7 @@ from tests.robustness.deaths.archive_crashes import check_archive
 from tests.support.e2e.metrics import scrape, value
 from tests.support.e2e.people import DATABASE, make_database, person
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 _NUMBERS = itertools.count(1_000)
 
 
@@ -138,6 +138,7 @@ def test_writes_continue_without_the_repository_and_leave_a_named_gap(archived: 
     check_archive(cluster)
 
 
+@pytest.mark.long
 def test_salvaged_cluster_begins_an_archive_of_its_own(archived: Cluster) -> None:
     cluster = archived
     turn_on(cluster)

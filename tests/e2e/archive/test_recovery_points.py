@@ -21,7 +21,7 @@ from tests.support.e2e.people import DATABASE, contents, person
 from tests.support.e2e.production import NAME, POLICY, Production, turn_on_in_production, wait_for_site_archive
 from tests.support.e2e.web import create_user, log_in, page  # noqa: F401
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 # The promise of continuous backup: a lost site costs at most the writes of this time.
 MAX_LOSS_S = 5.0
 
@@ -32,6 +32,7 @@ def site(production: Production) -> Production:
     return production
 
 
+@pytest.mark.long
 @pytest.mark.promise("P17")
 def test_commands_and_page_read_a_time_between_snapshots(site: Production, page: Page) -> None:  # noqa: F811
     with site.connect_application() as client:

@@ -20,7 +20,7 @@ from scripts.harness.waiting import until
 from tests.support.e2e.people import DATABASE, contents, make_database, person
 from tests.support.e2e.production import open_empty_site, turn_on_in_production
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 
 def turn_on_change_log(client: Client) -> None:
@@ -134,6 +134,7 @@ def test_change_log_stays_within_the_lowest_limit_without_a_coordinator(tmp_path
             next(client.watch(DATABASE, after=token))
 
 
+@pytest.mark.long
 def test_watch_names_users_and_statements_and_needs_the_right(tmp_path: Path) -> None:
     with open_empty_site(tmp_path) as site:
         site.create()

@@ -362,7 +362,6 @@ def test_update_finishes_on_the_drained_node(cluster: Cluster, monkeypatch: pyte
         assert update.result().count == ITEMS
 
 
-@pytest.mark.long
 @pytest.mark.promise("P2")
 def test_slow_readers_finish_on_the_drained_node(cluster: Cluster, web: Web) -> None:
     # More than the buffers of gRPC and TCP hold.

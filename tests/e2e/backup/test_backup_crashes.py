@@ -58,7 +58,6 @@ def test_backup_ends_after_coordinator_is_killed(cluster: Cluster, empty: str) -
     assert Backup(cluster).end().state == backup_pb2.JOB_STATE_SUCCEEDED
 
 
-@pytest.mark.long
 def test_backup_ends_after_coordinator_is_killed_and_restarted(cluster: Cluster, empty: str) -> None:
     backup = Backup(cluster, repository=empty, rate_limit=SLOW * 3, lease_ms=60_000)
     job = backup.recorded()
@@ -71,7 +70,6 @@ def test_backup_ends_after_coordinator_is_killed_and_restarted(cluster: Cluster,
     until(serving(cluster, job.node_id), 10, "the replica back in rotation")
 
 
-@pytest.mark.long
 def test_backup_ends_on_graceful_coordinator_stop(cluster: Cluster, empty: str) -> None:
     backup = Backup(cluster, repository=empty, rate_limit=SLOW, lease_ms=600_000)
     job = backup.wait_for("snapshot")
@@ -103,7 +101,6 @@ def test_backup_ends_after_replica_is_killed_and_restarted(cluster: Cluster, emp
     until(serving(cluster, job.node_id), 10, "the first replica back in rotation")
 
 
-@pytest.mark.long
 @pytest.mark.promise("P3", "P4", fault="the drained replica is lost")
 def test_backup_ends_after_replica_is_killed_permanently(cluster: Cluster, empty: str) -> None:
     backup = Backup(cluster, repository=empty, rate_limit=SLOW * 4)
@@ -124,7 +121,6 @@ def test_backup_ends_after_replica_is_killed_permanently(cluster: Cluster, empty
     assert again.state == backup_pb2.JOB_STATE_SUCCEEDED, again.error_message
 
 
-@pytest.mark.long
 @pytest.mark.promise("P3", fault="the leader is killed")
 def test_backup_ends_after_leader_is_killed(cluster: Cluster, empty: str) -> None:
     # The lease is longer than an election, so the backup continues under the new leader.
@@ -141,7 +137,6 @@ def test_backup_ends_after_leader_is_killed(cluster: Cluster, empty: str) -> Non
     cluster.wait_until_serving()
 
 
-@pytest.mark.long
 @pytest.mark.promise("P3", fault="SIGSTOP of the drained replica")
 def test_backup_ends_if_replica_hangs(cluster: Cluster, empty: str) -> None:
     cluster.coordinator.stop()

@@ -76,7 +76,6 @@ def add_people(client: Client, first: int, count: int) -> None:
     client.write(DATABASE, [create(person(number), class_name="Person") for number in range(first, first + count)])
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("mutant", [NO_STAMP, WRONG_BASE], ids=["no stamp", "wrong base"])
 @pytest.mark.promise("P5", fault="a bug in the nodes")
 def test_backup_is_correct_despite_bug_in_stamps_or_base(tmp_path: Path, mutant: Mutant) -> None:
@@ -94,7 +93,6 @@ def test_backup_is_correct_despite_bug_in_stamps_or_base(tmp_path: Path, mutant:
         assert restored_contents(cluster, job["snapshot_id"]) == contents(client)
 
 
-@pytest.mark.long
 @pytest.mark.promise("P5", fault="the worker leaves out a page")
 def test_snapshot_with_missing_page_is_not_published(tmp_path: Path) -> None:
     with cluster_with(tmp_path, PAGE_LEFT_OUT) as cluster, cluster.client() as client:
@@ -107,7 +105,6 @@ def test_snapshot_with_missing_page_is_not_published(tmp_path: Path) -> None:
         cluster.wait_until_serving()
 
 
-@pytest.mark.long
 @pytest.mark.promise("P1", "P5", fault="the data directory is set back")
 def test_rolled_back_directory_gives_correct_snapshot(tmp_path: Path) -> None:
     with cluster_with(tmp_path, size=1) as cluster:

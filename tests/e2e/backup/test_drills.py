@@ -150,7 +150,6 @@ def test_good_snapshot_is_verified_and_drill_cleans_up(cluster: Cluster) -> None
     assert drills(cluster, "run", "--policy", "nobody").failure is UnknownPolicy
 
 
-@pytest.mark.long
 @pytest.mark.promise("P8", fault="a pack is damaged")
 def test_corrupt_pack_is_named_and_snapshot_becomes_unverified(
     cluster: Cluster,
@@ -208,7 +207,6 @@ def test_policy_reports_verification_age_and_raises_alarm(cluster: Cluster) -> N
         policies(cluster, "delete", "nightly", "--yes")
 
 
-@pytest.mark.long
 @pytest.mark.promise("P8", fault="the coordinator is killed")
 def test_coordinator_killed_during_drill_leaves_no_files(cluster: Cluster, tmp_path: Path) -> None:
     snapshot_id = backup(cluster)

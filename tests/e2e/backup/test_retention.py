@@ -60,7 +60,6 @@ def write(cluster: Cluster, first: int, count: int) -> None:
             client.write(DATABASE, [create(person(n), class_name="Person") for n in numbers])
 
 
-@pytest.mark.long
 @pytest.mark.promise("P9")
 def test_retention_applies_rules_and_respects_pins(cluster: Cluster, tmp_path: Path) -> None:
     command(cluster, "policies", "create", "nightly", "--cron", LEAP_DAY, "--keep-last", "2")
@@ -135,7 +134,6 @@ def workers(cluster: Cluster) -> list[int]:
     return [child for child in children if b"--snapshot-id=" in Path(f"/proc/{child}/cmdline").read_bytes()]
 
 
-@pytest.mark.long
 @pytest.mark.promise("P9", fault="SIGSTOP of a worker during a collection")
 def test_objects_reusable_by_paused_worker_are_not_collected(cluster: Cluster) -> None:
     command(cluster, "backup")
@@ -171,7 +169,6 @@ def test_objects_reusable_by_paused_worker_are_not_collected(cluster: Cluster) -
         assert len(contents(client)) == repository.read_manifest(made).totals.records
 
 
-@pytest.mark.long
 @pytest.mark.promise("P9", fault="the coordinator is killed")
 def test_coordinator_killed_during_removal(cluster: Cluster) -> None:
     command(cluster, "policies", "create", "daily", "--cron", LEAP_DAY)

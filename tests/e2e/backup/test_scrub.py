@@ -20,7 +20,7 @@ from tests.support.e2e.metrics import value
 from tests.support.e2e.people import DATABASE, check_all, contents, hammer, make_database, person
 from tests.support.e2e.replicas import backup, flip_silently, reconnect_coordinator, restored_contents
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 
 def count_workers(cluster: Cluster) -> int:
@@ -38,6 +38,7 @@ def lead(cluster: Cluster, client: Client, node: int) -> None:
     cluster.wait_until_serving()
 
 
+@pytest.mark.long
 @pytest.mark.promise("P5", fault="a state transfer spreads damage")
 def test_damage_that_a_state_transfer_spreads_reaches_no_snapshot(tmp_path: Path) -> None:
     """Two of three replicas get the same wrong record, and then the same wrong checksum. The third one is right."""

@@ -27,7 +27,7 @@ from tests.support.e2e.people import advanced, check_all, contents, hammer, pers
 from tests.support.e2e.production import POLICY, Production
 from tests.support.e2e.site_data import DATABASE, create_token, read_documents
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(1_800)]
+pytestmark = pytest.mark.timeout(1_800)
 RECOVER = ("recover", "latest", "--database", DATABASE)
 EDGES = 1_000
 # More than one write holds.
@@ -166,6 +166,7 @@ def check_dropped_class_with_takeover(site: Production, client: Client) -> None:
     assert len(client.lookup(DATABASE, "Item.number", [[ITEMS - 1]])[0]) == 1
 
 
+@pytest.mark.long
 def test_drills_check_the_assertions_of_their_policy(production: Production) -> None:
     site, operator = production, create_token(production, "olga", "operator")
     has_people = f"--assert={DATABASE}:SELECT count(*) > 0 FROM Person"

@@ -80,6 +80,7 @@ def test_nodes_without_data_wait_for_restore_and_keep_users(production: Producti
         write_person(client, 101)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(400)
 @pytest.mark.promise("P15", fault="the site is lost twice")
 def test_lost_site_recovers_with_three_commands(production: Production) -> None:
@@ -87,7 +88,6 @@ def test_lost_site_recovers_with_three_commands(production: Production) -> None:
     check_recovered_cluster(production, 4, 5, 6)
 
 
-@pytest.mark.long
 @pytest.mark.timeout(400)
 @pytest.mark.promise("P15", fault="the site and its first bucket are lost")
 def test_lost_site_recovers_from_copy(production: Production) -> None:

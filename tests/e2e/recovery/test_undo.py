@@ -26,7 +26,7 @@ from tests.support.e2e.people import advanced, check_all, contents, hammer, pers
 from tests.support.e2e.production import Production, turn_on_in_production
 from tests.support.e2e.site_data import DATABASE, create_token, read_documents
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(1_800)]
+pytestmark = pytest.mark.timeout(1_800)
 HISTORY = ("history", "--database", DATABASE)
 # An UPDATE of these takes three writes, and its undo two.
 PEOPLE = 1_200

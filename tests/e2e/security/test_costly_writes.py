@@ -31,7 +31,7 @@ from tests.support.e2e.metrics import value
 from tests.support.e2e.users import channel_to
 from tests.support.nodes import entries
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 
 @contextlib.contextmanager
@@ -77,6 +77,7 @@ def flooder(bystanders: Bystanders) -> Iterator[Client]:
         yield client
 
 
+@pytest.mark.long
 @pytest.mark.promise("P13", fault="costly writes")
 def test_expectations_on_a_large_record_harm_no_other_user(bystanders: Bystanders, flooder: Client) -> None:
     [(large, _)] = flooder.write("mine", [create({"text": "x" * 8_000_000}, class_name="Large")])
@@ -105,6 +106,7 @@ def test_flood_of_costly_writes_harms_no_other_user(bystanders: Bystanders, floo
         assert sum_metric(name, "flooder") > sum_metric(name, "bystander")
 
 
+@pytest.mark.long
 def test_repeated_requests_for_a_large_outcome_harm_no_other_user(bystanders: Bystanders) -> None:
     token, cluster = bystanders.create_user("repeater", [ROLE_WRITER], database="mine"), bystanders.cluster
     metadata, reasons = (("authorization", f"Bearer {token}"),), Counter[str]()
@@ -135,6 +137,7 @@ def probe(address: str, path: str) -> int:
             return error.code
 
 
+@pytest.mark.long
 def test_node_with_a_stalled_apply_is_alive_but_not_ready(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     held = tmp_path / "held"
     monkeypatch.setenv(ENVIRONMENT, f"node.checkpoint.applied@{held}")

@@ -31,7 +31,7 @@ from scripts.harness.waiting import until
 from tests.support.e2e.bystanders import Bystanders
 from tests.support.e2e.metrics import scrape
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 CHECK, WATCH = "/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"
 
 
@@ -107,6 +107,7 @@ def test_idle_connections_to_the_internal_port(
         cluster.start()
 
 
+@pytest.mark.long
 @pytest.mark.promise("P22", fault="thousands of open calls")
 def test_health_watches_without_a_token(cluster: Cluster, bystanders: Bystanders, held: contextlib.ExitStack) -> None:
     addresses, watches = (cluster.members[cluster.leader()], cluster.coordinator_address), []
@@ -144,6 +145,7 @@ def test_leaked_views(cluster: Cluster, bystanders: Bystanders, held: contextlib
             assert scrape(cluster.metrics[address])["admission_used"]["user,views"] >= 48
 
 
+@pytest.mark.long
 def test_compressed_requests(cluster: Cluster, bystanders: Bystanders, held: contextlib.ExitStack) -> None:
     check: Any = held.enter_context(open_blocking_channel(cluster.members[cluster.leader()])).unary_unary(CHECK)
 
@@ -159,6 +161,7 @@ def test_compressed_requests(cluster: Cluster, bystanders: Bystanders, held: con
         pass
 
 
+@pytest.mark.long
 def test_cancelled_log_ins(cluster: Cluster, bystanders: Bystanders, held: contextlib.ExitStack) -> None:
     leader = cluster.leader()
     log_in: Any = held.enter_context(open_blocking_channel(cluster.members[leader])).unary_unary(

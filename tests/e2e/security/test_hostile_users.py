@@ -26,8 +26,6 @@ from scripts.harness.waiting import until
 from tests.support.e2e.bystanders import Bystanders
 from tests.support.e2e.users import channel_to, refusal
 
-pytestmark = pytest.mark.long
-
 # Each took 15 s to compile.
 _WIDE_RANGES = "(?iu)[" + " -\U0010ffff" * 1_360 + "]"
 
@@ -78,6 +76,7 @@ def test_costly_patterns_and_uncountable_requests_harm_no_other_user(cluster: Cl
         attacker.write("attacked", [create({"p0": "x0"}, class_name="V")])
 
 
+@pytest.mark.long
 def test_node_that_is_cut_off_ends_the_reads_of_users(cluster: Cluster, bystanders: Bystanders) -> None:
     token = bystanders.create_user("leaked", [ROLE_READER], database="secrets")
     metadata, node_id = (("authorization", f"Bearer {token}"),), cluster.leader()
@@ -116,6 +115,7 @@ def test_node_that_is_cut_off_ends_the_reads_of_users(cluster: Cluster, bystande
         )
 
 
+@pytest.mark.long
 def test_user_cannot_close_the_session_that_another_is_opening(cluster: Cluster, bystanders: Bystanders) -> None:
     metadata = (("authorization", f"Bearer {bystanders.create_user('guesser', [ROLE_WRITER], database='guessed')}"),)
     victim_token, stop = bystanders.create_user("victim", [ROLE_WRITER], database="wanted"), threading.Event()
