@@ -35,7 +35,7 @@ from quiesce_core.server.access import authorize_stream_header
 from quiesce_core.server.calls import Context
 
 TRANSFER_SERVICE = transfer_pb2.DESCRIPTOR.services_by_name["Transfers"].full_name
-_CHUNK_BYTES = 256 << 10
+CHUNK_BYTES = 256 << 10
 _SIZE_POLL_S = 0.2
 
 
@@ -102,7 +102,7 @@ class TransferService(TransfersServicer):
                     else:
                         await call.send(_build_response(ExportResponse, line))
             with path.open("rb") as stream:
-                while data := await asyncio.to_thread(stream.read, _CHUNK_BYTES):
+                while data := await asyncio.to_thread(stream.read, CHUNK_BYTES):
                     await call.send(ExportResponse(data=data))
             for part in _split_report_into_chunks(result):
                 await call.send(ExportResponse(report=part))
@@ -188,7 +188,7 @@ def _to_transfer_message(line: OutputLine) -> TransferMessage:
 def _split_report_into_chunks(line: OutputLine) -> Iterator[bytes]:
     """Return the result in parts that fit into messages. It lists all records that an import has skipped."""
     report = msgspec.json.encode({name: value for name, value in line.items() if name != "type"})
-    return (report[offset : offset + _CHUNK_BYTES] for offset in range(0, len(report), _CHUNK_BYTES))
+    return (report[offset : offset + CHUNK_BYTES] for offset in range(0, len(report), CHUNK_BYTES))
 
 
 def _build_response(

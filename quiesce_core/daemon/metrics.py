@@ -31,7 +31,7 @@ from quiesce_core.server.shares import AdmissionController, CallerClass, Pool, P
 from quiesce_core.server.tls import read_certificate_expiry
 
 # Shorter than the ten seconds that Prometheus waits for an answer.
-_COLLECT_TIMEOUT_S = 8.0
+COLLECT_TIMEOUT_S = 8.0
 # All daemons have this metric.
 CERTIFICATE_EXPIRES = "certificate_expires_timestamp_seconds"
 
@@ -100,14 +100,14 @@ class _EventLoopCollector(Collector):
         """Return the current metrics. If the daemon is too slow, the request fails, and Prometheus reports it."""
 
         async def collect_with_timeout() -> list[Metric]:
-            async with asyncio.timeout(_COLLECT_TIMEOUT_S):
+            async with asyncio.timeout(COLLECT_TIMEOUT_S):
                 return await self._collect()
 
         with self._lock:
             if self._collection is None or self._collection.done():
                 self._collection = asyncio.run_coroutine_threadsafe(collect_with_timeout(), self._loop)
             collection = self._collection
-        metrics = [*collection.result(_COLLECT_TIMEOUT_S + 1)]
+        metrics = [*collection.result(COLLECT_TIMEOUT_S + 1)]
         if expires_ms := read_certificate_expiry().chain_expires_ms:
             help_text = "When the certificate of this daemon expires, or its authority if that is earlier."
             metrics.append(build_unlabeled_gauge(CERTIFICATE_EXPIRES, help_text, expires_ms / 1000))

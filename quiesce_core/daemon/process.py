@@ -68,7 +68,7 @@ def run_daemon_process(
 
 
 # Seconds from the end of a daemon's work to the end of its process.
-_EXIT_TIMEOUT_S = 20.0
+EXIT_TIMEOUT_S = 20.0
 
 
 def schedule_forced_exit() -> None:
@@ -77,7 +77,7 @@ def schedule_forced_exit() -> None:
     gRPC can hang when its last connection closes, with the interpreter lock held (grpc/grpc#42247). Then no Python code
     could end the process. This timer needs no lock, and prints where all threads hang.
     """
-    faulthandler.dump_traceback_later(_EXIT_TIMEOUT_S, exit=True)
+    faulthandler.dump_traceback_later(EXIT_TIMEOUT_S, exit=True)
 
 
 def configure_logs(*, log_format: str, level: str, **fields: object) -> None:

@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 Result = TypeVar("Result")
 # The library does not repeat the creation of an object whose transfer was interrupted.
 _PUT_ATTEMPTS = 6
-_FIRST_PAUSE_S = 0.2
+FIRST_PAUSE_S = 0.2
 _LIST_ATTEMPTS = 4
 # Holds the name of the writer of an object. After a lost answer, the writer recognises its own object by it.
 _WRITER_ATTRIBUTE = "writer"
@@ -63,7 +63,7 @@ _PROBE_NAME = "probe"
 # Objects in these storage classes can be read only after they are thawed, and then only for some days.
 _ARCHIVE_CLASSES = frozenset(("GLACIER", "DEEP_ARCHIVE"))
 # Intelligent-Tiering can archive an object after 90 days without access. A listing does not show that.
-_MIN_TIERING_ARCHIVE_AGE = timedelta(days=89)
+MIN_TIERING_ARCHIVE_AGE = timedelta(days=89)
 
 
 class BucketStore:
@@ -93,7 +93,7 @@ class BucketStore:
         hit_failpoint(f"repository.{kind}.written")
         for attempt in range(_PUT_ATTEMPTS):
             if attempt:
-                time.sleep(_FIRST_PAUSE_S * 2**attempt)
+                time.sleep(FIRST_PAUSE_S * 2**attempt)
             try:
                 self._write(f"writing {name}", create_object)
             except AlreadyExistsError:
@@ -209,7 +209,7 @@ class BucketStore:
             page = self._connection.call_api("list_objects_v2", Prefix=f"{key_prefix}{prefix}/", **continuation)
             for entry in page.get("Contents", ()):
                 name, storage_class = entry["Key"].removeprefix(key_prefix), entry.get("StorageClass")
-                is_old = datetime.now(UTC) - entry["LastModified"] >= _MIN_TIERING_ARCHIVE_AGE
+                is_old = datetime.now(UTC) - entry["LastModified"] >= MIN_TIERING_ARCHIVE_AGE
                 if storage_class in _ARCHIVE_CLASSES:
                     archived_names.add(name)
                 elif storage_class == "INTELLIGENT_TIERING" and is_old:

@@ -27,7 +27,7 @@ from quiesce_core.snapshot.pages import PAGE_POSITIONS, SEGMENT_BYTES, STORED_HE
 BUFFER_BYTES = 64 << 20
 _RECORD_OVERHEAD_BYTES = 160
 # A larger value is stored by itself, so that the changes of one page always fit into memory.
-_MAX_INLINE_BYTES = 16 << 10
+MAX_INLINE_BYTES = 16 << 10
 # A smaller temporary file stays in memory.
 _SPOOLED_BYTES = 8 << 20
 
@@ -111,9 +111,9 @@ class ChangedPages:
             page, changes = self._buffered.popitem()
             sizes = list(map(len, changes.values()))
             self.spilled_bytes[page] += sum(sizes)
-            if max(sizes) > _MAX_INLINE_BYTES:
+            if max(sizes) > MAX_INLINE_BYTES:
                 for position, value in changes.items():
-                    if isinstance(value, bytes) and len(value) > _MAX_INLINE_BYTES:
+                    if isinstance(value, bytes) and len(value) > MAX_INLINE_BYTES:
                         changes[position] = self._file.append(value)
             self._last_chunks[page] = self._file.append(msgspec.msgpack.encode((self._last_chunks.get(page), changes)))
 

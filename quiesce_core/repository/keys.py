@@ -62,7 +62,7 @@ _FORMAT = 1
 _MASTER_KEY_BYTES = 32
 _MIN_PASSPHRASE = 12
 # The second recommended option of RFC 9106, section 4. It takes about 0.7 s.
-_ITERATIONS, _LANES, _MEMORY_KIB = 3, 4, 64 << 10
+_ITERATIONS, _LANES, PASSPHRASE_MEMORY_KIB = 3, 4, 64 << 10
 # Each opened object in `keys/` with the digest of the user's key. A passphrase would otherwise cost 0.7 s each time.
 _UNLOCKED_SLOTS: dict[tuple[str, str, bytes], tuple[MasterKey, ...]] = {}
 
@@ -311,6 +311,6 @@ def read_key_slots(
 def _derive_slot_key(key: str, slot: KeySlot) -> bytes:
     if slot.passphrase:
         return Argon2id(
-            salt=slot.salt, length=32, iterations=_ITERATIONS, lanes=_LANES, memory_cost=_MEMORY_KIB
+            salt=slot.salt, length=32, iterations=_ITERATIONS, lanes=_LANES, memory_cost=PASSPHRASE_MEMORY_KIB
         ).derive(key.encode())
     return blake3(slot.salt + key.encode(), derive_key_context="quiesce repository 2026-12 generated key").digest()

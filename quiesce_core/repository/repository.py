@@ -73,7 +73,7 @@ if TYPE_CHECKING:
     from quiesce_core.repository.encrypted import EncryptedStore
 
 # Manifests are read in parallel, because a request to a bucket takes some 20 ms.
-_READ_AHEAD = 8
+READ_AHEAD = 8
 # Manifests by the name and the version of their object. None: the object is no snapshot.
 _ManifestCache = dict[tuple[str, str], Manifest | None]
 # The manifests of the last listing, by repository. Otherwise a daemon would download all manifests
@@ -264,11 +264,11 @@ class Repository:
         old_cache, new_cache = _MANIFEST_CACHES.get((self.location, self.protection), {}), {}
         # Snapshots share most of their packs. With separate objects, a thousand snapshots would take a gigabyte.
         packs = {pack: pack for manifest in old_cache.values() if manifest is not None for pack in manifest.packs}
-        with ThreadPoolExecutor(_READ_AHEAD, thread_name_prefix="manifests") as pool:
+        with ThreadPoolExecutor(READ_AHEAD, thread_name_prefix="manifests") as pool:
             # Only objects in buckets have a version. Files are read faster without threads.
             read_all = pool.map if infos and infos[0].version else map
-            for start in range(0, len(infos), _READ_AHEAD):
-                batch = infos[start : start + _READ_AHEAD]
+            for start in range(0, len(infos), READ_AHEAD):
+                batch = infos[start : start + READ_AHEAD]
                 for info, result in zip(
                     batch, read_all(partial(self._read_listed_manifest, old_cache), batch), strict=True
                 ):

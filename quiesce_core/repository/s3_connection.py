@@ -35,9 +35,9 @@ _CONNECT_TIMEOUT_S, _READ_TIMEOUT_S, _MAX_RETRIES = 5, 30, 8
 # A pack has 32 MiB, and a slow line may need minutes for it. A connection that stands still ends much earlier.
 _TRANSFER_TIMEOUT = timedelta(minutes=10)
 # A user may be waiting for the answer, so these requests fail after some seconds.
-_RETRY: RetryConfig = {"max_retries": _MAX_RETRIES, "retry_timeout": timedelta(seconds=60)}
+RETRY: RetryConfig = {"max_retries": _MAX_RETRIES, "retry_timeout": timedelta(seconds=60)}
 # A restore reads packs for hours. It continues after a restart of the server that takes some seconds.
-_PACK_RETRY: RetryConfig = {**_RETRY, "backoff": {"init_backoff": timedelta(seconds=1)}}
+PACK_RETRY: RetryConfig = {**RETRY, "backoff": {"init_backoff": timedelta(seconds=1)}}
 # obstore has the details of a failure only in its text.
 _ERROR_CODE = re.compile(r"<Code>(\w+)</Code>")
 _CUT_LISTING = "ListResponseBody"
@@ -242,7 +242,7 @@ def _create_store(bucket: Bucket, settings: S3Settings, for_packs: bool) -> S3St
         region=settings.region,
         credential_provider=lambda: credential,
         client_options=client_options,
-        retry_config=_PACK_RETRY if for_packs else _RETRY,
+        retry_config=PACK_RETRY if for_packs else RETRY,
         # Some servers do not support the request that deletes many objects.
         disable_bulk_delete=True,
         # The environment must not change these for one of the two libraries.
@@ -268,7 +268,7 @@ def _create_api_client(settings: S3Settings) -> Any:
         connect_timeout=_CONNECT_TIMEOUT_S,
         read_timeout=_READ_TIMEOUT_S,
         max_pool_connections=API_THREADS,
-        retries={"mode": "standard", "max_attempts": _RETRY["max_retries"]},
+        retries={"mode": "standard", "max_attempts": RETRY["max_retries"]},
         proxies=dict.fromkeys(("http", "https"), settings.proxy) if settings.proxy else {},
         s3={"addressing_style": "path"},
     )

@@ -121,7 +121,7 @@ _TOKEN_CACHE_SIZE = 1_000
 # A signed token works for up to this time after its authority was removed. That of `quiesce init` lasts for a year.
 _TOKEN_CACHE_TTL_S = 10.0
 # The rights of the callers of open streams are checked again after this time.
-_REAUTHORIZE_INTERVAL_S = 5.0
+REAUTHORIZE_INTERVAL_S = 5.0
 # The event of the lines in the audit log. Only callers with rights can cause them.
 AUDIT_EVENT = "audit"
 
@@ -306,7 +306,7 @@ class Authorizer:
     async def reauthorize_streams(self) -> None:
         """End the streams whose callers have lost the right to them, until cancelled. A stream may last for hours."""
         while True:
-            await asyncio.sleep(_REAUTHORIZE_INTERVAL_S)
+            await asyncio.sleep(REAUTHORIZE_INTERVAL_S)
             # At the same time, because each one may wait for a majority that does not answer.
             await asyncio.gather(*(stream.reauthorize() for stream in [*self.streams]))
 

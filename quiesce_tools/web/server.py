@@ -86,21 +86,21 @@ async def _handle_connect(_: WebRequest) -> Response:
 
 # The functions by method and path. These need no log-in if the cluster has no users, or if Studio is served: its form
 # for the log-in offers the databases. The path is exactly this.
-_LOG_IN_FORM_ROUTES: dict[tuple[str, str], Handler] = {("GET", "listDatabases"): list_databases}
+LOG_IN_FORM_ROUTES: dict[tuple[str, str], Handler] = {("GET", "listDatabases"): list_databases}
 # Answers that never change.
-_STATIC_RESPONSES: dict[str, Callable[[], Response]] = {
+STATIC_RESPONSES: dict[str, Callable[[], Response]] = {
     "server/version": lambda: Response(ORIENTDB_VERSION, media_type=JSON),
     "isEE": lambda: build_json_response({"enterprise": False}),
     "sso": lambda: build_json_response({"enabled": False}),
     "ping": lambda: Response("pong", media_type=TEXT),
 }
 # These need a log-in to the server. The path continues with the name of a database, which need not exist.
-_SERVER_ROUTES: dict[tuple[str, str], Handler] = {
+SERVER_ROUTES: dict[tuple[str, str], Handler] = {
     ("POST", "database"): create_database,
     ("DELETE", "database"): drop_database,
 }
 # These need a log-in to the database whose name comes next in the path.
-_DATABASE_ROUTES: dict[tuple[str, str], Handler] = {
+DATABASE_ROUTES: dict[tuple[str, str], Handler] = {
     ("GET", "connect"): _handle_connect,
     ("GET", "database"): read_database,
     ("GET", "query"): run_query,
@@ -243,8 +243,8 @@ class WebServer:
             return self._studio.serve_file(name)
         if path == "disconnect":
             return self._disconnect(request)
-        if request.method == "GET" and path in _STATIC_RESPONSES:
-            return _STATIC_RESPONSES[path]()
+        if request.method == "GET" and path in STATIC_RESPONSES:
+            return STATIC_RESPONSES[path]()
 
         endpoint, *arguments = map(unquote, raw.split("/"))
         if endpoint == "status":
@@ -254,11 +254,11 @@ class WebServer:
     async def _serve_orientdb_request(self, exchange: Exchange, endpoint: str, arguments: list[str]) -> Response:
         request, cookie = exchange.request, ""
         route = request.method, endpoint
-        if not arguments and (handler := _LOG_IN_FORM_ROUTES.get(route)):
+        if not arguments and (handler := LOG_IN_FORM_ROUTES.get(route)):
             session = await self._find_session_for_log_in_form(exchange)
-        elif arguments and arguments[0] and (handler := _SERVER_ROUTES.get(route)):
+        elif arguments and arguments[0] and (handler := SERVER_ROUTES.get(route)):
             session = await self._authenticate_basic(exchange, arguments[0])
-        elif arguments and arguments[0] and (handler := _DATABASE_ROUTES.get(route)):
+        elif arguments and arguments[0] and (handler := DATABASE_ROUTES.get(route)):
             session, cookie = await self._find_or_start_session(exchange, arguments[0])
         else:
             path = "/".join((endpoint, *arguments))

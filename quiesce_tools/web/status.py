@@ -120,7 +120,7 @@ class StatusPage:
         self._readers: WeakKeyDictionary[AsyncClient, BackupReader] = WeakKeyDictionary()
         self._snapshot_clients: WeakKeyDictionary[AsyncClient, AsyncSnapshotRecords] = WeakKeyDictionary()
         self._lineage: Lineage | None = None
-        self._routes: dict[tuple[str, str], Callable[[WebRequest], Awaitable[Any]]] = {
+        self.routes: dict[tuple[str, str], Callable[[WebRequest], Awaitable[Any]]] = {
             ("GET", "health"): self._read_health,
             ("GET", "nodes"): self._read_nodes,
             ("GET", "backups"): self._read_backups,
@@ -142,7 +142,7 @@ class StatusPage:
         name = request.get_path_argument(0)
         if name in _NO_BACKUPS and not self._coordinator:
             return build_json_response({"answer": _NO_COORDINATOR_HEADLINE, **_NO_BACKUPS[name]})
-        handler = self._routes.get((request.method, name))
+        handler = self.routes.get((request.method, name))
         if handler is None:
             return _build_error_response(HTTPStatus.NOT_FOUND, "NOT_FOUND", "The status page has no such path.")
         try:

@@ -8,7 +8,7 @@ import click
 import pytest
 
 
-def parsed(command: click.Command, arguments: list[str], variables: dict[str, str]) -> dict[str, Any]:
+def parse_arguments(command: click.Command, arguments: list[str], variables: dict[str, str]) -> dict[str, Any]:
     """Have a command's own parser read its arguments and the environment, and return the values."""
     with pytest.MonkeyPatch.context() as patch:
         for name, value in variables.items():
@@ -16,6 +16,6 @@ def parsed(command: click.Command, arguments: list[str], variables: dict[str, st
         return dict(command.make_context(command.name, list(arguments)).params)
 
 
-def known_variables(command: click.Command) -> set[str]:
+def list_known_variables(command: click.Command) -> set[str]:
     prefix = command.context_settings["auto_envvar_prefix"]
     return {f"{prefix}_{parameter.name}".upper() for parameter in command.params}

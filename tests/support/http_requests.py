@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from quiesce_core.server.expiry import CertificateExpiry
 from quiesce_tools.web import server
-from quiesce_tools.web.status import PageFiles, StatusPage
+from quiesce_tools.web.status import StatusPage
 
 
 class HttpRequest(NamedTuple):
@@ -24,12 +24,12 @@ class HttpRequest(NamedTuple):
 
 def list_routes() -> list[tuple[str, str]]:
     """Return the method and the beginning of the path of each route."""
-    tables = (server._LOG_IN_FORM_ROUTES, server._SERVER_ROUTES, server._DATABASE_ROUTES)
+    tables = (server.LOG_IN_FORM_ROUTES, server.SERVER_ROUTES, server.DATABASE_ROUTES)
     return [
         *(route for table in tables for route in table),
-        *((method, f"status/{name}") for method, name in StatusPage("", "", CertificateExpiry())._routes),
+        *((method, f"status/{name}") for method, name in StatusPage("", "", CertificateExpiry()).routes),
         *((method, "status/session") for method in ("GET", "POST", "DELETE")),
-        *(("GET", path) for path in (*server._STATIC_RESPONSES, "disconnect", "studio", min(PageFiles()._files))),
+        *(("GET", path) for path in (*server.STATIC_RESPONSES, "disconnect", "studio", "")),
     ]
 
 
@@ -174,10 +174,10 @@ def generate_requests(draw: st.DrawFn, route: tuple[str, str], database: str) ->
         return draw(odd if draw(st.integers(0, 4)) == 4 else usual)
 
     parts = [name]
-    if route in server._SERVER_ROUTES:
+    if route in server.SERVER_ROUTES:
         # The other routes need the database.
         parts.append(f"other{draw(_PATH_PARTS)}")
-    elif draw(st.integers(0, 9)) < (9 if route in server._DATABASE_ROUTES or name.startswith("status/") else 2):
+    elif draw(st.integers(0, 9)) < (9 if route in server.DATABASE_ROUTES or name.startswith("status/") else 2):
         suffix = mostly(st.just(""), _SOURCE_SUFFIXES) if name.startswith("status/") else ""
         second = "sql" if name in ("query", "command") else "6:0" if name == "document" else ""
         parts += [mostly(st.just(database), _PATH_PARTS) + suffix, mostly(st.just(second), _PATH_PARTS)]

@@ -13,7 +13,7 @@ from decimal import Decimal, InvalidOperation
 from pathlib import Path
 
 import pytest
-from hypothesis import example, given
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 import quiesce.client
@@ -22,8 +22,10 @@ import quiesce_core.orientdb
 import quiesce_tools.web
 from quiesce import unicode, unicode_tables
 from quiesce.indexing import InvalidKeyValue, KeyField, encode_value
+from quiesce.v1.database_pb2 import ClassDefinition
 from quiesce_core.schema import constraints
 from scripts.harness.paths import ROOT
+from tests.support.sampling import examples
 
 same_unicode = pytest.mark.skipif(
     unicodedata.unidata_version != unicode_tables.UNICODE_VERSION, reason="the reference is Python 3.11"
@@ -163,9 +165,16 @@ def test_names_that_differ_in_a_later_unicode_version_do_not_collide():
 
 @same_unicode
 @given(st.recursive(st.text() | st.text("\\xu0a7'\"é\xa0\U0001fae8\U0001f600"), st.lists), st.integers(2, 60))
+@settings(max_examples=examples(200))
 def test_short_repr(value, length):
     text = repr(value)
     assert unicode.format_short_repr(value, length) == (text if len(text) <= length else text[: length - 1] + "…")
+
+
+def read_bound(type_name: str, text: str) -> Decimal | None:
+    definition = ClassDefinition(name="A", properties=[{"name": "a", "type": type_name, "min": text}])
+    [constraint] = constraints.compile_constraints([definition])
+    return constraint.min
 
 
 def numbers(*usual: str) -> st.SearchStrategy[str]:
@@ -190,7 +199,7 @@ def test_dates_are_read_as_by_python_3_11(text):
             expected = round(dt.datetime.strptime(text, form).replace(tzinfo=dt.UTC).timestamp() * 1000)
         except ValueError:
             continue
-    assert constraints._parse_date_ms(text) == expected
+    assert read_bound("DATETIME", text) == expected
 
 
 @same_unicode
@@ -200,7 +209,7 @@ def test_bounds_are_read_as_by_python_3_11(text):
         expected = Decimal(text)
     except InvalidOperation:
         expected = None
-    assert constraints._parse_bound("DECIMAL", text) == expected
+    assert read_bound("DECIMAL", text) == expected
 
 
 @same_unicode

@@ -35,8 +35,8 @@ from quiesce_tools.cli.options import cluster_option, coordinator_option, find_c
 from quiesce_tools.cli.output import Output, pass_output
 
 # The end of a longer log is kept, and the beginning of other texts.
-_MAX_TEXT_BYTES = 4 << 20
-_MAX_BUNDLE_BYTES = 32 << 20
+MAX_TEXT_BYTES = 4 << 20
+MAX_BUNDLE_BYTES = 32 << 20
 _METRICS_TIMEOUT_S = 5.0
 _JOURNAL_TIMEOUT_S = 20.0
 _SYSTEMD_UNITS = ("quiesce-node", "quiesce-coordinator")
@@ -107,7 +107,7 @@ class SupportBundle:
         # Why a part is not there, or not complete, by its name.
         self.missing: dict[str, str] = {}
         self._secrets = secrets
-        self._remaining_bytes = _MAX_BUNDLE_BYTES
+        self._remaining_bytes = MAX_BUNDLE_BYTES
 
     def add_part(self, name: str, collect: Callable[[], str]) -> None:
         """Add a text. If it cannot be collected, the bundle says why."""
@@ -117,7 +117,7 @@ class SupportBundle:
         except (QuiesceError, OSError, ValueError, subprocess.SubprocessError) as error:
             self.missing[name] = redact_secrets(str(error), self._secrets)
             return
-        limit = min(_MAX_TEXT_BYTES, self._remaining_bytes)
+        limit = min(MAX_TEXT_BYTES, self._remaining_bytes)
         if len(text) > limit:
             self.missing[name] = f"only {format_size(limit)} of {format_size(len(text))} are included"
             text = text[len(text) - limit :] if name.startswith("logs/") else text[:limit]
@@ -217,7 +217,7 @@ def _collect_host_info() -> str:
 
 def _fetch_metrics(address: str) -> str:
     with urllib.request.urlopen(f"http://{address}/metrics", timeout=_METRICS_TIMEOUT_S) as response:
-        return str(response.read(_MAX_TEXT_BYTES).decode())
+        return str(response.read(MAX_TEXT_BYTES).decode())
 
 
 def _read_systemd_journal(unit: str) -> str:
@@ -231,11 +231,11 @@ def _read_systemd_journal(unit: str) -> str:
 
 def _read_log_tail(log: Path) -> str:
     with log.open("rb") as stream:
-        if (size := log.stat().st_size) > _MAX_TEXT_BYTES:
-            stream.seek(size - _MAX_TEXT_BYTES)
+        if (size := log.stat().st_size) > MAX_TEXT_BYTES:
+            stream.seek(size - MAX_TEXT_BYTES)
             # The rest of a line may be the rest of a secret.
             stream.readline()
-        return stream.read(_MAX_TEXT_BYTES).decode(errors="replace")
+        return stream.read(MAX_TEXT_BYTES).decode(errors="replace")
 
 
 # --- secrets

@@ -16,7 +16,7 @@ from coordinator.health.conditions import Severity
 
 Subject = TypeVar("Subject")
 # No check needs longer, unless a file system does not answer.
-_CHECK_TIMEOUT_S = 15.0
+CHECK_TIMEOUT_S = 15.0
 
 
 class Problem(NamedTuple):
@@ -80,7 +80,7 @@ def _run_check_with_timeout(check: DoctorCheck, subject: object) -> list[Problem
 
     threading.Thread(target=run_check, daemon=True).start()
     try:
-        return future.result(_CHECK_TIMEOUT_S)
+        return future.result(CHECK_TIMEOUT_S)
     except TimeoutError:
         return [make_error("This check does not end", "A network file system may not answer. `mount` lists them.")]
     except OSError as error:

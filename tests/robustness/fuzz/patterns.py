@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from quiesce.limits import PATTERN_STEPS
 from quiesce_core._native import build_pattern
-from tests.support.core.patterns import COSTLY, JAVA
+from tests.support.core.patterns import COSTLY_PATTERNS, JAVA_MATCHES
 
 # A pattern and a text, with a zero between them.
-SEEDS = [f"{pattern}\0{texts[0]}".encode() for pattern, texts, _ in JAVA] + [
-    pattern[:100].encode() for pattern in COSTLY.values()
+SEEDS = [f"{pattern}\0{texts[0]}".encode() for pattern, texts, _ in JAVA_MATCHES] + [
+    pattern[:100].encode() for pattern in COSTLY_PATTERNS.values()
 ]
 # Less than in production. A construct whose work is not counted then stands out, and more inputs are tried.
 _MAX_STEPS = PATTERN_STEPS // 50

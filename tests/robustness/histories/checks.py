@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import AbstractContextManager
 from typing import Any
 from unittest.mock import patch
 
@@ -33,7 +35,7 @@ _STEPS = 36
 def run_history(seed: int) -> Counter[str]:
     """Return how often each step and each answer has occurred. Raises AssertionError."""
     steps: list[str] = []
-    with patch.object(archive_format, "GROUP_FILES", 3), patch.object(RequestPool, "submit", _run_without_thread):
+    with patch.object(archive_format, "GROUP_FILES", 3), _requests_without_threads():
         world = World(seed)
         # Swarm testing (Groce et al., 2012): without some kinds of faults, the others reach deeper.
         weights = _ROUTINE | {name: weight for name, weight in _FAULTS.items() if world.random.random() < 0.5}
@@ -55,13 +57,21 @@ def run_history(seed: int) -> Counter[str]:
     return sum((checker.answers for checker in checkers), Counter(steps))
 
 
-def _run_without_thread(pool: Any, request: object) -> Future[object]:
-    future: Future[object] = Future()
-    try:
-        future.set_result(pool._run(request))
-    except (QuiesceError, OSError) as error:
-        future.set_exception(error)
-    return future
+def _requests_without_threads() -> AbstractContextManager[object]:
+    """Objects in memory need no read-ahead, and threads would take most of the time."""
+
+    def initialize(pool: Any, run: Callable[[object], object], *_: object, **__: object) -> None:
+        pool.run = run
+
+    def submit(pool: Any, request: object) -> Future[object]:
+        future: Future[object] = Future()
+        try:
+            future.set_result(pool.run(request))
+        except (QuiesceError, OSError) as error:
+            future.set_exception(error)
+        return future
+
+    return patch.multiple(RequestPool, __init__=initialize, submit=submit, close=lambda _: None)
 
 
 class _Checker:

@@ -268,7 +268,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "publishes-what-is-being-swept",
         breaks="a snapshot is published although one of its packs is about to be deleted",
-        kill="pytest tests/unit/quiesce_core/repository/test_removal.py -k 'directory and race_of_long'",
+        kill="pytest tests/integration/quiesce_core/repository/test_removal.py -k 'directory and race_of_long'",
         where="quiesce_core.repository.repository:find_unusable_object",
         changes={"name in unusable_names": "False"},
     ),
@@ -336,7 +336,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "the-storage-switches-encryption-off",
         breaks="write access to the storage is enough to read the next backup, and to forge a snapshot",
-        kill="pytest tests/unit/quiesce_core/repository/test_protection.py -k exemption",
+        kill="pytest tests/integration/quiesce_core/repository/test_protection.py -k exemption",
         where="quiesce_core.repository.protection:check_protection",
         changes={"not actual.encrypted and not allow_plain and needs_encryption(location)": "False"},
     ),
@@ -358,14 +358,14 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "a-kit-accepts-any-repository",
         breaks="a restore with the recovery kit reads another repository that was put at its address",
-        kill="pytest tests/unit/quiesce_core/repository/test_recovery_kit.py -k another_repository",
+        kill="pytest tests/integration/quiesce_core/repository/test_recovery_kit.py -k another_repository",
         where="quiesce_core.repository.repository:open_repository",
         changes={"pinned and protection not in pinned": "False"},
     ),
     Mutant(
         "a-kit-trusts-replayed-slots",
         breaks="key objects from before a rotation hide the newer master keys of the recovery kit",
-        kill="pytest tests/unit/quiesce_core/repository/test_recovery_kit.py -k before_its_rotation",
+        kill="pytest tests/integration/quiesce_core/repository/test_recovery_kit.py -k before_its_rotation",
         where="quiesce_core.repository.keys:unlock_keyring",
         changes={"keyring.master_keys[: len(master_keys)] != master_keys": "False"},
     ),
@@ -388,14 +388,14 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "older-change-wins",
         breaks="a record that changed twice is restored with its first change",
-        kill="pytest tests/unit/quiesce_core/repository/test_replay.py -k each_position",
+        kill="pytest tests/integration/quiesce_core/repository/test_replay.py -k each_position",
         where="quiesce_core.repository.changed_pages:ChangedPages.read_page",
         changes={"older.update(changes)": "older = changes | older"},
     ),
     Mutant(
         "readers-cross-gaps",
         breaks="a restore after a gap silently lacks its changes",
-        kill="pytest tests/unit/quiesce_core/repository/test_archive.py -k gap",
+        kill="pytest tests/integration/quiesce_core/repository/test_archive.py -k gap",
         where="quiesce_core.repository.archive:Archive.read_changes",
         changes={"self.refuse_gap(file.header.span)": "pass"},
     ),

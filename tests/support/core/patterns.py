@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 # The answers are those of `String.matches` in Java 17.
-JAVA = [
+JAVA_MATCHES = [
     ("[a-z&&[^aeiou]]+", ["xyz"], ["xay"]),
     ("[a-d[x-z]]+", ["ax"], ["m"]),
     ("[]a]+", ["]a"], ["b"]),
@@ -48,7 +48,7 @@ JAVA = [
 ]
 _MANY_SYMBOLS = "|".join(chr(0x100 + 2 * number) for number in range(250))
 # The worst patterns that are known for each stage of the compiler.
-COSTLY = {
+COSTLY_PATTERNS = {
     "case of wide ranges": "(?iu)[" + " -\U0010ffff" * 1_360 + "]",
     "case of cut ranges": "(?iu)" + "[\u1f08-\uab6f]" * 800,
     "unions": "[" + r"\pL\PL\pC" * 450 + "]",

@@ -22,9 +22,9 @@ def no_power_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def proxy(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[Proxy]:
-    monkeypatch.setattr(bucket, "_FIRST_PAUSE_S", 0.001)
+    monkeypatch.setattr(bucket, "FIRST_PAUSE_S", 0.001)
     pauses = {"init_backoff": timedelta(milliseconds=1), "max_backoff": timedelta(milliseconds=5), "base": 2}
-    for requests in ("_RETRY", "_PACK_RETRY"):
+    for requests in ("RETRY", "PACK_RETRY"):
         monkeypatch.setattr(s3_connection, requests, {"max_retries": 3, "backoff": pauses})
     with running_proxy(s3.endpoint) as running:
         yield running
@@ -48,17 +48,39 @@ def build_long_param(kind: str) -> object:
     return pytest.param(kind, marks=[pytest.mark.xdist_group("s3"), pytest.mark.long])
 
 
-# The encrypted repository is in a bucket, too.
+# For a module whose tests do not depend on the storage: it overrides `storage_kind` with these parameters.
+LOCAL_STORAGE_KINDS = [
+    "directory",
+    "encrypted directory",
+    build_long_param("bucket"),
+    build_long_param("encrypted bucket"),
+]
+
+
 @pytest.fixture(
-    params=["directory", build_long_param("bucket"), pytest.param("encrypted", marks=pytest.mark.xdist_group("s3"))]
+    params=[
+        "directory",
+        build_long_param("bucket"),
+        pytest.param("encrypted bucket", marks=pytest.mark.xdist_group("s3")),
+    ]
 )
-def make_address(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[], str]:
+def storage_kind(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+@pytest.fixture
+def make_address(
+    storage_kind: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Callable[[], str]:
     """Returns the address of another repository each time, for `open_repository(address, create=True)`."""
-    if request.param == "directory":
-        return lambda: f"{tmp_path}/{os.urandom(8).hex()}"
-    server: S3Server = request.getfixturevalue("s3")
-    if request.param == "bucket":
-        return lambda: server.address(os.urandom(8).hex())
+    server: S3Server | None = request.getfixturevalue("s3") if "bucket" in storage_kind else None
+
+    def plain() -> str:
+        name = os.urandom(8).hex()
+        return server.address(name) if server else f"{tmp_path}/{name}"
+
+    if "encrypted" not in storage_kind:
+        return plain
     # Tests copy snapshots to these plain directories.
     monkeypatch.setenv("QUIESCE_PLAIN_REPOSITORIES", f"{tmp_path}/copy,{tmp_path}/other")
     key = generate_key()
@@ -66,7 +88,7 @@ def make_address(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: py
     monkeypatch.setenv("QUIESCE_KEY_FILE", str(tmp_path / "key"))
 
     def encrypted() -> str:
-        address = server.address(os.urandom(8).hex())
+        address = plain()
         create_repository(address, {"cluster": key}, 1)
         return address
 

@@ -24,7 +24,7 @@ def back_up(store: MemoryStore, repository: Repository, snapshot_id: str, now_ms
     return manifest
 
 
-def a_moment() -> str:
+def capture_time_between_changes() -> str:
     """Return the time between two changes of the repository."""
     time.sleep(0.01)
     found = normalize_utc_time(datetime.now(UTC).isoformat())

@@ -29,7 +29,7 @@ class Actor:
         # The next operation.
         self.next = ""
         self._bug: BaseException | None = None
-        self._turn = threading.Lock()
+        self.turn = threading.Lock()
         self._go = threading.Semaphore(0)
         self._stopped = threading.Semaphore(0)
         known = shared.encrypted
@@ -92,7 +92,7 @@ class _SteppedStore:
         self.location = store.location
 
     def _do(self, operation: str, call: Callable[[], object]) -> object:
-        with self._actor._turn:
+        with self._actor.turn:
             self._actor.before(operation)
             return call()
 

@@ -6,6 +6,7 @@ import io
 import json
 from typing import Any
 
+import click
 import pytest
 
 from quiesce.text import clock_ms
@@ -13,12 +14,14 @@ from quiesce.v1.backup_pb2 import Job, JobState
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce.v1.policy_pb2 import Policy, PolicySpec, RetentionRules, Schedule
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
-from quiesce_tools.cli.main import run
+from quiesce_tools.cli.main import cli, run
 
 # As long as they become in practice.
-ERROR = "No node at 10.20.30.41:7101, 10.20.30.42:7101 answered within 30 s: connection refused. Check the address."
-NOW = clock_ms()
-HOURS = 3_600_000
+LONG_ERROR = (
+    "No node at 10.20.30.41:7101, 10.20.30.42:7101 answered within 30 s: connection refused. Check the address."
+)
+NOW_MS = clock_ms()
+HOUR_MS = 3_600_000
 
 
 class Terminal(io.StringIO):
@@ -49,22 +52,22 @@ class StubClient:
 
 def make_snapshot_summary(number: int, cluster: str = "a") -> SnapshotSummary:
     return SnapshotSummary(
-        id=f"20261218T18305{number}Z-3fa9c1", cluster_id=cluster * 32, started_ms=NOW, ended_ms=NOW,
-        verified_ms=NOW - 30 * HOURS, records=10_000_000, pages=12_345, bytes_uploaded=9 << 30, policy="nightly",
+        id=f"20261218T18305{number}Z-3fa9c1", cluster_id=cluster * 32, started_ms=NOW_MS, ended_ms=NOW_MS,
+        verified_ms=NOW_MS - 30 * HOUR_MS, records=10_000_000, pages=12_345, bytes_uploaded=9 << 30, policy="nightly",
         complete=not number, databases=["world", "customers", "orders", "a", "b"], pinned="audit",
-        log_position=CheckpointPosition(time_ms=NOW),
+        log_position=CheckpointPosition(time_ms=NOW_MS),
     )  # fmt: skip
 
 
 JOB = Job(
     id="nightly-20261218T023000.000Z-0", state=JobState.JOB_STATE_CANCELLED, step="checkpoint", node_id=2,
-    started_ms=NOW - 5 * HOURS, error_reason="UNAVAILABLE", error_message=ERROR,
+    started_ms=NOW_MS - 5 * HOUR_MS, error_reason="UNAVAILABLE", error_message=LONG_ERROR,
 )  # fmt: skip
 POLICY = Policy(
     spec=PolicySpec(
         name="nightly", schedule=Schedule(cron="30 2 * * *", zone="Asia/Kolkata"), retention=RetentionRules(daily=30)
     ),
-    next_ms=NOW, last_success_ms=NOW - 17 * HOURS, last_verified_ms=NOW - 30 * HOURS,
+    next_ms=NOW_MS, last_success_ms=NOW_MS - 17 * HOUR_MS, last_verified_ms=NOW_MS - 30 * HOUR_MS,
 )  # fmt: skip
 
 
@@ -72,3 +75,10 @@ def run_json(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, 
     code = run([*arguments, "--output", "json"])
     captured = capsys.readouterr()
     return code, [json.loads(line) for line in (captured.out + captured.err).splitlines()]
+
+
+def install_probe_command(monkeypatch: pytest.MonkeyPatch, probe: click.Command) -> None:
+    """Add `quiesce probe`. It is loaded in place of `health`, so it gets the options that all commands share."""
+    get_command = cli.get_command
+    monkeypatch.setattr("quiesce_tools.cli.commands.health.check_health", probe)
+    monkeypatch.setattr(cli, "get_command", lambda ctx, name: get_command(ctx, "health" if name == "probe" else name))

@@ -3,8 +3,6 @@
 import re
 import string
 
-import pytest
-
 from quiesce.errors import (
     DiskOutOfSpace,
     ExitCode,
@@ -17,8 +15,6 @@ from quiesce.errors import (
     build_error_from_reason,
     list_error_classes,
 )
-
-EVERY = pytest.mark.parametrize("error", list_error_classes(), ids=lambda error: error.__name__)
 
 
 def field_names(error: type[QuiesceError]) -> list[str]:
@@ -41,22 +37,22 @@ def test_no_exit_code_looks_like_a_signal() -> None:
     assert max(ExitCode) < 126
 
 
-@EVERY
-def test_message_is_whole_sentences(error: type[QuiesceError]) -> None:
-    template = error.template()
-    assert template[0].isupper() or template[0] in "{`"
-    assert template[-1] in ".?"
-    assert "  " not in template
+def test_message_is_whole_sentences() -> None:
+    for error in list_error_classes():
+        template = error.template()
+        assert template[0].isupper() or template[0] in "{`", template
+        assert template[-1] in ".?", template
+        assert "  " not in template
 
 
-@EVERY
-def test_error_round_trips_over_the_wire(error: type[QuiesceError]) -> None:
-    sent = error(**{name: f"the {name}" for name in field_names(error)})
-    arrived = build_error_from_reason(sent.reason(), sent.fields)
-    assert type(arrived) is error
-    assert arrived.fields == sent.fields
-    assert str(arrived) == str(sent)
-    assert not re.search(r"[{}<>]", str(arrived)), "a field was left unfilled"
+def test_error_round_trips_over_the_wire() -> None:
+    for error in list_error_classes():
+        sent = error(**{name: f"the {name}" for name in field_names(error)})
+        arrived = build_error_from_reason(sent.reason(), sent.fields)
+        assert type(arrived) is error
+        assert arrived.fields == sent.fields
+        assert str(arrived) == str(sent)
+        assert not re.search(r"[{}<>]", str(arrived)), "a field was left unfilled"
 
 
 def test_reason_is_the_name_in_capitals() -> None:

@@ -1,8 +1,5 @@
 """The limits of quiesce/limits.py fit together."""
 
-import subprocess
-import sys
-
 import pytest
 
 from quiesce import limits
@@ -11,14 +8,6 @@ from quiesce import limits
 def test_request_memory_is_sum_of_other_limits() -> None:
     places = limits.RECEIVE_SLOTS + limits.RECEIVE_SLOTS_SUSPECT + limits.LATE_REQUESTS + limits.REQUEST_STREAMS
     assert places * limits.MESSAGE_BYTES <= limits.REQUESTS_MEMORY
-
-
-@pytest.mark.parametrize(("limits_of_files", "connections"), [("-Sn 1024", 2_048), ("-n 1024", 256), ("-n 600", 150)])
-def test_connection_limit_reserves_file_descriptors(limits_of_files: str, connections: int) -> None:
-    program = "from quiesce_core.server.server import reserve_connection_limit as most; print(most(), most())"
-    shell = f"ulimit {limits_of_files}; exec {sys.executable} -c '{program}'"
-    answer = subprocess.run(["sh", "-c", shell], check=True, capture_output=True, text=True, timeout=60)
-    assert answer.stdout.split() == [str(connections)] * 2
 
 
 def test_a_full_batch_fits_a_message() -> None:

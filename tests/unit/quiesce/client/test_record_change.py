@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
@@ -12,6 +13,7 @@ from quiesce.client.record_change import RecordChange
 from quiesce.errors import InvalidRequest, NotApplied, OutcomeUnknown, QuiesceError, StaleVersion, UnknownRecord
 from quiesce.records import RID, Document, Record, RecordKind, encode_document
 from quiesce.v1.record_pb2 import Operation
+from tests.support.virtual_time import in_virtual_time
 
 ADA = RID(9, 1)
 Trouble = Callable[["SingleRecordClient"], None]
@@ -156,11 +158,13 @@ async def test_conflicts_end_with_the_timeout() -> None:
         await change(cluster, count)
 
 
+@in_virtual_time
 async def test_a_slow_function_writes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = SingleRecordClient(count=1)
     step = RecordChange(cluster, "d", ADA, count, None)  # type: ignore[arg-type]
     document = await step.read_document()
-    step._deadline_s -= 10
+    later_s = time.monotonic() + 10
+    monkeypatch.setattr(time, "monotonic", lambda: later_s)
     with pytest.raises(NotApplied, match="within 10 s"):
         await step.write_if_unchanged(count(document))
 

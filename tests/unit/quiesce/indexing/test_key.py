@@ -5,7 +5,7 @@ from decimal import Decimal
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quiesce.indexing import (
@@ -17,6 +17,7 @@ from quiesce.indexing import (
     encode_key,
     format_key,
 )
+from tests.support.sampling import examples
 
 LONGS = st.integers(-(1 << 63), (1 << 63) - 1)
 FLOATS = st.floats(allow_nan=False, allow_infinity=False)
@@ -49,6 +50,7 @@ def test_order_of_keys_is_order_of_values(typed: tuple[str, Any, Any]) -> None:
 
 
 @given(TYPED, TYPED)
+@settings(max_examples=examples(200))
 def test_composite_order_is_field_by_field(first: tuple[str, Any, Any], second: tuple[str, Any, Any]) -> None:
     fields = [KeyField(first[0]), KeyField(second[0])]
     left, right = encode_key(fields, [first[1], second[1]]), encode_key(fields, [first[2], second[2]])
@@ -58,6 +60,7 @@ def test_composite_order_is_field_by_field(first: tuple[str, Any, Any], second: 
 
 
 @given(TYPED, TYPED)
+@settings(max_examples=examples(200))
 def test_round_trip(first: tuple[str, Any, Any], second: tuple[str, Any, Any]) -> None:
     fields = [KeyField(first[0]), KeyField(second[0])]
     key = encode_key(fields, [first[1], second[1]])

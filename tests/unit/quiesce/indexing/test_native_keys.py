@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from nodes.store import keys
@@ -16,6 +16,7 @@ from quiesce.indexing import KEY_TYPES, IndexPlan, plan_index
 from quiesce.v1.database_pb2 import IndexDefinition, IndexField
 from quiesce_core._native import index_keys
 from tests.robustness.simulation.engine import SimulatedIterator, Table
+from tests.support.sampling import examples
 
 NUMBERS = st.one_of(
     st.integers(-(1 << 70), 1 << 70).map(str),
@@ -86,6 +87,7 @@ def rows_of(stored: list[tuple[int, bytes]]) -> dict[bytes, bytes]:
     st.lists(FIELDS, min_size=1, max_size=3),
     st.lists(STORED, min_size=1, max_size=3),
 )
+@settings(max_examples=examples(200))
 def test_native_entries_match_reference(kind: str, fields: list[IndexField], stored: list[tuple[int, bytes]]) -> None:
     plan, rows = planned(kind, *fields), rows_of(stored)
     reference, expected, size, error = build_key_extractor(plan), [], 0, None

@@ -11,7 +11,7 @@ from decimal import Decimal
 from typing import Any
 
 import pytest
-from hypothesis import example, given
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from quiesce.errors import InvalidDocument, InvalidRequest
@@ -43,10 +43,12 @@ from quiesce_core._native import doubtful_bodies, stored_records
 from quiesce_core.schema.bodies import validate_and_read_class
 from tests.support.client.strategies import documents, text, typed
 from tests.support.nodes.hostile_commands import BODIES
+from tests.support.sampling import examples
 
 
 @pytest.mark.filterwarnings("ignore:Generating overly large repr")
 @given(documents)
+@settings(max_examples=examples(200))
 def test_documents_round_trip(document: Document) -> None:
     body = encode_document(document)
     json.loads(body)
@@ -359,6 +361,7 @@ def test_record_from_proto() -> None:
 @given(st.lists(BODIES, max_size=6))
 @example([b'{"@class":1}', b'{"\\u0040class":1}', b'{"a":{"@class":1}}', b'{"@class":"A","@class":null}'])
 @example([b'{"a":"\xff"}', b'{"a":"\\ud800"}', b'{"a":01}', b'{"a":1,}', b'{"a":"\n"}', b"{} {}", b" {} ", b"{", b""])
+@settings(max_examples=examples(200))
 def test_native_fast_check_accepts_only_valid_documents(bodies: list[bytes]) -> None:
     doubtful = doubtful_bodies(bodies)
     for place, body in enumerate(bodies):

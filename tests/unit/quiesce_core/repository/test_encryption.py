@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from random import Random
+from uuid import uuid4
 
 import pytest
 from hypothesis import given
@@ -51,9 +53,12 @@ def root(tmp_path: Path) -> Path:
 
 
 def opened(root: Path) -> Repository:
-    # A process remembers the keys that it has opened.
-    repository_keys._UNLOCKED_SLOTS.clear()
     return open_repository(root, key=CLUSTER)
+
+
+def open_as_new_process(root: Path) -> Repository:
+    """Open a copy, because a process remembers the keys that it has opened at each location."""
+    return opened(shutil.copytree(root, root.with_name(uuid4().hex), ignore=shutil.ignore_patterns(".*")))
 
 
 def check_all(root: Path) -> None:
@@ -75,17 +80,17 @@ def changes(objects: dict[Path, bytes]) -> Iterator[tuple[Path, bytes | None]]:
         for other in objects.values():
             if other != data:
                 yield path, other
-        for place in sample(range(len(data)), 83):
+        for place in sample(range(len(data)), 251):
             yield path, data[:place]
             yield path, data[:place] + bytes((data[place] ^ 1 << place % 8,)) + data[place + 1 :]
 
 
 def restored(root: Path) -> dict[str, list[bytes]]:
     """Return the records of all snapshots that can be restored."""
-    found = {}
+    repository, found = opened(root), {}
     for snapshot_id in ("s1", "s2"):
         with suppress(DamagedObject, UnknownSnapshot):
-            point = RecoveryPoint(opened(root), opened(root).read_manifest(snapshot_id))
+            point = RecoveryPoint(repository, repository.read_manifest(snapshot_id))
             found[snapshot_id] = [segment.raw for segment in point.read_segments(point.table.rows)]
     return found
 
@@ -102,7 +107,7 @@ def test_each_change_of_an_object_is_found_and_no_wrong_data_is_restored(root: P
         name = str(path.relative_to(root))
         if name in needed_to_open:
             with pytest.raises((DamagedObject, RepositoryUnusable)):
-                opened(root)
+                open_as_new_process(root)
         else:
             named = {damage.error.fields["object"] for damage in check_repository(opened(root), 1, 1).damages}
             # Nothing in the repository says which snapshots and which keys there should be.

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from decimal import Decimal
 from typing import Any
-from unittest import mock
 
 import pytest
 from hypothesis import given, settings
@@ -14,7 +13,6 @@ from msgspec import UNSET, Raw
 
 from quiesce.errors import ConstraintViolated
 from quiesce.v1.database_pb2 import ClassDefinition, PropertyDefinition
-from quiesce_core.schema import bodies
 from quiesce_core.schema.bodies import decode_fully, make_field_reader
 from quiesce_core.schema.constraints import check_constraints, check_read_only_unchanged, compile_constraints
 
@@ -27,8 +25,9 @@ VALUES = st.recursive(
 
 def find_violation(definition: PropertyDefinition, old_body: bytes, new_body: bytes, further_values: int) -> str:
     constraints = compile_constraints([ClassDefinition(name="A", properties=[definition])])
-    with mock.patch.object(bodies, "_MAX_FURTHER_VALUES", further_values):
-        read = make_field_reader(["k", "absent"], {"k"})
+    padding = b'{"other":%b,' % json.dumps([0] * further_values).encode()
+    old_body, new_body = padding + old_body[1:], padding + new_body[1:]
+    read = make_field_reader(["k", "absent"], {"k"})
     for body in (old_body, new_body):
         class_name, (value, absent) = read(body)
         assert (class_name, decode_fully(value), absent) == ("A", json.loads(body, parse_float=Decimal)["k"], UNSET)
@@ -47,7 +46,7 @@ def test_both_decoders_find_the_same_violations(old: Any, other: Any, is_changed
     old_body = json.dumps({"@class": "A", "k": old}).encode()
     # The last value of a repeated name counts.
     new_body = f'{{"k":[0],"@class":"A","k": {json.dumps(other if is_changed else old, indent=1)} }}'.encode()
-    assert find_violation(definition, old_body, new_body, -2) == find_violation(definition, old_body, new_body, 1_000)
+    assert find_violation(definition, old_body, new_body, 0) == find_violation(definition, old_body, new_body, 1_000)
 
 
 @pytest.mark.parametrize("absent_name", ["plain", "needs\\escape"])

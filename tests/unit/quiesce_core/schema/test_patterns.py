@@ -18,14 +18,16 @@ from quiesce_core.orientdb import ImportOptions, import_database
 from quiesce_core.schema.patterns import build_pattern, check_pattern_steps, compile_pattern, list_new_patterns
 from quiesce_core.server.shares import AdmissionController
 from tests.support.core.export_builder import CLUSTERS, INDEXES, SCHEMA, build_record_json, write_export
-from tests.support.core.patterns import COSTLY, JAVA
+from tests.support.core.patterns import COSTLY_PATTERNS, JAVA_MATCHES
 from tests.support.nodes.entries import Replica, alter, command, create, new_class, new_database
 from tests.support.nodes.entries import write as written
 
 ABOVE_THE_LIMIT = "[" + r"\pL" * 1_350 + "]{1,3}|(1?){250}2(3*){700}"
 
 
-@pytest.mark.parametrize(("pattern", "matches", "others"), JAVA, ids=[pattern for pattern, _, _ in JAVA])
+@pytest.mark.parametrize(
+    ("pattern", "matches", "others"), JAVA_MATCHES, ids=[pattern for pattern, _, _ in JAVA_MATCHES]
+)
 def test_patterns_match_java_semantics(pattern: str, matches: list[str], others: list[str]) -> None:
     found = compile_pattern(pattern)
     assert [text for text in matches + others if found.matches(text)] == matches
@@ -81,13 +83,13 @@ def declare(*regexps: str, name: str = "A") -> db.SchemaChange:
 
 def test_steps_of_each_stage_are_counted_and_never_change() -> None:
     """Replicas of different versions must refuse the same patterns. Other numbers need a new cluster level."""
-    thousands = [build_pattern(pattern, 64 << 10, PATTERN_STEPS)[1] // 1_000 for pattern in COSTLY.values()]
+    thousands = [build_pattern(pattern, 64 << 10, PATTERN_STEPS)[1] // 1_000 for pattern in COSTLY_PATTERNS.values()]
     assert thousands == [3_301, 4_387, 45_489, 31_748, 8_554, 9_627, 55_668, 12_078, 924, 872, 1_279, 10_442, 30_803]
 
 
 def test_a_thousand_ordinary_patterns_fit_the_limit() -> None:
     check_pattern_steps("d", (rf"[A-Z]{{2}}-{number}-\d{{4}}" for number in range(1_000)))
-    check_pattern_steps("d", [pattern for pattern, _, _ in JAVA] + ["(?=a)", "(a|b)*a(a|b){50}"] * 99)
+    check_pattern_steps("d", [pattern for pattern, _, _ in JAVA_MATCHES] + ["(?=a)", "(a|b)*a(a|b){50}"] * 99)
     # The longer ones are too large. An import keeps them.
     check_pattern_steps("d", (f".{{1,{length}}}" for length in range(100, 4_000, 100)))
 
@@ -118,8 +120,8 @@ def test_patterns_of_a_database_share_the_limit_from_level_3_on(tmp_path: Path) 
     assert replica.apply_refused(written(create("Old", p0="aaaa")))[0] == "CONSTRAINT_VIOLATED"
     replica.apply_ok(alter(new_class("WithoutPatterns")))
     assert replica.apply_refused(alter(declare("a")))[0] == "INVALID_SCHEMA_CHANGE"
-    replica.apply_ok(alter(db.SchemaChange(drop_class="Old"), declare(COSTLY["intersections"])))
-    more = declare(COSTLY["intersections"] + "?", name="B")
+    replica.apply_ok(alter(db.SchemaChange(drop_class="Old"), declare(COSTLY_PATTERNS["intersections"])))
+    more = declare(COSTLY_PATTERNS["intersections"] + "?", name="B")
     check_pattern_steps("d", list_new_patterns([more]))
     assert replica.apply_refused(alter(more))[0] == "INVALID_SCHEMA_CHANGE"
 

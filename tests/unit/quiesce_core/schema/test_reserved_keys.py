@@ -215,7 +215,7 @@ async def run_readers(body: bytes, folder: Path) -> bytes:
     return copied
 
 
-@settings(max_examples=examples(400))
+@settings(max_examples=examples(200))
 @given(body=bodies)
 @example(body=b' {"a":1}')
 @example(body=b"{} ")

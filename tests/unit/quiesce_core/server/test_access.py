@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -59,9 +59,8 @@ from scripts.harness.waiting import async_until
 from tests.support.virtual_time import in_virtual_time
 
 
-@pytest.mark.parametrize("method", list_methods())
-def test_every_method_states_its_right(method: str) -> None:
-    assert get_required_right(method) != RIGHT_UNSPECIFIED
+def test_every_method_states_its_right() -> None:
+    assert not [method for method in list_methods() if get_required_right(method) == RIGHT_UNSPECIFIED]
 
 
 def test_unknown_method_is_refused_for_everyone() -> None:
@@ -124,24 +123,31 @@ def test_signed_token_authenticates_daemon(certificates: Path) -> None:
     assert time.time() < expires_s < time.time() + 3_600
 
 
-def test_child_process_of_a_coordinator_names_its_user(certificates: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def authenticate(authorizer: Authorizer, token: str) -> Caller:
+    context: Any = SimpleNamespace(invocation_metadata=lambda: ((AUTHORIZATION, BEARER + token),))
+    return await authorizer.authenticate_caller(context, nullcontext, confirmed=True)
+
+
+async def test_child_process_of_a_coordinator_names_its_user(
+    certificates: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv(ON_BEHALF_OF_VARIABLE, "olga")
     token = DaemonCertificate(certificates / "node-2").get_signed_token()
-    caller = Authorizer((certificates / "ca.crt").read_bytes)._authenticate_daemon(token)
+    caller = await authenticate(Authorizer((certificates / "ca.crt").read_bytes), token)
     assert (caller.name, caller.on_behalf_of) == ("node-2", "olga")
 
 
-def test_verified_token_ends_with_its_authority(certificates: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_verified_token_ends_with_its_authority(certificates: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     directory, trusted = certificates / "node-2", [certificates / "ca.crt"]
     token = signed_tokens.sign_token(directory / "tls.crt", directory / "tls.key", 3_600)
     authorizer = Authorizer(lambda: trusted[-1].read_bytes())
-    assert authorizer._authenticate_daemon(token).name == "node-2"
+    assert (await authenticate(authorizer, token)).name == "node-2"
     create_authority(certificates / "new")
     trusted.append(certificates / "new" / "ca.crt")
     later_s = time.time() + 11
     monkeypatch.setattr(time, "time", lambda: later_s)
     with pytest.raises(NotAuthenticated):
-        authorizer._authenticate_daemon(token)
+        await authenticate(authorizer, token)
 
 
 def test_invalid_signed_tokens_are_refused(certificates: Path) -> None:
@@ -159,7 +165,7 @@ def test_invalid_signed_tokens_are_refused(certificates: Path) -> None:
     create_authority(other)
     with pytest.raises(NotAuthenticated, match="another authority"):
         signed_tokens.verify_token(token, (other / "ca.crt").read_bytes())
-    expired = signed_tokens.sign_token(directory / "tls.crt", directory / "tls.key", -signed_tokens._LEEWAY_S - 1)
+    expired = signed_tokens.sign_token(directory / "tls.crt", directory / "tls.key", -600)
     with pytest.raises(NotAuthenticated, match="expired"):
         signed_tokens.verify_token(expired, authority)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,6 +12,7 @@ from quiesce.limits import AUDIT_PENDING_ENTRIES, AUDIT_REPEAT_S, AUDIT_SOURCES
 from quiesce.v1.audit_pb2 import AppendAuditEntriesRequest, AuditEntry
 from quiesce_core.server import audit_trail
 from quiesce_core.server.audit_trail import NOT_RECORDED, REFUSED, AuditTrail
+from tests.support.virtual_time import in_virtual_time
 
 
 def refusal(source: str = "10.0.0.1") -> AuditEntry:
@@ -31,15 +33,16 @@ def test_equal_refusals_get_one_entry_per_minute() -> None:
 
 
 def test_a_flood_from_many_sources_takes_bounded_space() -> None:
-    trail = AuditTrail(lambda: 60_000)
+    now_ms = 60_000
+    trail, taken = AuditTrail(lambda: now_ms), []
     for number in range(10_000):
         trail.count_refusal(refusal(f"10.0.{number // 250}.{number % 250}"))
         if number % 100 == 0:
-            taken = everything(trail)
-            assert len(taken) <= 101
+            taken += everything(trail)
     # Sending the first ones does not make place for more in the same minute.
-    assert everything(trail) == []
-    assert len(trail._refusals) == AUDIT_SOURCES + 1
+    assert len(taken + everything(trail)) == AUDIT_SOURCES + 1
+    now_ms += 60_000
+    assert [entry.count for entry in everything(trail)] == [10_000 - sum(entry.count for entry in taken)]
 
 
 def test_entries_above_the_limit_are_counted() -> None:
@@ -74,9 +77,10 @@ def test_entries_that_were_sent_no_longer_count_against_their_user() -> None:
     assert [entry.result for entry in everything(trail) if entry.user == "ada"] == ["OK"]
 
 
+@in_virtual_time
 async def test_a_request_is_repeated_until_the_cluster_has_a_leader(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(audit_trail, "_PAUSE_S", 0)
-    monkeypatch.setattr(audit_trail, "_MAX_REFUSED_S", 0)
+    # Each attempt takes a day.
+    monkeypatch.setattr(audit_trail, "time", SimpleNamespace(monotonic=lambda: len(sent) * 86_400))
     trail, sent, done = AuditTrail(lambda: 60_000), list[AppendAuditEntriesRequest](), asyncio.Event()
 
     async def send(request: AppendAuditEntriesRequest) -> None:
@@ -102,6 +106,7 @@ async def test_a_request_is_repeated_until_the_cluster_has_a_leader(monkeypatch:
     assert (sent[4].entries[0].result, sent[4].entries[0].count) == (NOT_RECORDED, 1)
 
 
+@in_virtual_time
 async def test_pending_entries_are_flushed_on_shutdown() -> None:
     trail, sent, begun = AuditTrail(lambda: 60_000), list[AppendAuditEntriesRequest](), asyncio.Event()
 
@@ -136,4 +141,4 @@ def test_equal_reads_share_an_entry_and_others_get_their_own() -> None:
     now[0] = AUDIT_REPEAT_S * 1_000
     assert [read(), read()] == [True, False]
     assert all(read(database=str(number)) for number in range(2 * AUDIT_PENDING_ENTRIES))
-    assert len(trail._recorded_ms) == AUDIT_PENDING_ENTRIES
+    assert read(), "the memory is bounded, so the oldest read is forgotten"

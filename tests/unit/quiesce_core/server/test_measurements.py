@@ -74,7 +74,7 @@ def test_only_the_last_seconds_are_kept() -> None:
     later = latency.build_latency_response(199, 205.0)
     assert (later.second, later.seconds, list(later.writes.calls)) == (204, 5, [])
     assert list(latency.build_latency_response(0, 300.0).writes.calls) == []
-    assert len(latency.writes._seconds) <= HISTORY_S + 1
+    assert latency.writes.merge_between(0, 198 - HISTORY_S) == latency.reads.merge_between(0, 200)
 
 
 def test_clock_restart_reports_all_seconds() -> None:

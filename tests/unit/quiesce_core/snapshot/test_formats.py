@@ -8,7 +8,7 @@ import lz4.frame
 import msgspec
 import pytest
 from blake3 import blake3
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quiesce.v1.database_pb2 import (
@@ -46,6 +46,7 @@ from quiesce_core.snapshot import (
 from quiesce_core.snapshot.containers import PACK_BYTES, seal_json, unseal_json
 from quiesce_core.snapshot.pages import compute_merkle_root
 from tests.support.repository.manifests import MANIFEST
+from tests.support.sampling import examples
 
 
 def test_manifest_round_trip() -> None:
@@ -102,6 +103,7 @@ _json = st.recursive(
 
 
 @given(st.dictionaries(st.text().filter(lambda key: key != "checksum"), _json, max_size=4))
+@settings(max_examples=examples(200))
 def test_sealed_json_round_trip(document: dict[str, object]) -> None:
     assert unseal_json(seal_json(document)) == document
 
@@ -135,11 +137,13 @@ def tables(draw: st.DrawFn) -> PageTable:
 
 
 @given(tables())
+@settings(max_examples=examples(200))
 def test_table_round_trip(table: PageTable) -> None:
     assert decode_table(encode_table(table)) == table
 
 
 @given(tables(), st.data())
+@settings(max_examples=examples(200))
 def test_content_id_depends_only_on_content(table: PageTable, data: st.DataObject) -> None:
     replace = msgspec.structs.replace
     moved = [replace(row, pack=0, offset=5, stored_length=6, stamp=99, raw_length=1, records=0) for row in table.rows]

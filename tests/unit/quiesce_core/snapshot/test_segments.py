@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from nodes.store import keys
@@ -15,6 +15,7 @@ from quiesce_core.snapshot.pages import SEGMENT_BYTES
 from scripts.harness.reference_segments import PAGE_POSITIONS, SnapshotRecord, decode_segment, encode_page
 from tests.robustness.simulation.engine import SimulatedIterator, Table
 from tests.support.nodes.rows import decode_row, encode_rows
+from tests.support.sampling import examples
 
 DATABASE, CLUSTER = 7, 3
 PREFIX = keys.CLUSTER.pack(DATABASE, CLUSTER)
@@ -29,9 +30,9 @@ def records_of(page: int, found: dict[int, tuple[int, int, bytes]]) -> Records:
     return [SnapshotRecord(page * PAGE_POSITIONS + offset, *found[offset]) for offset in sorted(found)]
 
 
-def rows_of(records: Records) -> SimulatedIterator:
+def rows_of(records: Records, kind: type[SimulatedIterator] = SimulatedIterator) -> SimulatedIterator:
     rows = (row for part in encode_rows(DATABASE, CLUSTER, records) for row in part)
-    return SimulatedIterator(Table(dict(rows), 0))
+    return kind(Table(dict(rows), 0))
 
 
 def encoded(page: int, rows: SimulatedIterator, most: int = SEGMENT_BYTES) -> Iterator[tuple[bytes, int]]:
@@ -74,6 +75,7 @@ def test_a_segment_ends_before_the_record_that_would_make_it_too_long() -> None:
 
 
 @given(offsets.filter(bool), st.data())
+@settings(max_examples=examples(200))
 def test_malformed_segment_is_refused(found: dict[int, tuple[int, int, bytes]], data: st.DataObject) -> None:
     [(segment, _)] = encoded(0, rows_of(records_of(0, found)))
     cut = data.draw(st.integers(0, len(segment) - 1))
@@ -88,6 +90,7 @@ def _changed(segment: bytes, place: int, byte: int) -> bytes:
 
 
 @given(offsets.filter(bool), st.integers(0), st.integers(0, 255))
+@settings(max_examples=examples(200))
 def test_damaged_and_forged_segment_decoding_matches_reference(
     found: dict[int, tuple[int, int, bytes]], place: int, byte: int
 ) -> None:
@@ -135,4 +138,4 @@ class DamagedRows(SimulatedIterator):
 
 def test_a_damaged_block_is_not_the_end_of_a_page() -> None:
     with pytest.raises(Exception, match="Corruption"):
-        list(encoded(0, DamagedRows(rows_of([SnapshotRecord(0, 1, 1, b"{}")])._table)))
+        list(encoded(0, rows_of([SnapshotRecord(0, 1, 1, b"{}")], DamagedRows)))

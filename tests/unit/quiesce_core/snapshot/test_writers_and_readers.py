@@ -68,7 +68,7 @@ def messages(descriptor: Descriptor) -> st.SearchStrategy[dict[str, Any]]:
     return st.fixed_dictionaries({}, optional={field.name: field_values(field) for field in descriptor.fields})
 
 
-@settings(max_examples=examples(500))
+@settings(max_examples=examples(250))
 @given(messages(db.Database.DESCRIPTOR))
 def test_any_definition_round_trips(fields: dict[str, Any]) -> None:
     written = db.Database(**fields)

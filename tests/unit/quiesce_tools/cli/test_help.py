@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 import pytest
 
-from quiesce_tools.cli.main import cli
+from quiesce_tools.cli.main import cli, run
 
 
 def iter_command_contexts(command: click.Command, ctx: click.Context) -> Iterator[click.Context]:
@@ -22,38 +22,24 @@ def iter_command_contexts(command: click.Command, ctx: click.Context) -> Iterato
             yield from iter_command_contexts(found, click.Context(found, info_name=name, parent=ctx, terminal_width=78))
 
 
-EVERY_COMMAND = pytest.mark.parametrize(
-    "ctx",
-    list(iter_command_contexts(cli, click.Context(cli, info_name="quiesce", terminal_width=78))),
-    ids=lambda ctx: ctx.command_path,
-)
-
-
-@EVERY_COMMAND
-def test_help_fits_a_screen(ctx: click.Context) -> None:
-    lines = ctx.get_help().splitlines()
-    assert len(lines) <= 40
-    assert max(map(len, lines)) <= 80
-    assert not [line for line in lines[1:] if line.endswith("...")], "the first sentence of a command is too long"
-
-
-@EVERY_COMMAND
-def test_help_begins_with_an_example_that_works(
-    ctx: click.Context, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_help_fits_a_screen_and_begins_with_an_example_that_works(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The files that examples name.
     monkeypatch.chdir(tmp_path)
     (tmp_path / "node-1").mkdir()
     (tmp_path / "node.toml").touch()
-    _usage, _summary, example, *_ = ctx.get_help().split("\n\n")
-    assert example.strip().startswith(f"$ {ctx.command_path}")
-    assert "\n" not in example
-    _, *words = shlex.split(example.strip().removeprefix("$ "))
-    # Parse the words as the command line does, but run nothing.
-    command: click.Command | None = cli
-    parent = None
-    while command is not None:
-        parent = command.make_context(command.name, words, parent=parent)
-        command = None
-        if isinstance(parent.command, click.Group) and (words := [*parent._protected_args, *parent.args]):
-            _, command, words = parent.command.resolve_command(parent, words)
+    # The examples are parsed, but no command runs.
+    invoked: list[click.Command] = []
+    monkeypatch.setattr(click.Command, "invoke", lambda command, _: invoked.append(command))
+    for ctx in iter_command_contexts(cli, click.Context(cli, info_name="quiesce", terminal_width=78)):
+        text = ctx.get_help()
+        lines, example = text.splitlines(), text.split("\n\n")[2].strip()
+        assert len(lines) <= 40, text
+        assert max(map(len, lines)) <= 80, text
+        assert not [line for line in lines[1:] if line.endswith("...")], "the first sentence of a command is too long"
+        assert example.startswith(f"$ {ctx.command_path}")
+        assert "\n" not in example
+        invoked.clear()
+        assert run(shlex.split(example)[2:]) == 0, example
+        assert ctx.command in invoked, example

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-import io
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
 
 from quiesce.errors import MembershipChangeRefused
+from quiesce.v1.node_pb2 import MemberList
 from quiesce_tools.cli.commands import nodes
-from quiesce_tools.cli.output import Output
+from quiesce_tools.cli.main import run
 
 
-def test_stalled_promotion_reports_its_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stalled_promotion_reports_its_reason(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     now = [0.0]
     monkeypatch.setattr(nodes.time, "monotonic", lambda: now[0])
     monkeypatch.setattr(nodes.time, "sleep", lambda _: now.__setitem__(0, now[0] + 1))
@@ -23,7 +26,9 @@ def test_stalled_promotion_reports_its_reason(monkeypatch: pytest.MonkeyPatch) -
         if (match := next(matches, None)) is not None:
             raise MembershipChangeRefused(detail="node 4 does not answer", match_index=match, last_index=30)
 
-    err = io.StringIO()
-    client = SimpleNamespace(admin=SimpleNamespace(promote_node=promote))
-    nodes._promote_when_caught_up(Output(out=io.StringIO(), err=err), client, 4, deadline_s=100)  # type: ignore[arg-type]
-    assert err.getvalue().count("Still waiting: node 4 does not answer.") == 2
+    admin = SimpleNamespace(
+        add_node=lambda *_: MemberList(members=[{"node_id": 1, "address": "a:1"}]), promote_node=promote
+    )
+    monkeypatch.setattr(nodes, "Client", lambda *_, **__: nullcontext(SimpleNamespace(admin=admin)))
+    assert run(["nodes", "add", "4=10.0.0.4:7101", "--promote"]) == 0
+    assert capsys.readouterr().err.count("Still waiting: node 4 does not answer.") == 2

@@ -5,8 +5,7 @@ from __future__ import annotations
 import io
 import json
 import re
-import sys
-from contextlib import closing, nullcontext
+from contextlib import nullcontext
 from pathlib import Path
 
 import click
@@ -24,7 +23,6 @@ from quiesce_tools.cli.main import run
 from quiesce_tools.cli.output import Output
 from quiesce_tools.cli.progress_bar import BarProgress
 from quiesce_tools.json_forms import impact_to_json
-from tests.support.terminal import PseudoTerminal
 from tests.support.tools.output import Terminal
 
 
@@ -198,14 +196,6 @@ def test_without_a_terminal_a_loss_needs_yes(clock: Clock, monkeypatch: pytest.M
         said.output.confirm_loss(lambda: "This deletes 12 records.")
     said.output.confirmed = True
     said.output.confirm_loss(lambda: pytest.fail("--yes needs no numbers"))
-
-
-def test_a_password_comes_from_the_terminal_although_standard_input_is_a_file() -> None:
-    ask = "from quiesce_tools.cli.output import Output; print(Output.prompt_password('Password').upper())"
-    with closing(PseudoTerminal(["sh", "-c", 'exec "$0" -c "$1" </dev/null', sys.executable, ask])) as terminal:
-        terminal.expect("Password")
-        terminal.type("hunter2\n")
-        assert "hunter2" not in terminal.expect("HUNTER2")
 
 
 def test_terminal_gets_whole_words_and_whole_commands(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -24,7 +24,7 @@ QUERY = ("--database", "people", "-c", "SELECT count(*) AS n FROM City WHERE nam
 def encrypted_repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """In s2, the owner of a DICTIONARY key is deleted."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(keys, "_MEMORY_KIB", 32)
+    monkeypatch.setattr(keys, "PASSPHRASE_MEMORY_KIB", 32)
     monkeypatch.setattr(snapshot_files, "can_prompt_password", lambda: False)
     monkeypatch.setenv("QUIESCE_KEY_FILE", "key")
     Path("key").write_text(key := keys.generate_key())

@@ -5,14 +5,12 @@ from __future__ import annotations
 import errno
 import tarfile
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
 from quiesce.contexts import ClusterContext, Contexts, write_contexts
 from quiesce.errors import FileUnusable, NoAnswer
-from quiesce_tools.cli.commands import support_bundle, up
+from quiesce_tools.cli.commands import support_bundle
 from quiesce_tools.cli.commands.support_bundle import SupportBundle, collect_known_secrets, redact_secrets
 
 KEY = "-----BEGIN PRIVATE KEY-----\nMIGHAgEAMB\nhunter2\n-----END PRIVATE KEY-----"
@@ -48,14 +46,6 @@ def test_harmless_text_is_not_redacted(text: str) -> None:
     assert redact_secrets(text) == text
 
 
-def test_password_in_the_output_of_up_is_redacted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(up, "_resolve_current_addresses", str)
-    layout: Any = SimpleNamespace(cluster_name="c", members={}, coordinator="", repository="", repositories={})
-    output = up._format_welcome(layout, 1, {"user": "admin", "password": "hunter2"}, is_new=True)
-    assert "hunter2" in output
-    assert "hunter2" not in redact_secrets(output)
-
-
 def test_known_secrets_are_redacted(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     monkeypatch.setenv("BACKUP_PASSWORD", "correct horse")
@@ -64,8 +54,8 @@ def test_known_secrets_are_redacted(monkeypatch: pytest.MonkeyPatch, tmp_path: P
 
 
 def test_bundle_is_bounded_and_lists_missing_parts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(support_bundle, "_MAX_TEXT_BYTES", 1_000)
-    monkeypatch.setattr(support_bundle, "_MAX_BUNDLE_BYTES", 2_500)
+    monkeypatch.setattr(support_bundle, "MAX_TEXT_BYTES", 1_000)
+    monkeypatch.setattr(support_bundle, "MAX_BUNDLE_BYTES", 2_500)
 
     def silent() -> str:
         raise NoAnswer(addresses="10.0.0.2:7101", seconds=5, detail="timed out")

@@ -18,11 +18,20 @@ from quiesce_tools.cli import main
 from quiesce_tools.cli.commands import backup, drills, nodes, policies, snapshots
 from quiesce_tools.cli.console.display import format_table
 from quiesce_tools.cli.output import Output
-from tests.support.tools.output import ERROR, HOURS, JOB, NOW, POLICY, StubClient, Terminal, make_snapshot_summary
+from tests.support.tools.output import (
+    HOUR_MS,
+    JOB,
+    LONG_ERROR,
+    NOW_MS,
+    POLICY,
+    StubClient,
+    Terminal,
+    make_snapshot_summary,
+)
 
 DRILL = DrillReport(
     id="nightly-drill-20261218T023000.000Z-0", snapshot_id="20261218T183051Z-3fa9c1", records=10_000_000,
-    outcome=DrillOutcome.DRILL_OUTCOME_FAILED, started_ms=NOW - HOURS, ended_ms=NOW, error_message=ERROR,
+    outcome=DrillOutcome.DRILL_OUTCOME_FAILED, started_ms=NOW_MS - HOUR_MS, ended_ms=NOW_MS, error_message=LONG_ERROR,
 )  # fmt: skip
 MEMBERS = [Member(node_id=node, address=f"10.20.30.4{node}:7101") for node in (1, 2)]
 STATUS = NodeStatus(
@@ -33,7 +42,7 @@ ADMIN = StubClient(
     statuses=[(MEMBERS[0], STATUS), (MEMBERS[1], Unavailable(addresses="a:1", seconds=3, detail="no"))],
     members=MemberList(members=MEMBERS),
 )
-DECISION = RetentionDecision(snapshot_id="20261218T183051Z-3fa9c1", at_ms=NOW, keep=True, reasons=[ERROR])
+DECISION = RetentionDecision(snapshot_id="20261218T183051Z-3fa9c1", at_ms=NOW_MS, keep=True, reasons=[LONG_ERROR])
 
 # Command, module, class that it uses, answers, and a text that must be complete except on a narrow terminal.
 COMMANDS = [
@@ -41,9 +50,9 @@ COMMANDS = [
         "world, customers, orders"),
     (["snapshots"], snapshots, "Snapshots", {"list": [make_snapshot_summary(0), make_snapshot_summary(1,
         "b")]}, "bbbbbbbb"),
-    (["snapshots", "prune", "--dry-run", "--policy=x"], snapshots, "Retention", {"plan": [DECISION]}, ERROR),
-    (["jobs"], backup, "Backups", {"list": [JOB]}, ERROR),
-    (["drills"], drills, "Drills", {"list": [DRILL]}, ERROR),
+    (["snapshots", "prune", "--dry-run", "--policy=x"], snapshots, "Retention", {"plan": [DECISION]}, LONG_ERROR),
+    (["jobs"], backup, "Backups", {"list": [JOB]}, LONG_ERROR),
+    (["drills"], drills, "Drills", {"list": [DRILL]}, LONG_ERROR),
     (["policies"], policies, "Policies", {"list": [POLICY]}, "+05:30"),
     (["nodes"], nodes, "Client", {"admin": ADMIN}, "catching up"),
 ]  # fmt: skip
@@ -54,7 +63,10 @@ EVERY_COMMAND = pytest.mark.parametrize(("arguments", "module", "client", "answe
 def failed_recovery(monkeypatch: pytest.MonkeyPatch) -> None:
     """`quiesce jobs` lists recoveries, too."""
     recovery = Recovery(
-        id="recovery-20261218T183000Z-3fa9c1", state="RECOVERY_STATE_FAILED", started_ms=1, error={"message": ERROR}
+        id="recovery-20261218T183000Z-3fa9c1",
+        state="RECOVERY_STATE_FAILED",
+        started_ms=1,
+        error={"message": LONG_ERROR},
     )
     monkeypatch.setattr(backup, "Recoveries", StubClient(list=[recovery]))
 

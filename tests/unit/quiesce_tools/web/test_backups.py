@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -56,12 +57,13 @@ async def read_overview(
     async def list_snapshots(repository: str) -> list[SnapshotSummary]:
         return snapshots[repository]
 
-    reader = BackupReader("127.0.0.1:1", {"ca": "", "token": "", "insecure": False})
-    vars(reader).update(
-        _backups=SimpleNamespace(list=list_nothing),
-        _policies=SimpleNamespace(list=list_policies, list_next_runs=list_nothing),
-        _snapshots=SimpleNamespace(list=list_snapshots, list_repositories=list_repositories),
-    )
+    with patch.multiple(
+        BackupReader.__module__,
+        AsyncBackups=lambda *_, **__: SimpleNamespace(list=list_nothing),
+        AsyncPolicies=lambda *_, **__: SimpleNamespace(list=list_policies, list_next_runs=list_nothing),
+        AsyncSnapshots=lambda *_, **__: SimpleNamespace(list=list_snapshots, list_repositories=list_repositories),
+    ):
+        reader = BackupReader("127.0.0.1:1", {"ca": "", "token": "", "insecure": False})
     return await reader.read_overview(lineage, ZoneInfo("UTC"), fetch_report)
 
 

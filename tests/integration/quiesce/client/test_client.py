@@ -1,0 +1,738 @@
+"""The client against nodes that misbehave: what is asked where, and that nothing is applied twice."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
+from random import Random
+from typing import Any
+
+import grpc
+import pytest
+from grpc.aio import AioRpcError, Metadata
+
+from quiesce.client import AsyncBackups, AsyncClient, AsyncPolicies, Client, writes
+from quiesce.client import calls as calls_module
+from quiesce.client.blocking import Blocking, LoopThread, make_blocking_iterator, run_coroutine
+from quiesce.client.connections import read_stream
+from quiesce.client.results import WriteResult
+from quiesce.errors import (
+    AwaitingRestore,
+    BatchTooLarge,
+    ClusterAwaitsRestore,
+    DeadlineExceeded,
+    EarlierWriteOpen,
+    InvalidRequest,
+    InvalidSchemaChange,
+    NoAnswer,
+    NoLeader,
+    NotApplied,
+    NotLeading,
+    OutcomeForgotten,
+    OutcomeUnknown,
+    OutOfService,
+    Overloaded,
+    QuiesceError,
+    RecordTooLarge,
+    SequenceReused,
+    ServerOverloaded,
+    SessionExpired,
+    StaleVersion,
+    Unavailable,
+    WrongCluster,
+)
+from quiesce.limits import RECORD_BYTES
+from quiesce.records import RID, create
+from quiesce.v1 import backup_pb2, backup_pb2_grpc, node_pb2, policy_pb2, policy_pb2_grpc, record_pb2
+from quiesce_core.server.server import RpcServer
+from scripts.harness.waiting import async_until
+from tests.support.client.scripted_servers import NodeService, ScriptedServers, drop_response, hang, refuse
+from tests.support.sampling import examples
+
+WRITE = [create({"a": 1}, class_name="P")]
+
+
+@pytest.fixture
+async def impatient(cluster: ScriptedServers) -> AsyncIterator[AsyncClient]:
+    """A client that soon gives up an attempt at a node that hangs."""
+    async with AsyncClient(cluster.addresses[:1], timeout_s=60, attempt_timeout_s=2) as client:
+        yield client
+
+
+def calls(cluster: ScriptedServers, method: str) -> list[int]:
+    return [node.calls.count(method) for node in cluster.nodes]
+
+
+async def test_finds_the_members_and_spreads_reads(cluster: ScriptedServers, client: AsyncClient) -> None:
+    for _ in range(9):
+        assert list(await client.get("d", [RID(9, 1)])) == [RID(9, 1)]
+    assert calls(cluster, "Get") == [3, 3, 3]
+    assert client.cluster_id == "c1"
+
+
+async def test_unreachable_seed_does_not_delay_discovery(
+    cluster: ScriptedServers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first node never answers, and the client never gives it up. So a client that waits for it fails."""
+    monkeypatch.setattr(calls_module, "PROBE_TIMEOUT_S", 3_600)
+    cluster.nodes[0].before["ListMembers"] = [hang(3_600)]
+    async with AsyncClient(["127.0.0.1:1", *cluster.addresses]) as client:
+        await client.get("d", [])
+        assert client.cluster_id == cluster.cluster_id
+
+
+async def test_writes_go_to_the_leader_and_follow_it(cluster: ScriptedServers, client: AsyncClient) -> None:
+    await client.write("d", WRITE)
+    cluster.leader_id = 3
+    await client.write("d", WRITE)
+    assert calls(cluster, "Write") == [2, 0, 1]
+    assert len(cluster.applied) == 2
+
+
+async def test_reads_avoid_drained_node_until_it_serves_again(cluster: ScriptedServers, client: AsyncClient) -> None:
+    drained = cluster.nodes[1]
+    error = OutOfService(node_id=2, why="backup", others="1, 3")
+    drained.before["Get"] = [refuse(error) for _ in range(100)]
+    drained.serving = node_pb2.SERVING_STATE_DRAINED
+    for _ in range(30):
+        await client.get("d", [])
+    assert calls(cluster, "Get")[1] == 1
+    drained.serving = node_pb2.SERVING_STATE_SERVING
+    drained.before["Get"] = []
+
+    async def read_reaches_the_node() -> bool:
+        await client.get("d", [])
+        return calls(cluster, "Get")[1] > 1
+
+    await async_until(read_reaches_the_node)
+
+
+async def test_write_with_lost_response_is_retried_and_applied_once(
+    cluster: ScriptedServers, impatient: AsyncClient
+) -> None:
+    cluster.nodes[0].after["Write"] = [drop_response(), hang(), drop_response()]
+    first = await impatient.write("d", WRITE)
+    assert len(first) == len(cluster.applied) == 1
+    await impatient.write("d", WRITE)
+    assert [sequence for _, sequence in cluster.applied] == [1, 2]
+
+
+async def test_hung_node_does_not_use_up_call_timeout(cluster: ScriptedServers, impatient: AsyncClient) -> None:
+    for node in cluster.nodes[:2]:
+        node.before["Get"] = [hang() for _ in range(20)]
+        node.before["GetStatus"] = [hang() for _ in range(20)]
+    for _ in range(10):
+        await impatient.get("d", [])
+    # Each of the two costs one call one attempt, and is then left alone.
+    assert calls(cluster, "Get") == [1, 1, 10]
+
+
+async def test_call_fails_over_from_dead_node(cluster: ScriptedServers, client: AsyncClient) -> None:
+    await client.get("d", [])
+    await cluster.nodes[1].stop()
+    for _ in range(10):
+        await client.get("d", [])
+
+
+async def test_permanent_error_is_not_retried(cluster: ScriptedServers, client: AsyncClient) -> None:
+    cluster.nodes[0].before["Write"] = [refuse(StaleVersion(rid="#1:1", actual=2, expected=1))]
+    with pytest.raises(StaleVersion, match="version 2, not 1"):
+        await client.write("d", WRITE)
+    assert calls(cluster, "Write") == [1, 0, 0]
+
+
+@pytest.mark.parametrize("method", ["ListMembers", "Get"])
+async def test_call_fails_at_once_only_if_all_nodes_await_a_restore(
+    cluster: ScriptedServers, client: AsyncClient, method: str
+) -> None:
+    for node in cluster.nodes:
+        node.before[method] = [refuse(AwaitingRestore(node_id=1)) for _ in range(100)]
+    with pytest.raises(ClusterAwaitsRestore, match="quiesce restore --at end"):
+        await client.get("d", [])
+    cluster.nodes[0].before[method] = []
+    await client.get("d", [])
+
+
+async def test_overloaded_call_is_retried(cluster: ScriptedServers, client: AsyncClient) -> None:
+    cluster.nodes[0].before["Write"] = [refuse(Overloaded(node_id=1, detail="busy", retry_ms=20)) for _ in range(3)]
+    await client.write("d", WRITE)
+    assert calls(cluster, "Write") == [4, 0, 0]
+
+
+async def test_cluster_without_leader_raises_no_leader(cluster: ScriptedServers) -> None:
+    cluster.leader_id = 0
+    for node in cluster.nodes:
+        node.before["OpenSession"] = [refuse(NoLeader()) for _ in range(100)]
+    async with AsyncClient(cluster.addresses, timeout_s=6) as client:
+        with pytest.raises(NoLeader):
+            await client.write("d", WRITE)
+
+
+async def test_call_fails_if_no_node_is_reachable() -> None:
+    async with AsyncClient(["127.0.0.1:1"], timeout_s=3) as client:
+        with pytest.raises(Unavailable, match=r"within 3 s: Connection refused"):
+            await client.get("d", [])
+
+
+async def test_unsettled_write_raises_outcome_unknown(cluster: ScriptedServers) -> None:
+    async with AsyncClient(cluster.addresses, timeout_s=0.6) as client:
+        await client.write("d", WRITE, timeout_s=30)
+        for node in cluster.nodes:
+            node.after["Write"] = [drop_response() for _ in range(100)]
+        with pytest.raises(OutcomeUnknown):
+            await client.write("d", WRITE)
+
+
+async def test_slow_read_times_out(cluster: ScriptedServers) -> None:
+    for node in cluster.nodes:
+        node.before["Get"] = [hang() for _ in range(100)]
+    async with AsyncClient(cluster.addresses, timeout_s=0.3) as client:
+        with pytest.raises(DeadlineExceeded):
+            await client.get("d", [])
+
+
+async def test_expired_session_is_replaced_if_write_was_not_applied(cluster: ScriptedServers) -> None:
+    # With time for a busy machine: an attempt that is given up may have been applied.
+    async with AsyncClient(cluster.addresses, timeout_s=60, attempt_timeout_s=20) as client:
+        await client.write("d", WRITE)
+        cluster.expire_sessions()
+        await asyncio.gather(*(client.write("d", WRITE) for _ in range(20)))
+    assert len(cluster.applied) == len(set(cluster.applied)) == 21
+    assert cluster.opened_sessions == 2
+
+
+async def test_expired_session_after_lost_response_raises_outcome_unknown(
+    cluster: ScriptedServers, client: AsyncClient
+) -> None:
+    cluster.nodes[0].after["Write"] = [drop_response()]
+    cluster.nodes[0].before["Write"] = [hang(0), refuse(SessionExpired(session_id=1))]
+    with pytest.raises(OutcomeUnknown):
+        await client.write("d", WRITE)
+
+
+async def test_many_writes_in_flight_are_each_applied_once(cluster: ScriptedServers) -> None:
+    cluster.nodes[0].after["Write"] = [drop_response() if n % 3 == 0 else hang(0) for n in range(200)]
+    # With time for a busy machine, because these answers are lost, not late.
+    async with AsyncClient(cluster.addresses, timeout_s=60, attempt_timeout_s=10) as client:
+        await asyncio.gather(*(client.write("d", WRITE) for _ in range(300)))
+        assert sorted(sequence for _, sequence in cluster.applied) == list(range(1, 301))
+        assert cluster.opened_sessions == 1
+        # All have been answered: the next write says so.
+        await client.write("d", WRITE)
+    assert cluster.last_write.acknowledged_through == 300
+
+
+async def test_non_idempotent_change_is_not_retried_after_lost_response(
+    cluster: ScriptedServers, client: AsyncClient
+) -> None:
+    cluster.nodes[0].after["Drop"] = [drop_response()]
+    with pytest.raises(OutcomeUnknown):
+        await client.drop_database("d")
+    assert calls(cluster, "Drop") == [1, 0, 0]
+
+
+async def test_create_database_is_retried_with_same_request_id(cluster: ScriptedServers, client: AsyncClient) -> None:
+    cluster.nodes[0].after["Create"] = [drop_response()]
+    assert (await client.create_database("d")).request_id
+    assert calls(cluster, "Create")[0] == 2
+
+
+CREATIONS: list[tuple[str, dict[str, Any], dict[str, Any]]] = [
+    ("create_class", {"name": "Person", "extends": "v", "properties": {"name": "string"}}, {"abstract": True}),
+    ("create_class", {"name": "Person", "properties": {"name": "STRING"}}, {"properties": {"name": "DATE"}}),
+    ("create_class", {"name": "Person", "extends": ["V", "E"]}, {"extends": "V"}),
+    ("create_property", {"class_name": "V", "name": "born", "type": "date"}, {"mandatory": True}),
+    ("create_index", {"class_name": "v", "fields": ["name"], "unique": True}, {"unique": False}),
+    ("create_index", {"class_name": "V", "fields": ["a", "b"], "name": "both"}, {"fields": ["b", "a"]}),
+]
+
+
+@pytest.mark.parametrize(("method", "given", "other"), CREATIONS)
+async def test_schema_creation_is_idempotent_and_never_replaces_definition(
+    cluster: ScriptedServers, client: AsyncClient, method: str, given: dict[str, Any], other: dict[str, Any]
+) -> None:
+    cluster.nodes[0].after["AlterSchema"] = [drop_response()]
+    await getattr(client, method)("d", **given)
+    made = cluster.schema.message
+    await getattr(client, method)("d", **given)
+    with pytest.raises(InvalidSchemaChange):
+        await getattr(client, method)("d", **{**given, **other})
+    assert cluster.schema.message == made
+
+
+async def test_create_class_with_unique_index(cluster: ScriptedServers, client: AsyncClient) -> None:
+    await client.create_class("d", "Person", extends="V", properties={"name": "string", "born": "date"})
+    await client.create_property("d", "Person", "friend", "link", linked_class="Person", not_null=True)
+    assert await client.create_index("d", "Person", ["name", "born"], unique=True) == "Person.name_born"
+    person = cluster.schema.get_class("Person")
+    assert list(person.super_classes) == ["V"]
+    assert [(one.name, one.type) for one in person.properties] == [
+        ("name", "STRING"), ("born", "DATE"), ("friend", "LINK"),
+    ]  # fmt: skip
+    index = cluster.schema.get_queryable_index("Person.name_born")
+    assert (index.type, [part.key_type for part in index.fields]) == ("UNIQUE", ["STRING", "DATE"])
+    await client.drop_index("d", "Person.name_born")
+    await client.drop_class("d", "Person")
+    assert "person" not in cluster.schema.classes
+    assert not cluster.schema.indexes
+
+
+async def test_change_is_retried_if_certainly_not_applied(cluster: ScriptedServers) -> None:
+    await cluster.nodes[0].stop()
+    async with AsyncClient(cluster.addresses, timeout_s=30) as client:
+        electing = asyncio.create_task(client.create_database("d"))
+        await async_until(lambda: any(calls(cluster, "Create")))
+        cluster.leader_id = 2
+        assert (await electing).name == "d"
+
+
+async def test_another_cluster_at_the_same_address_is_refused(cluster: ScriptedServers, client: AsyncClient) -> None:
+    await client.get("d", [])
+    cluster.cluster_id = "c2"
+    with pytest.raises(WrongCluster, match="cluster c2, not c1"):
+        await client.get("d", [])
+
+
+async def positions(client: AsyncClient, **options: bool) -> list[int]:
+    return [record.rid.position async for record in client.scan("d", **options)]
+
+
+async def test_scan_fails_over_before_first_batch(cluster: ScriptedServers, client: AsyncClient) -> None:
+    for node in cluster.nodes[:2]:
+        node.before["Scan"] = [drop_response()]
+    assert await positions(client) == [0, 1, 2]
+
+
+async def test_a_scan_that_breaks_midway_raises_unless_it_may_resume(
+    cluster: ScriptedServers, client: AsyncClient
+) -> None:
+    for node in cluster.nodes:
+        node.after["Scan"] = [drop_response()]
+    with pytest.raises(Unavailable):
+        await positions(client)
+    cluster.min_indexes.clear()
+    assert await positions(client, resume=True) == [0, 1, 2]
+    # Never at a node that shows an earlier moment than what came already.
+    assert cluster.min_indexes[0] == 0
+    assert set(cluster.min_indexes[1:]) == {41}
+
+
+async def test_results_have_log_index(client: AsyncClient) -> None:
+    assert (await client.get("d", [RID(9, 1)], stale=True, min_index=1)).log_index == 1
+
+
+async def test_stalled_scan_times_out(cluster: ScriptedServers) -> None:
+    for node in cluster.nodes:
+        node.after["Scan"] = [hang()]
+    async with AsyncClient(cluster.addresses, timeout_s=0.3) as client:
+        with pytest.raises(DeadlineExceeded):
+            await positions(client)
+
+
+async def test_closing_scan_cancels_its_call(cluster: ScriptedServers, client: AsyncClient) -> None:
+    waiting, cancelled = asyncio.Event(), asyncio.Event()
+
+    async def wait_for_cancellation() -> None:
+        waiting.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            cancelled.set()
+
+    for node in cluster.nodes:
+        node.after["Scan"] = [wait_for_cancellation]
+    records = client.scan("d")
+    await anext(records)
+    await async_until(waiting.is_set)
+    assert not cancelled.is_set()
+    await records.aclose()
+    await async_until(cancelled.is_set)
+
+
+async def test_closed_client_leaves_no_result_for_its_closed_loop(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Closing cancels WatchDrain. The loop of this test would find its result, in about one of five rounds."""
+
+    async def wait_for_drain(*_: object) -> None:
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(NodeService, "WatchDrain", wait_for_drain)
+    cluster = ScriptedServers()
+    await cluster.start()
+
+    async def read_once() -> None:
+        async with AsyncClient(cluster.addresses) as client:
+            await client.get("d", [])
+
+    for _ in range(30):
+        await asyncio.to_thread(asyncio.run, read_once())
+    await cluster.stop()
+    assert "Event loop is closed" not in caplog.text
+
+
+async def test_oversized_write_is_refused_before_sending(client: AsyncClient) -> None:
+    large = create(b"x" * (RECORD_BYTES + 1), class_name="P")
+    with pytest.raises(RecordTooLarge, match=f"{RECORD_BYTES + 1} bytes"):
+        await client.write("d", [large])
+    with pytest.raises(BatchTooLarge, match="16777216 bytes"):
+        await client.write("d", [create(b"x" * (6 << 20), class_name="P")] * 3)
+    with pytest.raises(BatchTooLarge, match="operations"):
+        await client.write("d", WRITE * 10_001)
+    with pytest.raises(InvalidRequest):
+        await client.write("d", [])
+
+
+@pytest.mark.parametrize("address", ["", "localhost", "h:0", "h:70000", ":7101"])
+def test_invalid_addresses_are_refused(address: str) -> None:
+    with pytest.raises(InvalidRequest):
+        AsyncClient([address])
+
+
+async def test_the_blocking_client_is_used_by_many_threads(cluster: ScriptedServers) -> None:
+    def work() -> None:
+        threads = set(threading.enumerate())
+        with Client(cluster.addresses, timeout_s=60) as client:
+            with ThreadPoolExecutor(8) as pool:
+                list(pool.map(lambda _: client.write("d", WRITE), range(50)))
+            assert [record.rid.position for record in client.scan("d")] == [0, 1, 2]
+            for _ in client.scan("d"):
+                break
+            with pytest.raises(QuiesceError):
+                client.write("d", [])
+        assert set(threading.enumerate()) <= threads
+        client.close()
+        with pytest.raises(RuntimeError):
+            client.get("d", [])
+
+    await asyncio.to_thread(work)
+    assert len(cluster.applied) == 50
+
+
+# --- writes whose answer was lost
+
+
+def check_late_copy_is_refused(cluster: ScriptedServers, sequence: int) -> None:
+    """Deliver a copy of a write that was sent, as it may still lie in a socket."""
+    session_id = cluster.last_write.session_id
+    with pytest.raises((SequenceReused, OutcomeForgotten)):
+        cluster.write(record_pb2.WriteRequest(database="d", operations=WRITE, session_id=session_id, sequence=sequence))
+
+
+async def test_read_after_unknown_outcome_is_final_while_other_writes_are_open(cluster: ScriptedServers) -> None:
+    leader = cluster.nodes[0]
+    async with AsyncClient(cluster.addresses, timeout_s=60, attempt_timeout_s=0.3) as client:
+        await client.write("d", WRITE)
+        # The oldest open write keeps the cluster from forgetting those after it.
+        cluster.held[2] = asyncio.Event()
+        open_write = asyncio.create_task(client.write("d", WRITE))
+        # It takes its number at once.
+        await asyncio.sleep(0)
+        leader.before["Write"] = [hang() for _ in range(50)]
+        with pytest.raises(OutcomeUnknown):
+            await client.write("d", WRITE, timeout_s=0.5)
+        with pytest.raises(EarlierWriteOpen):
+            await client.get("d", [], timeout_s=0.1)
+        await client.get("d", [], stale=True, timeout_s=30)
+        leader.before["Write"] = []
+        await client.get("d", [])
+        assert not open_write.done()
+        check_late_copy_is_refused(cluster, 3)
+        cluster.held[2].set()
+        await open_write
+        assert [sequence for _, sequence in cluster.applied] == [1, 2]
+
+
+async def test_write_returns_outcome_found_by_settling(
+    cluster: ScriptedServers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(writes, "SETTLE_TIME_FRACTION", 0.9)
+    async with AsyncClient(cluster.addresses, timeout_s=10) as client:
+        await client.write("d", WRITE)
+        cluster.silent = "after"
+        assert len(await client.write("d", WRITE)) == 1
+        cluster.silent = "before"
+        with pytest.raises(Unavailable, match="nothing will be changed later"):
+            await client.write("d", WRITE)
+        check_late_copy_is_refused(cluster, 3)
+        assert [sequence for _, sequence in cluster.applied] == [1, 2]
+
+
+async def test_a_cancelled_write_is_settled_before_the_next_call(cluster: ScriptedServers, client: AsyncClient) -> None:
+    await client.write("d", WRITE)
+    cluster.nodes[0].before["Write"] = [hang()]
+    writing = asyncio.create_task(client.write("d", WRITE))
+    await async_until(lambda: not cluster.nodes[0].before["Write"])
+    writing.cancel()
+    await asyncio.wait({writing})
+    assert await positions(client) == [0, 1, 2]
+    check_late_copy_is_refused(cluster, 2)
+
+
+async def test_write_with_longer_timeout_outlasts_slow_session_opening(cluster: ScriptedServers) -> None:
+    cluster.nodes[0].before["OpenSession"] = [hang()] * 3
+    async with AsyncClient(cluster.addresses, timeout_s=0.5) as client:
+        await client.write("d", WRITE, timeout_s=30)
+    assert len(cluster.applied) == 1
+
+
+async def test_not_applied_is_certain_and_all_else_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
+    # A leader that hangs is asked again soon enough for a write that may take less than a second.
+    monkeypatch.setattr(calls_module, "MIN_PROBE_INTERVAL_S", 0.01)
+    monkeypatch.setattr(writes, "SETTLE_TIME_FRACTION", 0.5)
+    # Most of the time is timeouts, so all seeds run at once.
+    clusters, outcomes = [ScriptedServers() for _ in range(6)], set[str]()
+    try:
+        await asyncio.gather(*(cluster.start() for cluster in clusters))
+        async with asyncio.TaskGroup() as group:
+            for seed, cluster in enumerate(clusters):
+                group.create_task(write_with_faults(cluster, seed, outcomes))
+    finally:
+        await asyncio.gather(*(cluster.stop() for cluster in clusters))
+    assert outcomes == {"applied", "not applied", "unknown"}
+
+
+async def write_with_faults(cluster: ScriptedServers, seed: int, outcomes: set[str]) -> None:
+    """Write while answers are lost, and check that each outcome is what the client says."""
+    rng, leader = Random(seed), cluster.nodes[0]
+
+    async def refuse_attempt() -> None:
+        # `calls` keeps only the attempts that may have an effect.
+        leader.calls.remove("Write")
+        raise NoLeader
+
+    async with AsyncClient(cluster.addresses, timeout_s=0.8, attempt_timeout_s=0.1) as client:
+        await client.write("d", WRITE, timeout_s=30)
+        # A busy machine needs more writes until each outcome has occurred.
+        for sequence in range(2, 100):
+            if sequence >= examples(60) and len(outcomes) == 3:
+                break
+            troubles = [drop_response(), hang(), refuse_attempt, hang(0)]
+            leader.calls.clear()
+            # In every third write, only the write itself gets no answer, and the client can settle it.
+            most = 5 if sequence % 3 else 1
+            leader.before["Write"] = rng.choices(troubles, k=rng.randrange(most))
+            leader.after["Write"] = rng.choices(troubles[:2], k=rng.randrange(most))
+            cluster.silent = rng.choice(["", "before", "after"]) if sequence % 3 else "before"
+            try:
+                await client.write("d", WRITE)
+            except NotApplied:
+                outcomes.add("not applied")
+                leader.before["Write"] = leader.after["Write"] = []
+                cluster.silent = ""
+                # A copy that was on its way comes too late. There is no such copy if all attempts were refused.
+                if "Write" in leader.calls:
+                    check_late_copy_is_refused(cluster, sequence)
+                assert sequence not in {number for _, number in cluster.applied}
+            except OutcomeUnknown:
+                outcomes.add("unknown")
+                leader.before["Write"] = leader.after["Write"] = []
+                cluster.silent = ""
+                await client.get("d", [], timeout_s=30)
+            else:
+                outcomes.add("applied")
+                assert sequence in {number for _, number in cluster.applied}
+
+
+class Stream:
+    """Takes a moment to end a step that is cancelled, as a call to a node does."""
+
+    def __init__(self) -> None:
+        self.closed = False
+
+    async def numbers(self) -> AsyncIterator[int]:
+        try:
+            yield 1
+            try:
+                await asyncio.sleep(60)
+            finally:
+                await asyncio.sleep(0.1)
+        finally:
+            self.closed = True
+
+
+class BlockingStream(Blocking[Stream]):
+    numbers = make_blocking_iterator(Stream.numbers)
+
+
+def test_ctrl_c_in_a_stream_closes_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    wait, pressed = Future.result, False
+
+    def interrupted(future: Future[Any], timeout: float | None = None) -> Any:
+        nonlocal pressed
+        try:
+            return wait(future, timeout if pressed else 0.1)
+        except TimeoutError:
+            pressed = True
+            raise KeyboardInterrupt from None
+
+    monkeypatch.setattr(Future, "result", interrupted)
+    loop, stream = LoopThread(), Stream()
+    with pytest.raises(KeyboardInterrupt):
+        list(BlockingStream(loop, stream).numbers())
+    assert stream.closed
+    loop.close()
+
+
+class _Coordinator(backup_pb2_grpc.BackupsServicer, policy_pb2_grpc.PoliciesServicer):
+    """A coordinator that answers, or stays silent."""
+
+    def __init__(self, *, silent: bool) -> None:
+        self.silent = silent
+        self.asked = 0
+        # The next calls that it refuses.
+        self.refusals = 0
+        self.refusal: QuiesceError = ServerOverloaded(address="n:1", detail="it is busy", retry_ms=100)
+
+    async def _answer(self) -> None:
+        self.asked += 1
+        if self.silent:
+            await asyncio.sleep(30)
+        if self.refusals:
+            self.refusals -= 1
+            raise self.refusal
+
+    async def List(self, request: object, context: object) -> backup_pb2.ListJobsResponse:  # noqa: N802
+        await self._answer()
+        return backup_pb2.ListJobsResponse(jobs=[backup_pb2.Job(id="job-1")])
+
+    async def Run(self, request: object, context: object) -> policy_pb2.Policy:  # noqa: N802
+        await self._answer()
+        return policy_pb2.Policy()
+
+
+@pytest.fixture
+async def coordinators() -> AsyncIterator[tuple[str, list[_Coordinator]]]:
+    found = [_Coordinator(silent=True), _Coordinator(silent=False)]
+    servers, ports = [RpcServer("127.0.0.1:0") for _ in found], []
+    for one, server in zip(found, servers, strict=True):
+        backup_pb2_grpc.add_BackupsServicer_to_server(one, server.grpc)
+        policy_pb2_grpc.add_PoliciesServicer_to_server(one, server.grpc)
+        ports.append(await server.start([]))
+    yield ",".join(f"127.0.0.1:{port}" for port in ports), found
+    await asyncio.gather(*(server.stop(0) for server in servers))
+
+
+async def test_client_fails_over_from_unresponsive_coordinator(coordinators: tuple[str, list[_Coordinator]]) -> None:
+    addresses, (silent, other) = coordinators
+    async with AsyncBackups(addresses, timeout_s=2) as client:
+        for _ in range(3):
+            assert [job.id for job in await client.list()] == ["job-1"]
+    assert (silent.asked, other.asked) == (1, 3)
+
+
+async def test_overloaded_coordinator_is_retried(coordinators: tuple[str, list[_Coordinator]]) -> None:
+    addresses, (_, other) = coordinators
+    other.refusals = 2
+    async with AsyncPolicies(addresses.split(",")[1]) as client:
+        await client.run("nightly")
+    assert (other.refusals, other.asked) == (0, 3)
+
+
+async def test_client_returns_to_configured_coordinators_if_leader_is_gone(
+    coordinators: tuple[str, list[_Coordinator]],
+) -> None:
+    """All coordinators have restarted with new addresses, behind one name. They still name their old leader."""
+    addresses, (_, other) = coordinators
+    other.refusals, other.refusal = 2, NotLeading(address="n:1", leader_address="127.0.0.1:1")
+    async with AsyncPolicies(addresses.split(",")[1]) as client:
+        await client.run("nightly")
+    assert (other.refusals, other.asked) == (0, 3)
+
+
+async def test_non_idempotent_call_does_not_fail_over(
+    coordinators: tuple[str, list[_Coordinator]],
+) -> None:
+    addresses, (silent, other) = coordinators
+    async with AsyncPolicies(addresses, timeout_s=2) as client:
+        with pytest.raises(DeadlineExceeded):
+            await client.run("nightly")
+        assert (silent.asked, other.asked) == (1, 0)
+        await client.run("nightly")
+        assert (silent.asked, other.asked) == (1, 1)
+
+
+class BrokenStream:
+    """A stream whose server dies at once."""
+
+    async def read(self) -> None:
+        raise AioRpcError(grpc.StatusCode.UNAVAILABLE, Metadata(), Metadata(), details="Socket closed")
+
+    def cancel(self) -> None:
+        pass
+
+
+async def test_broken_stream_reports_actual_wait_time() -> None:
+    with pytest.raises(Unavailable) as caught:
+        async for _ in read_stream(
+            lambda *_, **__: BrokenStream(),
+            None,
+            address="a:1",
+            operation="Watch",
+            first_timeout_s=9000.0,
+            idle_timeout_s=9000.0,
+            credentials={"ca": "", "token": "", "insecure": True},
+        ):
+            pass
+    assert float(caught.value.fields["seconds"]) < 9000
+
+
+@pytest.fixture
+def eight_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(calls_module, "CLIENT_REQUESTS", 8)
+
+
+@pytest.mark.usefixtures("eight_requests")
+async def test_requests_wait_at_in_flight_limit(cluster: ScriptedServers, client: AsyncClient) -> None:
+    await client.get("d", [RID(9, 0)])
+    await client.write("d", WRITE)
+    answered = asyncio.Event()
+    before = sum(calls(cluster, "Get"))
+    for node in cluster.nodes:
+        node.before["Get"] = [answered.wait] * 100
+    reads = [asyncio.ensure_future(client.get("d", [RID(9, position)])) for position in range(40)]
+    await async_until(lambda: sum(calls(cluster, "Get")) >= before + 8)
+    # Writes do not wait for reads. A read that cannot begin within its time says why.
+    await client.write("d", WRITE)
+    assert sum(calls(cluster, "Get")) == before + 8
+    with pytest.raises(NoAnswer, match="earlier requests of this client"):
+        await client.get("d", [RID(9, 0)], timeout_s=0.1)
+    answered.set()
+    assert [list(found) for found in await asyncio.gather(*reads)] == [[RID(9, position)] for position in range(40)]
+
+
+async def test_writes_beyond_session_window_proceed_despite_cancellations(
+    client: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(writes, "ClientSession", partial(writes.ClientSession, window=3))
+    await client.write("d", WRITE)
+    pending = [asyncio.ensure_future(client.write("d", WRITE)) for _ in range(60)]
+    for number, write in enumerate(pending):
+        if number % 4 == 3:
+            await asyncio.sleep(0.001)
+            write.cancel()
+    async with asyncio.timeout(60):
+        answers = await asyncio.gather(*pending, return_exceptions=True)
+    assert all(isinstance(answer, asyncio.CancelledError | WriteResult) for answer in answers)
+    assert sum(isinstance(answer, WriteResult) for answer in answers) >= 45
+
+
+async def get_loop() -> asyncio.AbstractEventLoop:
+    return asyncio.get_running_loop()
+
+
+def test_a_closed_client_drops_the_late_result_of_a_cancelled_call() -> None:
+    thread, results = LoopThread(), list[str]()
+    loop = thread.run(get_loop())
+    thread.close()
+    loop.call_soon_threadsafe(results.append, "late")
+    assert not results
+
+
+def test_finished_coroutine_drops_the_late_result_of_a_cancelled_call() -> None:
+    results = list[str]()
+    run_coroutine(get_loop()).call_soon_threadsafe(results.append, "late")
+    assert not results

@@ -1,0 +1,126 @@
+"""A change that was applied is never reported as `NotApplied`, whatever refuses the requests after it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+
+from nodes.state import writes as applied_writes
+from quiesce import errors
+from quiesce.client import AsyncClient, AsyncPolicies
+from quiesce.client.writes import STORED_ERRORS
+from quiesce.errors import EarlierWriteOpen, NotApplied, NotAuthenticated, OutcomeUnknown, QuiesceError, StaleVersion
+from quiesce.records import create
+from quiesce.v1 import database_pb2, policy_pb2_grpc
+from quiesce_core.schema import constraints
+from quiesce_core.server.server import RpcServer
+from tests.support.client.scripted_servers import ScriptedServers, drop_response, hang, refuse
+
+WRITE = [create({}, class_name="P")]
+EXPIRED = NotAuthenticated(detail="the token has expired")
+FINAL_REFUSALS = [
+    kind
+    for kind in vars(errors).values()
+    if isinstance(kind, type) and issubclass(kind, NotApplied) and not kind.retryable
+]
+CHANGES: dict[str, tuple[str, Callable[[AsyncClient], Awaitable[Any]]]] = {
+    "write": ("Write", lambda client: client.write("d", WRITE)),
+    "statement": ("Write", lambda client: client.command("d", "INSERT INTO P SET n = 1")),
+    "create_database": ("Create", lambda client: client.create_database("d")),
+    "create_class": ("AlterSchema", lambda client: client.create_class("d", "Person")),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.long
+async def test_a_refused_retry_leaves_the_outcome_unknown(change: str) -> None:
+    method, make_change = CHANGES[change]
+    # The log answers a retry of a write with its stored outcome, and never with another one of these errors.
+    for kind in (kind for kind in FINAL_REFUSALS if method != "Write" or not issubclass(kind, STORED_ERRORS)):
+        # A new cluster each time: a late request of the previous client would take an answer of this one.
+        cluster = ScriptedServers()
+        await cluster.start(1)
+        [leader] = cluster.nodes
+        leader.after[method] = [refuse(OutcomeUnknown(detail="lost"))]
+        leader.before[method] = [hang(0), *[refuse(kind())] * 3]
+        leader.before["GetDatabase"] = [refuse(EXPIRED)]
+        try:
+            async with AsyncClient(leader.address, timeout_s=30) as client:
+                with pytest.raises(OutcomeUnknown):
+                    await make_change(client)
+        finally:
+            await cluster.stop()
+
+
+async def test_batched_writes_with_refused_retry_have_unknown_outcomes(cluster: ScriptedServers) -> None:
+    leader = cluster.nodes[0]
+    leader.dropped, leader.before["Write"] = 3, [*[hang(0)] * 3, *[refuse(EXPIRED)] * 20]
+    async with AsyncClient(leader.address, timeout_s=30) as client:
+        results = await asyncio.gather(*(client.write("d", WRITE) for _ in range(3)), return_exceptions=True)
+    assert len(cluster.applied) == 3
+    assert all(isinstance(result, OutcomeUnknown) for result in results)
+
+
+async def test_unsettled_write_blocks_later_calls(cluster: ScriptedServers) -> None:
+    leader = cluster.nodes[0]
+    leader.after["Write"], leader.before["Write"] = [drop_response()], [hang(0), *[refuse(EXPIRED)] * 20]
+    async with AsyncClient(leader.address, timeout_s=30) as client:
+        with pytest.raises(OutcomeUnknown, match="expired"):
+            await client.write("d", WRITE)
+        with pytest.raises(NotAuthenticated):
+            await client.get("d", [])
+        leader.before["Write"] = [refuse(errors.NotAllowed(user="ada", right="write"))] * 20
+        with pytest.raises(EarlierWriteOpen, match="lacks the right"):
+            await client.get("d", [])
+        leader.before["Write"] = []
+        await client.write("d", WRITE)
+    assert len(cluster.applied) == 2
+
+
+async def test_the_stored_refusal_of_a_write_is_its_outcome(cluster: ScriptedServers, client: AsyncClient) -> None:
+    cluster.nodes[0].before["Write"] = [
+        drop_response(),
+        refuse(StaleVersion()),
+        drop_response(),
+        refuse(StaleVersion()),
+    ]
+    with pytest.raises(StaleVersion):
+        await client.write("d", WRITE)
+    await client.write("d", WRITE)
+
+
+def test_stored_errors_cover_errors_of_applied_writes() -> None:
+    imported = [*vars(applied_writes).values(), *vars(constraints).values()]
+    assert {kind for kind in FINAL_REFUSALS if any(kind is value for value in imported)} <= set(STORED_ERRORS)
+
+
+async def test_failed_index_build_poll_is_not_reported_as_not_applied(
+    cluster: ScriptedServers, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    building = database_pb2.Database(name="d", indexes=[{"name": "P.n", "build": {}}])
+    monkeypatch.setattr(cluster, "alter", lambda _: building)
+    for node in cluster.nodes:
+        node.before["GetDatabase"] = [refuse(EXPIRED)]
+    with pytest.raises(OutcomeUnknown, match="was created"):
+        await client.create_index("d", "P", ["n"])
+
+
+async def test_refusal_after_coordinator_failover_is_not_reported_as_not_applied() -> None:
+    refusals: list[QuiesceError] = [errors.Unavailable(detail="lost"), EXPIRED, EXPIRED]
+
+    class Refusing(policy_pb2_grpc.PoliciesServicer):
+        async def Pause(self, _request: Any, _context: Any) -> Any:  # noqa: N802
+            raise refusals.pop(0)
+
+    server = RpcServer("127.0.0.1:0")
+    policy_pb2_grpc.add_PoliciesServicer_to_server(Refusing(), server.grpc)
+    port = await server.start([])
+    async with AsyncPolicies(f"127.0.0.1:{port},localhost:{port}") as policies:
+        with pytest.raises(OutcomeUnknown):
+            await policies.pause("nightly")
+        with pytest.raises(NotAuthenticated):
+            await policies.pause("nightly")
+    await server.stop(0)

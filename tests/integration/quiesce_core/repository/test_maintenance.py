@@ -1,0 +1,195 @@
+"""Checks and copies of whole repositories."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from quiesce.errors import DamagedObject, RepositoryFull, RepositoryUnusable, UnknownDatabase
+from quiesce.v1.record_pb2 import ScanResponse
+from quiesce_core.base.throttle import Throttle
+from quiesce_core.orientdb.exporter import PointExportClient
+from quiesce_core.repository import Repository, open_repository, storage, verify_snapshot
+from quiesce_core.repository.check import check_repository
+from quiesce_core.repository.copying import copy_snapshot
+from quiesce_core.repository.garbage import collect_garbage
+from quiesce_core.repository.keys import create_repository, generate_key
+from quiesce_core.repository.recovery_point import RecoveryPoint
+from quiesce_core.repository.removal import remove_snapshot
+from quiesce_core.repository.summary import read_statistics
+from quiesce_tools.cli.main import run
+from tests.support.nodes.snapshots import build_sample_store, take_snapshot
+from tests.support.repository.contents import list_object_names, overwrite_object
+from tests.support.repository.fixtures import LOCAL_STORAGE_KINDS
+
+DAY_MS = 24 * 3_600_000
+
+
+pytestmark = pytest.mark.usefixtures("no_power_is_lost")
+
+
+@pytest.fixture(params=LOCAL_STORAGE_KINDS)
+def storage_kind(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+@pytest.fixture
+def repository(address: str) -> Repository:
+    """A repository with five snapshots that share pages, and have deltas."""
+    opened, store = open_repository(address, create=True), build_sample_store(pages=2)
+    for number in range(5):
+        store.put(1, 3, number, b'{"n":%d}' % number * 100)
+        manifest, _ = take_snapshot(store, opened, f"s{number}")
+    assert manifest.totals.delta_pages
+    return opened
+
+
+def test_intact_repository_is_checked_incrementally(repository: Repository, monkeypatch: pytest.MonkeyPatch) -> None:
+    packs = len(repository.list_packs())
+    read = [check_repository(repository, 0.0001, now_ms) for now_ms in range(1, packs + 1)]
+    assert not any(report.damages for report in read)
+    assert read[0].snapshots == 5
+    assert read[0].unused_bytes == 0
+    # Each run has read another pack.
+    assert sum(report.read_bytes for report in read) == read[0].stored_bytes
+    assert check_repository(repository, 1, 99).read_bytes == read[0].stored_bytes
+    assert check_repository(repository, 0, 99).read_bytes == 0
+
+    def refuse(*_: object) -> None:
+        raise RepositoryUnusable(repository=repository.location, detail="it is read-only")
+
+    monkeypatch.setattr(repository.objects, "put_if_absent", refuse)
+    assert check_repository(repository, 1, 99).read_bytes == read[0].stored_bytes
+
+
+def test_statistics_report_saved_and_unused_bytes(repository: Repository) -> None:
+    before = read_statistics(repository)
+    assert (before.snapshots, before.unused_bytes) == (5, 0)
+    assert before.raw_bytes > 2 * before.unique_bytes > 4 * before.compressed_bytes
+    assert before.compressed_bytes < before.stored_bytes
+    assert before.objects == len(list_object_names(repository))
+    # The first snapshot has nothing of its own: its changed page is the base of deltas.
+    remove_snapshot(repository, "s0", lambda _: None, now_ms=1)
+    assert read_statistics(repository).unused_bytes == 0
+    remove_snapshot(repository, "s1", lambda _: None, now_ms=1)
+    after = read_statistics(repository)
+    lost = before.compressed_bytes - after.compressed_bytes
+    assert 0 < lost < after.unused_bytes < lost + 1_000
+
+
+def test_each_damage_is_reported_with_the_snapshots_that_need_the_object(repository: Repository) -> None:
+    first = repository.read_manifest("s0").packs[0].digest
+    last = next(pack.digest for pack in repository.read_manifest("s4").packs if pack.digest != first)
+    data = repository.objects.get(storage.format_pack_name(first), 1 << 20)
+    overwrite_object(repository, storage.format_pack_name(first), data[:-1] + b"?")
+    overwrite_object(repository, storage.format_pack_name(last), None)
+    overwrite_object(repository, storage.format_manifest_name("s2"), b"{}")
+    # Without reading data, the missing pack is found, but not the changed byte.
+    assert len(check_repository(repository, 0, 1).damages) == 2
+    found = {damage.error.fields["object"]: damage.snapshots for damage in check_repository(repository, 1, 1).damages}
+    assert found[repository.objects.to_stored_name(storage.format_pack_name(first))] == ["s0", "s1", "s3", "s4"]
+    assert found[repository.objects.to_stored_name(storage.format_pack_name(last))][-1] == "s4"
+    assert found[storage.format_manifest_name("s2")] == []
+    # Known damage is always read again.
+    assert len(check_repository(repository, 0, 2).damages) == len(found) == 3
+
+
+def test_copy_transfers_only_missing_objects_and_restores_standalone(repository: Repository, tmp_path: Path) -> None:
+    key = generate_key()
+    create_repository(str(tmp_path / "copy"), {"cluster": key}, 1)
+    target = open_repository(tmp_path / "copy", key=key)
+    now_s = [0.0]
+    limit = Throttle(1_000, lambda: now_s[0], lambda pause_s: now_s.append(now_s.pop() + pause_s))
+    for manifest in repository.list_snapshots():
+        assert copy_snapshot(repository, target, manifest, lambda _done, _total: None, limit)
+        assert not copy_snapshot(repository, target, manifest, lambda _done, _total: None)
+        verify_snapshot(target, manifest.snapshot_id)
+    assert target.list_pack_sizes() == repository.list_pack_sizes()
+    assert now_s[0] == pytest.approx(sum(target.list_pack_sizes().values()) / 1_000, abs=0.001)
+    assert [one.content_id for one in target.list_snapshots()] == [
+        one.content_id for one in repository.list_snapshots()
+    ]
+    remove_snapshot(target, "s0", lambda _: None, now_ms=1)
+    assert not check_repository(target, 1, 1).damages
+
+
+def test_a_copy_that_fails_leaves_no_snapshot_and_can_be_repeated(
+    repository: Repository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    target, manifest = open_repository(tmp_path / "copy", create=True), repository.read_manifest("s4")
+    real, puts = type(target.objects).put_if_absent, [0]
+
+    def fill_up(store: object, name: str, data: bytes) -> bool:
+        puts[0] += name.startswith("packs/")
+        if puts[0] > 1:
+            raise RepositoryFull(repository="copy", detail="full")
+        return real(store, name, data)  # type: ignore[arg-type]
+
+    monkeypatch.setattr(type(target.objects), "put_if_absent", fill_up)
+    with pytest.raises(RepositoryFull):
+        copy_snapshot(repository, target, manifest, lambda _done, _total: None)
+    monkeypatch.undo()
+    assert target.list_snapshots() == []
+    assert copy_snapshot(repository, target, manifest, lambda _done, _total: None)
+    verify_snapshot(target, "s4")
+
+
+def test_a_copy_keeps_objects_that_were_garbage_in_the_target(repository: Repository, tmp_path: Path) -> None:
+    target, manifest = open_repository(tmp_path / "copy", create=True), repository.read_manifest("s0")
+    copy_snapshot(repository, target, manifest, lambda _done, _total: None)
+    remove_snapshot(target, "s0", lambda _: None, now_ms=1)
+    collect_garbage(target, DAY_MS)
+    assert copy_snapshot(repository, target, manifest, lambda _done, _total: None)
+    assert not collect_garbage(target, 9 * DAY_MS).removed
+    verify_snapshot(target, "s0")
+
+
+async def test_a_snapshot_is_read_like_a_scan_of_its_database(repository: Repository) -> None:
+    point = RecoveryPoint(repository, repository.read_manifest("s4"))
+    contents = PointExportClient(point.open_database("world"), point.position.log_index)
+    messages = [ScanResponse.FromString(message) async for message in contents.scan_packed("world")]
+    definition, records = messages[0].database, [record for message in messages for record in message.records]
+    assert {cluster.name: cluster.records for cluster in definition.clusters} == {"default": 44, "city": 40}
+    assert [(r.cluster, r.position) for r in records] == sorted((r.cluster, r.position) for r in records)
+    assert len(records) == 84
+    assert records[1].body == b'{"n":1}' * 100
+    with pytest.raises(UnknownDatabase):
+        point.open_database("nope")
+
+
+def test_progress_of_a_check_ends_at_its_total(tmp_path: Path) -> None:
+    repository = open_repository(tmp_path, create=True)
+    take_snapshot(build_sample_store(pages=1), repository, "s1")
+    steps = []
+    # A pack is read as a whole, and this one is more than the part that is asked for.
+    report = check_repository(repository, 0.05, 1, lambda done, total: steps.append((done, total)))
+    assert steps == [(report.read_bytes, report.read_bytes)]
+
+
+def test_maintenance_commands(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    one, other = str(tmp_path / "one"), str(tmp_path / "other")
+    take_snapshot(build_sample_store(pages=1), open_repository(one, create=True), "s1")
+    assert run(["repository", "copy", one, other]) == 0
+    assert run(["repository", "stats", other]) == 0
+    assert run(["repository", "check", other, "--read-data", "100%"]) == 0
+    assert "Damaged:" in capsys.readouterr().out
+    next((tmp_path / "other").glob("packs/*/*")).unlink()
+    assert run(["repository", "check", other]) == DamagedObject.exit_code
+    assert "Needed by s1" in "".join(capsys.readouterr())
+    assert run(["repository", "check", other, "--read-data", "500%"]) == 2
+
+
+def test_sweep_reads_per_object_do_not_grow_with_object_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    repository, count = open_repository(tmp_path, create=True), 200
+    for number in range(count):
+        repository.objects.put_if_absent(storage.format_pack_name(f"{number:064x}"), b"x")
+    get, sizes = repository.objects.get, []
+
+    def counted_get(name: str, *arguments: int) -> bytes:
+        sizes.append(len(data := get(name, *arguments)))
+        return data
+
+    monkeypatch.setattr(repository.objects, "get", counted_get)
+    assert len(collect_garbage(repository, 1, grace_ms=0).removed) == count
+    assert sum(sizes) < 1_000 * count

@@ -1,0 +1,237 @@
+"""Storages for repositories: what all of them promise, and how a directory keeps it."""
+
+from __future__ import annotations
+
+import errno
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
+from pathlib import Path
+
+import pytest
+
+from quiesce.errors import DamagedObject, RepositoryFull, RepositoryUnusable
+from quiesce_core.repository import DirectoryStore, ObjectStore, open_repository, storage
+from quiesce_core.repository.archive_upkeep import prune_archive
+from quiesce_core.repository.storage import TEMP_FILE_GRACE_S
+from scripts.harness.archives import make_change, write_archive
+from tests.support.e2e.small_disks import use_all_space
+
+
+@pytest.fixture
+def any_store(address: str) -> ObjectStore:
+    return open_repository(address, create=True).objects
+
+
+def test_an_object_can_be_read_in_whole_and_in_part(any_store: ObjectStore) -> None:
+    assert any_store.put_if_absent("a/b/c", b"hello")
+    assert any_store.get("a/b/c") == b"hello"
+    assert any_store.get_range("a/b/c", 1, 3) == b"ell"
+    assert any_store.get_range("a/b/c", 3, 30) == b"lo"
+    assert any_store.get_range("a/b/c", 9, 3) == b""
+    assert any_store.get_size("a/b/c") == 5
+    assert [(found.name, found.size) for found in any_store.list_objects("a")] == [("a/b/c", 5)]
+    assert list(any_store.list_objects("x")) == []
+    with pytest.raises(DamagedObject, match="more than"):
+        any_store.get("a/b/c", 4)
+
+
+def test_no_object_is_overwritten(any_store: ObjectStore) -> None:
+    assert any_store.put_if_absent("a", b"first")
+    assert not any_store.put_if_absent("a", b"second")
+    assert any_store.get("a") == b"first"
+
+
+def test_one_of_many_writers_creates_an_object(any_store: ObjectStore) -> None:
+    with ThreadPoolExecutor(8) as pool:
+        created = list(pool.map(lambda n: any_store.put_if_absent("a/b", b"%d" % n), range(40)))
+    assert created.count(True) == 1
+    assert any_store.get("a/b") == b"%d" % created.index(True)
+
+
+def test_a_missing_object(any_store: ObjectStore) -> None:
+    any_store.put_if_absent("a", b"x")
+    any_store.delete("a")
+    any_store.delete("a")
+    for read in (any_store.get, any_store.get_size, lambda name: any_store.get_range(name, 0, 1)):
+        with pytest.raises(FileNotFoundError):
+            read("a")
+    assert any_store.put_if_absent("a", b"again")
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> DirectoryStore:
+    return DirectoryStore(tmp_path / "made" / "by" / "it")
+
+
+def files(root: Path) -> list[str]:
+    return sorted(str(path.relative_to(root)) for path in root.rglob("*") if path.is_file())
+
+
+def test_put_works_without_hard_links(store: DirectoryStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object) -> None:
+        raise OSError(errno.EPERM, "no links here")
+
+    monkeypatch.setattr(os, "link", refuse)
+    assert store.put_if_absent("a", b"first")
+    assert not store.put_if_absent("a", b"second")
+    assert store.get("a") == b"first"
+    assert files(store.root) == ["a"]
+
+
+def test_only_the_owner_and_a_group_that_is_allowed_can_read(tmp_path: Path) -> None:
+    modes = {}
+    for name, mode in (("private", None), ("shared", 0o2770)):
+        root = tmp_path / name
+        if mode is not None:
+            root.mkdir()
+            root.chmod(mode)
+        DirectoryStore(root).put_if_absent("packs/ab/object", b"x")
+        places = (root, root / "packs", root / "packs/ab", root / "packs/ab/object")
+        modes[name] = [oct(place.stat().st_mode & 0o7777) for place in places]
+    assert modes == {"private": ["0o700"] * 3 + ["0o600"], "shared": ["0o2770"] * 3 + ["0o660"]}
+
+
+SYNC_DIRECTORY = f"{storage.__name__}.fsync"
+
+
+@pytest.mark.parametrize("step", ["os.write", "os.fsync", "os.link", SYNC_DIRECTORY])
+@pytest.mark.parametrize(
+    ("code", "error"),
+    [
+        (errno.ENOSPC, RepositoryFull),
+        (errno.EDQUOT, RepositoryFull),
+        (errno.EROFS, RepositoryUnusable),
+        (errno.EACCES, RepositoryUnusable),
+        (errno.EIO, RepositoryUnusable),
+    ],
+)
+def test_a_step_that_fails_leaves_no_object(
+    store: DirectoryStore, monkeypatch: pytest.MonkeyPatch, step: str, code: int, error: type[Exception]
+) -> None:
+    store.put_if_absent("a/before", b"x")
+
+    def fail(*_: object) -> None:
+        raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr(step, fail)
+    with pytest.raises(error, match=os.strerror(code)):
+        store.put_if_absent("a/object", b"data")
+    monkeypatch.undo()
+    # After the name is given only the directory's own fsync is missing: there whole, and put again without harm.
+    assert files(store.root) == (["a/before", "a/object"] if step == SYNC_DIRECTORY else ["a/before"])
+    store.put_if_absent("a/object", b"data")
+    assert store.get("a/object") == b"data"
+
+
+def test_crash_before_rename_leaves_no_object(store: DirectoryStore) -> None:
+    script = (
+        "import os, sys; from pathlib import Path; from quiesce_core.repository import DirectoryStore\n"
+        "os.link = lambda part, path: os.kill(os.getpid(), 9)\n"
+        "DirectoryStore(Path(sys.argv[1])).put_if_absent('a/object', b'data')"
+    )
+    died = subprocess.run([sys.executable, "-c", script, str(store.root)], check=False)
+    assert died.returncode == -9
+    assert list(store.list_objects("a")) == []
+    (part,) = files(store.root)
+    now = (store.root / part).stat().st_mtime
+    store.remove_stale_temp_files(now + TEMP_FILE_GRACE_S - 1)
+    assert files(store.root) == [part]
+    store.remove_stale_temp_files(now + TEMP_FILE_GRACE_S + 1)
+    assert files(store.root) == []
+
+
+def test_file_instead_of_directory_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "file").write_text("x")
+    with pytest.raises(RepositoryUnusable, match="Not a directory"):
+        open_repository(tmp_path / "file" / "below", create=True)
+    with pytest.raises(RepositoryUnusable):
+        open_repository(tmp_path / "file", create=True)
+
+
+@pytest.mark.skipif(os.geteuid() == 0, reason="permissions do not bind root")
+def test_read_only_directory_is_refused(tmp_path: Path) -> None:
+    tmp_path.chmod(0o500)
+    with pytest.raises(RepositoryUnusable, match="Permission denied"):
+        open_repository(tmp_path / "repository", create=True)
+
+
+@pytest.fixture
+def small_disk(tmp_path: Path) -> Iterator[Path]:
+    mounted = tmp_path / "small"
+    mounted.mkdir()
+    command = ["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", str(mounted)]
+    if os.geteuid() != 0 or subprocess.run(command, check=False, capture_output=True).returncode != 0:
+        pytest.skip("needs root, and the right to mount a tmpfs of 1 MiB")
+    yield mounted
+    subprocess.run(["umount", str(mounted)], check=True)
+
+
+def test_a_full_disk(small_disk: Path) -> None:
+    repository = open_repository(small_disk, create=True)
+    with pytest.raises(RepositoryFull, match="No space left"):
+        repository.objects.put_if_absent("packs/ab/object", bytes(2 << 20))
+    assert files(small_disk) == [storage.BALLAST_FILE, "format.json"]
+    assert repository.objects.put_if_absent("packs/ab/object", b"fits")
+
+
+@pytest.mark.usefixtures("small_groups")
+def test_archive_is_pruned_without_a_free_byte(small_disk: Path) -> None:
+    archive = write_archive(open_repository(small_disk, create=True), "c0ffee", list(map(make_change, range(1, 50))))
+    for first_group in (1, 2):
+        use_all_space(small_disk)
+        with pytest.raises(RepositoryFull):
+            write_archive(archive.repository, "c0ffee", [make_change(50)])
+        assert prune_archive(archive, first_group, 0)
+
+
+def test_data_and_name_are_synced_in_order_before_return(
+    store: DirectoryStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store.put_if_absent("a/before", b"x")
+    steps: list[str] = []
+    real_fsync, real_link = os.fsync, os.link
+
+    def fsync(descriptor: int) -> None:
+        steps.append("fsync " + Path(f"/proc/self/fd/{descriptor}").readlink().suffix)
+        real_fsync(descriptor)
+
+    def link(part: Path, path: Path) -> None:
+        steps.append("link")
+        real_link(part, path)
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    monkeypatch.setattr(os, "link", link)
+    store.put_if_absent("a/object", b"data")
+    assert steps[:2] == ["fsync .part", "link"]
+    assert "fsync " in steps[2:]
+    steps.clear()
+    # The second writer must not answer before the name of the first one's file is on the disk.
+    store.put_if_absent("a/object", b"data")
+    assert "fsync " in steps[2:]
+
+
+def test_a_large_object_is_synced_in_parts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    lengths = []
+    monkeypatch.setattr(storage.os, "fsync", lambda descriptor: lengths.append(os.fstat(descriptor).st_size))
+    data = os.urandom((2 << 20) + 5)
+    DirectoryStore(tmp_path).put_if_absent("large", data)
+    assert len(data) in lengths
+    assert all(after - before <= 1 << 20 for before, after in pairwise([0, *lengths]))
+    assert (tmp_path / "large").read_bytes() == data
+
+
+@pytest.mark.parametrize("clients_wait", [True, False])
+def test_a_large_object_is_written_with_pauses_while_clients_wait(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, clients_wait: bool
+) -> None:
+    pauses: list[float] = []
+    syncs: list[int] = []
+    monkeypatch.setattr(storage.time, "sleep", pauses.append)
+    monkeypatch.setattr(storage.os, "fsync", syncs.append)
+    DirectoryStore(tmp_path, lambda: clients_wait).put_if_absent("large", bytes(2 << 20))
+    assert bool(pauses) is clients_wait
+    assert (len(syncs) > 4) is clients_wait, "without clients, the parts are larger"

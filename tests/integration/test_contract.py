@@ -1,0 +1,258 @@
+"""What the proto files promise to clients in any language, for every method of every service."""
+
+import asyncio
+import importlib
+import pkgutil
+import re
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+from google.protobuf import json_format, message_factory
+from google.protobuf.descriptor import Descriptor, FieldDescriptor, MethodDescriptor
+from google.protobuf.descriptor_pool import DescriptorPool
+from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
+
+import quiesce.v1
+from coordinator.backup import pacing, transitions
+from coordinator.schedule import policies, service
+from coordinator.snapshots.service import MAX_LISTED_OTHERS
+from coordinator.transfer.service import CHUNK_BYTES
+from quiesce.errors import MaxResponseBytesExceeded
+from quiesce.indexing import MAX_KEY_BYTES
+from quiesce.limits import (
+    ASSERTIONS,
+    BATCH_OPERATIONS,
+    REQUEST_BYTES,
+    REQUEST_TEXT,
+    RESPONSE_BYTES,
+    TOKENS,
+    USER_DATABASES,
+)
+from quiesce.rpc import from_rpc_error, open_channel
+from quiesce.v1.database_pb2 import GetDatabaseRequest
+from quiesce_core.repository.recovery_kit import MAX_RECEIPTS
+from quiesce_core.server.access import ROLE_RIGHTS
+from quiesce_core.server.server import RpcServer
+from quiesce_core.snapshot.manifest import MAX_ANCESTORS
+from tests.support.sampling import EXHAUSTIVE
+
+MODULES = [module.name for module in pkgutil.iter_modules(quiesce.v1.__path__) if module.name.endswith("_pb2")]
+SERVICES = [
+    service
+    for module in MODULES
+    for service in importlib.import_module(f"quiesce.v1.{module}").DESCRIPTOR.services_by_name.values()
+]
+# `Peer` is not for clients.
+METHODS = {f"{one.name}.{method.name}": method for one in SERVICES if one.name != "Peer" for method in one.methods}
+
+NODES = 9
+# The maximum number of items of a field, or of bytes in a text. A field that a response may have needs a row here,
+# unless the caller can set `max_response_bytes`.
+LIMITS = {
+    "ApplyRetentionResponse.decisions": 0,  # These three are left out if they are too large.
+    "ApplyRetentionResponse.refused": 0,
+    "ApplyRetentionResponse.removed": 0,
+    "BackupPreview.candidates": NODES,
+    "ClientImpact.timeline": pacing.TIMELINE_POINTS,
+    "NextRun.policy": 64,
+    "ResolvedTarget.warnings": 6,
+    # It names at most 1,000 databases and 1,000 indexes.
+    "RestorePlan.point_manifest": 1_500_000,
+    "RestoreProgress.point_manifest": 1_500_000,
+    "Database.allocation": 0,  # Only snapshots have it.
+    "Database.classes": 0,  # These are left out of the answer to `Databases.Create` if they are too large.
+    "Database.clusters": 0,
+    "Database.indexes": 0,
+    "Database.preserved": 0,
+    "Database.rebuilds": 0,  # A new database has none.
+    "DrillReport.parts": 10,
+    "ExportResponse.data": CHUNK_BYTES,
+    "ExportResponse.report": CHUNK_BYTES,
+    "ImportResponse.report": CHUNK_BYTES,
+    "IndexEntry.key": MAX_KEY_BYTES,
+    "Job.confirmed_nodes": NODES,
+    "Job.diverged_nodes": NODES,
+    "Job.events": transitions.EVENT_LIMIT + 10,
+    "KitReceipts.receipts": MAX_RECEIPTS,
+    "LatencyHistogram.calls": 400,
+    "LatencyHistogram.upper_us": 400,
+    "ListNextRunsResponse.runs": service.MAX_RUNS,
+    "MemberList.ancestors": MAX_ANCESTORS,
+    "MemberList.members": NODES,
+    "MemberList.removed_node_ids": 10_000,
+    # The file ca.crt of the node. A bundle of all public authorities has about 150.
+    "DiskSpace.holders": 10,
+    "NodeStatus.authority_fingerprints": 200,
+    "NodeStatus.checkpoints": 10,
+    "NodeStatus.diverged_nodes": NODES,
+    "NodeStatus.history": 64,
+    "NodeStatus.members": NODES,
+    "NodeStatus.state_transfers": NODES,
+    "OtherSnapshots.cluster_ids": MAX_LISTED_OTHERS,
+    "OtherSnapshots.policies": MAX_LISTED_OTHERS,
+    "Policy.copies": 8,
+    "Policy.events": policies.EVENT_LIMIT,
+    "PolicySpec.databases": 50,
+    "Policy.warnings": 8,
+    "PolicySpec.copy_to": 8,
+    "PolicySpec.assertions": ASSERTIONS,
+    "Record.body": 0,  # Answers to writes have no bodies.
+    "RepositoryStatus.error_fields": 10,
+    "RestoreExclusions.databases": REQUEST_BYTES // REQUEST_TEXT,  # These two repeat a request.
+    "RestoreExclusions.indexes": REQUEST_BYTES // REQUEST_TEXT,
+    "RetentionDecision.reasons": 100,
+    "ScanIndexResponse.entries": 40,
+    "SnapshotProgress.manifest_draft": 0,  # The coordinator removes it from the progress of a job.
+    "TransferMessage.facts": REQUEST_TEXT,
+    "User.databases": USER_DATABASES,
+    "User.roles": len(ROLE_RIGHTS),
+    "User.tokens": TOKENS,
+    "WriteResponse.written": BATCH_OPERATIONS,
+}
+
+
+def compute_max_message_bytes(kind: Descriptor, limits: dict[str, int]) -> int:
+    """Return the maximum size of a message, in bytes."""
+    return sum(12 + compute_max_field_bytes(field, limits) for field in kind.fields)
+
+
+def compute_max_field_bytes(field: FieldDescriptor, limits: dict[str, int]) -> int:
+    name = f"{field.containing_type.name}.{field.name}"
+    assert name in limits or not (field.is_repeated or field.type == field.TYPE_BYTES), f"{name} has no limit"
+    limit = limits.get(name, 1)
+    if limit == 0:
+        return 0
+    if field.type == field.TYPE_BYTES:
+        return limit
+    if field.type == field.TYPE_STRING:
+        return limit * REQUEST_TEXT if field.is_repeated else limits.get(name, REQUEST_TEXT)
+    return limit * (12 + compute_max_message_bytes(field.message_type, limits) if field.message_type else 10)
+
+
+def test_a_response_fits_the_default_of_grpc_clients_unless_the_request_allows_more() -> None:
+    for name, method in METHODS.items():
+        if "max_response_bytes" not in method.input_type.fields_by_name:
+            assert compute_max_message_bytes(method.output_type, LIMITS) < RESPONSE_BYTES, name
+
+
+def test_every_limit_of_a_field_is_needed() -> None:
+    used: set[str] = set()
+
+    class Used(dict[str, int]):
+        def get(self, name: str, default: Any = None) -> Any:
+            used.add(name)
+            return super().get(name, default)
+
+    for method in METHODS.values():
+        if "max_response_bytes" not in method.input_type.fields_by_name:
+            compute_max_message_bytes(method.output_type, Used(LIMITS))
+    assert set(LIMITS) - used == set()
+
+
+def build_padded_message(kind: Descriptor, size: int) -> Any:
+    """Return a message with one more field, of `size` bytes."""
+    message = message_factory.GetMessageClass(kind)()
+    message.MergeFromString(b"\xfa\xff\x03" + _varint(size) + bytes(size))
+    return message
+
+
+def _varint(number: int) -> bytes:
+    return bytes([number & 127 | 128, *_varint(number >> 7)]) if number > 127 else bytes([number])
+
+
+class OversizedHandler(grpc.GenericRpcHandler):
+    """Answers every method with a message of 4 MiB and a few bytes."""
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
+        method = METHODS[".".join(handler_call_details.method.rsplit(".", 1)[1].split("/"))]
+
+        async def answer(_request: Any, _context: Any) -> Any:
+            return build_padded_message(method.output_type, RESPONSE_BYTES)
+
+        async def answers(_request: Any, _context: Any) -> Any:
+            yield build_padded_message(method.output_type, RESPONSE_BYTES)
+
+        create: Any = getattr(grpc, f"{_shape(method)}_rpc_method_handler")
+        parse = message_factory.GetMessageClass(method.input_type).FromString
+        return create(
+            answers if method.server_streaming else answer, parse, lambda message: message.SerializeToString()
+        )
+
+
+def _shape(method: MethodDescriptor) -> str:
+    return "_".join("stream" if streams else "unary" for streams in (method.client_streaming, method.server_streaming))
+
+
+@pytest.fixture
+async def oversized() -> AsyncIterator[grpc.aio.Channel]:
+    server = RpcServer("127.0.0.1:0")
+    server.grpc.add_generic_rpc_handlers([OversizedHandler()])
+    async with open_channel(f"127.0.0.1:{await server.start([])}") as channel:
+        yield channel
+    await server.stop(0)
+
+
+async def test_no_handler_exceeds_what_its_caller_accepts(oversized: grpc.aio.Channel) -> None:
+    async def call(method: MethodDescriptor, request: bytes) -> Any:
+        path = f"/{method.containing_service.full_name}/{method.name}"
+        sent: Any = getattr(oversized, _shape(method))(path)(iter([request]) if method.client_streaming else request)
+        async with asyncio.timeout(60):
+            return await (anext(aiter(sent)) if method.server_streaming else sent)
+
+    # One interceptor checks all methods, so one method of each kind stands for the others.
+    by_kind = {
+        (_shape(method), "max_response_bytes" in method.input_type.fields_by_name): method
+        for method in METHODS.values()
+    }
+    for method in (METHODS if EXHAUSTIVE else by_kind).values():
+        with pytest.raises(grpc.aio.AioRpcError) as refused:
+            await call(method, b"")
+        assert isinstance(from_rpc_error(refused.value, addresses="a"), MaxResponseBytesExceeded), method.name
+        if "max_response_bytes" in method.input_type.fields_by_name:
+            allows: Any = message_factory.GetMessageClass(method.input_type)(max_response_bytes=5 << 20)
+            assert len(await call(method, allows.SerializeToString())) > RESPONSE_BYTES
+
+
+async def test_a_client_without_proto_files_can_send_json() -> None:
+    """Tools such as grpcurl read the descriptors from the server."""
+
+    def look(port: int) -> None:
+        with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
+            served = ProtoReflectionDescriptorDatabase(channel)
+            assert {one.full_name for one in SERVICES} <= set(served.get_services())
+            method = DescriptorPool(served).FindServiceByName("quiesce.v1.Databases").methods_by_name["Get"]
+            request = json_format.Parse('{"name": "people"}', message_factory.GetMessageClass(method.input_type)())
+            assert request.SerializeToString() == GetDatabaseRequest(name="people").SerializeToString()
+
+    server = RpcServer("127.0.0.1:0")
+    await asyncio.to_thread(look, await server.start([one.full_name for one in SERVICES]))
+    await server.stop(0)
+
+
+def test_generated_names_do_not_collide() -> None:
+    files = [importlib.import_module(f"quiesce.v1.{module}").DESCRIPTOR for module in MODULES]
+    types = {name for file in files for name in (*file.message_types_by_name, *file.enum_types_by_name)}
+    # In Java each file is a class too. By default it would have the name of the file, such as `Drill`.
+    classes = {file.GetOptions().java_outer_classname for file in files}
+    assert "" not in classes
+    assert len(classes) == len(files)
+    assert not classes & types
+    assert {file.GetOptions().go_package for file in files} == {"quiesce/v1;quiescev1"}
+
+
+def services(project_root: Path) -> Iterator[tuple[str, str]]:
+    """Yield the name of each service and its comment."""
+    for path in sorted((project_root / "proto" / "quiesce" / "v1").glob("*.proto")):
+        for comment, name in re.findall(r"((?:^//.*\n)+)service (\w+)", path.read_text(), re.MULTILINE):
+            yield name, " ".join(comment.replace("//", "").split())
+
+
+def test_each_service_documents_its_daemon_and_message_sizes(project_root: Path) -> None:
+    comments = dict(services(project_root))
+    assert set(comments) == {one.name for one in SERVICES}
+    for name, comment in comments.items():
+        assert "Offered by" in comment, name
+        assert "4 MiB" in comment or name == "Peer", name

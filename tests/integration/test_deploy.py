@@ -1,0 +1,335 @@
+"""The files in deploy/: the configurations are valid, the units start and stop as intended, the alerts fire."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+from typing import Any
+
+import click
+import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+from ruamel.yaml import YAML
+
+from coordinator.config import KEYS as COORDINATOR_KEYS
+from coordinator.config import CoordinatorConfig, parse_coordinator_config
+from nodes.config import KEYS as NODE_KEYS
+from nodes.config import NodeConfig, parse_node_config
+from quiesce.client.connections import split_addresses
+from quiesce.errors import ExitCode, Scope, list_error_classes
+from quiesce_core.daemon.configuration import read_toml
+from quiesce_tools.cli.commands.coordinator import start_coordinator
+from quiesce_tools.cli.commands.node import start_node
+from quiesce_tools.cli.main import cli
+from quiesce_tools.cli.options import TIMEOUT_S
+from scripts.harness.paths import program
+from tests.support.deploy_files import list_known_variables, parse_arguments
+from tests.support.e2e.metrics import dashboard_queries
+
+
+def test_the_node_example_is_valid(project_root: Path) -> None:
+    config = parse_node_config(read_toml(project_root / "deploy" / "config" / "node.toml", NODE_KEYS))
+    assert set(config.members) == {1, 2, 3}
+    assert config.members[config.node_id] == config.advertise
+
+
+def test_the_coordinator_example_is_valid(project_root: Path) -> None:
+    config = parse_coordinator_config(
+        read_toml(project_root / "deploy" / "config" / "coordinator.toml", COORDINATOR_KEYS)
+    )
+    assert len(config.cluster) == 3
+    assert config.timeouts.lease_ms == 30_000
+
+
+@pytest.mark.parametrize("daemon", ["node", "coordinator"])
+def test_a_unit_starts_its_daemon_with_its_file(project_root: Path, daemon: str) -> None:
+    unit = (project_root / "deploy" / "systemd" / f"quiesce-{daemon}.service").read_text()
+    assert f"ExecStart=/opt/quiesce/bin/quiesce {daemon} --config /etc/quiesce/{daemon}.toml\n" in unit
+    (codes,) = re.findall(r"^RestartPreventExitStatus=(.*)$", unit, re.MULTILINE)
+    of_data = {ExitCode.DAMAGED} if daemon == "node" else set()
+    assert {int(code) for code in codes.split()} == {ExitCode.INVALID, ExitCode.FINAL, *of_data}
+
+
+def test_a_node_is_not_restarted_if_an_operator_must_act_first() -> None:
+    final = {
+        error.__name__ for error in list_error_classes() if error.exit_code in (2, 8, 10) and error.scope is Scope.NODE
+    }
+    of_data = {"DamagedLog", "DamagedStore", "DiskFailed", "DirectoryNotEmpty", "DirectoryLost", "LogRolledBack"}
+    of_data.add("DatabaseNotRestored")
+    assert final == {"InvalidConfiguration", "NodeBelowLevel", "NodeRemoved", "UpgradeRequired", *of_data}
+
+
+@pytest.mark.parametrize("daemon", ["node", "coordinator", "web"])
+def test_systemd_accepts_unit(project_root: Path, tmp_path: Path, daemon: str) -> None:
+    unit = (project_root / "deploy" / "systemd" / f"quiesce-{daemon}.service").read_text()
+    # It checks that the program exists, so the unit gets the path of this environment.
+    there = tmp_path / f"quiesce-{daemon}.service"
+    there.write_text(unit.replace("/opt/quiesce/bin/quiesce", f"{Path(sys.executable).parent}/quiesce"))
+    command = [
+        program("systemd-analyze", "Debian's package systemd"),
+        "verify",
+        "--man=no",
+        "--recursive-errors=no",
+        there,
+    ]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+    # It reports unknown settings as warnings, and still succeeds.
+    assert (done.returncode, done.stderr + done.stdout) == (0, "")
+
+
+def sections(unit: str) -> list[tuple[str, str, str]]:
+    """Return (section, key, value) of each line."""
+    section, found = "", list[tuple[str, str, str]]()
+    for line in unit.splitlines():
+        if line.startswith("["):
+            section = line.strip("[]")
+        elif line and not line.startswith("#"):
+            key, _, value = line.partition("=")
+            found.append((section, key, value))
+    return found
+
+
+def test_units_may_write_to_configured_directories(project_root: Path) -> None:
+    config = parse_node_config(read_toml(project_root / "deploy" / "config" / "node.toml", NODE_KEYS))
+    read = read_toml(project_root / "deploy" / "config" / "coordinator.toml", COORDINATOR_KEYS)
+    repository = parse_coordinator_config(read).repositories["default"]
+    for daemon in ("node", "coordinator"):
+        lines = sections((project_root / "deploy" / "systemd" / f"quiesce-{daemon}.service").read_text())
+        assert len(lines) == len(set(lines))
+        of_service = {key: value for section, key, value in lines if section == "Service"}
+        assert of_service["ProtectSystem"] == "strict"
+        # A missing repository must not keep a daemon from its start.
+        assert of_service["ReadWritePaths"] == f"-{repository}"
+        if daemon == "node":
+            assert config.data.is_relative_to(f"/var/lib/{of_service['StateDirectory']}")
+            assert float(of_service["TimeoutStopSec"].removesuffix("s")) > config.drain_grace + config.stop_grace
+    assert ("Unit", "StartLimitIntervalSec", "0") in lines
+
+
+NODES = ("node-1", "node-2", "node-3")
+COORDINATORS = ("coordinator-1", "coordinator-2")
+REPOSITORY, CERTIFICATES = "/var/lib/quiesce-repository", "/var/lib/quiesce-certs"
+
+
+@pytest.fixture(scope="module")
+def compose(project_root: Path) -> dict[str, Any]:
+    found: dict[str, Any] = YAML(typ="safe").load(project_root / "deploy" / "compose.yaml")
+    return found
+
+
+def environment(service: dict[str, Any]) -> dict[str, str]:
+    """Return the variables of a service; `${NAME:-default}` has its default."""
+    texts = {name: str(value) for name, value in service.get("environment", {}).items()}
+    return {n: v.partition(":-")[2].removesuffix("}") if v.startswith("${") else v for n, v in texts.items()}
+
+
+def node_of(compose: dict[str, Any], name: str) -> NodeConfig:
+    service = compose["services"][name]
+    assert service["command"][0] == "node"
+    return parse_node_config(parse_arguments(start_node, service["command"][1:], environment(service)))
+
+
+def coordinator_of(compose: dict[str, Any], name: str) -> CoordinatorConfig:
+    service = compose["services"][name]
+    assert service["command"][0] == "coordinator"
+    return parse_coordinator_config(parse_arguments(start_coordinator, service["command"][1:], environment(service)))
+
+
+def volumes(service: dict[str, Any]) -> dict[str, str]:
+    """Return the volume at each place."""
+    return {place: name for name, place in (text.split(":")[:2] for text in service["volumes"])}
+
+
+def test_compose_file_follows_schema(project_root: Path) -> None:
+    command = [sys.executable, "-m", "check_jsonschema", "--builtin-schema", "vendor.compose-spec"]
+    done = subprocess.run(
+        [*command, project_root / "deploy" / "compose.yaml"], capture_output=True, text=True, check=False, timeout=60
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_compose_has_three_nodes_and_two_coordinators(compose: dict[str, Any]) -> None:
+    configs = [node_of(compose, name) for name in NODES]
+    assert [config.node_id for config in configs] == [1, 2, 3]
+    assert len({(config.cluster_name, tuple(config.members.items())) for config in configs}) == 1
+    for name, config in zip(NODES, configs, strict=True):
+        # The name of a service is its host name.
+        assert config.advertise == config.members[config.node_id] == f"{name}:{config.listen.rpartition(':')[2]}"
+    both = [coordinator_of(compose, name) for name in COORDINATORS]
+    assert both[0] == both[1]
+    assert sorted(both[0].cluster) == sorted(configs[0].members.values())
+    assert both[0].repositories == {"default": REPOSITORY}
+    assert {config.repository for config in configs} == {REPOSITORY}
+    # /tmp is too small for a drill.
+    assert both[0].drill_directory.parent == both[0].transfer_directory.parent == Path("/var/lib/quiesce")
+    assert set(compose["services"]) == {*NODES, *COORDINATORS, "nightly-policy", "certificates"}
+
+
+def test_every_compose_variable_is_used(compose: dict[str, Any]) -> None:
+    everybody = {"QUIESCE_CLUSTER", "QUIESCE_COORDINATOR", "QUIESCE_CERTIFICATES"}
+    for name, service in compose["services"].items():
+        if name == "certificates":
+            continue
+        command = start_node if name in NODES else start_coordinator if name in COORDINATORS else None
+        known = everybody | (list_known_variables(command) if command else set())
+        assert set(service["environment"]) <= known
+        addresses = environment(service)
+        assert [a.partition(":")[0] for a in split_addresses(addresses["QUIESCE_COORDINATOR"])] == list(COORDINATORS)
+        if command:
+            assert [a.partition(":")[0] for a in split_addresses(addresses["QUIESCE_CLUSTER"])] == list(NODES)
+
+
+def test_each_node_has_its_own_volume_and_all_have_the_repository(compose: dict[str, Any]) -> None:
+    for name in NODES:
+        places = volumes(compose["services"][name])
+        assert places == {"/var/lib/quiesce": name, REPOSITORY: "repository", CERTIFICATES: "certificates"}
+        assert node_of(compose, name).data.is_relative_to("/var/lib/quiesce")
+    for name in COORDINATORS:
+        assert volumes(compose["services"][name]) == {
+            "/var/lib/quiesce": name,
+            REPOSITORY: "repository",
+            CERTIFICATES: "certificates",
+        }
+    assert set(compose["volumes"]) == {*NODES, *COORDINATORS, "repository", "certificates"}
+
+
+def test_health_check_uses_listen_address(compose: dict[str, Any]) -> None:
+    health = cli.get_command(click.Context(cli), "health")
+    assert health is not None
+    for name in (*NODES, *COORDINATORS):
+        check = compose["services"][name]["healthcheck"]["test"]
+        assert check[:3] == ["CMD", "quiesce", "health"]
+        values = parse_arguments(health, check[3:], {})
+        listen = (node_of(compose, name) if name in NODES else coordinator_of(compose, name)).listen
+        assert values["address"].rpartition(":")[2] == listen.rpartition(":")[2]
+        # A standby coordinator does not lead, and a drained node does not serve. Both are healthy.
+        assert values["service"] == ""
+        assert values["timeout_ms"] < TIMEOUT_S * 1000
+
+
+def test_policy_creation_is_idempotent(compose: dict[str, Any], tmp_path: Path, project_root: Path) -> None:
+    service = compose["services"]["nightly-policy"]
+    group = cli.get_command(click.Context(cli), "policies")
+    assert isinstance(group, click.Group)
+    # `$$` is how Compose writes `$`.
+    script = service["entrypoint"][2].replace("$$", "$")
+    create, _, otherwise = script.partition(" || ")
+    words = shlex.split(create)
+    assert words[:3] == ["quiesce", "policies", "create"]
+    values = parse_arguments(group.commands["create"], [words[3], *service["command"]], environment(service))
+    assert (values["name"], values["cron"], values["zone"]) == ("nightly", "30 2 * * *", "Europe/Berlin")
+    assert service["restart"] == "on-failure"
+    assert (
+        parse_arguments(group.commands["show"], shlex.split(otherwise)[3:], environment(service))["name"] == "nightly"
+    )
+    # The shell's part, with a `quiesce` that ends as the real one would.
+    quiesce = tmp_path / "quiesce"
+    for created, shown, wanted in ((0, 3, 0), (4, 0, 0), (5, 5, 5)):
+        quiesce.write_text(
+            f'#!/bin/sh\n[ "$2" = show ] && exit {shown}\necho "$@" > {tmp_path}/arguments\nexit {created}\n'
+        )
+        quiesce.chmod(0o755)
+        command = [*service["entrypoint"][:2], script, *service["entrypoint"][3:], *service["command"]]
+        done = subprocess.run(command, env={"PATH": f"{tmp_path}:/usr/bin:/bin"}, check=False, timeout=20)
+        assert done.returncode == wanted
+        assert (tmp_path / "arguments").read_text() == (
+            "policies create nightly --cron 30 2 * * * --zone Europe/Berlin --jitter 10m\n"
+        )
+
+
+def test_compose_publishes_no_ports_and_uses_least_privilege(compose: dict[str, Any], project_root: Path) -> None:
+    for service in compose["services"].values():
+        assert "ports" not in service
+        assert service["cap_drop"] == ["ALL"]
+        assert service["read_only"] is True
+    text = (project_root / "deploy" / "Containerfile").read_text()
+    users = [line.split()[1] for line in text.splitlines() if line.startswith("USER ")]
+    assert users == ["10001:10001"]
+    # After the last stage began: it is the image's.
+    assert text.rindex("USER ") > text.rindex("FROM ")
+
+
+def test_image_sources_exist_and_are_not_ignored(compose: dict[str, Any], project_root: Path) -> None:
+    for service in compose["services"].values():
+        assert service["build"] == {"context": "..", "dockerfile": "deploy/Containerfile"}
+    lines = (project_root / "deploy" / "Containerfile").read_text().splitlines()
+    copied = [path for line in lines if re.match("COPY (?!--from)", line) for path in line.split()[1:-1]]
+    kept = {line[1:] for line in (project_root / ".dockerignore").read_text().splitlines() if line.startswith("!")}
+    assert len(copied) > 7
+    for path in copied:
+        assert (project_root / path).exists()
+        assert path in kept
+
+
+def test_the_alerts_fire_when_they_should(project_root: Path) -> None:
+    promtool = program("promtool", "Debian's package prometheus")
+    rules = project_root / "deploy" / "prometheus"
+    done = subprocess.run(
+        [promtool, "test", "rules", rules / "rules_test.yml"], capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_each_alert_links_to_runbook(project_root: Path) -> None:
+    page = "docs/guide/production.md"
+    paragraphs = re.findall(r"^### (Quiesce\w+)\n\n\w", (project_root / page).read_text(), re.MULTILINE)
+    (group,) = YAML(typ="safe").load(project_root / "deploy/prometheus/rules.yml")["groups"]
+    links = {rule["alert"]: rule["annotations"]["runbook_url"] for rule in group["rules"]}
+    assert links == {alert: "{{ $externalLabels.quiesce_docs }}" + f"{page}#{alert.lower()}" for alert in paragraphs}
+
+
+def test_prometheus_accepts_dashboard_queries(project_root: Path, tmp_path: Path) -> None:
+    promtool = program("promtool", "Debian's package prometheus")
+    queries = dashboard_queries(project_root / "deploy" / "grafana" / "dashboard.json")
+    rules = [{"record": f"query:{number}", "expr": query} for number, (query, _) in enumerate(queries)]
+    file = tmp_path / "rules.json"
+    file.write_text(json.dumps({"groups": [{"name": "dashboard", "rules": rules}]}))
+    done = subprocess.run([promtool, "check", "rules", file], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_the_dashboard_has_the_form_that_grafana_imports(project_root: Path) -> None:
+    board = json.loads((project_root / "deploy" / "grafana" / "dashboard.json").read_text())
+    variables = {variable["name"] for variable in board["templating"]["list"]}
+    # Without an id, Grafana creates the dashboard, or replaces the one with the same uid.
+    assert ("id" in board, board["uid"], board["schemaVersion"] >= 36) == (False, "quiesce", True)
+    assert [panel["title"] for panel in board["panels"] if panel["type"] == "row"] == [
+        *("Cluster", "Requests", "Backups", "Repositories", "Continuous backup")
+    ]
+    covered = set[tuple[int, int]]()
+    for panel in board["panels"]:
+        place = panel["gridPos"]
+        cells = {(place["x"] + x, place["y"] + y) for x in range(place["w"]) for y in range(place["h"])}
+        assert not cells & covered, f"{panel['title']} lies on another panel"
+        assert max(x for x, _ in cells) < 24
+        covered |= cells
+        if panel["type"] == "row":
+            continue
+        assert panel["fieldConfig"]["defaults"]["unit"]
+        for target in panel["targets"]:
+            # An expression with a certain data source would work in one Grafana only.
+            assert target["datasource"] == panel["datasource"] == {"type": "prometheus", "uid": "${datasource}"}
+            assert set(re.findall(r"\$(\w+)", target["expr"])) <= variables | {"__rate_interval"}
+    assert len({panel["id"] for panel in board["panels"]}) == len(board["panels"])
+
+
+@pytest.mark.parametrize("lock", ["requirements.lock", "deploy/requirements.lock"])
+def test_the_lock_files_have_each_dependency_in_a_version_that_fits(project_root: Path, lock: str) -> None:
+    pyproject = tomllib.loads((project_root / "pyproject.toml").read_text())
+    project = pyproject["project"]
+    client = tomllib.loads((project_root / "quiesce" / "pyproject.toml").read_text())["project"]
+    # The server needs the client of its own version, which comes from this repository.
+    assert client["version"] == project["version"]
+    project["dependencies"].remove(f"quiesce=={client['version']}")
+    wanted = [Requirement(text) for text in project["dependencies"] + client["dependencies"]]
+    if lock == "requirements.lock":
+        wanted += [Requirement(text) for group in pyproject["dependency-groups"].values() for text in group]
+    locked = re.findall(r"^([\w.-]+)==(\S+)", (project_root / lock).read_text(), re.MULTILINE)
+    versions = {canonicalize_name(name): version for name, version in locked}
+    assert [one for one in wanted if versions.get(canonicalize_name(one.name), "0") not in one.specifier] == []

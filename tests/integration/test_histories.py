@@ -1,0 +1,11 @@
+"""A sample of the generated histories of tests/robustness/histories: P9, P17 and P19."""
+
+from collections import Counter
+
+from tests.robustness.histories.checks import run_history
+from tests.support.sampling import choose_seeds, examples
+
+
+def test_restore_equals_the_model_or_is_refused() -> None:
+    answers = sum(map(run_history, choose_seeds(examples(75))), Counter[str]())
+    assert answers["restored"] > answers["SeveralClusters"] > 0

@@ -1,0 +1,281 @@
+"""The chart and the manifests are valid, and the daemons understand every command and variable in them."""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+import runpy
+import shlex
+import shutil
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from unittest import mock
+
+import click
+import kubernetes_validate
+import pytest
+import yaml
+
+import quiesce
+from coordinator.config import parse_coordinator_config
+from nodes.config import parse_node_config
+from nodes.data_directory import IDENTITY_FILE
+from quiesce.errors import NoAnswer
+from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, Member, MemberList, NodeStatus
+from quiesce_tools.cli.commands.coordinator import start_coordinator
+from quiesce_tools.cli.commands.node import start_node
+from quiesce_tools.cli.commands.restore import restore_snapshot
+from quiesce_tools.cli.commands.web import run_web_server
+from quiesce_tools.cli.main import cli
+from tests.support.deploy_files import list_known_variables, parse_arguments
+from tests.support.kubernetes import (
+    CHART,
+    COORDINATORS,
+    MANIFESTS,
+    NODE_SET,
+    NODES,
+    RESTORE_JOB,
+    WEB_SERVER,
+    get_container,
+    get_pod_spec,
+    render_chart,
+    render_overlay,
+    resolve_process,
+)
+
+# `quiesce` commands in the pods read these, and so do the daemons.
+COMMON_VARIABLES = {"QUIESCE_CLUSTER", "QUIESCE_COORDINATOR", "QUIESCE_CERTIFICATES", "QUIESCE_KEY_FILE"}
+OTHER_VALUES = {
+    "image": "here/quiesce:7", "replicas": "5", "storage": "1Ti", "storageClass": "fast",
+    "resources.limits.memory": "9Gi", "clusterId": "2026", "repository": "s3://near/bank",
+    "repositories.offsite": "s3://far/bank?profile=far", "keySecret": "bank-key", "repositorySecret": "bank-variables",
+    "profileSecret": "bank-profiles", "serviceAccount.name": "bank-account",
+    "serviceAccount.annotations.role": "bank-role", "settings.QUIESCE_COORDINATOR_LEASE": "77s",
+    "bootstrap.recovery.snapshot": "bank-snapshot", "bootstrap.recovery.repository": "offsite",
+    "bootstrap.recovery.clusterId": "old-bank", "web.enabled": "true", "web.tlsSecret": "bank-https",
+    "web.names[0]": "bank.example", "bootstrap.recovery.at": "12345678901",
+}  # fmt: skip
+OTHER_OPTIONS = ("--set", ",".join(f"{name}={value}" for name, value in OTHER_VALUES.items()))
+WAITING_STATUS, SERVING_STATUS = NodeStatus(serving=SERVING_STATE_AWAITING_RESTORE), NodeStatus()
+NO_ANSWER = NoAnswer(addresses="all", seconds="2", detail="none")
+
+# Do not change the results.
+render_cached_chart = functools.cache(render_chart)
+
+
+def process(owner: tuple[str, str], *options: str, pod: str = "quiesce-2") -> tuple[list[str], dict[str, str]]:
+    objects = render_cached_chart(*options)
+    return resolve_process(objects, get_container(objects, owner), {"metadata.name": pod, "status.podIP": "10.0.0.9"})
+
+
+def test_objects_follow_the_schemas_of_kubernetes() -> None:
+    for manifest in render_cached_chart(*OTHER_OPTIONS).values():
+        kubernetes_validate.validate(manifest, kubernetes_validate.latest_version(), strict=True)
+
+
+def test_copy_of_the_chart_makes_the_same_objects_as_kustomize(tmp_path: Path) -> None:
+    objects = render_chart(chart=shutil.copytree(CHART, tmp_path / "chart", symlinks=True))
+    # Only Helm needs these, for upgrades.
+    del objects[NODE_SET]["metadata"]["annotations"]
+    for owner in (NODE_SET, COORDINATORS):
+        del objects[owner]["spec"]["template"]["metadata"]["annotations"]
+    assert objects == render_overlay()
+
+
+def test_each_value_of_the_chart_has_an_effect() -> None:
+    assert {name.partition(".")[0] for name in OTHER_VALUES} == yaml.safe_load(
+        (CHART / "values.yaml").read_text()
+    ).keys()
+    text = str(render_chart(*OTHER_OPTIONS, namespace="else"))
+    for value in OTHER_VALUES.values():
+        assert value in text
+    assert ".else.svc" in text
+    for default in (".quiesce.svc", "'quiesce-key'", "'quiesce-profiles'", "'quiesce-s3'", "'image': 'quiesce"):
+        assert default not in text
+    assert "'serviceAccountName': 'quiesce'" not in text
+
+
+@pytest.mark.parametrize(
+    "value",
+    ["replicas=1", "replicas=12", "replica=3", "bootstrap.recovery.snapshots=x", "bootstrap.recovery.repository=x"],
+)
+def test_chart_refuses_invalid_value(value: str) -> None:
+    with pytest.raises(ValueError, match=value.partition("=")[0].rpartition(".")[2]):
+        render_chart("--set", value)
+
+
+def test_only_an_installation_with_recovery_has_the_job() -> None:
+    assert RESTORE_JOB in render_cached_chart(*OTHER_OPTIONS)
+    assert RESTORE_JOB not in render_cached_chart()
+    upgraded = render_chart(*OTHER_OPTIONS, "--is-upgrade", "--set", "serviceAccount.create=false")
+    assert not {"Job", "ServiceAccount"} & {kind for kind, _ in upgraded}
+
+
+def test_target_alone_starts_a_restore() -> None:
+    objects = render_chart("--set-string", "bootstrap.recovery.before=00000000000000e1")
+    assert "'latest', '--before=00000000000000e1'" in str(objects[RESTORE_JOB])
+    assert "QUIESCE_NODE_AWAIT_RESTORE" in str(objects)
+
+
+def test_nodes_need_different_machines() -> None:
+    template = render_cached_chart()[NODE_SET]["spec"]["template"]
+    assert template["spec"]["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"] == [
+        {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": template["metadata"]["labels"]}}
+    ]
+
+
+@pytest.mark.parametrize("owner", [NODE_SET, COORDINATORS])
+def test_daemons_mount_the_files_that_their_variables_name(owner: tuple[str, str]) -> None:
+    mounts = {Path(mount["mountPath"]) for mount in get_container(render_cached_chart(), owner)["volumeMounts"]}
+    _, variables = process(owner)
+    for name in ("QUIESCE_KEY_FILE", "AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FILE"):
+        assert Path(variables[name]).parent in mounts
+
+
+def test_web_server_gets_no_secret_of_the_daemons() -> None:
+    objects = render_cached_chart(*OTHER_OPTIONS)
+    secrets = [volume["secret"] for volume in get_pod_spec(objects, WEB_SERVER)["volumes"] if "secret" in volume]
+    assert [(secret["secretName"], secret.get("items")) for secret in secrets] == [
+        ("quiesce-certificate", [{"key": "ca.crt", "path": "ca.crt"}]),
+        ("bank-https", None),
+    ]
+    command, variables = process(WEB_SERVER, "--set", "web.enabled=true")
+    assert variables.keys() == {"QUIESCE_CA", "QUIESCE_CLUSTER", "QUIESCE_COORDINATOR"}
+    # Without HTTPS, no other pod can connect.
+    assert parse_arguments(run_web_server, command[2:], variables)["listen"] == "127.0.0.1:2480"
+
+
+@pytest.fixture
+def admin(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[mock.Mock]:
+    """What the cluster answers to the scripts of the pods. The working directory is an empty volume."""
+    client = mock.MagicMock()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(quiesce, "Client", client)
+    # The directory of the certificates only exists in a pod.
+    monkeypatch.setattr("quiesce_core.server.daemon_certificate.get_daemon_credentials", dict)
+    with mock.patch.dict(os.environ):
+        yield client.return_value.__enter__.return_value.admin
+
+
+def run_script(command: list[str], variables: Mapping[str, str]) -> list[str]:
+    """Run the script of a container. Return the command that it becomes, if any."""
+    assert (command[0], Path(command[1]).parent) == ("python3", Path("/etc/quiesce"))
+    os.environ.update(variables)
+    with mock.patch("os.execvp") as execvp, mock.patch("sys.argv", command[1:]), mock.patch("time.sleep"):
+        runpy.run_path(str(MANIFESTS / Path(command[1]).name))
+    return execvp.call_args.args[1] if execvp.called else []
+
+
+@pytest.mark.parametrize("answer", [NO_ANSWER, MemberList(leader_id=0)])
+def test_initial_pods_bootstrap_cluster(admin: mock.Mock, tmp_path: Path, answer: object) -> None:
+    admin.members.side_effect = [answer]
+    words = run_script(*process(NODE_SET))
+    assert words[:2] == ["quiesce", "node"]
+    config = parse_node_config(parse_arguments(start_node, words[2:], {}))
+    assert (config.node_id, config.members, config.cluster_name) == (3, NODES, "shop")
+    assert (config.data, config.repository, config.await_restore) == (tmp_path / "node-3", "s3://backups/shop", False)
+
+
+def test_pods_of_a_recovery_wait_for_the_restore(admin: mock.Mock) -> None:
+    admin.members.side_effect = NO_ANSWER
+    config = parse_node_config(parse_arguments(start_node, run_script(*process(NODE_SET, *OTHER_OPTIONS))[2:], {}))
+    assert (config.cluster_name, config.await_restore) == ("2026", True)
+
+
+def test_a_pod_keeps_the_node_of_its_volume(admin: mock.Mock, tmp_path: Path) -> None:
+    (tmp_path / "node-7").mkdir()
+    (tmp_path / "node-7" / IDENTITY_FILE).touch()
+    assert run_script(*process(NODE_SET)) == ["quiesce", "node", "--node-id", "7", "--data", "node-7"]
+
+
+@pytest.mark.parametrize("pod", ["quiesce-2", "quiesce-3"])
+def test_an_empty_volume_gets_a_new_id_from_the_cluster(admin: mock.Mock, pod: str) -> None:
+    command, variables = process(NODE_SET, *OTHER_OPTIONS, pod=pod)
+    address = variables["QUIESCE_NODE_ADVERTISE"]
+    admin.members.return_value = MemberList(leader_id=1)
+    admin.add_node.return_value = MemberList(members=[Member(node_id=1), Member(node_id=9, address=address)])
+    config = parse_node_config(parse_arguments(start_node, run_script(command, variables)[2:], {}))
+    assert (config.node_id, config.join, config.await_restore) == (9, tuple(NODES.values()), False)
+    admin.add_node.assert_called_once_with(0, address)
+
+
+def test_pod_waits_for_cluster_that_it_cannot_bootstrap(admin: mock.Mock) -> None:
+    admin.members.side_effect = NO_ANSWER
+    with pytest.raises(SystemExit, match="no cluster"):
+        run_script(*process(NODE_SET, pod="quiesce-3"))
+
+
+def test_job_restores_when_all_nodes_wait(admin: mock.Mock) -> None:
+    admin.status.side_effect = [WAITING_STATUS, NO_ANSWER, *[WAITING_STATUS] * 3]
+    words = run_script(*process(RESTORE_JOB, *OTHER_OPTIONS))
+    assert words[:2] == ["quiesce", "restore"]
+    values = parse_arguments(restore_snapshot, words[2:], {})
+    assert (values["snapshot"], values["repository"], values["cluster_id"]) == (
+        "bank-snapshot",
+        "offsite",
+        "old-bank",
+    )
+
+
+def test_job_succeeds_without_restore_only_in_a_restored_cluster(admin: mock.Mock) -> None:
+    job = process(RESTORE_JOB, *OTHER_OPTIONS)
+    admin.status.return_value, admin.members.return_value = SERVING_STATUS, MemberList()
+    with pytest.raises(SystemExit, match="never restored"):
+        run_script(*job)
+    admin.members.return_value.ancestors.add(cluster_id="old")
+    assert run_script(*job) == []
+    admin.status.side_effect = [SERVING_STATUS, SERVING_STATUS, WAITING_STATUS]
+    with pytest.raises(SystemExit, match="Without data: quiesce-2"):
+        run_script(*job)
+
+
+def test_new_coordinator_waits_only_for_older_nodes(admin: mock.Mock) -> None:
+    old, current, newer = (NodeStatus(version=version) for version in ("0.2.0", quiesce.__version__, "0.100.0"))
+    admin.status.side_effect = [old, current, current, NO_ANSWER, current, newer]
+    objects = render_cached_chart()
+    (container,) = get_pod_spec(objects, COORDINATORS)["initContainers"]
+    run_script(*resolve_process(objects, container, {}))
+    assert admin.status.call_count == 6
+    admin.status.side_effect = [old, current, current] * 2
+    with mock.patch("time.monotonic", side_effect=[0, 60, 3601]), pytest.raises(SystemExit, match="quiesce-0"):
+        run_script(*resolve_process(objects, container, {}))
+
+
+def test_coordinator_command_line_is_valid(monkeypatch: pytest.MonkeyPatch) -> None:
+    command, variables = process(COORDINATORS, *OTHER_OPTIONS)
+    monkeypatch.setenv("QUIESCE_CERTIFICATES", variables["QUIESCE_CERTIFICATES"])
+    assert command[:2] == ["quiesce", "coordinator"]
+    config = parse_coordinator_config(parse_arguments(start_coordinator, command[2:], variables))
+    assert (config.advertise, config.cluster) == ("10.0.0.9:7100", tuple(NODES.values()))
+    assert config.repositories == {"default": "s3://near/bank", "offsite": "s3://far/bank"}
+    assert config.web_servers == ("quiesce-web.quiesce.svc:2480",)
+
+
+@pytest.mark.parametrize("owner", [NODE_SET, COORDINATORS])
+def test_every_variable_is_one_that_a_daemon_reads(owner: tuple[str, str]) -> None:
+    names = {name for name in process(owner, *OTHER_OPTIONS)[1] if name.startswith("QUIESCE")}
+    assert names <= COMMON_VARIABLES | list_known_variables(start_node) | list_known_variables(start_coordinator)
+
+
+@pytest.mark.parametrize(("owner", "command"), [(NODE_SET, start_node), (COORDINATORS, start_coordinator)])
+def test_ports_and_probes_lead_to_the_daemon(owner: tuple[str, str], command: click.Command) -> None:
+    container = get_container(render_cached_chart(), owner)
+    _, variables = process(owner)
+    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+    prefix = command.context_settings["auto_envvar_prefix"]
+    assert variables[f"{prefix}_LISTEN"] == f"0.0.0.0:{ports['clients']}"
+    assert variables[f"{prefix}_METRICS"] == f"0.0.0.0:{ports['metrics']}"
+    probes = [container[name]["httpGet"] for name in ("livenessProbe", "readinessProbe")]
+    assert {probe["port"] for probe in probes} == {"metrics"}
+
+
+def test_the_commands_of_the_guide_are_valid(project_root: Path) -> None:
+    guide = (project_root / "docs" / "guide" / "kubernetes.md").read_text()
+    commands = re.findall(r"^(?:kubectl exec \S+ -- )?quiesce (.*)$", guide, re.MULTILINE)
+    assert len(commands) > 4
+    for text in commands:
+        words, command = shlex.split(text), cli
+        while isinstance(command, click.Group) and words:
+            command = command.get_command(click.Context(command), words.pop(0))
+        parse_arguments(command, words, {})
