@@ -117,10 +117,12 @@ class RecoveredHistories(histories.OriginalAndRestored):
         while not replica.state.store.state.has_checksums:
             replica.apply_ok(command(compute_checksums={"records": 1_000, "bytes": 1 << 20}))
         manifest = back_up(replica, self.repository, f"s{self.snapshots}")
+        # During the recovery, the cluster fills the unfinished indexes of the original.
+        original = describe_database(replica, "people")
         # The random commands have not passed a service, which would refuse some of their preserved sections.
         with mock.patch("nodes.service.databases.validate_alter_request"):
             recover_whole(cluster, RecoveryPoint(self.repository, manifest), target="copy")
-        copy, original = describe_database(replica, "copy"), describe_database(replica, "people")
+        copy = describe_database(replica, "copy")
         former = FormerDatabases.FromString(replica.state.store.engine.get(META, keys.FORMER_DATABASES) or b"")
         if any(database.name == "people" for database in former.databases):
             # The copy also skips the ids of earlier databases of that name. The numbers are big-endian.
