@@ -131,7 +131,7 @@ class Site(SqlDatabase):
 
     def find_problems(self) -> set[str]:
         """Return what CHECK DATABASE finds. The checksums must be right, too."""
-        checksums.check(self.replica)
+        checksums.assert_checksums_match(self.replica)
         problems = set()
         session: Any = SimpleNamespace(
             client=self._blocking_client, database_name=NAME, fetch_catalog=lambda: self.catalog
