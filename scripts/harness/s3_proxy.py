@@ -114,6 +114,11 @@ class _Handler(BaseHTTPRequestHandler):
     def log_message(self, *_: object) -> None:
         """Print nothing."""
 
+    def handle(self) -> None:
+        # A client that a test kills resets its connection. The traceback would look like a failure.
+        with suppress(ConnectionResetError):
+            super().handle()
+
     def _pass(self) -> None:
         fault = self.server.next_fault(self.command, self.path)
         if any(f"={key}/" in self.headers.get("Authorization", "") for key in self.server.expired_keys):

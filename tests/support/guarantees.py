@@ -5,6 +5,8 @@ Both fail if a promise has no scenario in `make test`, or concerns a fault that 
 
 from __future__ import annotations
 
+import contextlib
+import io
 import re
 import sys
 from collections.abc import Collection, Iterator
@@ -51,8 +53,10 @@ def collect_proofs() -> set[Proof]:
     """Ask pytest for the markers, because a parameter or a module may have one, too."""
     files = [str(path) for path in (ROOT / "tests").rglob("test_*.py") if "mark.promise" in path.read_text()]
     collector = _Collector()
-    if pytest.main(["--collect-only", "-qqq", "--no-summary", *files], plugins=[collector]):
-        sys.exit("The tests cannot be collected. Run: pytest --collect-only")
+    with contextlib.redirect_stdout(io.StringIO()) as output:
+        code = pytest.main(["--collect-only", *files], plugins=[collector])
+    if code:
+        sys.exit(output.getvalue())
     return collector.proofs
 
 
