@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
+import itertools
 import selectors
 import threading
 import time
@@ -86,7 +88,17 @@ class VirtualClocksLoop(JumpingLoop):
 
     def __init__(self) -> None:
         super().__init__()
-        self._clock_origins_s = {"monotonic": time.monotonic(), "time": time.time()}
+        self._real_clocks = {"monotonic": time.monotonic_ns, "time": time.time_ns}
+        # Each reading takes a nanosecond. Otherwise a wait for a rounding error could repeat for ever.
+        self._readings = itertools.count()
+        self._origins_ns = {name: read() for name, read in self._real_clocks.items()}
+
+    def _read_clock_ns(self, name: str) -> int:
+        # The loop of a blocking client needs real time, because this loop may be waiting for it.
+        with contextlib.suppress(RuntimeError):
+            if asyncio.get_running_loop() is not self:
+                return self._real_clocks[name]()
+        return self._origins_ns[name] + round(self.time() * 1e9) + next(self._readings)
 
     def run_forever(self) -> None:
         loop_thread, start = threading.current_thread(), threading.Thread.start
@@ -98,11 +110,9 @@ class VirtualClocksLoop(JumpingLoop):
 
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(threading.Thread, "start", start_and_track)
-            for name, origin_s in self._clock_origins_s.items():
-                patch.setattr(time, name, lambda origin_s=origin_s: origin_s + self.time())
-                patch.setattr(
-                    time, f"{name}_ns", lambda origin_s=origin_s: int(origin_s * 1e9) + round(self.time() * 1e9)
-                )
+            for name in self._real_clocks:
+                patch.setattr(time, name, lambda name=name: self._read_clock_ns(name) / 1e9)
+                patch.setattr(time, f"{name}_ns", functools.partial(self._read_clock_ns, name))
             super().run_forever()
 
 

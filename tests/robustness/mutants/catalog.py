@@ -148,7 +148,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "failed-statement-stays-in-transaction",
         breaks="a transaction commits the first batches of a statement that has failed",
-        kill="pytest tests/unit/quiesce/sql/test_transactions.py -k failed_statement_has_no_effect",
+        kill="pytest tests/integration/quiesce/sql/test_transactions.py -k failed_statement_has_no_effect",
         where="quiesce.sql.scripts:ScriptSession._stage_step",
         changes={"transaction.staged.savepoint()": "contextlib.nullcontext()"},
     ),
@@ -373,14 +373,14 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "recovered-vertex-loses-newer-edges",
         breaks="the recovery of a vertex removes the edges that it got after the snapshot",
-        kill="pytest tests/unit/quiesce_core/recovery/test_part.py -k overwritten_vertex",
+        kill="pytest tests/integration/quiesce_core/recovery/test_part.py -k overwritten_vertex",
         where="quiesce_core.recovery.vertices:MutableVertex.replace_bags",
         changes={"self.bags.update(other.bags)": "pass"},
     ),
     Mutant(
         "a-recovered-database-is-not-checked",
         breaks="a recovered database is published although its records differ from the snapshot",
-        kill="pytest tests/unit/quiesce_core/recovery/test_database.py -k differs",
+        kill="pytest tests/integration/quiesce_core/recovery/test_database.py -k differs",
         where="nodes.state.recovery:publish_recovered",
         changes={"_check_records(working, schema, request)": "pass"},
     ),
@@ -447,14 +447,14 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "undo-reverts-whole-records",
         breaks="an undo loses a later write to another field",
-        kill="pytest tests/unit/quiesce_core/recovery/test_undo.py -k other_fields",
+        kill="pytest tests/integration/quiesce_core/recovery/test_undo.py -k other_fields",
         where="quiesce_core.recovery.planning:_WritePlanner._revert_fields",
         changes={"copy_fields(current, target, reverted_names)": "target"},
     ),
     Mutant(
         "undo-trusts-the-archive-alone",
         breaks="an undo loses a write of the last seconds",
-        kill="pytest tests/unit/quiesce_core/recovery/test_undo.py -k archive_lacks",
+        kill="pytest tests/integration/quiesce_core/recovery/test_undo.py -k archive_lacks",
         where="quiesce_core.recovery.planning:_WritePlanner._revert_fields",
         changes={"list_different(current, reversal.latest)": "[]"},
     ),

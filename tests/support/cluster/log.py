@@ -6,6 +6,7 @@ import asyncio
 import math
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
 
 from nodes.raft.consensus import choose_next_leader
 from nodes.raft.node import ConsensusStatus, PeerProgress
@@ -35,7 +36,7 @@ class InstantLog:
         """Apply one entry on all replicas, and return the outcomes of its commands."""
         with self._lock:
             index, term = self.replicas[self.leader_id].state.applied
-            entries = [entry(index + 1, *commands, term=max(term, 1))]
+            entries: list[Any] = [entry(index + 1, *commands, term=max(term, 1))]
             outcomes = {node_id: replica.state.apply(entries) for node_id, replica in self.replicas.items()}
         return [outcome for _, outcome in outcomes[self.leader_id]]
 

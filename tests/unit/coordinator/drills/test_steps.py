@@ -34,6 +34,7 @@ from quiesce.v1.node_pb2 import RestoreProgress
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.summary import DrillRecord
 from quiesce_core.repository.targets import find_snapshot
+from scripts.harness.waiting import async_until
 from tests.support.coordinator.drills import RECORDS, FakeTemporaryCluster, put_snapshot, release_file_locks
 from tests.support.coordinator.parts import new_repository, new_threads
 from tests.support.sampling import examples
@@ -273,8 +274,7 @@ async def test_a_cancelled_drill_removes_its_cluster(location: str) -> None:
     for at in (DrillStep.RESTORE, DrillStep.CLEAN):
         steps = DrillHarness(location, {at: hangs}, DrillTimeouts())
         task = asyncio.create_task(steps.run())
-        while at not in steps.begun:  # noqa: ASYNC110 - nothing signals it
-            await asyncio.sleep(0.01)
+        await async_until(lambda at=at, steps=steps: at in steps.begun)
         del steps.behaviour[at]
         task.cancel()
         with pytest.raises(asyncio.CancelledError):

@@ -1,4 +1,4 @@
-"""Retention and copies of a policy with continuous backup: real directories, and policies in memory."""
+"""Retention and copies of a policy with continuous backup: real directories."""
 
 from __future__ import annotations
 

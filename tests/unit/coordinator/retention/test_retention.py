@@ -1,4 +1,4 @@
-"""Retention over real gRPC: policies on a cluster in memory, a real repository, a clock that the test moves."""
+"""Retention with its client: the cluster in one process, a real repository, a clock that the test moves."""
 
 from __future__ import annotations
 

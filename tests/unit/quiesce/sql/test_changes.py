@@ -1,4 +1,4 @@
-"""Statements that change records, the graph and the schema, over a database in memory."""
+"""Statements that change records, the graph and the schema on the cluster in one process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Queries over a database in memory."""
+"""Queries on the cluster in one process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""UPSERT and RETURN of a change, over a database in memory."""
+"""UPSERT and RETURN of a change on the cluster in one process."""
 
 from __future__ import annotations
 

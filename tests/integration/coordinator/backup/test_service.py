@@ -30,6 +30,8 @@ from tests.support.cluster.backups import BackupCluster
 from tests.support.cluster.network import MemoryServer
 from tests.support.coordinator.parts import POLICY, LeadingJobs, make_pruner, make_snapshots_service, new_repository
 
+VIRTUAL_TIME = True
+
 
 class Coordinator:
     def __init__(self, cluster: BackupCluster, repository: str, name: str, address: str) -> None:

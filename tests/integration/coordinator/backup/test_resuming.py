@@ -37,6 +37,8 @@ from tests.support.cluster.faults import hang
 from tests.support.coordinator.parts import LeadingJobs, make_draft, new_repository, new_threads
 from tests.support.virtual_time import ThreadGate
 
+VIRTUAL_TIME = True
+
 
 async def start_job(
     cluster: InProcessCluster, repository: str, step: str, name: str = "one"

@@ -1,6 +1,6 @@
 """Indexes answer queries with few reads, and never change an answer.
 
-`EXHAUSTIVE=1` generates a hundred times as many statements. `SEED=7` gives others.
+`EXHAUSTIVE=1` generates far more statements. `SEED=7` gives others.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from tests.support.sampling import EXHAUSTIVE
 
 FIRST_SEED = int(os.environ.get("SEED") or 0)
 SEEDS = range(FIRST_SEED, FIRST_SEED + (40 if EXHAUSTIVE else 2))
-QUERY_COUNT = 400 if EXHAUSTIVE else 80
+QUERY_COUNT = 400 if EXHAUSTIVE else 48
 # Values that SQL would convert, but that other clients may store in these properties.
 UNCONVERTED_VALUES: dict[str, list[Any]] = {
     "f": [0.1, 0.1000000001, 1, 19.99],

@@ -1,4 +1,4 @@
-"""Transactions and scripts, over a database in memory."""
+"""Transactions and scripts."""
 
 from __future__ import annotations
 

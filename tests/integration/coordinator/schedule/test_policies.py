@@ -31,6 +31,7 @@ from tests.support.cluster.network import MemoryServer
 from tests.support.coordinator.drills import NoRuns
 from tests.support.coordinator.parts import LeadingJobs, make_draft, new_repository, new_threads
 
+VIRTUAL_TIME = True
 MINUTE = 60_000
 HOUR = 60 * MINUTE
 # A whole hour, Unix milliseconds.

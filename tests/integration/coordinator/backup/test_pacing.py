@@ -1,4 +1,4 @@
-"""A backup under a latency budget, with a cluster in memory: measured nodes, their rates, and the impact."""
+"""A backup under a latency budget, on the cluster in one process: measured nodes, their rates, and the impact."""
 
 from __future__ import annotations
 
@@ -54,6 +54,7 @@ from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.parts import POLICY, LeadingJobs, new_repository
 from tests.support.sampling import sample
 
+VIRTUAL_TIME = True
 QUICK, SLOW = 1_000, 200_000
 
 

@@ -1,4 +1,4 @@
-"""A week of ten policies in some seconds: what the coordinator keeps, on disk and in memory, must not grow with time.
+"""A week of ten policies in virtual time: what the coordinator keeps, on disk and in memory, must not grow with time.
 
 All of the coordinator is real but its server; the cluster is in this process, and the event loop's clock jumps to
 whatever is waited for next.
@@ -38,6 +38,7 @@ from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.drills import NoRuns
 from tests.support.coordinator.parts import new_repository, new_threads
 
+VIRTUAL_TIME = True
 MINUTE = 60_000
 HOUR = 60 * MINUTE
 DAY = 24 * HOUR
