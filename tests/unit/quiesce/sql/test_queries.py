@@ -50,7 +50,9 @@ def create_people() -> SqlDatabase:
 def people() -> Iterator[SqlDatabase]:
     """For the tests that only read."""
     with create_people() as database:
+        before = database.cluster.databases
         yield database
+        assert database.cluster.databases == before
 
 
 def select_names(memory: SqlDatabase, where: str) -> list[str]:
@@ -366,6 +368,7 @@ def test_fields_of_a_link_are_refused_and_not_empty(people: SqlDatabase, value: 
     ("value", "expected"),
     [("{'a': @rid}.out().name", ["Bob"]), ("bothV()", None), ("{'@type': 'd', 'i': 1}.asDateTime()", None)],
 )
-def test_methods_on_unusual_values_answer_as_orientdb(people: SqlDatabase, value: str, expected: Any) -> None:
+def test_methods_on_unusual_values_answer_as_orientdb(value: str, expected: Any) -> None:
+    people = create_people()
     people.run("create edge from #6:0 to #6:1")
     assert people.run(f"select {value} as v from #6:0") == [{"v": expected}]
