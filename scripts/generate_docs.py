@@ -85,7 +85,9 @@ Some requests need a further right:
 | a recovery with a condition; a policy or a restore drill with assertions | read |
 | a backup that creates its repository again | protection |
 | reading a snapshot of another cluster | restore |
-| `Audit/List` | all databases: a user who is limited to some is refused |
+
+The rights `backup`, `retention`, `members`, `purge`, `protection` and `audit` affect the whole cluster. A user who is
+limited to databases cannot use them.
 """
 
 # The handlers of these methods check a second right in every call.

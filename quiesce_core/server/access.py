@@ -103,6 +103,10 @@ ROLE_RIGHTS: Mapping[Role.ValueType, Rights] = {
     ROLE_PURGER: frozenset({RIGHT_PURGE}),
     ROLE_AUDITOR: frozenset({RIGHT_AUDIT}),
 }
+# A user who is limited to databases cannot use these. The cluster has one backup, one drain lease and one restore drill
+# at a time, and shares would not protect them from a caller who may cancel any backup or delete any policy.
+# The audit log has the names of all databases and users, and a filtered hash chain could not be verified.
+_CLUSTER_RIGHTS = {RIGHT_BACKUP, RIGHT_RETENTION, RIGHT_MEMBERS, RIGHT_PURGE, RIGHT_PROTECTION, RIGHT_AUDIT}
 # Services of gRPC itself, whose proto files are not ours. Health is for probes, which have no token.
 _OTHER_SERVICES = {
     "grpc.health.v1.Health": RIGHT_PUBLIC,
@@ -151,12 +155,14 @@ class Caller:
         return Principal(CallerClass.ADMINISTRATOR if is_administrator else CallerClass.USER, self.name)
 
     def require_right(self, required_right: Right.ValueType) -> None:
-        """Raise NotAllowed if the caller lacks a right."""
+        """Raise NotAllowed if the caller lacks a right, or if the right needs all databases and it has only some."""
         if required_right not in self.rights:
             raise NotAllowed(
                 user=self.name,
                 right=f"{format_right(required_right)} (roles with it: {format_roles_with_right(required_right)})",
             )
+        if self.databases and required_right in _CLUSTER_RIGHTS:
+            raise NotAllowed(user=self.name, right=f"{format_right(required_right)} in all databases")
 
     def can_use_database(self, database: str) -> bool:
         """Return whether a database is one of those that the caller's rights are for."""
@@ -178,9 +184,6 @@ class Caller:
                 self.authorize_request(part, RIGHT_WRITE if kind == "write" else RIGHT_READ)
             return
         self.require_right(required_right)
-        # The audit log has the names of all databases and users, and a filtered hash chain could not be verified.
-        if required_right == RIGHT_AUDIT and self.databases:
-            raise NotAllowed(user=self.name, right="audit in all databases")
         if isinstance(request, CreateBackupRequest) and request.create_repository:
             self.require_right(RIGHT_PROTECTION)
         # The result of an assertion tells what the records contain.

@@ -81,6 +81,7 @@ def check_wrong_update(site: Production, client: Client) -> None:
     for token in (operator, stranger):
         refused(site.try_run(*HISTORY, **token), NotAllowed, "read")
     refused(site.try_run("undo", wrong["id"], "--dry-run", **stranger), UnknownStatement)
+    refused(site.try_run("backup", **stranger), NotAllowed, "in all databases")
     refused(site.try_run("undo", wrong["id"], "--yes", QUIESCE_TOKEN=site.application_token), NotAllowed, "restore")
     refused(site.try_run("undo", wrong["id"], "--yes"), UndoConflict, str(second), "`name`")
     undo = ("undo", wrong["id"], "--on-conflict", "skip")

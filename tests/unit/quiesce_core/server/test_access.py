@@ -87,6 +87,20 @@ def test_a_user_is_limited_to_databases_and_never_reads_the_coordinators_state()
         )
 
 
+@pytest.mark.parametrize(
+    "method",
+    [
+        *("Backups/Create", "Backups/Cancel", "Drills/Run", "Policies/Create", "Policies/Run", "Policies/Pause"),
+        *("Node/Drain", "Snapshots/Unpin", "Snapshots/AcceptRepository", "Audit/List"),
+    ],
+)
+def test_user_of_one_database_cannot_use_what_belongs_to_the_cluster(method: str) -> None:
+    right, roles = get_required_right(f"/quiesce.v1.{method}"), list(ROLE_RIGHTS)
+    Caller.from_user(User(roles=roles)).require_right(right)
+    with pytest.raises(NotAllowed, match="in all databases"):
+        Caller.from_user(User(roles=roles, databases=["shop"])).require_right(right)
+
+
 def test_a_developer_cannot_replace_a_database_of_others() -> None:
     dev = Caller.from_user(User(name="dev", roles=[ROLE_DEVELOPER], databases=["shop"]))
     dev.authorize_request(PublishDatabaseRequest(name="shop"), RIGHT_SCHEMA)
@@ -217,11 +231,11 @@ async def test_an_assertion_needs_the_right_to_read_its_database_and_is_audited(
         ("Drills/Run", RunDrillRequest(assertions=assertions)),
     ):
         required_right = get_required_right(f"/quiesce.v1.{method}")
-        for caller in (Caller("olga", operator_rights), Caller("olga", reading_rights, frozenset({"other"}))):
-            caller.authorize_request(type(request)(), required_right)
-            with pytest.raises(NotAllowed, match="read"):
-                caller.authorize_request(request, required_right)
-        caller = Caller("olga", reading_rights, frozenset({"shop"}))
+        operator = Caller("olga", operator_rights)
+        operator.authorize_request(type(request)(), required_right)
+        with pytest.raises(NotAllowed, match="read"):
+            operator.authorize_request(request, required_right)
+        caller = Caller("olga", reading_rights)
         caller.authorize_request(request, required_right)
         assert dict((await audit_call(method, request, caller)).subject) == {"assertions": "database=shop query=hidden"}
 
