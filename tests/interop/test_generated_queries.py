@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -34,6 +35,7 @@ from tests.interop.sql_pair import load_databases
 from tests.interop.sql_rows import format_engine_row, format_row
 from tests.scenarios.cluster import Cluster
 from tests.unit.quiesce.sql.memory_database import MemoryDatabase
+from tests.unit.quiesce.sql.store_database import StoreDatabase
 
 QUERY_COUNT = int(os.environ.get("QUERIES") or 300)
 FIRST_SEED = int(os.environ.get("SEED") or 1)
@@ -123,3 +125,29 @@ def test_generated_queries_are_right_or_refused(engine: OrientDbEngine, tmp_path
     assert accepted >= 0.8 * QUERY_COUNT, verdicts
     assert verdicts["refused"] <= MAX_REFUSED_SHARE * accepted, verdicts
     assert verdicts["documented"] <= MAX_EXCUSED_SHARE * accepted, verdicts
+
+
+def test_collate_ci_differs_only_where_the_engine_reads_an_index(engine: OrientDbEngine, tmp_path: Path) -> None:
+    documented = ["SELECT c FROM N ORDER BY c", "SELECT c FROM N WHERE c IN ['ada', 'BOB']"]
+    queries = [
+        *documented,
+        "SELECT c FROM N WHERE c NOT IN ['ada'] ORDER BY c, k",
+        "SELECT min(c) AS low, max(c) AS high FROM N",
+        "SELECT count(*) AS n FROM N GROUP BY c",
+    ]
+    store = StoreDatabase(tmp_path)
+    with closing(store.replica.state), engine.database("collate", storage="MEMORY") as name:
+
+        def list_differences_after(*statements: str) -> list[str]:
+            for statement in statements:
+                engine.sql(name, statement)
+                store.run(statement)
+            expected = {text: list(map(format_engine_row, engine.sql(name, text))) for text in queries}
+            return [text for text in queries if list(map(format_row, store.query(text))) != expected[text]]
+
+        assert not list_differences_after(
+            "CREATE CLASS N",
+            "CREATE PROPERTY N.c STRING (COLLATE ci)",
+            "INSERT INTO N (c, k) VALUES ('ADA', 1), ('ada', 2), ('Bob', 3), ('Äb', 4), ('Öl', 5), ('äc', 6)",
+        )
+        assert list_differences_after("CREATE INDEX N.c NOTUNIQUE") == documented
