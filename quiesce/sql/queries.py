@@ -69,7 +69,7 @@ from quiesce.sql.syntax import (
 )
 from quiesce.sql.times import localize_times
 from quiesce.sql.values import make_sort_key
-from quiesce.sql.variables import Variable, bind_current_row, bind_variables
+from quiesce.sql.variables import Variable, bind_current_row, bind_variables, drop_unread_fields
 from quiesce.unicode import to_lower_case
 
 Item = TypeVar("Item")
@@ -387,7 +387,8 @@ class QueryExecutor:
         for let in lets:
             expression = bind_variables(let.expression, variables, parent=let)
             if isinstance(expression, Subquery):
-                variable = Variable(self._limits.collect_rows(self.execute_select(expression.select)))
+                rows = drop_unread_fields(self.execute_select(expression.select), select)
+                variable = Variable(self._limits.collect_rows(rows))
             else:
                 evaluate = compile_expression(expression, self.build_context(expression))
                 variable = Variable(value=self.links.compute_with_links(partial(evaluate, ComputedRow({}))))

@@ -14,11 +14,13 @@ from __future__ import annotations
 
 import math
 import unicodedata
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, tzinfo
-from functools import cache
-from typing import Any, TypeAlias
+from functools import cache, cmp_to_key, lru_cache
+from itertools import chain, islice, zip_longest
+from operator import itemgetter
+from typing import Any
 
 from quiesce.errors import UnfitValue
 from quiesce.records import Float
@@ -175,7 +177,7 @@ def make_sort_key(value: Any) -> tuple[Any, ...]:
         case ValueType.BOOLEAN:
             return (1, value)
         case ValueType.STRING:
-            return (3, make_collation_key(value))
+            return (3, *_make_collation_key(value))
         case ValueType.DATE | ValueType.DATETIME:
             # As in an index. A property for times may also hold their milliseconds, without a type.
             return (2, make_number_key(to_milliseconds(value)))
@@ -217,30 +219,45 @@ _EXPANSIONS = {"æ": "ae", "Æ": "AE", "œ": "oe", "Œ": "OE", "þ": "th", "Þ":
 _PRIMARY_WEIGHTS = {character: index for index, character in enumerate(_PRIMARY)}
 _SECONDARY_WEIGHTS = {character: index + 1 for index, character in enumerate(_SECONDARY)}
 _UNLISTED_WEIGHT_BASE = 1 << 10
-_EXPANSION_TABLE = str.maketrans(_EXPANSIONS)
+# A sort key has the weights of only so many letters, because weights need 24 times the memory of their text.
+_KEY_LETTERS = 256
 
-CollationKey: TypeAlias = tuple[tuple[int, ...], tuple[int, ...], tuple[int, ...]]
 
-
-def make_collation_key(text: str) -> CollationKey:
+def _make_collation_key(text: str) -> tuple[Any, ...]:
     """Return a sort key with the order of the collator. Texts that the collator treats as equal have equal keys."""
-    primary: list[int] = []
-    secondary: list[int] = []
-    tertiary: list[int] = []
-    for character in unicodedata.normalize("NFD", text).translate(_EXPANSION_TABLE):
-        accent = _SECONDARY_WEIGHTS.get(character)
-        if accent is not None:
-            secondary.append(accent)
-            continue
-        category = unicodedata.category(character)
-        if category == "Cc":
-            continue
-        if category == "Mn":
-            secondary.append(_UNLISTED_WEIGHT_BASE + ord(character))
-            continue
-        lower = to_lower_case(character)
-        weight = _PRIMARY_WEIGHTS.get(lower)
-        primary.append(_UNLISTED_WEIGHT_BASE + ord(character) if weight is None else weight)
-        secondary.append(0)
-        tertiary.append(int(weight is not None and lower != character))
-    return tuple(primary), tuple(secondary), tuple(tertiary)
+    text = unicodedata.normalize("NFD", text)
+    return tuple(islice(_iterate_weights(text, level=0), _KEY_LETTERS)), cmp_to_key(_compare_texts)(text)
+
+
+def _compare_texts(left: str, right: str) -> int:
+    """Compare two texts in NFD like the collator, and weigh only as many characters as that needs."""
+    if left == right:
+        return 0
+    start = 0
+    while left.startswith(right[start : start + _KEY_LETTERS], start) and start + _KEY_LETTERS <= len(right):
+        start += _KEY_LETTERS
+    for level in range(3):
+        weights = _iterate_weights(left[start:], level), _iterate_weights(right[start:], level)
+        for left_weight, right_weight in zip_longest(*weights, fillvalue=-1):
+            if left_weight != right_weight:
+                return left_weight - right_weight
+    return 0
+
+
+def _iterate_weights(text: str, level: int) -> Iterator[int]:
+    return chain.from_iterable(map(itemgetter(level), map(_weigh_character, text)))
+
+
+@lru_cache(maxsize=4_096)
+def _weigh_character(character: str) -> tuple[tuple[int, ...], ...]:
+    """Return the weights that a character adds at each level: letter, accent and case."""
+    if character in _EXPANSIONS:
+        return tuple(tuple(_iterate_weights(_EXPANSIONS[character], level)) for level in range(3))
+    category, unlisted_weight = unicodedata.category(character), _UNLISTED_WEIGHT_BASE + ord(character)
+    if character in _SECONDARY_WEIGHTS or category == "Mn":
+        return (), (_SECONDARY_WEIGHTS.get(character, unlisted_weight),), ()
+    if category == "Cc":
+        return (), (), ()
+    lower = to_lower_case(character)
+    is_upper_case = lower in _PRIMARY_WEIGHTS and lower != character
+    return (_PRIMARY_WEIGHTS.get(lower, unlisted_weight),), (0,), (int(is_upper_case),)

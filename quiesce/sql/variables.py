@@ -9,7 +9,7 @@ from typing import Any, TypeVar, cast
 from quiesce.errors import InvalidRequest, UnfitValue
 from quiesce.records import RID, Document
 from quiesce.sql.formatting import format_expression, get_column_name
-from quiesce.sql.rows import RecordRow, Row
+from quiesce.sql.rows import ITEM_BYTES, RecordRow, Row, SizeMeter
 from quiesce.sql.syntax import (
     BUILTIN_VARIABLES,
     CURRENT,
@@ -197,6 +197,22 @@ def _bind_member_base(base: Expression, variables: Mapping[str, Variable]) -> Ex
         case Subscript(container, key):
             return Subscript(_bind_member_base(container, variables), bind_variables(key, variables))
     return bind_variables(base, variables)
+
+
+def drop_unread_fields(rows: Iterator[Row], select: Select) -> Iterator[Row]:
+    """Yield the rows for a variable of a query. Records keep only the fields that the query may read as `$a.name`."""
+    nodes = list(walk_syntax_tree(select))
+    names = {node.name for node in nodes if isinstance(node, MemberAccess)}
+    keys = (node.key for node in nodes if isinstance(node, Subscript))
+    # A condition or a computed key in brackets may read any field.
+    are_names_known = all(isinstance(key, Literal) and isinstance(key.value, int) for key in keys)
+    for row in rows:
+        if are_names_known and isinstance(row, RecordRow):
+            meter = SizeMeter()
+            document = meter.count_value(Document((name, row.document[name]) for name in names & row.document.keys()))
+            yield replace(row, document=document, size=min(row.size, ITEM_BYTES + meter.computed_bytes))
+        else:
+            yield row
 
 
 def _row_to_document(row: Row) -> Document:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from quiesce import Client
 from quiesce.errors import BatchTooLarge
 from quiesce.v1.access_pb2 import ROLE_DEVELOPER
 from tests.large_records import create_graph, format_ids, list_changes, list_queries
@@ -30,37 +31,45 @@ def node(tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
 
 
-def test_client_and_transactions(node: Cluster) -> None:
-    schema_changes = "CREATE PROPERTY P.text STRING; CREATE PROPERTY P.next LINK; CREATE INDEX P.next NOTUNIQUE"
-    assert "is consistent" in run(node, "--database", "shop", "-c", f"{schema_changes}; CHECK DATABASE")
-    with node.client() as client:
-        assert sum(1 for _ in client.query("shop", "TRAVERSE out() FROM Hub")) == COUNT + 1
-        with client.transaction("shop") as transaction:
-            transaction.command("UPDATE #6:5 SET m = 1")
-            for text, count in (*list_queries(COUNT), ("SELECT FROM P", COUNT)):
-                assert sum(1 for _ in transaction.query(text)) == count, text[:200]
-        with pytest.raises(BatchTooLarge):
-            client.command("shop", "CREATE EDGE Has FROM #7:0 TO (SELECT FROM P LIMIT 500)")
-        for text, count in list_changes(COUNT):
-            with suppress(BatchTooLarge), client.transaction("shop") as transaction:
-                assert transaction.command(text).count == count, text[:200]
-                transaction.rollback()
-            assert client.command("shop", text).count == count, text[:200]
-        client.command("shop", "DROP CLASS P UNSAFE")
-
-
-def test_http(node: Cluster, tmp_path: Path) -> None:
+@pytest.fixture
+def web(node: Cluster, tmp_path: Path) -> Iterator[Web]:
     [port], log = free_ports(1), tmp_path / "web.log"
-    daemon, web = Daemon(["web", "--cluster", node.addresses, "--listen", f"127.0.0.1:{port}"], log), Web(port)
+    daemon = Daemon(["web", "--cluster", node.addresses, "--listen", f"127.0.0.1:{port}"], log)
     daemon.start()
     try:
         until(lambda: "HTTP interface is at" in log.read_text(), 30, "`quiesce web` listens")
-        for text, count in QUERIES:
-            assert len(web.rows(text)) == count, text[:200]
-        for body in (f"SELECT FROM {format_ids(COUNT)}", {"command": "SELECT FROM Has LIMIT 500", "mode": "graph"}):
-            assert "32 MiB" in str(web.ask("POST", SQL, body)[1])
-        for text, _ in list_changes(COUNT):
-            web.rows(text)
-        assert web.rows("SELECT FROM Has") == web.rows("SELECT FROM P") == []
+        yield Web(port)
     finally:
         daemon.stop()
+
+
+def test_statements_in_transactions_and_over_http(node: Cluster, web: Web) -> None:
+    """One test, because the 400 MB take long to write. HTTP runs the library's code, with stricter limits."""
+    schema_changes = "CREATE PROPERTY P.text STRING; CREATE PROPERTY P.next LINK; CREATE INDEX P.next NOTUNIQUE"
+    assert "is consistent" in run(node, "--database", "shop", "-c", f"{schema_changes}; CHECK DATABASE")
+    with node.client() as client:
+        check_queries(client, web)
+        check_changes(client, web)
+
+
+def check_queries(client: Client, web: Web) -> None:
+    with client.transaction("shop") as transaction:
+        transaction.command("UPDATE #6:5 SET m = 1")
+        assert sum(1 for _ in transaction.query("TRAVERSE members FROM Hub")) == COUNT + 1
+    for text, count in QUERIES:
+        assert len(web.rows(text)) == count, text[:200]
+    for body in (f"SELECT FROM {format_ids(COUNT)}", {"command": "SELECT FROM Has LIMIT 500", "mode": "graph"}):
+        assert "32 MiB" in str(web.ask("POST", SQL, body)[1])
+
+
+def check_changes(client: Client, web: Web) -> None:
+    with pytest.raises(BatchTooLarge):
+        client.command("shop", "CREATE EDGE Has FROM #7:0 TO (SELECT FROM P LIMIT 500)")
+    for text, count in list_changes(COUNT):
+        with suppress(BatchTooLarge), client.transaction("shop") as transaction:
+            assert transaction.command(text).count == count, text[:200]
+            transaction.rollback()
+        rows = web.rows(text)
+        assert rows[0].get("count", len(rows)) == count, text[:200]
+    assert web.rows("SELECT FROM Has") == web.rows("SELECT FROM P") == []
+    client.command("shop", "DROP CLASS P UNSAFE")

@@ -1,5 +1,6 @@
 """Statements on records that exceed one answer. Data and limits are a hundredth of those in the scenario test."""
 
+import tracemalloc
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -16,6 +17,7 @@ from quiesce.sql import changes, link_cache, queries
 from quiesce.sql.execution import run_command, run_query
 from quiesce.sql.parser import parse_statement
 from quiesce.sql.transactions import StagedTransaction
+from quiesce.sql.values import make_sort_key
 from quiesce_tools.cli.console.database_check import check_database
 from quiesce_tools.web.statements import StatementExecution, SubmittedStatement
 from tests.large_records import create_graph, list_changes, list_queries
@@ -48,6 +50,21 @@ def test_queries(graph: StoreDatabase) -> None:
             rows = graph.query(text)
             assert len(rows) == count, text
             assert list(map(dict, run_query(transaction, parse_statement(text)))) == rows, text
+
+
+def test_variable_keeps_the_fields_that_brackets_read(graph: StoreDatabase) -> None:
+    [row] = graph.query("SELECT $a[n = 1].next AS links LET $a = (SELECT FROM P)")
+    assert row["links"] == [RID(6, 2)]
+
+
+def test_long_texts_are_sorted_in_little_memory() -> None:
+    texts = ["x" * RECORD_BYTES + end for end in ("", "a", "A", "a b", "B", "c")]
+    tracemalloc.start()
+    try:
+        assert sorted(texts, key=make_sort_key, reverse=True) == texts[::-1]
+        assert tracemalloc.get_traced_memory()[1] < 4 * RECORD_BYTES * len(texts)
+    finally:
+        tracemalloc.stop()
 
 
 def test_changes(graph: StoreDatabase) -> None:
