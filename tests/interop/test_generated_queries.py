@@ -143,7 +143,7 @@ def test_collate_ci_differs_only_where_the_engine_reads_an_index(engine: OrientD
                 engine.sql(name, statement)
                 store.run(statement)
             expected = {text: list(map(format_engine_row, engine.sql(name, text))) for text in queries}
-            return [text for text in queries if list(map(format_row, store.query(text))) != expected[text]]
+            return [text for text in queries if run_or_refuse(text, partial(run_query, store)) != expected[text]]
 
         assert not list_differences_after(
             "CREATE CLASS N",
