@@ -81,7 +81,7 @@ class _SupervisedAttempt(RecoveryAttempt):
     """Reports to the coordinator, and asks the job's document whether it still is the current attempt."""
 
     def __init__(self, recovery: Recovery, task: RecoveryTask, client: AsyncClient, events: _EventWriter) -> None:
-        super().__init__(recovery.id, recovery.attempts, recovery.version_floor)
+        super().__init__(recovery.id, recovery.attempts, recovery.version_floor, recovery.start_index)
         self._document = task.document
         self._client = client
         self._events = events
@@ -97,12 +97,12 @@ class _SupervisedAttempt(RecoveryAttempt):
     def report_changes(self, changes: PartChanges) -> None:
         self._events.write(RecoveryEvent(changes=changes))
 
-    async def save_version_floor(self, version_floor: int) -> None:
-        self._events.write(RecoveryEvent(recovery=Recovery(version_floor=version_floor)))
+    async def save_start(self, version_floor: int, start_index: int) -> None:
+        self._events.write(RecoveryEvent(recovery=Recovery(version_floor=version_floor, start_index=start_index)))
         # Only the coordinator writes the document. Its stall timeout, or a takeover, ends this wait.
         while (await self._read_own_job()).version_floor != version_floor:  # noqa: ASYNC110 — it asks the nodes
             await asyncio.sleep(_POLL_S)
-        await super().save_version_floor(version_floor)
+        await super().save_start(version_floor, start_index)
 
     async def check_ownership(self) -> None:
         await self._read_own_job()

@@ -221,7 +221,8 @@ class RecoveryJobs:
         return resolved
 
     def _build_recovery(self, request: RecoverRequest, user: str, jobs: list[RecoveryJob], **fields: Any) -> Recovery:
-        fields["version_floor"] = _find_version_floor(jobs, request)
+        if (unfinished := _find_unfinished_job(jobs, request)) is not None:
+            fields.update(version_floor=unfinished.version_floor, start_index=unfinished.start_index)
         return Recovery(
             state=RECOVERY_STATE_RUNNING, request=request, user=user, started_ms=self._clock_ms(), attempts=1, **fields
         )
@@ -299,8 +300,8 @@ def _find_by_request_id(jobs: list[RecoveryJob], request: RecoverRequest, user: 
     return job
 
 
-def _find_version_floor(jobs: list[RecoveryJob], request: RecoverRequest) -> int:
-    """Return the version floor of the unfinished job that a request continues, or 0. `jobs` begin with the newest."""
+def _find_unfinished_job(jobs: list[RecoveryJob], request: RecoverRequest) -> Recovery | None:
+    """Return the unfinished job that a request continues. `jobs` begin with the newest."""
 
     def identify_part(request: RecoverRequest) -> tuple[object, ...]:
         return request.snapshot_id, request.point.position, get_target(request), request.selection
@@ -311,8 +312,8 @@ def _find_version_floor(jobs: list[RecoveryJob], request: RecoverRequest) -> int
         if job.error.reason in (RecoveryUnfinished.reason(), FailedAfterChange.reason()):
             # Another rule asks for another result, unless it answers a conflict that has stopped the job.
             is_same_work = job.request.on_conflict in (request.on_conflict, ON_CONFLICT_UNSPECIFIED, ON_CONFLICT_FAIL)
-            return job.version_floor if is_same_work else 0
-    return 0
+            return job if is_same_work else None
+    return None
 
 
 class RecoveryRunner:
@@ -401,7 +402,7 @@ class RecoveryRunner:
                     elif event.recovery.writing:
                         self._update(writing=True)
                     elif event.recovery.version_floor:
-                        self._update(version_floor=event.recovery.version_floor)
+                        self._update(version_floor=event.recovery.version_floor, start_index=event.recovery.start_index)
                         self._recorder.record_state(self.job)
                     else:
                         self._update(progress=event.recovery.progress)

@@ -532,6 +532,7 @@ class Recovery(_message.Message):
     CANCELLING_FIELD_NUMBER: _builtins.int
     WRITING_FIELD_NUMBER: _builtins.int
     VERSION_FLOOR_FIELD_NUMBER: _builtins.int
+    START_INDEX_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Empty in a dry run."""
     state: Global___RecoveryState.ValueType
@@ -550,6 +551,8 @@ class Recovery(_message.Message):
     """A recovery in steps, or with OVERWRITE, gives its records at least this version. A job with the same request as an
     unfinished one inherits it, and so recognises them. 0: nothing is written yet.
     """
+    start_index: _builtins.int
+    """The log index of the last read before the first write. It is set and inherited with `version_floor`."""
     @_builtins.property
     def request(self) -> Global___RecoverRequest:
         """The request, with the id of the snapshot that was chosen."""
@@ -580,10 +583,11 @@ class Recovery(_message.Message):
         cancelling: _builtins.bool = ...,
         writing: _builtins.bool = ...,
         version_floor: _builtins.int = ...,
+        start_index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "progress", b"progress", "report", b"report", "request", b"request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "cancelling", b"cancelling", "ended_ms", b"ended_ms", "error", b"error", "id", b"id", "progress", b"progress", "report", b"report", "request", b"request", "started_ms", b"started_ms", "state", b"state", "user", b"user", "version_floor", b"version_floor", "writing", b"writing"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "cancelling", b"cancelling", "ended_ms", b"ended_ms", "error", b"error", "id", b"id", "progress", b"progress", "report", b"report", "request", b"request", "start_index", b"start_index", "started_ms", b"started_ms", "state", b"state", "user", b"user", "version_floor", b"version_floor", "writing", b"writing"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -17,15 +17,17 @@ class RecoveryAttempt(ABC):
         number: 1, and one more after each takeover.
         version_floor: a recovery in steps, or with `overwrite`, gives its records at least this version. So a run
             that continues it can tell them from conflicts. 0: no unfinished run has begun to write.
+        start_index: the log index of that run's last read before its first write.
     """
 
     job_id: str = ""
     number: int = 1
     version_floor: int = 0
+    start_index: int = 0
 
-    async def save_version_floor(self, version_floor: int) -> None:
-        """Set `version_floor`, also for later runs. Raises what `check_ownership` raises."""
-        self.version_floor = version_floor
+    async def save_start(self, version_floor: int, start_index: int) -> None:
+        """Set `version_floor` and `start_index`, also for later runs. Raises what `check_ownership` raises."""
+        self.version_floor, self.start_index = version_floor, start_index
 
     @abstractmethod
     def report_progress(self, step: str, done: int = 0, total: int = 0) -> None:

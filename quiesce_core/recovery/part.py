@@ -61,7 +61,7 @@ from quiesce_core.recovery.fields import FieldDifference, add_field_changes, com
 from quiesce_core.recovery.hidden import get_target
 from quiesce_core.recovery.planning import PlannedChange, PlanRules, RecordTask
 from quiesce_core.recovery.selection import PartSelector, check_selection
-from quiesce_core.recovery.undo_ids import derive_recovery_id
+from quiesce_core.recovery.undo_ids import derive_recovery_id, is_undo
 from quiesce_core.recovery.vertices import GraphSchema, list_link_targets
 from quiesce_core.recovery.worksheet import Worksheet, batch_items, open_worksheet
 from quiesce_core.recovery.writer import DraftOutdatedError, LiveDatabase, PartWriter
@@ -146,6 +146,7 @@ class PartRecovery:
             GraphSchema(old, live.schema),
             request.on_conflict,
             sheet.find_old_record,
+            sheet.find_later_writes,
             is_undo=request.HasField("undo"),
             version_floor=attempt.version_floor,
         )
@@ -158,6 +159,12 @@ class PartRecovery:
 
     async def select_records(self, source: PointDatabase) -> None:
         """Fill the worksheet with the selection of the request."""
+        if self._attempt.start_index:
+            async with contextlib.aclosing(self._live.read_events(self._attempt.start_index)) as events:
+                async for event in events:
+                    self._attempt.report_progress("select")
+                    # A user who undoes the unfinished run, and then repeats it, wants its records back.
+                    self._sheet.add_later_writes(() if is_undo(event.statement_id) else event.records)
         selector = PartSelector(source, self._live, self._sheet, self.rules, self._attempt)
         await selector.select_records(self._request.selection)
         await selector.add_related_records(self._request.selection.with_links)
@@ -282,7 +289,7 @@ class PartRecovery:
         # An undo finds its earlier writes in the archive.
         if not (self.rules.is_undo or attempt.version_floor):
             margin = _VERSION_FLOOR_MARGIN if live.highest_read_version < _MAX_VERSION_WITH_MARGIN else 1
-            await attempt.save_version_floor(live.highest_read_version + margin)
+            await attempt.save_start(live.highest_read_version + margin, live.last_read_index)
         while failed_drafts < RECOVERY_WRITE_ATTEMPTS:
             needed_count, may_fall_back = self._sheet.count_needed(), self._is_atomic and self._request.allow_steps
             max_attempts = _ATTEMPTS_BEFORE_STEPS if may_fall_back else RECOVERY_WRITE_ATTEMPTS

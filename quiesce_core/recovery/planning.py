@@ -144,6 +144,14 @@ class WritePlan:
     effective_tasks: list[PartTask] = field(default_factory=list)
 
 
+class LaterWrites(NamedTuple):
+    """What the change log tells about a record since an unfinished recovery began to write."""
+
+    # The record had at most this version then. None: it is unknown.
+    start_version: int | None = None
+    is_deleted: bool = False
+
+
 # Why the nodes would refuse an action on a record, or the old value of a field of this name. `checks.py` finds them.
 Obstacles = dict[tuple[RID, RecordAction.ValueType | str], str]
 
@@ -155,6 +163,7 @@ class PlanRules:
     graph: GraphSchema
     on_conflict: OnConflict.ValueType
     find_old_record: Callable[[RID], Record | None]
+    find_later_writes: Callable[[RID], LaterWrites]
     is_undo: bool
     # That of an unfinished run, which this one continues: see `RecoveryAttempt`.
     version_floor: int
@@ -168,9 +177,12 @@ class PlanRules:
 
     def is_recovered(self, task: RecordTask, current: Record) -> bool:
         """Return whether an unfinished run has dealt with a record. Then its differences are later work."""
+        if not self.version_floor:
+            return False
+        was_unchanged = self.find_later_writes(current.rid).start_version == task.record.version
         # With `fail`, that run has begun to write only because no selected record differed.
-        was_checked = task.selected and self.conflict_action == RECORD_ACTION_CONFLICT
-        return self.version_floor > 0 and (was_checked or current.version >= self.version_floor)
+        was_equal = was_unchanged or self.conflict_action == RECORD_ACTION_CONFLICT
+        return (task.selected and was_equal) or current.version >= self.version_floor
 
 
 def list_ids_to_read(tasks: Iterable[PartTask], live: Mapping[RID, Record], rules: PlanRules) -> set[RID]:
@@ -265,7 +277,9 @@ class _WritePlanner:
 
     def _recover_record(self, task: RecordTask) -> None:
         old, current = task.record, self._records.get(task.record.rid)
-        if current is None:
+        if current is None and self._rules.version_floor and self._rules.find_later_writes(old.rid).is_deleted:
+            self._add_note(old.rid, RECORD_ACTION_SKIP, "it was deleted after the unfinished recovery began")
+        elif current is None:
             self._store_record(None, old, RECORD_ACTION_PUT_BACK)
         elif not (task.selected and (differences := self._graph.list_differences(current, old))):
             self._attach_edge(current)

@@ -17,12 +17,22 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import Any, TypeVar
 
+from quiesce.client import WatchedRecord
 from quiesce.errors import RecoveryInterrupted, RecoveryTooLarge
 from quiesce.limits import RECOVERY_STEP_BYTES, RECOVERY_STEP_RECORDS
 from quiesce.records import RID, Record, RecordKind
 from quiesce.text import format_size
 from quiesce.v1.recovery_pb2 import RECORD_ACTION_RELINK, RecordAction
-from quiesce_core.recovery.planning import LinkTask, PartTask, PlannedChange, PlanNote, RecordTask, Stage, WritePlan
+from quiesce_core.recovery.planning import (
+    LaterWrites,
+    LinkTask,
+    PartTask,
+    PlannedChange,
+    PlanNote,
+    RecordTask,
+    Stage,
+    WritePlan,
+)
 from quiesce_core.recovery.tracing import RecordTrace
 from quiesce_core.snapshot.pages import PAGE_POSITIONS
 
@@ -44,6 +54,8 @@ CREATE INDEX record_tasks_by_depth ON record_tasks (stage, depth, id);
 CREATE TABLE links (vertex, bag, target, times, at_most, needed, PRIMARY KEY (vertex, bag, target)) WITHOUT ROWID;
 -- For an undo: the history of each record that the statement has written.
 CREATE TABLE traces (id BLOB PRIMARY KEY, trace);
+-- For a recovery that continues an unfinished one: see `LaterWrites`.
+CREATE TABLE later_writes (id BLOB PRIMARY KEY, start_version, is_deleted) WITHOUT ROWID;
 -- The old records that need a write. Those with the same `turn` above 0 need the same write.
 CREATE TABLE needed (id BLOB PRIMARY KEY, stage, turn) WITHOUT ROWID;
 CREATE INDEX needed_in_order ON needed (stage, turn, id);
@@ -125,6 +137,22 @@ class Worksheet:
     def read_traces(self) -> Iterator[tuple[RID, RecordTrace]]:
         """Yield all traces."""
         return ((_unpack_id(key), _unpickle(trace)) for key, trace in self._execute("SELECT * FROM traces"))
+
+    # --- the writes since an unfinished recovery began
+
+    def add_later_writes(self, writes: Iterable[WatchedRecord]) -> None:
+        """Add writes, in the order of the log."""
+        for write in writes:
+            old_version = write.record.version - 1 if write.record is not None and write.action == "update" else None
+            self._execute(
+                "INSERT INTO later_writes VALUES (?1, ?2, ?3) ON CONFLICT (id) DO UPDATE SET is_deleted = ?3",
+                (_ID.pack(*write.rid), old_version, write.record is None),
+            )
+
+    def find_later_writes(self, rid: RID) -> LaterWrites:
+        """Return what these writes tell about a record."""
+        row = self._execute("SELECT * FROM later_writes WHERE id = ?", (_ID.pack(*rid),)).fetchone()
+        return LaterWrites() if row is None else LaterWrites(row[1], bool(row[2]))
 
     # --- tasks
 

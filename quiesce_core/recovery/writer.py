@@ -13,11 +13,13 @@ import random
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from itertools import chain
 
-from quiesce.client import AsyncClient
+from quiesce.client import AsyncClient, WatchEvent
 from quiesce.errors import (
     AnswerTooLarge,
     AtomicWriteContended,
     BatchTooLarge,
+    ChangeLogOff,
+    ChangesTrimmed,
     ConstraintViolated,
     DatabaseReplaced,
     DuplicateKey,
@@ -30,6 +32,7 @@ from quiesce.errors import (
 )
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, RECOVERY_STEP_RECORDS
 from quiesce.records import RID, Record, RecordKind, delete, expect
+from quiesce.records.changes import ChangePosition
 from quiesce.v1 import record_pb2
 from quiesce.v1.recovery_pb2 import ON_CONFLICT_OVERWRITE, RECORD_ACTION_CONFLICT, RECORD_ACTION_RELINK
 from quiesce_core.base.failpoints import hit_failpoint
@@ -65,6 +68,7 @@ class LiveDatabase:
         self.schema = schema
         self.statement_id = statement_id
         self.highest_read_version = 0
+        self.last_read_index = 0
 
     async def refresh_schema(self) -> None:
         """Read the definition again. Raises DatabaseReplaced if another database has the name now."""
@@ -85,6 +89,7 @@ class LiveDatabase:
             else:
                 versions = (record.version for record in records.values())
                 self.highest_read_version = max([self.highest_read_version, *versions])
+                self.last_read_index = records.log_index
                 yield records
 
     async def find_missing(self, ids: Iterable[RID]) -> set[RID]:
@@ -93,6 +98,18 @@ class LiveDatabase:
         async for records in self.read_records(missing):
             missing.difference_update(records)
         return missing
+
+    async def read_events(self, after_index: int) -> AsyncGenerator[WatchEvent]:
+        """Yield the transactions from a log index up to now, as far as the change log has them."""
+        with contextlib.suppress(ChangeLogOff, ChangesTrimmed):
+            async with contextlib.aclosing(self.client.watch(self.schema.name, progress=True)) as events:
+                end = (await anext(events)).token
+            after = end._replace(position=ChangePosition(after_index))
+            async with contextlib.aclosing(self.client.watch(self.schema.name, after=after, progress=True)) as events:
+                async for event in events:
+                    yield event
+                    if event.token.position >= end.position:
+                        return
 
 
 class PartWriter:

@@ -95,6 +95,17 @@ class History:
         # The statements whose ids are known, each with the records before its first write.
         self.statements: dict[Statement, Records] = {}
         self._undos: list[Undo] = []
+        # The versions at the last read, and before the first write of each statement.
+        self.versions: dict[RID, int] = {}
+        self.versions_before: dict[Statement, dict[RID, int]] = {}
+
+    def read_graph(self, writer: Statement) -> Records:
+        """Return the stored records. Only `writer` may have changed them since the last call."""
+        stored = self.backend.read_all()
+        if (versions := {record.rid: record.version for record in stored}) != self.versions:
+            self.versions_before.setdefault(writer, self.versions)
+            self.versions = versions
+        return parse_graph(stored)
 
     def run(self, command_count: int) -> None:
         for sql in SCHEMA:
@@ -137,7 +148,7 @@ class History:
             ]
             statement = Statement(user, self.random.getrandbits(63))
             self.backend.write(user, operations, statement.id)
-        actual = parse_graph(self.backend.read_all())
+        actual = self.read_graph(statement)
         new_ids = [key for key in actual if key not in draft.target]
         self.steps.append(f"{len(self.statements)}. {user}: {text} {new_ids or ''}")
         for fields in draft.created:
@@ -160,6 +171,7 @@ class History:
             sql = f"ALTER PROPERTY Person.n MIN {model.min_n}"
         self.steps.append(sql)
         self.backend.execute(OPERATOR, sql)
+        check_equal(self.read_graph(Statement(OPERATOR)), model.records, "a schema change has another effect")
 
     def _draw_command(self) -> Undo | Recover:
         random, statements = self.random, list(self.statements)
@@ -173,7 +185,8 @@ class History:
             rids = random.choices(sorted(key for key in old if isinstance(key, RID)), k=random.randint(1, 3))
             parts = [old[rid][CLASS] if random.random() < 0.6 else rid for rid in rids]
             self.steps.append(f"recover {parts} before {statements.index(first)}, {on_conflict}, {allow_steps=}")
-            return Recover(on_conflict, allow_steps, first, old, parts)
+            intact = {rid for rid, _ in self.versions_before[first].items() & self.versions.items()}
+            return Recover(on_conflict, allow_steps, first, old, parts, intact)
         undo = Undo(on_conflict, allow_steps, [first])
         if kind == "several":
             undo.statements = random.sample(recent, random.randint(2, min(5, len(recent))))
@@ -268,13 +281,16 @@ class Execution:
         while self._writes_left and self._random.random() < self._backend.disturbance_chance + 0.3 * kills:
             self._writes_left -= 1
             history.counts["write beside a job"] += 1
+            old_ids = history.versions.keys()
             # A running job reads no archive, so it cannot notice that a field was changed and changed back.
             history.write_random(unique_value=next(history.unique_values))
+            if isinstance(self._command, Recover):
+                self._command.deleted |= old_ids - history.versions.keys()
             self._replan()
         if kills:
             self._kills_left -= 1
             if isinstance(self._command, Recover):
-                self._command.continues, self._command.skipped, self._command.due = True, None, None
+                self._command.interrupt()
                 if len(self._plans) > 1:
                     self._plan = self._command.plan(self._model, self._preview.listed)
                     self._plans.append(self._plan)
@@ -291,7 +307,7 @@ class Execution:
         self._due &= self._find_open_work()
 
     def _accept_writes(self) -> None:
-        model, actual = self._model, parse_graph(self._backend.read_all())
+        model, actual = self._model, self._history.read_graph(self._statement)
         if isinstance(self._command, Recover) and not model.has_notes:
             model.has_notes = self._backend.has_class("Note")
         written = {key: actual.get(key, {}) for key in find_differences(model.records, actual)}
@@ -304,7 +320,8 @@ class Execution:
             for name in () if fields == self._plan.passing.get(key) else {*fields, *live}:
                 assert fields.get(name) in (live.get(name), target.get(name)), f"wrong write: {key} must be {target}"
         if isinstance(self._command, Recover):
-            self._command.written |= written.keys()
+            self._command.done |= written.keys()
+            self._command.deleted.difference_update(written)
         if not self._write_count:
             self._records_before = dict(model.records)
         self._write_count += 1

@@ -345,19 +345,30 @@ class Recover:
     before: Statement
     old: Records = field(repr=False)
     parts: list[str | RID]
-    # The records that this command has written so far, also in its interrupted runs.
-    written: set[Key] = field(default_factory=set)
+    # The records that still had their old versions when the command began.
+    intact: set[RID]
+    # The records that clients have deleted since the command began.
+    deleted: set[RID] = field(default_factory=set)
+    # The records that this command has written so far, or that an interrupted run has found intact.
+    done: set[Key] = field(default_factory=set)
     continues: bool = False
     # The records that differed at the start of this run, with `skip`. Such a vertex does not bring its edges.
     skipped: set[Key] | None = None
-    # What this run still has to do. Records that clients delete behind it come back only in the next run.
+    # What this run still has to do. It does not look again at the other records.
     due: set[Key] | None = None
+    # The part of `deleted` from before this run.
+    stays_deleted: set[RID] = field(default_factory=set)
+
+    def interrupt(self) -> None:
+        self.continues, self.skipped, self.due = True, None, None
+        self.done |= self.intact
+        self.stays_deleted = set(self.deleted)
 
     def plan(self, model: Model, listed: Collection[Key]) -> Plan:
         plan = Plan(dict(model.records))
         selected = {key for key, fields in self.old.items() if key in self.parts or fields.get(CLASS) in self.parts}
         if self.skipped is None:
-            differing = {key for key in selected - self.written if model.records[key] not in ({}, self.old[key])}
+            differing = {key for key in selected - self.done if model.records[key] not in ({}, self.old[key])}
             self.skipped = differing if self.on_conflict == "skip" else set()
         for key, old in self.old.items():
             if self.due is not None and key not in self.due:
@@ -365,16 +376,18 @@ class Recover:
             live = model.records[key]
             if old == live or not selected & {key, *list_ends(key, old) - self.skipped}:
                 continue
-            if not live or (isinstance(key, Link) and live["count"] < old["count"]):
+            if not live and key in self.stays_deleted:
+                plan.left[key] = "deleted again"
+            elif not live or (isinstance(key, Link) and live["count"] < old["count"]):
                 plan.target[key] = old
-            elif key in selected and key not in self.written:
+            elif key in selected and key not in self.done:
                 if self.on_conflict == "overwrite":
                     plan.target[key] = old
                 elif self.on_conflict == "skip" or not self.continues:
                     plan.left[key] = "differs"
-            if live and (key in self.written or list_ends(key, live) != list_ends(key, old)):
+            if live and (key in self.done or list_ends(key, live) != list_ends(key, old)):
                 plan.may_be_listed.add(key)
         while model.leave_violation(plan, listed, by_field=False):
             pass
-        plan.omitted = {key for key, reason in plan.left.items() if reason == "missing end"}
+        plan.omitted = {key for key, reason in plan.left.items() if reason in ("missing end", "deleted again")}
         return plan

@@ -216,7 +216,7 @@ async def test_only_the_same_request_continues_an_unfinished_part() -> None:
     service, leader = await world.start_coordinator()
     request: dict[str, Any] = {"selection": PART, "snapshot_id": "s"}
     call_run(service, **request).add_done_callback(lambda call: call.exception())
-    await world.direct(1, Recovery(version_floor=7), Recovery(writing=True))
+    await world.direct(1, Recovery(version_floor=7, start_index=9), Recovery(writing=True))
     leader.cancel()
     service, _ = await world.start_coordinator()
     await world.direct(2, fail_with(errors.RecordsConflict()))
@@ -227,6 +227,7 @@ async def test_only_the_same_request_continues_an_unfinished_part() -> None:
         await world.direct(number, SUCCESS)
         await call
     assert [recovery.version_floor for recovery, _ in world.attempts] == [0, 7, 0, 7, 0]
+    assert [recovery.start_index for recovery, _ in world.attempts] == [0, 9, 0, 9, 0]
 
 
 @pytest.mark.parametrize("end", [None, fail_with(errors.OutcomeUnknown())])

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import re
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -14,9 +14,11 @@ from typing import Any
 from nodes.service.requests import raise_on_failure
 from nodes.service.validation import validate_and_encode_write
 from quiesce.client.results import GetResult, LookupResult
+from quiesce.client.watch import WatchEvent, _build_event
 from quiesce.errors import CheckFailed, IndexNotBuilt
 from quiesce.limits import GET_IDS
 from quiesce.records import RID, Record, encode_key
+from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.execution import run_command
 from quiesce.sql.parser import parse_statement
@@ -33,6 +35,7 @@ from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_tools.cli.console.database_check import check_database
 from tests.unit.nodes.offline.restored import back_up, new_replica
 from tests.unit.nodes.state import entries, test_checksums
+from tests.unit.nodes.state.changes import read_changes
 
 NAME = "people"
 
@@ -99,13 +102,14 @@ class Site:
         request.on_conflict = OnConflict.Value(f"ON_CONFLICT_{on_conflict.upper()}")
         request.selection.classes.extend(part for part in parts if isinstance(part, str))
         request.selection.records.extend(part.to_proto() for part in parts if isinstance(part, RID))
-        return self.run_engine(recover_part, point, request, self.attempt.version_floor if continues else 0).part
+        return self.run_engine(recover_part, point, request, continues=continues).part
 
     def run_engine(
-        self, engine: Callable[..., Any], point: RecoveryPoint, request: RecoverRequest, version_floor: int = 0
+        self, engine: Callable[..., Any], point: RecoveryPoint, request: RecoverRequest, *, continues: bool = False
     ) -> RecoveryReport:
         client: Any = _EngineClient(self)
-        attempt = self.attempt = RecordingAttempt(f"recovery-{self.replica.state.applied}", version_floor=version_floor)
+        earlier = self.attempt if continues else RecordingAttempt()
+        attempt = self.attempt = replace(earlier, job_id=f"recovery-{self.replica.state.applied}", changes=[])
         self.changes, self.write_count, self.read_count = attempt.changes, 0, 0
         report: RecoveryReport = asyncio.run(engine(client, point, request, attempt))
         return report
@@ -204,7 +208,13 @@ class _EngineClient:
     async def get(self, _: str, ids: Sequence[RID]) -> GetResult:
         assert len(ids) <= GET_IDS
         self._site.read_count += len(ids)
-        return GetResult(0, self._site.get(ids))
+        return GetResult(self._site.replica.state.applied[0], self._site.get(ids))
+
+    async def watch(self, _: str, *, after: WatchToken | None = None, **__: bool) -> AsyncGenerator[WatchEvent]:
+        store = self._site.replica.state.store
+        for change in read_changes(store, after.position if after else store.state.position):
+            yield _build_event(WatchToken("c1", ChangePosition.from_message(change.position)), change)
+        yield WatchEvent(WatchToken("c1", store.state.position), 0)
 
     async def lookup(self, name: str, index_name: str, keys: Sequence[Sequence[Any]]) -> LookupResult:
         with self._site.replica.state.store.open_view() as view:

@@ -24,6 +24,7 @@ from quiesce.v1.recovery_pb2 import PartReport, Recovery
 from quiesce_core.recovery import checks, undo_selection, worksheet, writer
 from quiesce_tools.cli.commands.recover import describe_result, recovery_to_json
 from quiesce_tools.cli.part_recovery import format_planned_record
+from tests.unit.nodes.state.changes import set_change_log, trim
 from tests.unit.quiesce_core.recovery.archived_site import ArchivedSite
 from tests.unit.quiesce_core.recovery.test_part import ADA, ADA_KNOWS_BOB, BOB, CY, limit_writes
 from tests.unit.quiesce_core.recovery.test_undo import read_ages, read_documents, site
@@ -139,6 +140,33 @@ def test_a_rerun_keeps_what_clients_wrote_after_the_interruption(site: ArchivedS
     site.sql("UPDATE Person SET age = 31")
     expected[ADA]["age"] = expected[BOB]["age"] = 31
     assert not run().skipped
+    assert read_documents(site) == expected
+
+
+@pytest.mark.usefixtures("single_steps")
+@pytest.mark.parametrize("rule", RULES)
+def test_a_rerun_keeps_deletions_and_changes_of_intact_records(site: ArchivedSite, rule: str) -> None:
+    recover = partial(site.recover, site.back_up(), "Person", on_conflict=rule)
+    site.sql(f"DELETE VERTEX [{ADA}, {BOB}]")
+    interrupt(site, recover, after_writes=1)
+    site.sql(f"DELETE VERTEX {ADA}", f"UPDATE {CY} SET age = 31")
+    assert list_skipped(recover(continues=True)) == [ADA, ADA_KNOWS_BOB]
+    assert {rid: record["age"] for rid, record in site.read_all().items()} == {BOB: 30, CY: 31}
+
+
+@pytest.mark.usefixtures("single_steps")
+@pytest.mark.parametrize("event", ["undone", "trimmed", "off"])
+def test_a_rerun_finishes_after_an_undo_or_without_the_change_log(site: ArchivedSite, event: str) -> None:
+    recover, expected = partial(site.recover, site.back_up(), "Person"), read_documents(site)
+    site.sql("DELETE VERTEX Person")
+    first_run = site.run(lambda: interrupt(site, recover, after_writes=1))
+    unfinished = site.attempt
+    if event == "undone":
+        site.undo(first_run)
+    else:
+        site.replica.apply_ok(trim(site.position) if event == "trimmed" else set_change_log(enabled=False))
+    site.attempt = unfinished
+    recover(continues=True)
     assert read_documents(site) == expected
 
 
