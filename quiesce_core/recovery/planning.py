@@ -394,7 +394,8 @@ class _WritePlanner:
             self._recover_lightweight_edge(link)
         elif self._graph.find_ends(target).get(link.bag.partition("_")[0]) == link.vertex:
             self._attach_edge(target)
-        else:
+        # In an undo, the task of an edge knows whether its move is a conflict.
+        elif not self._rules.is_undo or self._rules.find_old_record(link.target) is None:
             self._omit_edge(link.target, f"the edge no longer joins {link.vertex}")
 
     def _recover_lightweight_edge(self, link: LinkTask) -> None:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from quiesce.records import RID, Record
 from quiesce_core.recovery.fields import StoredField, compare_fields, read_fields, replace_fields
 from quiesce_core.recovery.planning import LinkTask, RecordTask, Reversal
-from quiesce_core.recovery.undo_ids import is_undo, may_undo, undoes_several
+from quiesce_core.recovery.undo_ids import is_recovery, is_undo, may_undo, undoes_several
 from quiesce_core.recovery.vertices import GraphSchema, MutableVertex
 
 # A trace keeps the first and the last changes of a field. The undo of a forgotten change counts as a later write.
@@ -61,10 +61,11 @@ class _FieldTrace:
     ) -> None:
         """Add a change. `is_covered`: a selected statement has created or deleted the record, and so each field."""
         change, pending = _TracedChange(author, hash(old), self.pending), self.pending or _PendingRevert(old)
-        if (undone := self._find_undone_change(new, author)) is not None:
-            self.pending = undone.old_pending
-        elif author.is_selected:
+        if author.is_selected:
+            # A selected undo is undone like any statement, because it may have overwritten the work of others.
             self.pending = pending if pending.writer or new != pending.original else None
+        elif (undone := self._find_undone_change(new, author)) is not None:
+            self.pending = undone.old_pending
         elif self.pending or is_covered:
             self.pending = _PendingRevert(pending.original, author.statement_id, new)
         self.changes.append(change)
@@ -81,8 +82,7 @@ class _FieldTrace:
             candidates = [change for change in self.changes if change.author.is_selected]
         for change in candidates:
             if change.old_value_hash == hash(new) and may_undo(author.statement_id, change.author.statement_id):
-                # A selected undo of other work must be undone itself.
-                return change if change.author.is_selected or not author.is_selected else None
+                return change
         return None
 
 
@@ -97,22 +97,25 @@ class _LinkTrace:
     last_selected: tuple[int, int] = (0, 0)
 
     def add_change(self, added: int, author: VersionAuthor) -> None:
-        # Parallel lightweight edges look the same. In doubt, an undo of unknown statements has reverted the others.
-        last_id, last_added = self.last_selected
-        reverts_last = may_undo(author.statement_id, last_id) and added * last_added < 0
-        reverts_any = undoes_several(author.statement_id) and added * self.by_selected < 0
-        if (
-            author.is_selected
-            or author.is_earlier_undo
-            or ((reverts_last or reverts_any) and added * self.by_others >= 0)
-        ):
-            self.by_selected += added
-            self.last_selected = author.statement_id, added
-        elif added > 0 and not is_undo(author.statement_id):
+        statement_id = author.statement_id
+        share = added if author.is_selected or author.is_earlier_undo else self._count_reverted(added, statement_id)
+        if share:
+            self.by_selected += share
+            self.last_selected = statement_id, share
+        elif added > 0 and not (is_undo(statement_id) or is_recovery(statement_id)):
             # A new link stays, even if others have removed the link of a selected statement before.
-            self.by_others = max(self.by_others, -self.original) + added
-        else:
-            self.by_others += added
+            self.by_others = max(self.by_others, -self.original)
+        self.by_others += added - share
+
+    def _count_reverted(self, added: int, statement_id: int) -> int:
+        """Return the part of a change with which another undo, or a recovery, reverts the selected statements."""
+        sign, (last_id, last_added) = 1 if added > 0 else -1, self.last_selected
+        revertible = -sign * last_added if may_undo(statement_id, last_id) else 0
+        if undoes_several(statement_id) or is_recovery(statement_id):
+            revertible = max(revertible, -sign * self.by_selected)
+        # Parallel lightweight edges look the same. In doubt, the changes of others are reverted first.
+        remaining = abs(added) - max(-sign * self.by_others, 0)
+        return sign * max(min(revertible, remaining), 0)
 
 
 @dataclass(slots=True)
@@ -146,7 +149,9 @@ class RecordTrace:
         if previous is None or version is None:
             self._trace_existence(previous, version, author)
         if version is not None and self.latest is not None:
-            self._trace_fields(self.latest, version, author, graph)
+            # What others had deleted has no old values for the selected statement that has brought it back.
+            if not (author.is_selected and previous is None and self._is_deleted_by_undo()):
+                self._trace_fields(self.latest, version, author, graph)
             self.latest = version
         if author.is_selected or self.links:
             old_links, new_links = count_links(previous, graph), count_links(version, graph)
@@ -154,6 +159,9 @@ class RecordTrace:
                 if author.is_selected or link in self.links:
                     trace = self.links.setdefault(link, _LinkTrace(old_links[link]))
                     trace.add_change(new_links[link] - old_links[link], author)
+
+    def _is_deleted_by_undo(self) -> bool:
+        return self.existence.pending is not None and self.existence.pending.original is None
 
     def _trace_existence(self, previous: Record | None, version: Record | None, author: VersionAuthor) -> None:
         writer = next((revert.writer for revert in self._collect_reverts().values() if revert.writer), 0)

@@ -24,6 +24,11 @@ def derive_recovery_id(job_id: str) -> int:
     return _hash(job_id.encode(), _JOB_BITS + _UNDONE_BITS) << _SUFFIX_BITS | _RECOVERY
 
 
+def is_recovery(statement_id: int) -> bool:
+    """Return whether a statement is the recovery of a part."""
+    return statement_id % (1 << _SUFFIX_BITS) == _RECOVERY
+
+
 def is_undo(statement_id: int) -> bool:
     """Return whether a statement is an undo."""
     return statement_id % (1 << _SUFFIX_BITS) in (_ONE_STATEMENT, _SEVERAL_STATEMENTS)

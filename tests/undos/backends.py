@@ -8,7 +8,7 @@ import os
 import signal
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -30,6 +30,7 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.base import failpoints
 from quiesce_core.recovery import worksheet, writer
 from quiesce_core.repository.recovery_point import RecoveryPoint
+from quiesce_core.repository.request_pool import RequestPool
 from quiesce_core.repository.targets import find_snapshot, resolve_target
 from quiesce_tools.cli.part_recovery import part_to_json, planned_record_to_json
 from tests.deaths.recovery_crashes import list_recovery_children
@@ -86,6 +87,12 @@ class Outcome:
         return not self.listed.isdisjoint(key) if isinstance(key, Link) else key in self.listed
 
 
+def _run_at_once(pool: RequestPool[Any, Any], request: object) -> Future[Any]:
+    future = Future[Any]()
+    future.set_result(pool._run(request))
+    return future
+
+
 class InProcess:
     """The job can be disturbed before and after each of its writes. With two of three seeds, writes are small."""
 
@@ -99,6 +106,8 @@ class InProcess:
             pytest.MonkeyPatch.context() as self._patch,
         ):
             self._patch.setattr(writer, "_MAX_PAUSE_S", 0)
+            # A thread for each tiny file would take much of the time.
+            self._patch.setattr(RequestPool, "submit", _run_at_once)
             self._has_small_writes = bool(seed % 3)
             if self._has_small_writes:
                 self._patch.setattr(writer, "_MAX_ATOMIC_TASKS", 3)

@@ -230,9 +230,8 @@ class Execution:
         self._begin_run()
 
     def _begin_run(self) -> None:
-        self._statement = Statement(
-            OPERATOR, undoes=self._command.statements if isinstance(self._command, Undo) else ()
-        )
+        undoes = self._command.statements if isinstance(self._command, Undo) else ()
+        self._statement = Statement(OPERATOR, undoes=undoes, is_recovery=isinstance(self._command, Recover))
         self._records_before: Records | None = None
         self._write_count = 0
         self._plans = [self._plan]

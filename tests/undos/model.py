@@ -34,6 +34,7 @@ class Statement:
     user: str
     id: int = 0
     undoes: Collection[Statement] = ()
+    is_recovery: bool = False
 
 
 class Stamped(NamedTuple):
@@ -200,6 +201,10 @@ class Undo:
         ]
         for later_index, later in enumerate(changes[index + 1 :], index + 1):
             reverts = changes[index].statement in later.statement.undoes and (later.is_link or later.new in old_values)
+            if later.is_link and later.statement.is_recovery:
+                # It brings back removed edges. But after the undo of their creation, they are later work.
+                is_removal = (changes[index].new.value or 0) < (changes[index].old.value or 0)
+                reverts = is_removal and set(changes[index].statement.undoes).isdisjoint(self.statements)
             if reverts and not self._is_undone(changes, later_index):
                 return later.statement not in self.statements
         return False
@@ -212,12 +217,11 @@ class Undo:
             if merged and is_back and change.lives and self._list_net_changes(change.lives):
                 # Others have recovered the record, so only the earlier changes of this field are left.
                 continue
-            if change.new in (old_values := [earlier.old for earlier in merged]):
-                # A selected undo of selected statements.
-                del merged[old_values.index(change.new) :]
-                continue
             is_consecutive = merged and merged[-1].new == change.old
             merged.append(change._replace(old=merged.pop().old) if is_consecutive else change)
+            if merged[-1].old == merged[-1].new:
+                # A selected undo of selected statements.
+                merged.pop()
         return [change for change in merged if change.old.value != change.new.value]
 
     def _plan_link(self, model: Model, plan: Plan, link: Link) -> None:

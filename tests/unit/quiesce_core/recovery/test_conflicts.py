@@ -18,7 +18,7 @@ from quiesce.errors import (
     UndoConflict,
     UnknownStatement,
 )
-from quiesce.records import RID, create, update
+from quiesce.records import RID, LinkBag, create, update
 from quiesce.records.changes import format_statement_id
 from quiesce.v1.recovery_pb2 import PartReport, Recovery
 from quiesce_core.recovery import checks, undo_selection, worksheet, writer
@@ -306,3 +306,38 @@ def test_a_changed_edge_that_goes_with_its_vertex_is_not_listed(site: ArchivedSi
     edge = site.sql(f"CREATE EDGE Knows FROM {ADA} TO #6:3")
     report = site.undo([creation, site.run(f"UPDATE {edge} SET n = 1")], "overwrite").part
     assert (report.deleted, report.skipped) == (2, 0)
+
+
+def test_a_recovered_lightweight_edge_is_not_added_again(site: ArchivedSite) -> None:
+    loop = {**site.read(CY), "out_": LinkBag([CY]), "in_": LinkBag([CY])}
+    site.write([update(CY, loop)])
+    point, expected = site.back_up(), read_documents(site)
+    wrong = site.run(f"DELETE VERTEX {CY}")
+    site.recover(point, CY)
+    site.undo(wrong, "skip")
+    assert read_documents(site) == expected
+
+
+def test_an_edge_that_an_earlier_undo_has_moved_back_is_no_conflict(site: ArchivedSite) -> None:
+    edge, bag = site.read(ADA_KNOWS_BOB), LinkBag([ADA_KNOWS_BOB])
+    changes: dict[RID, dict[str, Any]] = {edge.rid: {"in": CY}, BOB: {"in_Knows": LinkBag([])}, CY: {"in_Knows": bag}}
+    move = site.run(lambda: site.write([update(rid, {**site.read(rid), **fields}) for rid, fields in changes.items()]))
+    deletion = site.run("DELETE EDGE Knows")
+    site.undo([move, deletion])
+    assert not site.undo(deletion).records
+
+
+def test_a_selected_undo_gives_back_what_it_has_overwritten(site: ArchivedSite) -> None:
+    wrong = site.run(f"UPDATE {ADA} SET age = 0")
+    site.sql(f"UPDATE {ADA} SET age = 31")
+    report = site.undo([wrong, site.undo(wrong, "overwrite").statement_id], "skip").part
+    assert (list_skipped(report), site.read(ADA)["age"]) == ([ADA], 31)
+
+
+def test_a_recovered_record_that_must_stay_keeps_its_values(site: ArchivedSite) -> None:
+    point, first = site.back_up(), site.run(f"CREATE EDGE Knows FROM {BOB} TO {CY}")
+    site.sql(f"UPDATE {CY} SET age = 0", f"DELETE VERTEX {CY}")
+    recovery = site.run(lambda: site.recover(point, CY))
+    site.sql(f"CREATE EDGE Knows FROM {ADA} TO {CY}")
+    assert CY in list_skipped(site.undo([first, recovery], "skip").part)
+    assert site.read(CY)["age"] == 30
