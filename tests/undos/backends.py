@@ -108,6 +108,7 @@ class InProcess:
             self._patch.setattr(writer, "_MAX_PAUSE_S", 0)
             # A thread for each tiny file would take much of the time.
             self._patch.setattr(RequestPool, "submit", _run_at_once)
+            self._archived_position = self._site.position
             self._has_small_writes = bool(seed % 3)
             if self._has_small_writes:
                 self._patch.setattr(writer, "_MAX_ATOMIC_TASKS", 3)
@@ -158,6 +159,9 @@ class InProcess:
 
     def _run_engine(self, command: Undo | Recover, *, dry_run: bool) -> Outcome:
         site, result, error = self._site, {}, None
+        if site.position != self._archived_position:
+            site.flush()
+            self._archived_position = site.position
         options: dict[str, Any] = {
             "on_conflict": command.on_conflict,
             "allow_steps": command.allow_steps,
@@ -168,9 +172,9 @@ class InProcess:
                 report = self._recover(command, options)
             elif command.window:
                 user, since_ms, until_ms = command.window
-                report = site.undo([], user=user, since_ms=since_ms, until_ms=until_ms, **options)
+                report = site.undo([], user=user, since_ms=since_ms, until_ms=until_ms, flush=False, **options)
             else:
-                report = site.undo([statement.id for statement in command.statements], **options)
+                report = site.undo([statement.id for statement in command.statements], flush=False, **options)
             result = {**part_to_json(report.part), "statement": format_statement_id(report.statement_id)}
         except QuiesceError as raised:
             error = raised
@@ -178,7 +182,6 @@ class InProcess:
 
     def _recover(self, command: Recover, options: dict[str, Any]) -> RecoveryReport:
         site, start = self._site, self._site.position
-        site.flush()
         target = resolve_target(site.repository, RecoveryTarget(before_statement=command.before.id))
         manifest = find_snapshot(site.repository, target.snapshot_id)
         point = RecoveryPoint(site.repository, manifest, until=ChangePosition.from_message(target.position))

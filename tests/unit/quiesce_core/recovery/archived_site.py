@@ -61,7 +61,7 @@ class ArchivedSite(Site):
         """Archive the new changes, or lose them."""
         if gap:
             self._end = self.archive.append_gap(self._end, self.position, self.time_ms, gap)
-        elif (self._end.position, self._end.time_ms) != (self.position, self.time_ms):
+        else:
             changes = read_changes(self.replica.state.store, self._end.position)
             self._end = self.archive.append(self._end, changes, self.position, self.time_ms)
 
