@@ -149,8 +149,8 @@ class RecordTrace:
         if previous is None or version is None:
             self._trace_existence(previous, version, author)
         if version is not None and self.latest is not None:
-            # What others had deleted has no old values for the selected statement that has brought it back.
-            if not (author.is_selected and previous is None and self._is_deleted_by_undo()):
+            # Bringing back what others had deleted is a creation, so the fields have no old values to revert to.
+            if not (author.is_selected and previous is None and self._has_creation_to_undo()):
                 self._trace_fields(self.latest, version, author, graph)
             self.latest = version
         if author.is_selected or self.links:
@@ -160,7 +160,7 @@ class RecordTrace:
                     trace = self.links.setdefault(link, _LinkTrace(old_links[link]))
                     trace.add_change(new_links[link] - old_links[link], author)
 
-    def _is_deleted_by_undo(self) -> bool:
+    def _has_creation_to_undo(self) -> bool:
         return self.existence.pending is not None and self.existence.pending.original is None
 
     def _trace_existence(self, previous: Record | None, version: Record | None, author: VersionAuthor) -> None:
