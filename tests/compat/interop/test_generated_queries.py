@@ -123,3 +123,29 @@ def test_generated_queries_are_right_or_refused(engine: OrientDbEngine, tmp_path
     assert accepted >= 0.8 * QUERY_COUNT, verdicts
     assert verdicts["refused"] <= MAX_REFUSED_SHARE * accepted, verdicts
     assert verdicts["documented"] <= MAX_EXCUSED_SHARE * accepted, verdicts
+
+
+def test_collate_ci_differs_only_where_the_engine_reads_an_index(engine: OrientDbEngine) -> None:
+    documented = ["SELECT c FROM N ORDER BY c", "SELECT c FROM N WHERE c IN ['ada', 'BOB']"]
+    queries = [
+        *documented,
+        "SELECT c FROM N WHERE c NOT IN ['ada'] ORDER BY c, k",
+        "SELECT min(c) AS low, max(c) AS high FROM N",
+        "SELECT count(*) AS n FROM N GROUP BY c",
+    ]
+    store = SqlDatabase()
+    with engine.database("collate", storage="MEMORY") as name:
+
+        def list_differences_after(*statements: str) -> list[str]:
+            for statement in statements:
+                engine.sql(name, statement)
+                store.run(statement)
+            expected = {text: list(map(format_engine_row, engine.sql(name, text))) for text in queries}
+            return [text for text in queries if run_or_refuse(text, partial(run_query, store)) != expected[text]]
+
+        assert not list_differences_after(
+            "CREATE CLASS N",
+            "CREATE PROPERTY N.c STRING (COLLATE ci)",
+            "INSERT INTO N (c, k) VALUES ('ADA', 1), ('ada', 2), ('Bob', 3), ('Äb', 4), ('Öl', 5), ('äc', 6)",
+        )
+        assert list_differences_after("CREATE INDEX N.c NOTUNIQUE") == documented

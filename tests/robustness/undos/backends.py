@@ -98,6 +98,7 @@ class InProcess:
             contextlib.closing(ArchivedSite(Path(directory))) as self._site,
             pytest.MonkeyPatch.context() as self._patch,
         ):
+            self._archived_position = self._site.position
             self._has_small_writes = bool(seed % 3)
             if self._has_small_writes:
                 self._patch.setattr(writer, "MAX_ATOMIC_TASKS", 3)
@@ -148,6 +149,9 @@ class InProcess:
 
     def _run_engine(self, command: Undo | Recover, *, dry_run: bool) -> Outcome:
         site, result, error = self._site, {}, None
+        if site.position != self._archived_position:
+            site.flush()
+            self._archived_position = site.position
         options: dict[str, Any] = {
             "on_conflict": command.on_conflict,
             "allow_steps": command.allow_steps,
@@ -158,9 +162,9 @@ class InProcess:
                 report = self._recover(command, options)
             elif command.window:
                 user, since_ms, until_ms = command.window
-                report = site.undo([], user=user, since_ms=since_ms, until_ms=until_ms, **options)
+                report = site.undo([], user=user, since_ms=since_ms, until_ms=until_ms, flush=False, **options)
             else:
-                report = site.undo([statement.id for statement in command.statements], **options)
+                report = site.undo([statement.id for statement in command.statements], flush=False, **options)
             result = {**part_to_json(report.part), "statement": format_statement_id(report.statement_id)}
         except QuiesceError as raised:
             error = raised
@@ -168,7 +172,6 @@ class InProcess:
 
     def _recover(self, command: Recover, options: dict[str, Any]) -> RecoveryReport:
         site, start = self._site, self._site.position
-        site.flush()
         target = resolve_target(site.repository, RecoveryTarget(before_statement=command.before.id))
         manifest = find_snapshot(site.repository, target.snapshot_id)
         point = RecoveryPoint(site.repository, manifest, until=ChangePosition.from_message(target.position))

@@ -6,7 +6,7 @@ import contextlib
 import re
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from types import SimpleNamespace
@@ -112,12 +112,13 @@ class Site(SqlDatabase):
         request.on_conflict = OnConflict.Value(f"ON_CONFLICT_{on_conflict.upper()}")
         request.selection.classes.extend(part for part in parts if isinstance(part, str))
         request.selection.records.extend(part.to_proto() for part in parts if isinstance(part, RID))
-        return self.run_engine(recover_part, point, request, self.attempt.version_floor if continues else 0).part
+        return self.run_engine(recover_part, point, request, continues=continues).part
 
     def run_engine(
-        self, engine: Callable[..., Any], point: RecoveryPoint, request: RecoverRequest, version_floor: int = 0
+        self, engine: Callable[..., Any], point: RecoveryPoint, request: RecoverRequest, *, continues: bool = False
     ) -> RecoveryReport:
-        attempt = self.attempt = RecordingAttempt(f"recovery-{self.replica.state.applied}", version_floor=version_floor)
+        earlier = self.attempt if continues else RecordingAttempt()
+        attempt = self.attempt = replace(earlier, job_id=f"recovery-{self.replica.state.applied}", changes=[])
         self.changes = attempt.changes
         self.cluster.calls.clear()
         return self.cluster.run_with_client(lambda client: engine(client, point, request, attempt))
