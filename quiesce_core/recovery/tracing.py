@@ -129,6 +129,8 @@ class RecordTrace:
     latest: Record | None = None
     # The first selected write has created the record.
     is_created: bool = False
+    # An earlier run of this undo has deleted it, which also ends the selected updates.
+    is_deleted_by_undo: bool = False
     # The last other statement that has written the record since, or 0.
     last_writer: int = 0
     existence: _FieldTrace = field(default_factory=_FieldTrace)
@@ -169,7 +171,13 @@ class RecordTrace:
             # A creation and a deletion do not cancel each other if that loses a write of others between them.
             self.existence.pending = _PendingRevert(self.existence.pending.original, writer, _EXISTS)
         self.existence.add_change(None if previous is None else _EXISTS, None if version is None else _EXISTS, author)
-        if self.is_created and previous is None and self.existence.pending is None:
+        pending = self.existence.pending
+        self.is_deleted_by_undo = version is None and author.is_earlier_undo and not author.is_selected
+        is_other_undo = undoes_several(author.statement_id) and not (author.is_selected or author.is_earlier_undo)
+        if version is None and pending and is_other_undo:
+            # Its id does not say which statements it has undone, and a guess must not revive a record.
+            self.existence.pending = _PendingRevert(_EXISTS, author.statement_id) if pending.original else None
+        if self.is_created and previous is None and pending is None:
             # The creation was undone, and all its updates with it. What others recover is later work.
             self.fields.clear()
 
@@ -194,7 +202,8 @@ class RecordTrace:
         A task may have nothing to revert. The old bags of a vertex still tell the names and the order for its edges.
         """
         existence, reverts, is_missing = self.existence.pending, self._collect_reverts(), self.current is None
-        if self.first is None or self.latest is None or (self.is_created and is_missing and existence is None):
+        is_gone = (self.is_created or self.is_deleted_by_undo) and is_missing and existence is None
+        if self.first is None or self.latest is None or is_gone:
             return None
         record = replace_fields(self.first, {name: revert.original for name, revert in reverts.items()})
         later_values = {name: revert.writer_value for name, revert in reverts.items() if revert.writer}

@@ -213,12 +213,12 @@ def _add_tasks(sheet: Worksheet, rules: PlanRules, drops: dict[int, str], attemp
         attempt.report_progress("select")
         if trace.last_writer:
             sheet.add_notes([_note_later_write(rid, trace.last_writer)])
+        sheet.add_link_tasks(trace.build_link_tasks(rid))
         if (task := trace.build_record_task()) is None:
             continue
         if rid.cluster in drops:
             rules.obstacles[rid, RECORD_ACTION_PUT_BACK] = drops[rid.cluster]
         sheet.add_record_tasks([(task, 0, _choose_stage(task, trace, sheet, rules.graph))])
-        sheet.add_link_tasks(trace.build_link_tasks(rid))
 
 
 def _choose_stage(task: RecordTask, trace: RecordTrace, sheet: Worksheet, graph: GraphSchema) -> Stage:

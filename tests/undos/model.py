@@ -269,12 +269,20 @@ class Undo:
         return without_missing(reverted), conflicts
 
     def _plan_record(self, model: Model, plan: Plan, rid: RID, obstacle: str = "") -> None:
+        live, lives = model.records[rid], model.changes[rid][CLASS]
+        # The archive cannot tell what another undo of several statements has covered, so its deletions are later work.
+        last = lives[-1].statement
+        is_other_undo = len(last.undoes) > 1 and last not in self.statements and {*last.undoes} != {*self.statements}
+        if not live and is_other_undo:
+            plan.may_be_listed.add(rid)
         if not any(map(self._list_net_changes, model.changes[rid].values())):
             return
-        live, lives = model.records[rid], model.changes[rid][CLASS]
         own = self._list_open_changes(lives)
+        if len(own) > 2 and not own[0].old.value and own[1].new == own[0].old and own[2].old.value:
+            # The creation and its undo cancel each other. What others have recovered since is later work.
+            del own[:2]
         reverted, conflicts = self._revert_fields(model, plan, rid)
-        if not live and not (own and own[-1].new == model.get_field(rid, CLASS)):
+        if not live and (is_other_undo or not (own and own[-1].new == model.get_field(rid, CLASS))):
             plan.may_be_listed.add(rid)
             # Another undo may have deleted a created edge together with its vertex.
             is_done = own and not own[0].old.value and lives[-1].statement.undoes

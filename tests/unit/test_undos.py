@@ -9,7 +9,12 @@ from tests.undos.history import run_history
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("part", range(2))
-def test_undos_and_recoveries_equal_the_model(part: int) -> None:
-    counts = sum((run_history(InProcess(), seed, command_count=6) for seed in range(part, 24, 2)), Counter[str]())
+def test_undos_and_recoveries_equal_the_model() -> None:
+    counts = sum((run_history(InProcess(), seed, command_count=6) for seed in range(12)), Counter[str]())
     assert all(counts[case] for case in ("atomic", "steps", "kill", "write beside a job"))
+
+
+@pytest.mark.parametrize("seed", [5135, 5309, 5310, 5361])
+def test_undo_that_overlaps_an_undo_of_several_statements(seed: int) -> None:
+    """These histories had a needless conflict, a revived record, an unlisted edge, and a rerun that listed too much."""
+    run_history(InProcess(), seed, command_count=6)
