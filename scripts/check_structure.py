@@ -3,7 +3,7 @@
 * A class name is used once, so that a reader finds the right class. Private classes are excepted.
 * The name of a test has at most 80 characters. What does not fit belongs into its docstring.
 * No file imports from a test file, and only tests import `tests`.
-* A test patches no private name. ruff finds the other uses of private names.
+* A test imports and patches no private name. ruff finds the other uses of private names.
 """
 
 import ast
@@ -18,6 +18,8 @@ ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("quiesce_tools", "nodes", "coordinator", "quiesce_core", "quiesce")
 GENERATED = Path("quiesce/v1")
 TEST_NAME_LENGTH = 80
+# `_native` is the module of the Rust part.
+_PRIVATE_NAME = re.compile(r"([\w.]+\.)?_(?!_|native\b)[\w.]*")
 
 Trees = dict[Path, ast.Module]
 
@@ -52,15 +54,16 @@ def find_imports_of_tests(trees: Trees) -> Iterator[str]:
                     yield f"{path}:{node.lineno}: move the imported code to tests/support or scripts/harness"
 
 
-def find_private_patches(trees: Trees) -> Iterator[str]:
+def find_private_names(trees: Trees) -> Iterator[str]:
     for path, tree in trees.items():
         for node in ast.walk(tree):
+            names = []
             if isinstance(node, ast.Call) and getattr(node.func, "attr", "") in ("setattr", "patch", "object"):
-                for argument in node.args[:2]:
-                    if isinstance(argument, ast.Constant) and re.fullmatch(
-                        r"([\w.]+\.)?_[^_][\w.]*", str(argument.value)
-                    ):
-                        yield f"{path}:{node.lineno}: {argument.value} is private: test through a public name"
+                names = [str(argument.value) for argument in node.args[:2] if isinstance(argument, ast.Constant)]
+            elif isinstance(node, ast.ImportFrom):
+                names = [alias.name for alias in node.names]
+            for name in filter(_PRIVATE_NAME.fullmatch, names):
+                yield f"{path}:{node.lineno}: {name} is private: test through a public name"
 
 
 def complaints(sources: dict[Path, str]) -> list[str]:
@@ -74,7 +77,7 @@ def complaints(sources: dict[Path, str]) -> list[str]:
         *repeated_classes(trees),
         *long_test_names(tests),
         *find_imports_of_tests(parsed),
-        *find_private_patches(tests),
+        *find_private_names(tests),
     ]
 
 
