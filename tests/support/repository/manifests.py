@@ -7,12 +7,12 @@ import msgspec
 from quiesce_core.snapshot import DatabaseSummary, Manifest, ManifestPosition, PackSummary, TableSummary, Totals
 from quiesce_core.snapshot.history import Lineage
 
-FIRST = Lineage("a1", "shop")
-RESTORED = FIRST.derive_successor("b2", 20)
-LATER = 10**9
+FIRST_LINEAGE = Lineage("a1", "shop")
+RESTORED_LINEAGE = FIRST_LINEAGE.derive_successor("b2", 20)
+LATER_INDEX = 10**9
 
 
-def manifest(lineage: Lineage, index: int, *, time_ms: int = 0, **changes: object) -> Manifest:
+def build_manifest(lineage: Lineage, index: int, *, time_ms: int = 0, **changes: object) -> Manifest:
     """Return the snapshot `<cluster id>-<index>`."""
     plain = Manifest(
         snapshot_id=f"{lineage.cluster_id}-{index}",
@@ -34,8 +34,8 @@ def manifest(lineage: Lineage, index: int, *, time_ms: int = 0, **changes: objec
     return msgspec.structs.replace(plain, **changes)
 
 
-def of_old_version(index: int, time_ms: int = 0) -> Manifest:
-    return manifest(Lineage("shop", ""), index, time_ms=time_ms)
+def build_old_manifest(index: int, time_ms: int = 0) -> Manifest:
+    return build_manifest(Lineage("shop", ""), index, time_ms=time_ms)
 
 
 MANIFEST = Manifest(

@@ -35,13 +35,19 @@ from tests.support.coordinator.parts import (
     new_repository,
     new_threads,
 )
-from tests.support.repository.manifests import FIRST, LATER, RESTORED, manifest, of_old_version
+from tests.support.repository.manifests import (
+    FIRST_LINEAGE,
+    LATER_INDEX,
+    RESTORED_LINEAGE,
+    build_manifest,
+    build_old_manifest,
+)
 
-LOG = OwnLog(commit_index=LATER + 50, job_ids=frozenset({"known"}), jobs_since_ms=100)
+LOG = OwnLog(commit_index=LATER_INDEX + 50, job_ids=frozenset({"known"}), jobs_since_ms=100)
 
 
 def make_job_manifest(job_id: str, started_ms: int) -> Manifest:
-    return manifest(RESTORED, LATER, impact={"job_id": job_id, "started_ms": started_ms})
+    return build_manifest(RESTORED_LINEAGE, LATER_INDEX, impact={"job_id": job_id, "started_ms": started_ms})
 
 
 @pytest.mark.parametrize(
@@ -49,26 +55,30 @@ def make_job_manifest(job_id: str, started_ms: int) -> Manifest:
     [
         pytest.param(make_job_manifest("known", 200), False, id="own"),
         pytest.param(make_job_manifest("deleted", 100), False, id="own, older than the jobs"),
-        pytest.param(manifest(FIRST, 30), False, id="ancestor"),
-        pytest.param(manifest(RESTORED.derive_successor("d4", LATER), 2 * LATER), False, id="descendant"),
-        pytest.param(manifest(Lineage("e5", "bank"), 5), False, id="other name"),
-        pytest.param(manifest(Lineage("e5", "shop"), 5), True, id="same name"),
-        pytest.param(of_old_version(5), True, id="the id is the name"),
-        pytest.param(manifest(FIRST.derive_successor("c3", 20), LATER), True, id="sibling"),
-        pytest.param(manifest(RESTORED, LATER + 51), True, id="ahead of the log"),
+        pytest.param(build_manifest(FIRST_LINEAGE, 30), False, id="ancestor"),
+        pytest.param(
+            build_manifest(RESTORED_LINEAGE.derive_successor("d4", LATER_INDEX), 2 * LATER_INDEX),
+            False,
+            id="descendant",
+        ),
+        pytest.param(build_manifest(Lineage("e5", "bank"), 5), False, id="other name"),
+        pytest.param(build_manifest(Lineage("e5", "shop"), 5), True, id="same name"),
+        pytest.param(build_old_manifest(5), True, id="the id is the name"),
+        pytest.param(build_manifest(FIRST_LINEAGE.derive_successor("c3", 20), LATER_INDEX), True, id="sibling"),
+        pytest.param(build_manifest(RESTORED_LINEAGE, LATER_INDEX + 51), True, id="ahead of the log"),
         pytest.param(make_job_manifest("unknown", 200), True, id="set back, and the log has grown again"),
     ],
 )
 def test_conflicting_snapshots_block_backup(snapshot: Manifest, is_conflict: bool) -> None:
-    assert bool(find_conflicts([snapshot], RESTORED, LOG, HistoryDecisions())) is is_conflict
+    assert bool(find_conflicts([snapshot], RESTORED_LINEAGE, LOG, HistoryDecisions())) is is_conflict
 
 
 def test_a_restored_cluster_inherits_only_what_was_confirmed_in_its_history() -> None:
     snapshots = [
-        manifest(FIRST, 20, unrelated_clusters=["lost"]),
-        manifest(Lineage("e5", "shop"), 5, unrelated_clusters=["e6"]),
+        build_manifest(FIRST_LINEAGE, 20, unrelated_clusters=["lost"]),
+        build_manifest(Lineage("e5", "shop"), 5, unrelated_clusters=["e6"]),
     ]
-    assert inherit_decisions(HistoryDecisions(), snapshots, RESTORED).unrelated_clusters == {"lost"}
+    assert inherit_decisions(HistoryDecisions(), snapshots, RESTORED_LINEAGE).unrelated_clusters == {"lost"}
 
 
 def publish(repository: str, snapshot_id: str, cluster_id: str, index: int, timeline: str = "") -> None:

@@ -13,7 +13,13 @@ from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.history import Lineage, find_latest_snapshot
 from quiesce_core.snapshot.manifest import MAX_ANCESTORS
 from quiesce_tools.cli.main import cli
-from tests.support.repository.manifests import FIRST, LATER, RESTORED, manifest, of_old_version
+from tests.support.repository.manifests import (
+    FIRST_LINEAGE,
+    LATER_INDEX,
+    RESTORED_LINEAGE,
+    build_manifest,
+    build_old_manifest,
+)
 
 
 def latest(*manifests: Manifest, selector: str = "") -> str:
@@ -24,10 +30,17 @@ def latest(*manifests: Manifest, selector: str = "") -> str:
 
 
 def test_ancestors_belong_to_same_history() -> None:
-    snapshots = manifest(FIRST, 10), manifest(FIRST, 20), manifest(RESTORED.derive_successor("c3", LATER), 2 * LATER)
-    assert latest(*snapshots) == latest(*snapshots, selector="shop") == f"c3-{2 * LATER}"
+    snapshots = (
+        build_manifest(FIRST_LINEAGE, 10),
+        build_manifest(FIRST_LINEAGE, 20),
+        build_manifest(RESTORED_LINEAGE.derive_successor("c3", LATER_INDEX), 2 * LATER_INDEX),
+    )
+    assert latest(*snapshots) == latest(*snapshots, selector="shop") == f"c3-{2 * LATER_INDEX}"
     assert latest(*snapshots, selector="a") == "a1-20"
-    assert latest(manifest(FIRST, 20), manifest(RESTORED, LATER, complete=False)) == "a1-20"
+    assert (
+        latest(build_manifest(FIRST_LINEAGE, 20), build_manifest(RESTORED_LINEAGE, LATER_INDEX, complete=False))
+        == "a1-20"
+    )
     with pytest.raises(UnknownSnapshot):
         latest(*snapshots, selector="bank")
 
@@ -35,10 +48,23 @@ def test_ancestors_belong_to_same_history() -> None:
 @pytest.mark.parametrize(
     "snapshots",
     [
-        pytest.param([manifest(FIRST, 60), manifest(Lineage("b2", "shop"), 5)], id="installed again"),
-        pytest.param([of_old_version(60), manifest(FIRST, 5)], id="installed again after version 0.2.0"),
-        pytest.param([manifest(FIRST, 30), manifest(RESTORED, LATER)], id="the ancestor has continued"),
-        pytest.param([manifest(RESTORED, LATER), manifest(FIRST.derive_successor("c3", 20), LATER)], id="siblings"),
+        pytest.param(
+            [build_manifest(FIRST_LINEAGE, 60), build_manifest(Lineage("b2", "shop"), 5)], id="installed again"
+        ),
+        pytest.param(
+            [build_old_manifest(60), build_manifest(FIRST_LINEAGE, 5)], id="installed again after version 0.2.0"
+        ),
+        pytest.param(
+            [build_manifest(FIRST_LINEAGE, 30), build_manifest(RESTORED_LINEAGE, LATER_INDEX)],
+            id="the ancestor has continued",
+        ),
+        pytest.param(
+            [
+                build_manifest(RESTORED_LINEAGE, LATER_INDEX),
+                build_manifest(FIRST_LINEAGE.derive_successor("c3", 20), LATER_INDEX),
+            ],
+            id="siblings",
+        ),
     ],
 )
 @pytest.mark.parametrize("selector", ["", "shop"])
@@ -50,20 +76,20 @@ def test_ambiguous_latest_is_refused_and_suggested_choices_work(snapshots: list[
 
 
 def test_reused_legacy_cluster_id_is_detected() -> None:
-    assert latest(of_old_version(5, time_ms=100), of_old_version(60, time_ms=200)) == "shop-60"
+    assert latest(build_old_manifest(5, time_ms=100), build_old_manifest(60, time_ms=200)) == "shop-60"
     with pytest.raises(SeveralClusters, match="snapshot shop-5 "):
-        latest(of_old_version(60, time_ms=100), of_old_version(5, time_ms=200), selector="shop")
+        latest(build_old_manifest(60, time_ms=100), build_old_manifest(5, time_ms=200), selector="shop")
 
 
 def test_an_abandoned_snapshot_is_never_the_latest() -> None:
-    snapshots = manifest(FIRST, 60), manifest(FIRST, 20, abandoned_snapshots=["a1-60"])
+    snapshots = build_manifest(FIRST_LINEAGE, 60), build_manifest(FIRST_LINEAGE, 20, abandoned_snapshots=["a1-60"])
     with pytest.raises(SeveralClusters, match=r"--cluster-id a1 .* snapshot a1-60"):
         latest(*snapshots)
     assert latest(*snapshots, selector="a1") == "a1-20"
 
 
 def test_the_number_of_ancestors_is_bounded() -> None:
-    lineage = FIRST
+    lineage = FIRST_LINEAGE
     for number in range(MAX_ANCESTORS + 1):
         lineage = lineage.derive_successor(str(number), number)
     assert [ancestor.cluster_id for ancestor in lineage.ancestors] == [str(n) for n in reversed(range(MAX_ANCESTORS))]
