@@ -222,7 +222,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "scrub-skips-the-records",
         breaks="a changed byte in a page without writes is never found",
-        kill="pytest tests/integration/nodes/scrub/test_scrub.py -k remembers",
+        kill="pytest tests/integration/nodes/scrub/test_scrub.py -k finds_what_the_check_finds",
         where="nodes.offline.check_content:ContentCheck.check_record_clusters",
         changes={"self._check_records(begin, end, sums_entries=False)": "pass"},
     ),

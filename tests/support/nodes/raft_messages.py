@@ -92,28 +92,13 @@ def generate_message(rng: random.Random, one: RaftCore, sender: int, to: int) ->
     for offset in range(rng.choice([0, 0, 1, 3])):
         at = index + 1 + offset if rng.random() < 0.8 else value()
         kind = rng.choice([0, 0, 0, 2, 7])
-        parts.append(
-            encode_bytes_field(
-                7,
-                encode_number_field(1, kind)
-                + encode_number_field(2, rng.choice([term, value()]))
-                + encode_number_field(3, at)
-                + encode_bytes_field(4, b"q"),
-            )
-        )
+        header = b"".join(map(encode_number_field, (1, 2, 3), (kind, rng.choice([term, value()]), at)))
+        parts.append(encode_bytes_field(7, header + encode_bytes_field(4, b"q")))
     parts.extend(encode_number_field(field, value()) for field in (10, 11, 13, 15) if rng.random() < 0.3)
     if rng.random() < 0.2:
-        parts.append(
-            encode_bytes_field(
-                9,
-                encode_bytes_field(
-                    2,
-                    encode_bytes_field(1, encode_number_field(1, value()))
-                    + encode_number_field(2, value())
-                    + encode_number_field(3, value()),
-                ),
-            )
-        )
+        members = encode_bytes_field(1, encode_number_field(1, value()))
+        metadata = members + encode_number_field(2, value()) + encode_number_field(3, value())
+        parts.append(encode_bytes_field(9, encode_bytes_field(2, metadata)))
     if rng.random() < 0.3:
         parts.append(encode_bytes_field(12, b"CampaignTransfer"))
     kind = rng.choice([*range(19), 19, -1])

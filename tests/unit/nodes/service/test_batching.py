@@ -256,7 +256,8 @@ async def test_writes_without_operations_count_against_their_user(log: FakeLog, 
             if is_combined:
                 await execute_batch(log, Part(write=request))
             else:
-                await create_service(log, InlineExecutor()).Write(request, FakeCallContext())
+                with pytest.raises(SessionExpired):
+                    await create_service(log, InlineExecutor()).Write(request, FakeCallContext())
     flags = [(call.kwargs["may_use_reserve"], call.kwargs["is_control"]) for call in propose.call_args_list]
     assert flags == [(True, False), (True, True)]
 
