@@ -373,7 +373,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "recovered-vertex-loses-newer-edges",
         breaks="the recovery of a vertex removes the edges that it got after the snapshot",
-        kill="pytest tests/integration/quiesce_core/recovery/test_part.py -k overwritten_vertex",
+        kill="pytest tests/integration/quiesce_core/recovery/test_part.py",
         where="quiesce_core.recovery.vertices:MutableVertex.replace_bags",
         changes={"self.bags.update(other.bags)": "pass"},
     ),
