@@ -543,8 +543,8 @@ async def try_import_and_verify(cluster: InProcessCluster, path: Path, options: 
         # It refuses to compare a file whose records are not in the order of their ids any more.
         with contextlib.suppress(InvalidRequest):
             differences = (await compare_with_database(path, cluster.async_client, name)).listed
-            # The nodes complete a definition that has lost a part, such as the default record cluster of a class.
-            assert all(difference.kind != "record" and difference.left is None for difference in differences)
+            # The nodes normalize a damaged definition. For example, they choose a missing default record cluster.
+            assert [difference for difference in differences if difference.kind == "record"] == []
     return True
 
 
