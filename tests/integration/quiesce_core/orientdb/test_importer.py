@@ -542,7 +542,9 @@ async def try_import_and_verify(cluster: InProcessCluster, path: Path, options: 
     if options == ImportOptions():
         # It refuses to compare a file whose records are not in the order of their ids any more.
         with contextlib.suppress(InvalidRequest):
-            assert not await compare_with_database(path, cluster.async_client, name)
+            differences = (await compare_with_database(path, cluster.async_client, name)).listed
+            # The nodes normalize a damaged definition. For example, they choose a missing default record cluster.
+            assert [difference for difference in differences if difference.kind == "record"] == []
     return True
 
 
