@@ -106,12 +106,12 @@ def fetch_rust(env: dict[str, str]) -> None:
     run("Downloading Rust", *command, env=env, remedy=remedy)
 
 
-def install_uv(env: dict[str, str]) -> None:
-    """Install uv with pip, in its locked version. It installs all other packages in a fraction of pip's time."""
-    requirement = Path(sys.prefix) / "uv.lock"
-    [entry] = re.findall(r"(?m)^uv==.*(?:\n .*)*", LOCK.read_text())
-    requirement.write_text(entry)
-    run("Installing uv", *PIP, "--require-hashes", "-r", requirement, env=env, remedy=OFFLINE)
+def extract_requirement(package: str) -> Path:
+    """Return a file with the locked version and the hashes of a package that has no dependencies."""
+    path = Path(sys.prefix) / f"{package}.txt"
+    [entry] = re.findall(rf"(?m)^{package}==.*(?:\n .*)*", LOCK.read_text())
+    path.write_text(entry)
+    return path
 
 
 def install_group(group: str, env: dict[str, str]) -> None:
@@ -120,7 +120,7 @@ def install_group(group: str, env: dict[str, str]) -> None:
 
 def build(env: dict[str, str]) -> None:
     """Install and build what the command `quiesce` needs."""
-    install_uv(env)
+    run("Installing uv", *PIP, "--require-hashes", "-r", extract_requirement("uv"), env=env, remedy=OFFLINE)
     install_group("build", env)
     if not has_rust(env):
         env |= {"RUSTUP_HOME": str(TOOLCHAIN / "rustup"), "CARGO_HOME": str(TOOLCHAIN / "cargo")}
@@ -128,7 +128,14 @@ def build(env: dict[str, str]) -> None:
         if not has_rust(env):
             fetch_rust(env)
     develop = (BIN / "maturin", "develop", "--release", "--locked", "--uv")
-    download = (*LOCKED_UV, "--compile-bytecode", "-r", "deploy/requirements.lock", "pyarrow")
+    download = (
+        *LOCKED_UV,
+        "--compile-bytecode",
+        "-r",
+        "deploy/requirements.lock",
+        "-r",
+        extract_requirement("pyarrow"),
+    )
     with ThreadPoolExecutor(1) as threads:
         downloading = threads.submit(run, "Installing the dependencies", *download, env=env, remedy=OFFLINE)
         run("Compiling the Rust part", *develop, "--skip-install", env=env)
