@@ -12,7 +12,7 @@
   <properties>
     <orientdb.version>3.2.51</orientdb.version>
     <!-- Where everything that is built or fetched goes. -->
-    <interop.output>${project.basedir}/../../build/interop/${orientdb.version}</interop.output>
+    <interop.output>${project.basedir}/../../../build/interop/${orientdb.version}</interop.output>
     <maven.compiler.release>17</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
   </properties>
