@@ -9,6 +9,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -352,9 +353,7 @@ async def test_closing_scan_cancels_its_call(cluster: ScriptedServers, client: A
     await async_until(cancelled.is_set)
 
 
-async def test_closed_client_leaves_no_result_for_its_closed_loop(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_closed_client_leaves_no_result_for_its_closed_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     """Closing cancels WatchDrain. The loop of this test would find its result, in about one of five rounds."""
 
     async def wait_for_drain(*_: object) -> None:
@@ -368,10 +367,17 @@ async def test_closed_client_leaves_no_result_for_its_closed_loop(
         async with AsyncClient(cluster.addresses) as client:
             await client.get("d", [])
 
-    for _ in range(30):
-        await asyncio.to_thread(asyncio.run, read_once())
+    def count_late_results() -> Mock:
+        # The log would also show late results for the loops of earlier tests.
+        with asyncio.Runner() as runner:
+            loop = runner.get_loop()
+            runner.run(read_once())
+        loop.call_soon_threadsafe = Mock()
+        return loop.call_soon_threadsafe
+
+    late_results = [await asyncio.to_thread(count_late_results) for _ in range(30)]
     await cluster.stop()
-    assert "Event loop is closed" not in caplog.text
+    assert not any(results.called for results in late_results)
 
 
 async def test_oversized_write_is_refused_before_sending(client: AsyncClient) -> None:
