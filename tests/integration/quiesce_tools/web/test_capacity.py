@@ -52,7 +52,8 @@ async def test_memory_that_is_freed_by_any_thread_counts_no_longer() -> None:
     [
         # The engine counts less than 64 MiB for each of these.
         f"SELECT {build_text('a', 7)}.length()",
-        f"SELECT 1 ORDER BY {build_text('я', 6)}",
+        # A sort key has four characters for this letter.
+        f"SELECT 1 ORDER BY {build_text('ᾂ', 6)}",
     ],
     ids=["text", "sort key"],
 )
