@@ -45,6 +45,8 @@ class ExampleProject:
         shutil.copytree(ROOT / "examples" / language, self.directory, ignore=generated)
         shutil.copytree(ROOT / "proto", directory / "proto")
         self.environment = dict(os.environ)
+        # Java would announce these options of the tests in the output of the example.
+        self.environment.pop("JDK_JAVA_OPTIONS", None)
 
     def fetch(self, *command: str) -> None:
         """Fetch what the programs depend on. Without a network, the test is skipped."""

@@ -57,7 +57,7 @@ def flood(send: Callable[[], object], callers: int) -> Iterator[Counter[str]]:
             writer.result()
 
 
-@pytest.fixture(params=[1, 3], ids=["one-node", "three-nodes"])
+@pytest.fixture(params=[1, pytest.param(3, marks=pytest.mark.long)], ids=["one-node", "three-nodes"])
 def bystanders(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Bystanders]:
     """Each node needs about a third of a processor. With less, a single allowed write outlasts the timeouts."""
     with Cluster(tmp_path, size=request.param, metrics=True, node_options=STABLE_LEADER) as cluster:

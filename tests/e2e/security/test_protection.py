@@ -43,6 +43,11 @@ def test_a_cluster_keeps_its_encryption_through_attack_loss_and_restart(
         cluster.coordinator.start()
         until(lambda: run(["policies"]) == 0, 30, "the coordinator answers")
 
+    def is_diagnosed(pattern: str) -> bool:
+        # The coordinator probes repositories in the background, and answers with its last result if that is slow.
+        run(["doctor"])
+        return bool(re.search(pattern, capsys.readouterr().out))
+
     with cluster:
         with cluster.client() as client:
             client.create_database("shop")
@@ -58,8 +63,7 @@ def test_a_cluster_keeps_its_encryption_through_attack_loss_and_restart(
         shutil.copytree(plain, cluster.repository)
         with pytest.raises(RepositoryNotEncrypted):
             back_up()
-        run(["doctor"])
-        assert re.search(r"error +repositories +Repository default cannot be used", capsys.readouterr().out)
+        until(lambda: is_diagnosed("error +repositories +Repository default cannot be used"))
 
         # The coordinator loses its key. The cluster still remembers, and the node still has its own key.
         with monkeypatch.context() as patch:
@@ -77,5 +81,4 @@ def test_a_cluster_keeps_its_encryption_through_attack_loss_and_restart(
         init, accept = re.findall(r"`quiesce ([^`]*)`", lost.value.message())
         assert run(shlex.split(init)) == run([*shlex.split(accept), "--yes"]) == 0
         back_up()
-        run(["doctor"])
-        assert "Repository default is encrypted, not locked" in capsys.readouterr().out
+        until(lambda: is_diagnosed("Repository default is encrypted, not locked"))
