@@ -21,6 +21,12 @@ BUILD_S = 600
 RUN_S = 90
 
 
+@pytest.fixture(autouse=True)
+def plain_jvm(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Java would announce the options of the other tests in the output of the example."""
+    monkeypatch.delenv("JDK_JAVA_OPTIONS", raising=False)
+
+
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
     with Cluster(tmp_path / "cluster") as cluster:
@@ -45,8 +51,6 @@ class ExampleProject:
         shutil.copytree(ROOT / "examples" / language, self.directory, ignore=generated)
         shutil.copytree(ROOT / "proto", directory / "proto")
         self.environment = dict(os.environ)
-        # Java would announce these options of the tests in the output of the example.
-        self.environment.pop("JDK_JAVA_OPTIONS", None)
 
     def fetch(self, *command: str) -> None:
         """Fetch what the programs depend on. Without a network, the test is skipped."""
