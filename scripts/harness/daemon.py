@@ -93,6 +93,8 @@ class Daemon:
                 stderr=subprocess.STDOUT,
                 cwd=self._directory,
                 env=environment,
+                # The same share of the processors as a daemon from the launcher.
+                start_new_session=self.launcher is not None,
             )
 
     @property

@@ -2,6 +2,10 @@
 
 Imports take most of the time of a short process, and the scenario tests start more than a thousand. So one process
 imports all modules, and forks each command from there. Run as a program, this module is that process.
+
+Each command gets its own session, because Linux shares the processors equally between sessions (sched(7), autogroup).
+The low priority of a coordinator or a worker then counts only within its daemon, as on a host of its own. Otherwise
+the other tests would starve a coordinator until it loses its lease.
 """
 
 from __future__ import annotations
@@ -72,8 +76,7 @@ class Launcher:
         self._lock = threading.Lock()
         with theirs:
             command = [sys.executable, "-m", "scripts.harness.launcher", str(theirs.fileno())]
-            # Linux shares the processors between sessions. In one session, the busy processes of other tests would take
-            # all the time from the workers of a backup, which have idle priority.
+            # Its own session keeps Ctrl-C away, so that the tests can still wait for their daemons.
             self._process = subprocess.Popen(
                 command, cwd=ROOT, pass_fds=[theirs.fileno()], stdin=subprocess.DEVNULL, start_new_session=True
             )
@@ -134,6 +137,7 @@ def _serve(requests: socket.socket) -> list[str] | None:
             if os.getppid() != this:
                 os._exit(1)
             requests.close()
+            os.setsid()
             for number, descriptor in zip((1, 2, 0), descriptors, strict=False):
                 os.dup2(descriptor, number)
                 os.close(descriptor)

@@ -161,7 +161,9 @@ def check_dropped_class_with_takeover(site: Production, client: Client) -> None:
     site.start(second)
     site.wait_for_coordinator()
     job = site.run_json("jobs", "watch", json.loads(answer.output.splitlines()[-1])["id"])
-    assert (job["state"], job["attempts"]) == ("succeeded", 2)
+    assert job["state"] == "succeeded"
+    # Each loss of the coordinator's lease adds an attempt, also if its cause is an election of the nodes.
+    assert job["attempts"] >= 2
     assert read_documents(client, "Item") == old
     assert len(client.lookup(DATABASE, "Item.number", [[ITEMS - 1]])[0]) == 1
 

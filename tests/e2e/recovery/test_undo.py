@@ -133,7 +133,8 @@ def check_takeover(site: Production, client: Client) -> None:
     site.start(second)
     site.wait_for_coordinator()
     job = site.run_json("jobs", "watch", job["id"])
-    assert (job["state"], job["attempts"]) == ("succeeded", 2)
+    assert job["state"] == "succeeded"
+    assert job["attempts"] >= 2
     assert read_documents(client, "Person") == old
     redo = site.run_json("undo", job["statement"], "--yes")
     assert not read_documents(client, "Person")
