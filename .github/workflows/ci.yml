@@ -22,7 +22,7 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { python: "3.11", command: .ci/run }
+          - { python: "3.11", command: make build && .ci/run }
           - { python: "3.12", command: make test }
           - { python: "3.13", command: make test }
           - { python: "3.14", command: make test e2e }
@@ -34,7 +34,7 @@ jobs:
         with:
           python: ${{ matrix.python }}
       - run: ${{ matrix.command }}
-      - if: matrix.command == '.ci/run'
+      - if: matrix.python == '3.11'
         uses: actions/upload-artifact@v4
         with:
           name: documentation

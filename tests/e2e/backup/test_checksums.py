@@ -1,15 +1,14 @@
 """P1, P5: a bug in all replicas, or a base from another history, never leads to a wrong published snapshot.
 
-The nodes and their workers run a copy of the code with the bug.
+The nodes and their workers have a bug from `tests.support.e2e.node_bugs`.
 """
 
 from __future__ import annotations
 
 import contextlib
 import json
-import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -24,42 +23,21 @@ from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import Daemon
 from scripts.harness.paths import ROOT
 from scripts.harness.waiting import until
-from tests.robustness.mutants.mutant import Mutant
+from tests.support.e2e.node_bugs import forget_stamps, leave_out_page, reuse_changed_pages
 from tests.support.e2e.people import DATABASE, contents, make_database, person
 from tests.support.e2e.replicas import restored_contents
 
 
-def bug(where: str, changes: dict[str, str]) -> Mutant:
-    return Mutant(where, breaks="", kill="", where=where, changes=changes)
-
-
-NO_STAMP = bug(
-    "nodes.state.writes:_WriteApplier._mark_page_changed",
-    {"self.write_set.pages[RECORD.pack(self.schema.id, cluster, position >> PAGE_SHIFT)] = self.stamp": "pass"},
-)
-WRONG_BASE = bug(
-    "nodes.worker.reuse:BaseSnapshot.find_unchanged_segments",
-    {"not is_covered": "False", "row.stamp == stamp": "True"},
-)
-PAGE_LEFT_OUT = bug(
-    "nodes.worker.walk:CheckpointWalk.visit_pages",
-    {"self._iter_pages(database)": "(entry for entry in self._iter_pages(database) if entry[1] != 1)"},
-)
-
-
 @contextlib.contextmanager
-def cluster_with(directory: Path, *bugs: Mutant, size: int = 3) -> Iterator[Cluster]:
+def cluster_with(directory: Path, *bugs: Callable[[], None], size: int = 3) -> Iterator[Cluster]:
     code = directory / "code"
-    shutil.copytree(ROOT / "nodes", code / "nodes")
-    for mutant in bugs:
-        (code / mutant.path).write_text(mutant.plant((code / mutant.path).read_text()))
+    code.mkdir()
+    # Each Python process imports this module at its start.
+    calls = [f"from {bug.__module__} import {bug.__name__}\n{bug.__name__}()\n" for bug in bugs]
+    (code / "sitecustomize.py").write_text("".join(calls))
     cluster = Cluster(directory, size=size)
-    # A worker ignores its current directory.
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join((str(code), str(ROOT)))}
     for node, daemon in cluster.nodes.items():
-        cluster.nodes[node] = Daemon(daemon.arguments, daemon.log, directory=code, environment=environment)
-        # The launcher has imported the code without the bug.
-        cluster.nodes[node].launcher = None  # type: ignore[misc]
+        cluster.nodes[node] = Daemon(daemon.arguments, daemon.log, through=["env", f"PYTHONPATH={code}:{ROOT}"])
     with cluster:
         with cluster.client() as client:
             until(lambda: client.admin.status(cluster.leader()).has_checksums, 60, "the store has checksums")
@@ -76,10 +54,10 @@ def add_people(client: Client, first: int, count: int) -> None:
     client.write(DATABASE, [create(person(number), class_name="Person") for number in range(first, first + count)])
 
 
-@pytest.mark.parametrize("mutant", [NO_STAMP, WRONG_BASE], ids=["no stamp", "wrong base"])
+@pytest.mark.parametrize("bug", [forget_stamps, reuse_changed_pages])
 @pytest.mark.promise("P5", fault="a bug in the nodes")
-def test_backup_is_correct_despite_bug_in_stamps_or_base(tmp_path: Path, mutant: Mutant) -> None:
-    with cluster_with(tmp_path, mutant) as cluster, cluster.client() as client:
+def test_backup_is_correct_despite_bug_in_stamps_or_base(tmp_path: Path, bug: Callable[[], None]) -> None:
+    with cluster_with(tmp_path, bug) as cluster, cluster.client() as client:
         people = make_database(client, 2_100)
         answer, _ = backup(cluster)
         assert answer.code == 0, answer.error
@@ -95,7 +73,7 @@ def test_backup_is_correct_despite_bug_in_stamps_or_base(tmp_path: Path, mutant:
 
 @pytest.mark.promise("P5", fault="the worker leaves out a page")
 def test_snapshot_with_missing_page_is_not_published(tmp_path: Path) -> None:
-    with cluster_with(tmp_path, PAGE_LEFT_OUT) as cluster, cluster.client() as client:
+    with cluster_with(tmp_path, leave_out_page) as cluster, cluster.client() as client:
         make_database(client, 2_100)
         answer, _ = backup(cluster)
         assert answer.failure is ChecksumMismatch, answer.error

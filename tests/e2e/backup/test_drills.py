@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
@@ -20,8 +19,6 @@ from scripts.harness.waiting import until
 from tests.support.e2e.people import DATABASE, make_database, person
 
 PEOPLE = 3_000
-CONNECTED_WITHIN_S = 60
-Result = TypeVar("Result")
 
 
 @pytest.fixture(scope="module")
@@ -42,53 +39,24 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def drills(cluster: Cluster, *arguments: str) -> Answer:
-    return asked("drills", *arguments, "--coordinator", cluster.coordinator_address)
+    return quiesce("drills", *arguments, "--coordinator", cluster.coordinator_address)
 
 
 def policies(cluster: Cluster, *arguments: str) -> Answer:
-    return asked("policies", *arguments, "--coordinator", cluster.coordinator_address)
-
-
-def asked(*arguments: str) -> Answer:
-    """Run a command; once more where a busy machine let it find no connection in time."""
-    deadline = time.monotonic() + CONNECTED_WITHIN_S
-    while True:
-        answer = quiesce(*arguments)
-        not_connected = answer.failure is Unavailable and "failed to connect" in answer.error
-        if not not_connected or time.monotonic() > deadline:
-            return answer
-
-
-def connected(call: Callable[[], Result]) -> Result:
-    """Return what `call` returns, as `asked`."""
-    deadline = time.monotonic() + CONNECTED_WITHIN_S
-    while True:
-        try:
-            return call()
-        except Unavailable as error:
-            if not error.never_sent or time.monotonic() > deadline:
-                raise
+    return quiesce("policies", *arguments, "--coordinator", cluster.coordinator_address)
 
 
 def backup(cluster: Cluster, repository: str = "") -> str:
     """Take a snapshot, and return its id."""
-
-    def take() -> str:
-        with cluster.backups() as backups:
-            *_, last = backups.create(repository=repository)
-        return last.job.snapshot_id
-
-    return connected(take)
+    with cluster.backups() as backups:
+        *_, last = backups.create(repository=repository)
+    return last.job.snapshot_id
 
 
 def in_restore(cluster: Cluster, snapshot_id: str) -> str:
     """Begin a drill, and return its id as soon as it restores."""
-
-    def begin() -> str:
-        with Drills(cluster.coordinator_address) as client:
-            return next(answer.drill.id for answer in client.run(snapshot_id) if answer.drill.step == "restore")
-
-    return connected(begin)
+    with Drills(cluster.coordinator_address) as client:
+        return next(answer.drill.id for answer in client.run(snapshot_id) if answer.drill.step == "restore")
 
 
 def left_on_disk(cluster: Cluster) -> list[str]:
@@ -109,11 +77,8 @@ def processes_of(directory: Path) -> list[str]:
 
 
 def verified_ms(cluster: Cluster, snapshot_id: str) -> int:
-    def ask() -> int:
-        with cluster.snapshots() as snapshots:
-            return int(snapshots.get(snapshot_id).summary.verified_ms)
-
-    return connected(ask)
+    with cluster.snapshots() as snapshots:
+        return int(snapshots.get(snapshot_id).summary.verified_ms)
 
 
 def outcome_of(cluster: Cluster, drill_id: str) -> str:

@@ -26,7 +26,7 @@ from tests.support.e2e.backup import wait_until_drainable
 from tests.support.e2e.metrics import value
 from tests.support.e2e.people import DATABASE, contents, make_database, person, write_people
 from tests.support.e2e.raw import blocking_channel
-from tests.support.e2e.replicas import asked, backup, flip_silently, reconnect_coordinator
+from tests.support.e2e.replicas import ask_coordinator, backup, flip_silently, reconnect_coordinator
 
 PEOPLE = 3_000
 
@@ -120,7 +120,7 @@ def back_up_diverged_replica(cluster: Cluster) -> tuple[int, list[RID]]:
     cluster.wait_until_serving()
     wait_until_drainable(cluster)
     touch(cluster, people[8], 1)
-    preview = asked(cluster, "--output", "json", "backup", "--dry-run")
+    preview = ask_coordinator(cluster, "--output", "json", "backup", "--dry-run")
     assert json.loads(preview.output)["node_id"] == chosen
     answer, second = backup(cluster)
     assert answer.failure is NodesDiverged, answer.error
@@ -161,7 +161,7 @@ def test_diverged_replica_stays_out_of_service_until_it_agrees(cluster: Cluster,
     answer, third = backup(cluster)
     assert answer.failure is NodesDiverged
     assert (third["diverged_nodes"], third["drained"]) == ([chosen], False)
-    listed = asked(cluster, "jobs", "list")
+    listed = ask_coordinator(cluster, "jobs", "list")
     assert f"diverged: node {chosen}" in listed.output
     until(lambda: shown_as_diverged(cluster, chosen) == 1, 30, "the metric that names it")
     until(lambda: health(cluster) == NotServing.exit_code, 30, "the health that says so")

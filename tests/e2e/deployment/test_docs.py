@@ -151,14 +151,11 @@ class Reader:
         assert arguments, text
         process = self._quiesce(arguments, self._directory / f"terminal-{len(self._background)}.log")
         self._background.append(process)
-        deadline = time.monotonic() + SERVES_WITHIN_S
         if arguments[0] == "coordinator" and not step.expected:
             # A reader types slowly enough for the cluster to start.
             step = replace(step, expected=("ready cluster=",))
-        while step.missing(process.log.read_text()):
-            assert process.running, process.log.read_text()
-            assert time.monotonic() < deadline, process.log.read_text()
-            time.sleep(0.1)
+        until(lambda: not process.running or not step.missing(process.log.read_text()), SERVES_WITHIN_S, text)
+        assert not step.missing(process.log.read_text()), process.log.read_text()
         return process.log.read_text()
 
     def interrupt(self) -> list[int]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-import tarfile
+import shutil
 from pathlib import Path
 
 import pytest
@@ -25,8 +25,7 @@ from tests.support.nodes import entries, restored
 def test_snapshot_restores_and_new_cluster_backs_up(
     version: str, snapshot_number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with tarfile.open(ARCHIVES / f"{version}.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    shutil.unpack_archive(ARCHIVES / f"{version}.tar.xz", tmp_path)
     snapshot_id, expected = list(json.loads((tmp_path / "expected.json").read_text()).items())[snapshot_number]
     monkeypatch.setenv("QUIESCE_KEY_FILE", str(tmp_path / "recovery.key"))
     with Cluster(tmp_path, size=1, await_restore=True) as cluster:
@@ -46,8 +45,7 @@ def test_snapshot_restores_and_new_cluster_backs_up(
 def test_continuous_backup_restores_with_users_and_policies(
     file_name: str, point_name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with tarfile.open(ARCHIVES / file_name) as archive:
-        archive.extractall(tmp_path, filter="data")
+    shutil.unpack_archive(ARCHIVES / file_name, tmp_path)
     expected = json.loads((tmp_path / "expected.json").read_text())
     monkeypatch.setenv("QUIESCE_KEY_FILE", str(tmp_path / "recovery.key"))
     with Cluster(tmp_path, size=1, await_restore=True) as cluster:
@@ -68,8 +66,7 @@ def test_continuous_backup_restores_with_users_and_policies(
 def test_old_segment_becomes_the_base_of_a_delta_and_all_snapshots_restore(
     version: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with tarfile.open(ARCHIVES / f"{version}.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    shutil.unpack_archive(ARCHIVES / f"{version}.tar.xz", tmp_path)
     monkeypatch.setenv("QUIESCE_KEY_FILE", str(tmp_path / "recovery.key"))
     repository = open_repository(tmp_path / "repository")
     old_ids = list(json.loads((tmp_path / "expected.json").read_text()))

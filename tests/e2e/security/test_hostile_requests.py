@@ -30,6 +30,7 @@ from quiesce.records import create
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce_core.daemon.process import read_resident_bytes
 from scripts.harness.cluster import STABLE_LEADER, Cluster, without_test_certificate
+from scripts.harness.waiting import async_until
 from tests.support.e2e.frames import Connection
 from tests.support.e2e.metrics import scrape
 
@@ -140,8 +141,7 @@ class Others:
     async def served(self) -> None:
         """Wait until each of them has had three more answers."""
         enough = {client: calls + 3 for client, calls in self._calls.items()}
-        while any(self._calls[client] < calls for client, calls in enough.items()):  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
+        await async_until(lambda: all(self._calls[client] >= calls for client, calls in enough.items()), 60)
 
     async def _records(self) -> None:
         async with AsyncClient(self._cluster.addresses, timeout_s=DEADLINE_S) as client:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-import tarfile
+import shutil
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
@@ -171,8 +171,7 @@ def test_a_support_bundle_has_no_secrets_and_no_data(
     options = ("--config", str(node), "--config", str(wrong), "--log", str(cluster.directory), "--log", str(log))
     answer = quiesce("support-bundle", str(bundle), *options, "--coordinator", cluster.coordinator_address)
     assert answer.code == 0, answer.error
-    with tarfile.open(bundle) as archive:
-        archive.extractall(tmp_path / "unpacked", filter="data")
+    shutil.unpack_archive(bundle, tmp_path / "unpacked", "gztar")
     root = tmp_path / "unpacked/quiesce-support"
     texts = {str(path.relative_to(root)): path.read_text() for path in root.rglob("*") if path.is_file()}
     key = (certificates / "tls.key").read_text().splitlines()[1]

@@ -189,6 +189,13 @@ self.store.commit(self.pending.drain_to_batch(), state)
         where="coordinator.backup.machine:_handle_tick",
         changes={"SUSPENSION_THRESHOLD_MS": "now + 1"},
     ),
+    Mutant(
+        "a-publication-is-not-settled",
+        breaks="a job fails after a takeover, although its snapshot is published",
+        kill="pytest tests/unit/coordinator/backup/test_job_simulation.py",
+        where="coordinator.backup.transitions:_settle_if_maybe_published",
+        changes={"(BackupStep.PUBLISH, BackupStep.SETTLE)": "()"},
+    ),
     # P4: Never weaker.
     Mutant(
         "second-lease-is-granted",

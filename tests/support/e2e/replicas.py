@@ -9,7 +9,6 @@ from nodes.store.engine import RECORDS, Engine
 from nodes.store.keys import RECORD
 from nodes.store.store import StoreFileSystem, find_current_directory
 from quiesce import RID
-from quiesce.errors import Unavailable
 from quiesce_core.repository import open_repository
 from scripts.harness.cli import Answer, quiesce
 from scripts.harness.cluster import Cluster
@@ -27,17 +26,12 @@ def restored_contents(cluster: Cluster, snapshot_id: str) -> dict[RID, tuple[int
     return {RID(*keys.RECORD.unpack(key)[1:]): keys.split_record(value)[::2] for key, value in rows}
 
 
-def asked(cluster: Cluster, *arguments: str) -> Answer:
-    """Ask the coordinator; a machine that is busy with other things may not make a connection in time."""
-    for _ in range(5):
-        answer = quiesce(*arguments, "--coordinator", cluster.coordinator_address)
-        if answer.code != Unavailable.exit_code or answer.output:
-            break
-    return answer
+def ask_coordinator(cluster: Cluster, *arguments: str) -> Answer:
+    return quiesce(*arguments, "--coordinator", cluster.coordinator_address)
 
 
 def backup(cluster: Cluster, *options: str) -> tuple[Answer, dict[str, object]]:
-    answer = asked(cluster, "--output", "json", "backup", *options)
+    answer = ask_coordinator(cluster, "--output", "json", "backup", *options)
     lines = [json.loads(line) for line in answer.output.splitlines()]
     return answer, lines[-1] if lines else {}
 
