@@ -1,6 +1,7 @@
 """Checks the rules for names that no linter has. `.importlinter` has the rules for imports.
 
 * A class name is used once, so that a reader finds the right class. Private classes are excepted.
+* Each private function is used. An unused one may be an override whose original was renamed.
 * The name of a test has at most 80 characters. What does not fit belongs into its docstring.
 * No file imports from a test file, and only tests import `tests`.
 * A test imports and patches no private name. ruff finds the other uses of private names.
@@ -33,6 +34,20 @@ def repeated_classes(trees: Trees) -> Iterator[str]:
     for name, found in places.items():
         if len(found) > 1:
             yield f"{found[1]}: class {name} is also in {found[0]}: give each the name of what it is, or use one class"
+
+
+def find_unused_functions(trees: Trees) -> Iterator[str]:
+    functions, used_names = [], defaultdict(set)
+    for path, tree in trees.items():
+        for node in ast.walk(tree):
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and _PRIVATE_NAME.fullmatch(node.name):
+                functions.append((path, node))
+            elif isinstance(node, ast.Name | ast.Attribute):
+                used_names[path.parent].add(node.id if isinstance(node, ast.Name) else node.attr)
+    for path, function in functions:
+        # Enum calls `_missing_`.
+        if function.name not in used_names[path.parent] and not function.name.endswith("_"):
+            yield f"{path}:{function.lineno}: nothing in its folder uses {function.name}: delete or rename it"
 
 
 def long_test_names(trees: Trees) -> Iterator[str]:
@@ -75,6 +90,7 @@ def complaints(sources: dict[Path, str]) -> list[str]:
     tests.pop(Path("tests/conftest.py"), None)
     return [
         *repeated_classes(trees),
+        *find_unused_functions(trees),
         *long_test_names(tests),
         *find_imports_of_tests(parsed),
         *find_private_names(tests),

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from itertools import islice
 from typing import Any, NamedTuple
@@ -128,7 +128,7 @@ class SnapshotExecution(StatementExecution):
     def _fetch_catalog(self) -> Catalog:
         return self._view.catalog
 
-    def _fetch_records(self, rids: list[RID]) -> Iterable[Record]:
+    def _get_records(self, rids: Sequence[RID]) -> Iterable[Record]:
         return self._view.get(rids)
 
 

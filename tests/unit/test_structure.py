@@ -62,6 +62,7 @@ def test_client_imports_only_its_dependencies_and_portable_modules() -> None:
         ),
         ({"tests/unit/test_a.py": f"async def test_{'a' * 76}(): ...\n"}, "81 characters"),
         ({"tests/unit/test_a.py": "from tests.unit import test_b"}, "move the imported code"),
+        ({"nodes/a.py": "def _read(): ..."}, "nothing in its folder uses _read"),
         ({"benchmarks/a.py": "import tests.support"}, "move the imported code"),
         ({"tests/unit/test_a.py": "monkeypatch.setattr(module, '_run', None)"}, "_run is private"),
     ],

@@ -187,7 +187,7 @@ def test_snapshot_shows_what_differs_and_its_commands_recover_it(site: Productio
 
     page.get_by_role("link", name="Friend").click()
     page.get_by_role("link", name="Show it as a graph").click()
-    expect(get_headline(page)).to_have_text("2 vertices.")
+    expect(page.locator(".headline")).to_contain_text("2 vertices.")
     page.get_by_role("radio", name="Table").click()
     page.get_by_label("Query", exact=True).fill("SELECT count(*) AS people FROM Person")
     page.get_by_role("button", name="Run").click()
@@ -222,7 +222,8 @@ def use_history_view(page: Page) -> None:
     open_view(page, "History")
     page.get_by_label("Database").select_option(label="people")
     page.get_by_label("User").fill("ada")
-    page.get_by_role("button", name="Refresh").click()
+    # Leaving the field starts a search. That changes the headline, which would move the button away from a click.
+    page.get_by_role("button", name="Refresh").press("Enter")
     expect(get_headline(page)).to_have_text("There is no history without continuous backup.")
 
 

@@ -23,7 +23,7 @@ from quiesce.text import clock_ms
 from quiesce_core.repository.keys import CLUSTER_LABEL, create_repository, generate_key
 from quiesce_core.server.certificates import issue_certificate
 from scripts.harness.waiting import PATIENCE, until
-from tests.e2e.monitoring.condition_cases import add_startup_code, get_host, list_daemons
+from tests.e2e.conditions.condition_cases import add_startup_code, get_host, list_daemons
 from tests.support.e2e.people import make_database
 from tests.support.e2e.production import NAME, POLICY, Production, open_empty_site
 from tests.support.http_receiver import HttpReceiver, running_receiver

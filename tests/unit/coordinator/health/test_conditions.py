@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 from coordinator.health.conditions import ConditionKind
-from tests.e2e.monitoring.condition_cases import CASES
+from tests.e2e.conditions.condition_cases import CASES
 
 
 def test_every_kind_is_provoked_on_the_production_fixture() -> None:

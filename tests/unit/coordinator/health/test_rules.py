@@ -1,4 +1,4 @@
-"""The limits of the rules. tests/e2e/monitoring/test_conditions.py shows each condition on a real cluster."""
+"""The limits of the rules. tests/e2e/conditions/test_conditions.py shows each condition on a real cluster."""
 
 from __future__ import annotations
 

@@ -751,6 +751,7 @@ def overflow_change_log(site: Production) -> Case:
     config.write_text(f'change_log_limit = "1MiB"\n{config.read_text()}')
     site.start(host.daemons["node"])
     create_continuous_policy(site)
+    first_id = site.read_status()["archive"]["snapshot_id"]
     site.run("policies", "pause", _EXTRA_POLICY)
     with site.connect_application() as client:
         until(lambda: not any(map(find_archiver, list_daemons(site, "coordinator"))), 30, "the archiver ends")
@@ -761,7 +762,7 @@ def overflow_change_log(site: Production) -> Case:
         address = f"{site.subnet}.1:7101"
         until(lambda: client.admin.status(address).change_log.complete_after.index > index, 30, "a trim")
     site.run("policies", "resume", _EXTRA_POLICY)
-    until(lambda: len(site.read_status()["archive"]["window"]) > 1, 60, "a snapshot follows the gap", every_s=1)
+    until(lambda: site.read_status()["archive"]["snapshot_id"] != first_id, 60, "a snapshot follows the gap")
     condition = yield
     assert "limit" in condition.detail
     run_printed(site, condition.command, "--yes")

@@ -17,7 +17,7 @@ from quiesce.errors import ExitCode
 from scripts.harness.cli import quiesce
 from scripts.harness.daemon import Daemon
 from scripts.harness.waiting import until
-from tests.e2e.monitoring.condition_cases import (
+from tests.e2e.conditions.condition_cases import (
     CASES,
     LOCAL,
     VIEWS,
