@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from quiesce.errors import QuiesceError, list_error_classes
-from scripts.harness.launcher import Forked, Launcher
+from scripts.harness.launcher import Forked, Launcher, needs_own_session
 from scripts.harness.paths import ROOT
 from scripts.harness.waiting import until
 
@@ -93,8 +93,7 @@ class Daemon:
                 stderr=subprocess.STDOUT,
                 cwd=self._directory,
                 env=environment,
-                # The same share of the processors as a daemon from the launcher.
-                start_new_session=self.launcher is not None,
+                start_new_session=self.launcher is not None and needs_own_session(self.arguments),
             )
 
     @property

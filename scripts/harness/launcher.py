@@ -2,10 +2,6 @@
 
 Imports take most of the time of a short process, and the scenario tests start more than a thousand. So one process
 imports all modules, and forks each command from there. Run as a program, this module is that process.
-
-Each command gets its own session, because Linux shares the processors equally between sessions (sched(7), autogroup).
-The low priority of a coordinator or a worker then counts only within its daemon, as on a host of its own. Otherwise
-the other tests would starve a coordinator until it loses its lease.
 """
 
 from __future__ import annotations
@@ -37,6 +33,14 @@ from scripts.harness.paths import ROOT
 _ACT_AT_START = ("LD_PRELOAD", "QUIESCE_FAILPOINT")
 _REQUEST_BYTES = 1 << 20
 _PR_SET_PDEATHSIG = 1
+
+
+def needs_own_session(arguments: Sequence[str]) -> bool:
+    """Return whether a command needs its own share of the processors (sched(7), autogroup).
+
+    A coordinator has low priority. Beside the busy processes of tests, it would starve until it loses its lease.
+    """
+    return "coordinator" in arguments[:1]
 
 
 class Forked:
@@ -76,7 +80,8 @@ class Launcher:
         self._lock = threading.Lock()
         with theirs:
             command = [sys.executable, "-m", "scripts.harness.launcher", str(theirs.fileno())]
-            # Its own session keeps Ctrl-C away, so that the tests can still wait for their daemons.
+            # Linux shares the processors between sessions. In one session, the busy processes of other tests would take
+            # all the time from the workers of a backup, which have idle priority.
             self._process = subprocess.Popen(
                 command, cwd=ROOT, pass_fds=[theirs.fileno()], stdin=subprocess.DEVNULL, start_new_session=True
             )
@@ -137,7 +142,8 @@ def _serve(requests: socket.socket) -> list[str] | None:
             if os.getppid() != this:
                 os._exit(1)
             requests.close()
-            os.setsid()
+            if needs_own_session(request["arguments"]):
+                os.setsid()
             for number, descriptor in zip((1, 2, 0), descriptors, strict=False):
                 os.dup2(descriptor, number)
                 os.close(descriptor)
