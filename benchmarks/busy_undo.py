@@ -19,8 +19,9 @@ import click
 
 from benchmarks.measure import fresh_directory
 from benchmarks.report import rows_table, write_json
-from quiesce import RID, AsyncClient, Client, LinkBag, create
+from quiesce import RID, AsyncClient, Client, create
 from quiesce.records.changes import format_statement_id
+from quiesce.records.types import LinkBag
 from scripts.harness.archiving import turn_on
 from scripts.harness.cli import quiesce
 from scripts.harness.cluster import STABLE_LEADER, Cluster

@@ -105,7 +105,10 @@ class Archiver:
                 await self._write_files(archive, end)
                 reports.cancel()
                 summaries.cancel()
-        except* QuiesceError as errors:
+        except ExceptionGroup as errors:
+            # Not `except*`, because Debian 12's Python 3.11.2 wraps what that clause raises in a new group.
+            if not all(isinstance(error, QuiesceError) for error in errors.exceptions):
+                raise
             raise errors.exceptions[0] from None
 
     async def _call_repository(self, call: Callable[[], Result], extra_s: float = 0.0) -> Result:
