@@ -1,6 +1,6 @@
 // The frame of the page: log-in, navigation, and the data that several views need.
 
-import { html, render, useEffect, useState } from "./vendor/preact.js";
+import { html, render, useEffect, useLayoutEffect, useState } from "./vendor/preact.js";
 import { CopyableCommand, Message, StatusIcon, Time, fetchJson, getLevel, timeZone, usePolling } from "./common.js";
 import { RestoreView, SnapshotsView } from "./backups.js";
 import { CostView } from "./cost.js";
@@ -30,7 +30,8 @@ function useRoute() {
     }
   };
   const [route, setRoute] = useState(parseRoute);
-  useEffect(() => {
+  // `useEffect` would run after the first paint, and miss a navigation before it.
+  useLayoutEffect(() => {
     const updateRoute = () => setRoute(parseRoute());
     addEventListener("hashchange", updateRoute);
     return () => removeEventListener("hashchange", updateRoute);

@@ -176,8 +176,8 @@ def test_a_reader_cannot_take_the_memory(site: AttackedSite) -> None:
         status = Path(f"/proc/{site.web.pid}/status").read_text()
         return int(status.partition("VmHWM:")[2].split()[0]) >> 10
 
-    # The engine counts 10 MB for the text, but its sort key has 56 bytes for each letter.
-    statement = "SELECT 1 ORDER BY 'я'" + ".replace('я', 'яяяяяяяяяя')" * 7
+    # The engine accepts the text, but its sort key has four characters for each letter.
+    statement = "SELECT 1 ORDER BY 'ᾂᾂ'" + ".replace('ᾂ', 'ᾂᾂᾂᾂᾂᾂᾂᾂᾂᾂ')" * 7
     with site.cluster.client() as client:
         token = client.users.create_token("eve").token
     credentials = grpc.ssl_channel_credentials(site.authority.read_bytes())
