@@ -37,6 +37,8 @@ if TYPE_CHECKING:
     from quiesce.errors import DuplicateKey, NotApplied, OutcomeUnknown, QuiesceError, StaleVersion
     from quiesce.records import RID, Document, Record, create, delete, expect, expect_free_key, update
 
+    __version__: str
+
 __all__ = [
     "RID",
     "AsyncBackups",
@@ -85,7 +87,7 @@ _MODULE_BY_NAME = {
 }
 
 
-def __getattr__(name: str) -> Any:
+def _import_attribute(name: str) -> Any:
     """Import a name on first use: gRPC takes 200 ms to import, and the command and the workers start without it."""
     if name == "__version__":
         from importlib.metadata import version
@@ -94,3 +96,8 @@ def __getattr__(name: str) -> Any:
     if name in __all__:
         return getattr(importlib.import_module(f"quiesce.{_MODULE_BY_NAME.get(name, 'client')}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+# A type checker that sees `__getattr__` accepts the import of any name, even a misspelled one.
+if not TYPE_CHECKING:
+    __getattr__ = _import_attribute
