@@ -103,6 +103,8 @@ def run(directory: Path) -> None:
 def _read_graph(client: Client, database: str) -> dict[RID, dict[str, object]]:
     """Return the fields of all records. Bags are sorted, because an undo does not keep their order."""
     return {
-        record.rid: {name: sorted(value) if isinstance(value, LinkBag) else value for name, value in record.items()}
+        record.rid: {
+            name: sorted(value, key=str) if isinstance(value, LinkBag) else value for name, value in record.items()
+        }
         for record in client.scan(database)
     }

@@ -28,8 +28,13 @@ _MODULE_BY_NAME = {
 }
 
 
-def __getattr__(name: str) -> Any:
+def _import_attribute(name: str) -> Any:
     """Import a name on first use, because the workers need only the reader of checkpoints."""
     if name in _MODULE_BY_NAME:
         return getattr(importlib.import_module(f"nodes.store.{_MODULE_BY_NAME[name]}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+# A type checker that sees `__getattr__` accepts the import of any name, even a misspelled one.
+if not TYPE_CHECKING:
+    __getattr__ = _import_attribute
