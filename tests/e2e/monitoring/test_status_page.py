@@ -120,8 +120,10 @@ def test_time_line_shows_gaps_and_a_click_opens_its_time(site: Production, page:
     expect(get_headline(page)).to_contain_text("Yes, to any second from")
     timeline = page.get_by_role("region", name="Time line")
     line = timeline.locator(".line")
-    for name, count in {"range": 2, "gap": 1, "snapshot": 2, "bar": 1}.items():
+    for name, count in {"range": 2, "gap": 1, "snapshot": 2}.items():
         expect(line.locator(f".{name}")).to_have_count(count)
+    # The log-in changes an account. It has its own bar if a new minute has begun since the DELETE.
+    expect(line.locator(".bar")).not_to_have_count(0)
     expect(timeline).to_contain_text("continuous backup was off")
     timeline.get_by_role("radio", name="Day").check()
     line.hover()
