@@ -196,6 +196,8 @@ class RepositoryMonitor:
                 for watch in self._watches.values():
                     step = partial(self._follow_repository, watch)
                     group.create_task(run_periodically(step, watch.wake_event, retry_s=_RETRY_S, on_error=_log_failure))
+            # There is no repository. A return would restart all work of the leader, again and again.
+            await asyncio.Event().wait()
         finally:
             self._is_running = False
             for upkeep in filter(None, (watch.upkeep for watch in self._watches.values())):

@@ -29,6 +29,8 @@ from quiesce_tools.json_forms import fields_to_json, parse_enum_value
 _ROLES = [name.removeprefix("ROLE_").lower() for name, _ in Role.items() if name != "ROLE_UNSPECIFIED"]
 
 
+# A busy node takes seconds to hash a password, and lets a caller wait up to 10 s for its turn.
+_PASSWORD_TIMEOUT_S = 20.0
 password_option = click.option(
     "--password-file",
     type=click.File(),
@@ -143,7 +145,7 @@ def create_user(
     $ quiesce users create ada --role writer --database shop
     """
     password = "" if no_password else read_password(password_file, f"Password of {name}", confirm=True)
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
+    with Client(cluster, timeout_s=_PASSWORD_TIMEOUT_S, **find_credentials(cluster)) as client:
         user = client.users.create(name, password=password, roles=_parse_roles(roles), databases=databases)
     hint = "" if roles else f" The user has no rights yet. To let it read: quiesce users update {name} --role reader"
     output.print_result(_user_to_json(user), f"User `{name}` created.{hint}")
@@ -202,7 +204,7 @@ def change_password(output: Output, name: str, own: bool, password_file: TextIO 
     """
     old_password = read_password(password_file, "Present password") if own else ""
     new_password = read_password(password_file, f"New password of {name}", confirm=True)
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
+    with Client(cluster, timeout_s=_PASSWORD_TIMEOUT_S, **find_credentials(cluster)) as client:
         client.users.set_password(name, new_password, old_password=old_password)
     output.print_result({"name": name}, f"Password of `{name}` changed.")
 
@@ -277,7 +279,7 @@ def login(output: Output, user: str | None, password_file: TextIO | None, cluste
     """
     user = user or output.prompt_user_name()
     name, _ = _find_tls_context(cluster)
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
+    with Client(cluster, timeout_s=_PASSWORD_TIMEOUT_S, **find_credentials(cluster)) as client:
         token = client.users.log_in(user, read_password(password_file))
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster) | {"token": token.token}) as client:
         _store_token(name, token.token, client.admin.members().cluster_id)

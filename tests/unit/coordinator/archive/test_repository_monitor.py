@@ -139,3 +139,11 @@ async def test_damaged_snapshot_counts_until_it_is_repaired_or_deleted(
     else:
         repair_repository(repository, copy, 0, START)
     assert await count_damaged() == 0
+
+
+async def test_monitor_without_repositories_runs_until_cancelled() -> None:
+    cluster, ready = InProcessCluster(), asyncio.Event()
+    ready.set()
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(1):
+            await make_monitor(cluster, KnownRepositories(cluster.async_client, {}), lambda: 0).run(ready)
