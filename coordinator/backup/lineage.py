@@ -25,9 +25,11 @@ from quiesce.client import AsyncClient
 from quiesce.errors import (
     ArchiveDiverged,
     DamagedObject,
+    DuplicateKey,
     HistoryConflict,
     InvalidRequest,
     SeveralClusters,
+    StaleVersion,
     UnknownSnapshot,
 )
 from quiesce.v1.node_pb2 import NodeStatus
@@ -80,6 +82,7 @@ class HistoryDecisions(msgspec.Struct, frozen=True):
         return [entry for entry in window.list_strangers(lineage) if entry.cluster_id not in self.unrelated_clusters]
 
 
+_CONFLICT_RETRIES = 5
 _DECISIONS = define_json_class("History", HistoryDecisions, get_key=lambda _: "decisions")
 
 
@@ -338,7 +341,13 @@ class LineageChecker:
         )
 
     async def _update_decisions(self, change: Callable[[HistoryDecisions], HistoryDecisions]) -> HistoryDecisions:
-        """Store a change. If another one is faster, this raises StaleVersion or DuplicateKey, and can be repeated."""
+        """Store a change. The archiver, a backup and a copy may all notice the same thing at the same time."""
+        for _ in range(_CONFLICT_RETRIES):
+            with contextlib.suppress(StaleVersion, DuplicateKey):
+                return await self._try_update_decisions(change)
+        return await self._try_update_decisions(change)
+
+    async def _try_update_decisions(self, change: Callable[[HistoryDecisions], HistoryDecisions]) -> HistoryDecisions:
         entry = next(iter(await self._store.load_all()), None)
         before = entry.value if entry else HistoryDecisions()
         after = change(before)

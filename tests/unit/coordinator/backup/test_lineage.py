@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import msgspec
@@ -168,3 +169,11 @@ def test_a_coordinator_follows_only_a_cluster_that_has_replaced_its_own() -> Non
     assert not find_replacement_cluster("a1", [new, NodeStatus(cluster_id="c3")], [])
     assert not find_replacement_cluster("a1", [], [new])
     assert not find_replacement_cluster("a1", [NodeStatus(cluster_id="b2")], [])
+
+
+async def test_archiver_and_backup_may_record_a_divergence_at_the_same_time() -> None:
+    cluster = InProcessCluster()
+    checker = make_histories(cluster)
+    for timeline_id in ("creates the document", "c1"):
+        await asyncio.gather(*(checker.record_divergence(timeline_id, location) for location in ("a", "b")))
+    assert await checker.load_diverged_location() in ("a", "b")
