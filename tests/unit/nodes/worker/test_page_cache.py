@@ -1,9 +1,16 @@
-"""nodes/worker/priority.py: a worker drops the pages that it has read, and no others."""
+"""nodes/worker/priority.py: a worker drops the pages that it has read, and no others.
+
+The kernel may evict a page at any time, also while memory is free. So no test expects an unlocked page to stay cached.
+"""
 
 from __future__ import annotations
 
+import ctypes
+import mmap
 import os
+from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -11,18 +18,23 @@ from nodes.worker.priority import CheckpointCache, find_uncached_ranges
 from quiesce_core.repository import DirectoryStore
 
 _PART = 8 << 20
+# The smallest default of RLIMIT_MEMLOCK.
+_LOCKED_BYTES = 64 << 10
 
 
 @pytest.fixture
-def table(tmp_path: Path) -> Path:
-    """A table file of three parts. The node has read the middle one."""
+def table(tmp_path: Path) -> Iterator[Path]:
+    """A table file of three parts. Only the start of the second part is cached, as if the node had read it."""
     path = tmp_path / "000007.sst"
     path.write_bytes(os.urandom(3 * _PART))
     forget(path)
     if find_uncached_ranges(path) != [(0, 3 * _PART)]:
         pytest.skip("this file system keeps its pages in memory")
-    read(path, _PART, 2 * _PART)
-    return path
+    with path.open("r+b") as file, mmap.mmap(file.fileno(), _LOCKED_BYTES, offset=_PART) as pages:
+        # Without this, the system reads ahead.
+        pages.madvise(mmap.MADV_RANDOM)
+        assert ctypes.CDLL(None).mlock(ctypes.byref(ctypes.c_char.from_buffer(pages)), _LOCKED_BYTES) == 0
+        yield path
 
 
 def forget(path: Path) -> None:
@@ -41,18 +53,15 @@ def read(path: Path, begin: int, end: int) -> None:
 
 
 def test_only_pages_cached_by_worker_are_dropped(table: Path) -> None:
-    gaps = find_uncached_ranges(table)
-    assert gaps == [(0, _PART), (2 * _PART, _PART)]
-    cache = CheckpointCache(table.parent)
-    read(table, 0, 3 * _PART)
-    cache.drop_pages_if_due(3 * _PART)
-    assert find_uncached_ranges(table) == []
-    # A large store is not read completely before the first pages go.
-    cache.drop_pages_if_due(64 << 20)
+    gaps = [(0, _PART), (_PART + _LOCKED_BYTES, 2 * _PART - _LOCKED_BYTES)]
     assert find_uncached_ranges(table) == gaps
+    cache = CheckpointCache(table.parent)
+    # A large store is not read completely before the first pages go.
+    for bytes_read, dropped_ranges in ((3 * _PART, []), (64 << 20, gaps), (65 << 20, [])):
+        with mock.patch("os.posix_fadvise", wraps=os.posix_fadvise) as advise:
+            cache.drop_pages_if_due(bytes_read)
+        assert [call.args[1:3] for call in advise.call_args_list] == dropped_ranges
     read(table, 0, 3 * _PART)
-    cache.drop_pages_if_due(65 << 20)
-    assert find_uncached_ranges(table) == []
     cache.drop_pages()
     assert find_uncached_ranges(table) == gaps
 
