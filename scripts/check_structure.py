@@ -1,26 +1,38 @@
-"""Checks the rules for names that no linter has. `.importlinter` has the rules for imports.
+"""Checks the rules for names and size that no linter has. `.importlinter` has the rules for imports.
 
 * A class name is used once, so that a reader finds the right class. Private classes are excepted.
 * Each private function is used. An unused one may be an override whose original was renamed.
 * The name of a test has at most 80 characters. What does not fit belongs into its docstring.
 * No file imports from a test file, and only tests import `tests`.
 * A test imports and patches no private name. ruff finds the other uses of private names.
+* No package has more lines of code than `MAX_CODE_LINES` allows.
 """
 
 import ast
+import io
 import re
 import sys
-from collections import defaultdict
+import tokenize
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 
-PACKAGES = ("quiesce_tools", "nodes", "coordinator", "quiesce_core", "quiesce")
+# Lower a bound with each deletion. To raise one, give the reason in the commit message.
+MAX_CODE_LINES = {
+    "quiesce_tools": 13_770,
+    "nodes": 18_127,
+    "coordinator": 13_715,
+    "quiesce_core": 20_815,
+    "quiesce": 15_294,
+}
+PACKAGES = tuple(MAX_CODE_LINES)
 GENERATED = Path("quiesce/v1")
 TEST_NAME_LENGTH = 80
 # `_native` is the module of the Rust part.
 _PRIVATE_NAME = re.compile(r"([\w.]+\.)?_(?!_|native\b)[\w.]*")
+_NOT_CODE = {tokenize.COMMENT, tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT, tokenize.ENDMARKER}
 
 Trees = dict[Path, ast.Module]
 
@@ -81,6 +93,30 @@ def find_private_names(trees: Trees) -> Iterator[str]:
                 yield f"{path}:{node.lineno}: {name} is private: test through a public name"
 
 
+def count_code_lines(source: str, tree: ast.Module) -> int:
+    """Count the lines without docstrings, comments and blank lines, so that deleting an explanation gains nothing."""
+    lines: set[int] = set()
+    for token in tokenize.generate_tokens(io.StringIO(source).readline):
+        if token.type not in _NOT_CODE:
+            lines.update(range(token.start[0], token.end[0] + 1))
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and isinstance(node.value.value, str):
+            lines.difference_update(range(node.lineno, (node.end_lineno or node.lineno) + 1))
+    return len(lines)
+
+
+def find_oversized_packages(sources: dict[Path, str], trees: Trees) -> Iterator[str]:
+    line_counts: Counter[str] = Counter()
+    for path, tree in trees.items():
+        line_counts[path.parts[0]] += count_code_lines(sources[path], tree)
+    for package, count in line_counts.items():
+        if count > (bound := MAX_CODE_LINES[package]):
+            yield (
+                f"{package}: {count} lines of code, more than {bound}: delete code, or raise MAX_CODE_LINES in "
+                "scripts/check_structure.py"
+            )
+
+
 def complaints(sources: dict[Path, str]) -> list[str]:
     """Return the faults of the given modules as `path:line: text`. The paths are relative to the project's folder."""
     parsed = {path: ast.parse(source, str(path)) for path, source in sources.items()}
@@ -94,6 +130,7 @@ def complaints(sources: dict[Path, str]) -> list[str]:
         *long_test_names(tests),
         *find_imports_of_tests(parsed),
         *find_private_names(tests),
+        *find_oversized_packages(sources, trees),
     ]
 
 

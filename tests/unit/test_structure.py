@@ -81,3 +81,11 @@ def test_violation_is_reported(sources: dict[str, str], complaint: str) -> None:
 )
 def test_valid_modules_pass(sources: dict[str, str]) -> None:
     assert SCRIPT["complaints"]({Path(path): source for path, source in sources.items()}) == []
+
+
+def test_package_may_grow_by_explanations_but_not_by_code(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(SCRIPT["MAX_CODE_LINES"], "nodes", 2)
+    sources = {Path("nodes/a.py"): '"""Docstring."""\n\n# Comment.\ntext = """one\ntwo"""\n'}
+    assert SCRIPT["complaints"](sources) == []
+    [message] = SCRIPT["complaints"](sources | {Path("nodes/b.py"): "import os\n"})
+    assert "nodes: 3 lines of code, more than 2" in message
