@@ -130,9 +130,9 @@ fuzz: $(TEST_GROUP) ## Fuzz the native parsers with libFuzzer; TARGETS=patterns,
 	@for target in $(TARGETS); do $(BIN)/python -m tests.robustness.fuzz $$target --seconds $(FUZZ_SECONDS) || exit; done
 
 .PHONY: upgrade
-upgrade: $(TEST_GROUP) ## Build the last version, and exchange the nodes of a running cluster in both directions; SEED=7
-	$(call say,upgrade: the last version and this one in the same cluster)
-	@$(BIN)/python -m tests.compat.upgrade $(if $(SEED),--seed $(SEED))
+upgrade: $(TEST_GROUP) ## Upgrade a running cluster and roll it back: from the last recorded version, and to a next level; SEED=7
+	$(call say,upgrade: two versions in the same cluster)
+	@SEED=$(SEED) $(BIN)/python -m pytest tests/e2e/cluster/test_upgrades.py
 
 .PHONY: interop
 interop: $(TEST_GROUP) ## Carry exports through Quiesce and the real OrientDB (Java, Maven), and compare; run the first programs in Go and Java; LARGE=1 for files over 1 MiB; SEEDS=500 databases with random writes, QUERIES=10000 and CHANGES=2000 generated statements, from SEED=1000
@@ -171,7 +171,7 @@ lint: lint-proto lint-page lint-workflows ## Check style, types, generated files
 lint-proto: $(LINT_GROUP)
 	$(call say,proto: style$(,) and compatibility with the last recorded version)
 	@$(BIN)/buf lint proto
-	@$(BIN)/buf breaking proto --against tests/compat/upgrade/protocol.binpb
+	@test ! -e tests/compat/upgrade/protocol.binpb || $(BIN)/buf breaking proto --against tests/compat/upgrade/protocol.binpb
 
 lint-page: lint-tools
 	$(call say,JavaScript of the status page)

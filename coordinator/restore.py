@@ -20,7 +20,6 @@ from quiesce.v1.node_pb2 import (
 from quiesce.v1.snapshot_pb2 import RestoreSnapshotRequest
 from quiesce_core.snapshot.history import Lineage
 from quiesce_core.snapshot.manifest import Manifest
-from quiesce_core.snapshot.pages import FULL_STATE_LEVEL
 
 STATUS_TIMEOUT_S = 5.0
 # How long a node may take to start as a member, after its connection broke.
@@ -74,17 +73,13 @@ def plan_restore(request: RestoreSnapshotRequest, manifest: Manifest, statuses: 
 
     Raises:
         StagingSharesAuthority: certificates of the snapshot's cluster would be valid in a staging cluster.
-        InvalidRequest: the request has archived changes, and a node is too old for them.
     """
     staging = request.staging or any(status.staging for status in statuses)
     for status in statuses:
         if staging and not set(status.authority_fingerprints).isdisjoint(manifest.authority_fingerprints):
             raise StagingSharesAuthority(node_id=status.node_id, cluster=Lineage.from_manifest(manifest).name)
-    outdated_id = next((status.node_id for status in statuses if status.supported_level < FULL_STATE_LEVEL), 0)
-    if outdated_id and request.HasField("until"):
-        raise InvalidRequest(detail=f"node {outdated_id} is older than version 0.3.0, and cannot restore changes")
-    with_users = manifest.user_table is not None and not (staging or request.exclusions.users or outdated_id)
-    return RestorePlan(with_users=with_users, staging=staging, outdated_node_id=outdated_id)
+    with_users = manifest.user_table is not None and not (staging or request.exclusions.users)
+    return RestorePlan(with_users=with_users, staging=staging)
 
 
 def build_node_exclusions(request: RestoreSnapshotRequest, plan: RestorePlan) -> RestoreExclusions:
@@ -152,13 +147,11 @@ async def _restore_node(
                     return
     except Unavailable:
         # A node that has finished closes its connections, and gRPC may then drop the last messages.
-        status = await _fetch_restored_status(nodes, member, request.cluster_id)
-        if status is None:
+        if await _fetch_restored_status(nodes, member, request.cluster_id) is None:
             raise
         final = RestoreProgress(done=True)
         final.MergeFrom(progress)
-        if status.supported_level >= FULL_STATE_LEVEL:
-            final.exclusions.CopyFrom(request.exclusions)
+        final.exclusions.CopyFrom(request.exclusions)
         yield final
     else:
         raise QuiesceError(detail=f"node {member.node_id} ended before the restore was complete")

@@ -108,6 +108,7 @@ async def run_daemon(config: NodeConfig) -> None:
         PeersUnreachable: there was no leader within the configured time.
         NodeRemoved: the node was removed from its cluster, or its id was used by a removed node.
         NodeIdTaken, WrongCluster: it cannot join the configured cluster.
+        DataDirectoryTooOld: an older version wrote the data directory; nothing was written.
         NodeBelowLevel: the cluster needs a newer version of this program.
         WrongCertificate: it has the certificate of another node.
         DirectoryLost: the node is a member of the cluster, but its data directory is new.

@@ -9,6 +9,7 @@ import json
 import os
 import shutil
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -18,7 +19,9 @@ import msgspec
 from quiesce.addresses import parse_members, parse_node_id
 from quiesce.errors import (
     DamagedStore,
+    DataDirectoryTooOld,
     DirectoryNotEmpty,
+    DiskFailed,
     FileUnusable,
     InvalidConfiguration,
     build_disk_error,
@@ -34,9 +37,9 @@ from quiesce_core.snapshot.manifest import Ancestor
 IDENTITY_FILE = "identity.json"
 # Exists until the node has met all initial members of a new cluster.
 BOOTSTRAP_FILE = "meeting"
-_FORMAT = 2
-# The format without checksum, from clusters whose members could not change. Its members are those of the configuration.
-_FORMAT_OF_FIXED_MEMBERS = 1
+_FORMAT = 3
+# The identity stands for the whole directory, because RocksDB cannot open a store without changing its files.
+_OLDER_FORMATS = (1, 2)
 _LOCK_FILE = "lock"
 _UNFINISHED_MARKER = "bootstrap.unfinished"
 # Files that a bootstrap or a restore creates, and that the next attempt removes. The identity comes first: after a
@@ -82,7 +85,11 @@ class DataDirectory:
         Raises:
             DirectoryInUse: another process holds the lock.
             DiskFailed: the directory cannot be created or opened.
+            DataDirectoryTooOld: an older version wrote it. Not even the lock file is touched.
         """
+        # `quiesce check` must be able to lock a damaged directory.
+        with suppress(DamagedStore, DiskFailed):
+            read_identity(self.path)
         try:
             self._lock_descriptor = lock_directory(self.path, _LOCK_FILE)
         except OSError as error:
@@ -233,8 +240,7 @@ class NodeIdentity:
     until the replicated membership is known. `configured` has the members that the configuration named when it was last
     applied; empty if it never named any. `removed` is permanent.
 
-    `cluster_id` is empty until the initial members have agreed on it. `cluster_name` is empty if version 0.2.0 or
-    earlier wrote the identity; `lineage` has the name in both cases.
+    `cluster_id` is empty until the initial members have agreed on it.
     """
 
     node_id: int
@@ -255,7 +261,7 @@ class NodeIdentity:
     @property
     def lineage(self) -> Lineage:
         """The id, the name and the ancestors of the node's cluster."""
-        return Lineage(self.cluster_id, self.cluster_name or self.cluster_id, self.ancestors)
+        return Lineage(self.cluster_id, self.cluster_name, self.ancestors)
 
 
 def read_identity(directory: Path) -> NodeIdentity | None:
@@ -263,10 +269,11 @@ def read_identity(directory: Path) -> NodeIdentity | None:
 
     Raises:
         DamagedStore: the file exists but is malformed.
+        DataDirectoryTooOld: an older version wrote the directory.
     """
     path = directory / IDENTITY_FILE
     try:
-        document = _decode_identity_file(path.read_bytes())
+        document = _read_identity_file(path)
     except FileNotFoundError:
         return None
     except OSError as error:
@@ -297,17 +304,13 @@ def require_identity(directory: Path) -> NodeIdentity:
 
 
 def _parse_identity(path: Path, document: Mapping[str, Any]) -> NodeIdentity:
-    if document["format"] not in (_FORMAT, _FORMAT_OF_FIXED_MEMBERS):
+    if document["format"] != _FORMAT:
         raise DamagedStore(path=path, detail=f"format {document['format']} is not known to this version")
     members = parse_members("members", document["members"])
     node_id, cluster_id = parse_node_id("node_id", document["node_id"]), str(document["cluster_id"])
-    if document["format"] == _FORMAT_OF_FIXED_MEMBERS:
-        return NodeIdentity(node_id, cluster_id, members, members)
     configured, removed = parse_members("configured", document["configured"]), document["removed"] is True
-    ancestors = msgspec.convert(document.get("ancestors", ()), tuple[Ancestor, ...])
-    return NodeIdentity(
-        node_id, cluster_id, members, configured, removed, str(document.get("cluster_name", "")), ancestors
-    )
+    ancestors = msgspec.convert(document["ancestors"], tuple[Ancestor, ...])
+    return NodeIdentity(node_id, cluster_id, members, configured, removed, str(document["cluster_name"]), ancestors)
 
 
 def write_identity(directory: Path, identity: NodeIdentity) -> None:
@@ -329,19 +332,15 @@ def write_identity(directory: Path, identity: NodeIdentity) -> None:
     write_durably(directory / IDENTITY_FILE, seal_json(content))
 
 
-def _decode_identity_file(data: bytes) -> Any:
-    """Return the contents of the file. Only the first format has no checksum."""
-    try:
-        return unseal_json(data)
-    except MalformedObject:
-        document = json.loads(data)
-        if (
-            isinstance(document, dict)
-            and document.get("format") == _FORMAT_OF_FIXED_MEMBERS
-            and "checksum" not in document
-        ):
-            return document
-        raise
+def _read_identity_file(path: Path) -> Any:
+    data = path.read_bytes()
+    document = json.loads(data)
+    # Format 1 has no checksum. In the others, it tells an older format from a flipped bit.
+    if not isinstance(document, dict) or document.get("format") != 1 or "checksum" in document:
+        document = unseal_json(data)
+    if document.get("format") in _OLDER_FORMATS:
+        raise DataDirectoryTooOld(path=path.parent)
+    return document
 
 
 class BootstrapRecord(msgspec.Struct, frozen=True):

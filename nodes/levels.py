@@ -1,6 +1,7 @@
 """The level of the cluster, which says what may be in its log. It rises when all members support the next level.
 
-To add a kind of command, raise `LEVEL` and add the kind to `_COMMAND_LEVELS`. See docs/decisions/0068.
+To add a kind of command, raise `LEVEL` and add the kind to `_COMMAND_LEVELS`. Only this module compares levels,
+so a new field or rule gets a function here. See docs/decisions/0068.
 """
 
 from __future__ import annotations
@@ -12,47 +13,17 @@ from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.peer_pb2 import Command
 
 # The highest level that this version supports. Raise it together with the first command, field or rule that needs it.
-LEVEL = 3
-# The level of version 0.1.0, which does not report it. A cluster has this level until it rises for the first time.
-FIRST_LEVEL = 1
-# From this level on, stores get rolling checksums, and the log records diverged replicas.
-CHECKSUMS_LEVEL = 3
-# From this level on, all members fold case with the same tables, and `ci` indexes are rebuilt.
-UNICODE_LEVEL = 3
-# From this level on, the regular expressions of a database share a limit of work.
-PATTERN_STEPS_LEVEL = 3
-# From this level on, the new records of a write may have temporary ids.
-TEMPORARY_IDS_LEVEL = 3
-# From this level on, a write can put a record back under its old id, and stores keep the highest versions.
-PUT_LEVEL = 3
-# From this level on, a drop keeps the next ids of its database, and a database can be recovered.
-RECOVERY_LEVEL = 3
-# From this level on, the log may contain the id of the database that a write expects.
-DATABASE_ID_LEVEL = 3
-# From this level on, the change log can be turned on, and the log may contain users and statement ids.
-CHANGE_LOG_LEVEL = 3
-# From this level on, each write has a budget of work, and may have a limit for the work of its user. At a limit
-# of sessions, the user who holds most loses one.
-BUDGET_LEVEL = 3
-# From this level on, each user has a share of the audit log.
-AUDIT_SHARES_LEVEL = 3
-# The minimum levels of the kinds of commands. Version 0.1.0 has all others.
-_COMMAND_LEVELS = {
-    "hold_level": 2,
-    "append_audit_entries": 2,
-    "compute_checksums": CHECKSUMS_LEVEL,
-    "record_verification": CHECKSUMS_LEVEL,
-    "rebuild_index": UNICODE_LEVEL,
-    "set_key_owners": RECOVERY_LEVEL,
-    "publish_recovered": RECOVERY_LEVEL,
-    "set_change_log": CHANGE_LOG_LEVEL,
-    "record_archived": CHANGE_LOG_LEVEL,
-    "trim_changes": CHANGE_LOG_LEVEL,
-}
+LEVEL = 4
+# The level of a new or restored store. It does not follow `LEVEL`, because initial members may have different versions.
+FIRST_LEVEL = 4
+# The kinds of commands that need more than the first level.
+_COMMAND_LEVELS: dict[str, int] = {}
 
 
-def compute_next_level(current: ClusterLevel, member_ids: Collection[int], supported_levels: Mapping[int, int]) -> int:
-    """Return the level that the cluster should have.
+def compute_next_level(
+    current: ClusterLevel, member_ids: Collection[int], supported_levels: Mapping[int, int]
+) -> int | None:
+    """Return the level to which the cluster should rise, or None if it stays.
 
     Args:
         current: the level that it has.
@@ -61,8 +32,9 @@ def compute_next_level(current: ClusterLevel, member_ids: Collection[int], suppo
             with the previous version.
     """
     if current.held or not member_ids or not supported_levels.keys() >= set(member_ids):
-        return current.level
-    return max(current.level, min(supported_levels[node] for node in member_ids))
+        return None
+    common_level = min(supported_levels[node] for node in member_ids)
+    return common_level if common_level > current.level else None
 
 
 def get_required_level(command: Command) -> int:
@@ -81,6 +53,13 @@ def set_and_check_level(command: Command, cluster_level: ClusterLevel) -> None:
         raise LevelTooLow(level=cluster_level.level, needed=command.level)
 
 
+def describe_unsupported_level(command: Command) -> str | None:
+    """Return why this version cannot apply a command of the log because of its level, or None."""
+    if command.level <= LEVEL:
+        return None
+    return f"a command has level {command.level}, and this version knows levels up to {LEVEL}"
+
+
 def check_level_supported(cluster_level: ClusterLevel) -> None:
     """Check that this version can be a member of a cluster.
 
@@ -96,3 +75,24 @@ def apply_level_raise(current: ClusterLevel, target: ClusterLevel) -> ClusterLev
     if current.held or target.level <= current.level:
         return current
     return ClusterLevel(level=target.level, version=target.version)
+
+
+def explain_blocked_level(level: ClusterLevel, supported_levels: Mapping[int, int], member_ids: Collection[int]) -> str:
+    """Return why the level of the cluster does not rise, or an empty text if nothing prevents it."""
+    if level.held:
+        return f"The cluster is held at level {level.level}. To let the level rise: quiesce nodes level --rise"
+    highest = max(supported_levels.values(), default=0)
+    missing = [str(node) for node in member_ids if supported_levels.get(node, 0) < highest]
+    if level.level >= highest or not missing:
+        return ""
+    return (
+        f"The cluster has level {level.level}. It rises to {highest} when all nodes run a version that supports this. "
+        f"Missing: {', '.join(missing)}."
+    )
+
+
+def describe_level(level: ClusterLevel, supported_levels: Mapping[int, int], member_ids: Collection[int]) -> str:
+    """Return the level of the cluster for an operator, and whether it rises."""
+    next_level = compute_next_level(level, member_ids, supported_levels)
+    rises = f", and rises to {next_level} now" if next_level else ""
+    return explain_blocked_level(level, supported_levels, member_ids) or f"The cluster has level {level.level}{rises}."

@@ -104,7 +104,7 @@ async def _check_no_member_runs(config: NodeConfig) -> None:
     for status in statuses:
         if isinstance(status, BaseException) or not status.cluster_id:
             continue
-        if (status.cluster_name or status.cluster_id) == config.cluster_name:
+        if status.cluster_name == config.cluster_name:
             raise DirectoryLost(
                 node_id=config.node_id, cluster_id=config.cluster_name, witness=status.node_id, path=config.data
             )

@@ -848,10 +848,6 @@ class RestoreWorkerFailed(QuiesceError, status=Status.ABORTED):
     """A worker process of the restore {detail}. Check the free memory, and repeat the restore with fewer workers."""
 
 
-class FullBackupUnsupported(QuiesceError, status=Status.FAILED_PRECONDITION):
-    """This backup is not a full one, because {process} runs a version before 0.3.0. Upgrade it, or omit `--full`."""
-
-
 class SnapshotExists(QuiesceError, status=Status.ALREADY_EXISTS):
     """Snapshot `{snapshot_id}` already exists in repository {repository}. Snapshots are never overwritten."""
 
@@ -1081,6 +1077,14 @@ class EngineCluster(NotApplied, status=Status.FAILED_PRECONDITION):
 class UpgradeRequired(QuiesceError, status=Status.FAILED_PRECONDITION, exit_code=ExitCode.FINAL, scope=Scope.NODE):
     """Node {node_id} cannot apply entry {index} of the log, which a newer version of Quiesce wrote: {detail}. Nothing
     of the entry was applied. Upgrade Quiesce on this node and start it again.
+    """
+
+
+class DataDirectoryTooOld(QuiesceError, status=Status.FAILED_PRECONDITION, exit_code=ExitCode.FINAL, scope=Scope.NODE):
+    """An older version of Quiesce wrote the data directory {path}, and this version cannot open it. Nothing was
+    changed. Move the data through a snapshot: start the cluster with the older version, stop its clients, and run
+    `quiesce backup`. Then run `quiesce restore latest --repository REPOSITORY --data NEW_DIRECTORY` with this version.
+    For nodes on several machines, see docs/guide/upgrades.md.
     """
 
 

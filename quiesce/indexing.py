@@ -52,11 +52,6 @@ class IndexPlan:
         """The number of fields that have a key for each item of a list or map."""
         return sum(mode > IndexField.BY_VALUE for mode in self.by)
 
-    @property
-    def ignores_case(self) -> bool:
-        """Whether a field has the collate `ci`."""
-        return any(field.case_insensitive for field in self.fields)
-
     def format_entry_key(self, entry: bytes) -> str:
         """Return the key of an entry as readable text."""
         return format_key(self.fields, entry[len(self.prefix) :])

@@ -26,7 +26,7 @@ from coordinator.schedule.scheduler import PolicyStore, run_periodically
 from coordinator.state.leadership import Leadership
 from coordinator.transfer.process import Spool
 from quiesce.client import AsyncClient
-from quiesce.errors import ArchiverFailed, ChangeLogOff, ContinuousPolicyExists, LevelTooLow, QuiesceError
+from quiesce.errors import ArchiverFailed, ChangeLogOff, ContinuousPolicyExists, QuiesceError
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.text import clock_ms, format_duration
 from quiesce.v1.change_pb2 import ChangeLogStatus
@@ -107,7 +107,6 @@ class ArchiveSupervisor:
 
         Raises:
             ContinuousPolicyExists: another policy has continuous backup.
-            LevelTooLow: a node may be too old for the change log.
             NotLeading: another coordinator leads.
         """
         if not spec.continuous_ms:
@@ -169,8 +168,7 @@ class ArchiveSupervisor:
         # Without the document, no coordinator has turned the change log on.
         for entry in await self._states.load_all():
             self._leadership.check_is_leader()
-            with contextlib.suppress(LevelTooLow):
-                await self._client.admin.set_change_log(enabled=False)
+            await self._client.admin.set_change_log(enabled=False)
             hit_failpoint("archive.disabled")
             await self._states.remove(entry)
             log.info("continuous backup is off")

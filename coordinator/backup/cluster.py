@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from statistics import median_low
@@ -55,27 +54,12 @@ async def survey_cluster(nodes: AsyncAdmin) -> ClusterSurvey:
         NoLeader: none of the nodes that answer is the leader.
     """
     responses = await nodes.statuses()
-    # The level of a new cluster rises within a moment, and decides how a replica is drained.
-    deadline = time.monotonic() + UNREACHABLE_GRACE_S
-    while _will_level_rise(responses) and time.monotonic() < deadline:
-        await asyncio.sleep(POLL_S)
-        responses = await nodes.statuses()
     statuses = {member.node_id: response for member, response in responses}
     leader = find_leader(responses)
     # A learner is never drained, and its lag does not matter.
     voters = [member for member in leader.members if not member.learner]
     replicas = tuple(_build_replica_status(member, statuses.get(member.node_id), leader) for member in voters)
-    return ClusterSurvey(
-        leader.cluster_id, leader.node_id, replicas, get_active_lease(leader), leader.allows_soft_drain
-    )
-
-
-def _will_level_rise(responses: list[tuple[Member, NodeStatus | QuiesceError]]) -> bool:
-    """Return whether all members support a higher level than the cluster has, and no operator holds it."""
-    current = find_leader(responses).cluster_level
-    return not current.held and all(
-        isinstance(response, NodeStatus) and response.supported_level > current.level for _, response in responses
-    )
+    return ClusterSurvey(leader.cluster_id, leader.node_id, replicas, get_active_lease(leader))
 
 
 async def read_majority_clock_ms(nodes: AsyncAdmin) -> int:
@@ -297,11 +281,8 @@ class ReplicaVerification:
         If a replica is in doubt, the nodes get as long as they make progress. A hasty verdict could name the wrong one.
         """
         if not snapshot.mismatched:
-            # Without checksums, only the records can confirm a snapshot.
-            self._request.digests_suffice = bool(snapshot.definitions_digest)
+            self._request.digests_suffice = True
             results = await self._ask_nodes(timeout_s)
-            if not self._request.digests_suffice:
-                return results
             if not any(_contradicts(result, snapshot) for result in results):
                 return tuple(
                     replace(result, content_id=snapshot.content_id, reason="") if _has_vote(result) else result
@@ -372,9 +353,7 @@ class ReplicaVerification:
                     return ReplicaContentId(node_id, reason="it has only reported its digests")
         if not progress.content_id:
             return ReplicaContentId(node_id, reason="its worker ended without a result")
-        return ReplicaContentId(
-            node_id, progress.content_id, trusted_base=progress.pages_reused > 0 and not progress.checksum
-        )
+        return ReplicaContentId(node_id, progress.content_id)
 
 
 def _has_vote(result: ReplicaContentId) -> bool:

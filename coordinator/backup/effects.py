@@ -251,8 +251,7 @@ class SnapshotUploaded(EffectResponse):
     # From the draft.
     checksum: str = ""
     reread_reason: str = ""
-    trusted_base: bool = False
-    # From the worker. Empty: the store has no checksums.
+    # From the worker.
     definitions_digest: str = ""
     # Set if there is no draft, because the records of the replica do not match its checksums.
     mismatch: JobFailure | None = None
@@ -267,7 +266,6 @@ class SnapshotUploaded(EffectResponse):
             mismatched=not self.content_id,
             checksum=self.checksum,
             definitions_digest=self.definitions_digest,
-            trusted_base=self.trusted_base,
         )
 
     def compare_with_replicas(self, node_id: int) -> ReplicaComparison:

@@ -291,7 +291,7 @@ class BackupJob(msgspec.Struct, frozen=True, omit_defaults=True):
     reread_reason: str = msgspec.field(default="", name="reread_why")
     # The impact of the current attempt on clients.
     clients: ClientImpact | None = None
-    # None: not known yet, or an older coordinator ran the job.
+    # None: not known yet.
     size: BackupSize | None = None
     ended_ms: int = 0
     events: tuple[JobEvent, ...] = ()

@@ -102,8 +102,6 @@ class ClusterSurvey:
     leader_id: int
     replicas: tuple[ReplicaStatus, ...]
     lease: CurrentLease | None = None
-    # False at a low cluster level. A drain then ends running reads, and refuses new ones.
-    allows_soft_drain: bool = True
 
     @property
     def transient(self) -> bool:
@@ -187,10 +185,6 @@ def rank_candidates(survey: ClusterSurvey, criteria: ReplicaCriteria) -> list[Re
         )
     if criteria.drain is DrainMode.NEVER:
         return _rank_without_drain(survey, criteria, "the request does not allow draining")
-    if criteria.drain is DrainMode.AUTO and not survey.allows_soft_drain:
-        return _rank_without_drain(
-            survey, criteria, "at the present level of the cluster, a drain would break requests"
-        )
     try:
         return _rank_for_drain(survey, criteria)
     except ClusterDegraded as error:
@@ -312,14 +306,12 @@ class ReplicaContentId:
     damaged: bool = False
     # The node has no content id because its records do not match its own checksums.
     mismatched: bool = False
-    # The digest of its rolling checksums, which is known before any record is read. Empty: it has none.
+    # The digest of its rolling checksums, which is known before any record is read. Empty: not reported.
     checksum: str = ""
     # Known together with `checksum`.
     definitions_digest: str = ""
     # An earlier backup has found it to differ, so it read all records.
     was_diverged: bool = False
-    # It took pages from the base without a check, as version 0.2.0 does.
-    trusted_base: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -360,11 +352,6 @@ def compare_replicas(snapshot: ReplicaContentId, others: Sequence[ReplicaContent
             disputes.append(_format_digests_by_node(digests, majority_digest))
     content_ids = {result.node_id: result.content_id for result in results if result.content_id}
     majority_id = _find_majority_digest(content_ids, excluded_nodes=faulty | differences.keys())
-    checked_ids = {result.content_id for result in results if result.content_id and not result.trusted_base}
-    only_base_agrees = majority_id is not None and bool(checked_ids) and majority_id not in checked_ids
-    if only_base_agrees:
-        # The majority may share a wrong base. It must not outvote a node that has read its records.
-        majority_id = None
     differences |= _describe_differences("content id", content_ids, majority_id)
     agreeing = {node for node in content_ids if content_ids[node] == majority_id} - differences.keys()
     diverged = differences.keys() | {result.node_id for result in results if result.damaged}
@@ -376,12 +363,6 @@ def compare_replicas(snapshot: ReplicaContentId, others: Sequence[ReplicaContent
     refusal = None
     if disputes:
         refusal = ReplicaDiverged(node_id=node_id, detail=disputes[0])
-    elif only_base_agrees:
-        detail = (
-            f"{_format_digests_by_node(content_ids, content_id)}; "
-            "nodes of version 0.2.0 may share a wrong base, so upgrade them"
-        )
-        refusal = ReplicaDiverged(node_id=node_id, detail=detail)
     elif content_id != majority_id:
         refusal = ReplicaDiverged(node_id=node_id, detail=_format_digests_by_node(content_ids, majority_id))
     elif len(content_ids) > 1:

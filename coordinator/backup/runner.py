@@ -43,7 +43,6 @@ from quiesce.client import AsyncAdmin
 from quiesce.errors import (
     ChecksumMismatch,
     DeadlineExceeded,
-    FullBackupUnsupported,
     JobTakenOver,
     LeaseInUse,
     OutcomeUnknown,
@@ -107,7 +106,6 @@ class BackupRunner:
         self.detach_error: QuiesceError | None = None
         self._first_effects = first_effects
         # From the latest survey. A survey precedes each request for a lease.
-        self._allows_soft_drain = False
         self._histories = histories
         self._nodes = nodes
         self._repositories = repositories
@@ -368,7 +366,6 @@ class BackupRunner:
 
     async def _survey_cluster(self) -> ClusterSurvey:
         survey = await cluster.survey_cluster(self._nodes)
-        self._allows_soft_drain = survey.allows_soft_drain
         if survey.lease is not None and is_lease_of_job(survey.lease.owner, self.job.id):
             # A previous coordinator requested this lease, and it was granted late. `_acquire_lease` replaces it.
             return replace(survey, lease=None)
@@ -394,7 +391,7 @@ class BackupRunner:
                 effect.reason,
                 effect.ttl_ms,
                 keep_serving=effect.keep_serving,
-                soft=self._allows_soft_drain,
+                soft=True,
             )
         except (OutcomeUnknown, DeadlineExceeded):
             # The answer was lost, so this job may already hold the lease.
@@ -436,7 +433,6 @@ class BackupRunner:
     ) -> tuple[ReplicaContentId, ...]:
         request = ComputeContentIdRequest(
             epoch=effect.epoch,
-            repository=self._repositories.known_repositories.add_profile(effect.repository),
             databases=effect.databases,
             rate_limit=pacer.rate,
         )
@@ -494,14 +490,11 @@ class BackupRunner:
             fence=self._get_fence(effect.epoch),
             max_response_bytes=MESSAGE_BYTES,
             full=self.job.request.full,
-            accepts_deltas=True,
         )
         reported_state, reported_at, progress = b"", 0.0, SnapshotProgress()
         responses = self._nodes.take_snapshot(effect.node_id, request, idle_s=self.job.timeouts.stall_ms / 1000)
         async with contextlib.aclosing(responses):  # type: ignore[type-var]
             async for progress in responses:
-                if request.full and not progress.full:
-                    raise FullBackupUnsupported(process=f"node {effect.node_id}")
                 draft, state = progress.manifest_draft, progress.SerializeToString()
                 pacer.record_bytes_read(effect.node_id, progress.bytes_read)
                 if not draft:
@@ -532,7 +525,6 @@ class BackupRunner:
             size=size,
             checksum=manifest.records_checksum,
             reread_reason=manifest.reread_why,
-            trusted_base=manifest.totals.pages_reused > 0 and not manifest.records_checksum,
             definitions_digest=progress.definitions_digest,
         )
 

@@ -29,7 +29,6 @@ class Topic(StrEnum):
     VERSIONS = "versions"
     DISKS = "disks"
     CERTIFICATES = "certificates"
-    INDEXES = "indexes"
     COORDINATOR = "coordinator"
     BACKUPS = "backups"
     REPOSITORIES = "repositories"
@@ -55,7 +54,6 @@ class ConditionKind(StrEnum):
     CERTIFICATE_EXPIRES = "certificate-expires", Topic.CERTIFICATES
     AUTHORITY_EXPIRES = "authority-expires", Topic.CERTIFICATES
     CERTIFICATE_UNKNOWN = "certificate-unknown", Topic.CERTIFICATES
-    DUPLICATE_KEY = "duplicate-key", Topic.INDEXES
     NO_COORDINATOR = "no-coordinator", Topic.COORDINATOR
     COORDINATOR_DOWN = "coordinator-down", Topic.COORDINATOR
     WRONG_CLUSTER = "wrong-cluster", Topic.COORDINATOR

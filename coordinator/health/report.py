@@ -33,7 +33,7 @@ def build_report(state: HealthState, conditions: Sequence[Condition], *, leads: 
     return HealthReport(
         conditions=[condition.to_message() for condition in conditions[:STATUS_CONDITIONS]],
         cluster_id=status.cluster_id,
-        cluster_name=status.cluster_name or status.cluster_id,
+        cluster_name=status.cluster_name,
         nodes=len(state.nodes),
         coordinators=state.coordinators,
         leads=leads,

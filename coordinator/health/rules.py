@@ -132,9 +132,7 @@ def _check_serving(status: NodeStatus) -> Iterator[Condition]:
         return
     node, lease = status.node_id, status.lease
     if lease.node_id == node and not lease.keep_serving:
-        # Below level 3, the lease of a backup looks like the lease of an operator.
-        may_be_backup = lease.soft or not status.allows_soft_drain
-        if not may_be_backup or status.log_time_ms - lease.acquired_ms > _MAX_BACKUP_DRAIN_MS:
+        if not lease.soft or status.log_time_ms - lease.acquired_ms > _MAX_BACKUP_DRAIN_MS:
             yield Condition(
                 Kind.NODE_NOT_SERVING, str(node), _WARNING, f"Node {node} is drained.",
                 "If its owner no longer needs it, return it to service.", f"quiesce nodes undrain {node}",
@@ -332,20 +330,6 @@ def _check_certificates(state: HealthState) -> Iterator[Condition]:
         )  # fmt: skip
 
 
-def _check_indexes(state: HealthState) -> Iterator[Condition]:
-    for database in state.databases:
-        for name, rebuild in sorted(database.rebuilds.items()):
-            if rebuild.failure:
-                # Without the key: it is data, and those who see conditions may have no right to read it.
-                records = f"{rebuild.fields.get('rid')} and {rebuild.fields.get('other')}"
-                yield Condition(
-                    Kind.DUPLICATE_KEY, f"{database.name}/{name}", _ERROR,
-                    f"In database {database.name}, records {records} have the same key in the unique index {name}.",
-                    "Change or delete one of the two records. The rebuild of the index then continues by itself.",
-                    detail="Snapshots restore only without this index",
-                )  # fmt: skip
-
-
 # --- Coordinators
 
 
@@ -372,7 +356,7 @@ def _check_coordinators(state: HealthState) -> Iterator[Condition]:
         elif isinstance(state.read_error, NotAllowed | NotAuthenticated):
             remedy = "Log in as a user with the role `monitor`."
         else:
-            remedy = "Give the address of a coordinator of this cluster with --coordinator. It needs version 0.3.0."
+            remedy = "Give the address of a coordinator of this cluster with --coordinator."
         summary = "The state of the backups is not known."
         yield Condition(Kind.STATE_UNKNOWN, "", _ERROR, summary, remedy, detail=state.read_error.message().rstrip("."))
     for coordinator in state.coordinators:
@@ -647,6 +631,5 @@ _RULES = (
     _check_clocks,
     _check_change_time,
     _check_versions,
-    _check_indexes,
     _check_recovery_kit,
 )

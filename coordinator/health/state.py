@@ -67,7 +67,7 @@ class HealthState:
     awaits_restore: bool = False
     # By node id, compared with the clock of the observer.
     clocks: Mapping[int, ClockOffset] = field(default_factory=dict)
-    # As backups have found them. Below level 3, the nodes do not know this.
+    # As backups have found them. The nodes do not know this if the backup could not record it in the log.
     diverged_nodes: Collection[int] = ()
 
     coordinators: Sequence[CoordinatorStatus] = ()
@@ -236,22 +236,7 @@ async def await_result_or_error(call: Awaitable[Result], addresses: str, timeout
 
 
 def get_cluster_levels(nodes: NodeStatuses) -> tuple[ClusterLevel, dict[int, int]]:
-    """Return the level of the cluster, and the level that each node supports. Version 0.1.0 reports neither."""
+    """Return the level of the cluster, and the level that each node supports."""
     statuses = [status for _, status in nodes if isinstance(status, NodeStatus)]
     newest = max(statuses, key=lambda status: status.applied_index, default=NodeStatus())
-    level = newest.cluster_level if newest.HasField("cluster_level") else ClusterLevel(level=1)
-    return level, {status.node_id: status.supported_level or 1 for status in statuses}
-
-
-def explain_blocked_level(level: ClusterLevel, supported_levels: Mapping[int, int], member_ids: Iterable[int]) -> str:
-    """Return why the level of the cluster does not rise, or an empty text if nothing prevents it."""
-    if level.held:
-        return f"The cluster is held at level {level.level}. To let the level rise: quiesce nodes level --rise"
-    highest = max(supported_levels.values(), default=0)
-    missing = [str(node) for node in member_ids if supported_levels.get(node, 0) < highest]
-    if level.level >= highest or not missing:
-        return ""
-    return (
-        f"The cluster has level {level.level}. It rises to {highest} when all nodes run a version that supports this. "
-        f"Missing: {', '.join(missing)}."
-    )
+    return newest.cluster_level, {status.node_id: status.supported_level for status in statuses}

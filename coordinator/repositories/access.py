@@ -573,7 +573,7 @@ def resolve_repository(repository: str, repositories: Mapping[str, str]) -> str:
 
     Args:
         repository: the name. Empty: the default repository. The address of a repository also counts as its name,
-            because answers contain it, and so do the policies of older versions.
+            because answers contain it, and so do the policies in old snapshots.
         repositories: the addresses in the configuration, by name.
 
     Raises:

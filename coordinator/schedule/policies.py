@@ -200,7 +200,7 @@ class BackupPolicySpec(ScheduleSpec):
     @property
     def repository_names(self) -> tuple[str, ...]:
         """The repositories as requests name them. Backups and drills use the first one."""
-        # Older versions stored no repository for the default.
+        # A policy from an old snapshot has no repository for the default.
         return self.repositories or ("",)
 
     def estimate_retention_ms(self, now_ms: int) -> float:

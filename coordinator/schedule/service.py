@@ -24,7 +24,6 @@ from coordinator.schedule.policies import (
 )
 from coordinator.schedule.scheduler import PolicyStore, Scheduler
 from coordinator.schedule.timetable import MissedRunMode, OverlapMode
-from coordinator.schedule.timing import CRON_SYNONYMS
 from quiesce.errors import DeadlineExceeded, InvalidRequest
 from quiesce.text import DAY_MS, format_amount, format_duration
 from quiesce.v1 import drill_pb2, policy_pb2
@@ -106,7 +105,7 @@ def spec_from_message(message: policy_pb2.PolicySpec) -> BackupPolicySpec:
 def _schedule_from_message(message: policy_pb2.Schedule, zone: str, *, retries: int) -> dict[str, Any]:
     """Return the settings of a schedule. `zone` and `retries` are defaults."""
     return {
-        "cron": CRON_SYNONYMS.get(message.cron, message.cron),
+        "cron": message.cron,
         "zone": message.zone or zone,
         "every_ms": message.every_ms,
         "jitter_ms": message.jitter_ms,

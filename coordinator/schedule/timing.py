@@ -67,12 +67,12 @@ class Timing(Protocol):
 _CRON_ALIASES = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
     "@weekly": "0 0 * * 0",
     "@monthly": "0 0 1 * *",
     "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
 }
-# Policies store the name on the right, because coordinators of version 0.2.0 must read them.
-CRON_SYNONYMS = {"@midnight": "@daily", "@annually": "@yearly"}
 
 
 @dataclass(frozen=True, slots=True)

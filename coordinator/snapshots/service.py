@@ -168,8 +168,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             snapshot_id=manifest.snapshot_id,
             cluster_id=generate_cluster_id(),
             members=request.members,
-            # Even an empty message would be an unknown field for a node of version 0.2.0.
-            exclusions=exclusions if exclusions.ByteSize() else None,
+            exclusions=exclusions,
             with_users=plan.with_users,
             until=request.until if request.HasField("until") else None,
         )

@@ -1,6 +1,6 @@
 //! The rules for OrientDB's reserved keys in the body of a document; docs/formats/record.md.
 //!
-//! Nodes refuse a document that breaks a rule. Older versions stored such documents, so readers
+//! Nodes refuse a document that breaks a rule. Old snapshots may have such documents, so readers
 //! remove the invalid keys.
 
 use std::borrow::Cow;

@@ -254,8 +254,8 @@ class Bootstrap:
         self._cluster_name = identity.lineage.name
         self._proposer = min(identity.members)
         self._record = read_bootstrap_record(directory) or BootstrapRecord(frozenset())
-        # A random id is written after all members have named it. The node crashed before it removed the record.
-        self._finished = identity.cluster_id not in ("", self._cluster_name)
+        # The id is written after all members have named it. The node crashed before it removed the record.
+        self._finished = bool(identity.cluster_id)
         self._cluster_id = identity.cluster_id
         if not self._cluster_id and identity.node_id == self._proposer:
             self._cluster_id = next(iter(self._record.cluster_ids), generate_cluster_id())
@@ -291,15 +291,14 @@ class Bootstrap:
         Raises:
             DirectoryLost: the member takes part, so this node must have answered it, from another directory.
         """
-        cluster_id = response.cluster_id if response.HasField("cluster_id") else self._cluster_name
-        was_reported = cluster_id in (self._cluster_name, *self._record.cluster_ids)
+        cluster_id = response.cluster_id
+        was_reported = cluster_id in self._record.cluster_ids
         if response.has_met_all and not (member in self._record.answered and was_reported):
             raise DirectoryLost(
                 node_id=self._identity.node_id, cluster_id=self._cluster_name, witness=member, path=self._directory
             )
         self._reported_ids[member] = cluster_id
-        # A member of version 0.2.0 takes part with the name as the id, whatever it hears. So that id is final.
-        if self._cluster_id != self._cluster_name and (cluster_id == self._cluster_name or member == self._proposer):
+        if member == self._proposer:
             self._cluster_id = cluster_id
 
     def commit_cluster_id(self) -> NodeIdentity:

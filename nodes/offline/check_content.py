@@ -13,21 +13,19 @@ import struct
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import islice
 
 from google.protobuf.message import DecodeError
 
 from nodes.offline.check_files import Findings
 from nodes.store import keys
-from nodes.store.case_folding_repair import has_unicode_16_letters, needs_rebuild
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS, Engine
 from nodes.store.keys import ENTRY_RID, get_prefix_end
 from nodes.store.metadata import StoreState
 from quiesce.errors import DamagedStore, DiskFailed, QuiesceError
 from quiesce.indexing import IndexPlan, build_index_entries, plan_index
 from quiesce.v1.audit_pb2 import AuditEntry
-from quiesce.v1.peer_pb2 import FormerDatabases, Outcome, RebuildProgress
+from quiesce.v1.peer_pb2 import FormerDatabases, Outcome
 from quiesce.v1.record_pb2 import RecordKind
 from quiesce_core._native import record_hash
 from quiesce_core.schema.database_schema import ClassPlan, DatabaseSchema
@@ -41,7 +39,7 @@ _PROGRESS_EVERY = 4096
 _MANY_KEYS, _MAX_PROVEN_ENTRIES = 64, 1 << 18
 _STATE_KEYS = (
     keys.APPLIED, keys.CLOCK, keys.LEASE, keys.MEMBERSHIP, keys.LEVEL, keys.FORMAT, keys.NEXT_DATABASE, keys.AUDIT,
-    keys.CHECKSUMMED_FROM, keys.DIVERGED, keys.CHANGE_LOG,
+    keys.DIVERGED, keys.CHANGE_LOG,
 )  # fmt: skip
 _END_KEY = get_prefix_end(b"")
 IdPair = tuple[int, int]
@@ -74,7 +72,7 @@ class ContentCheck:
         self._schemas = {schema.id: schema for schema in state.databases.values()}
         self._meta = _MetaContents()
         self._pages: dict[IdPair, set[int]] = {}
-        self.indexes = IndexCheck(engine, self._schemas, state.level.level, self._add_finding, progress)
+        self.indexes = IndexCheck(engine, self._schemas, self._add_finding, progress)
 
     def check_family(self, family: str) -> None:
         """Check a column family. The families must come in the order of `_FAMILY_ORDER` in `node.py`.
@@ -148,8 +146,6 @@ class ContentCheck:
             return
         elif key.startswith(keys.AUDIT_PREFIX):
             AuditEntry.FromString(value)
-        elif key.startswith(keys.REBUILD_PREFIX):
-            RebuildProgress.FromString(value)
         elif kind == keys.SESSION_PREFIX:
             meta.sessions[keys.parse_session_key(key)] = keys.SESSION_VALUE.unpack_from(value)[1]
             self.counts.sessions += 1
@@ -204,7 +200,6 @@ class ContentCheck:
     def _check_records(self, begin: bytes = b"", end: bytes = _END_KEY, *, sums_entries: bool = True) -> None:
         current_cluster: IdPair | None = None
         count = last_position = 0
-        start = self._state.checksummed_from
         hash_sums: Counter[IdPair] = Counter()
         for key, value in self._engine.scan(RECORDS, begin, end):
             try:
@@ -217,8 +212,7 @@ class ContentCheck:
                 current_cluster, count = (database, cluster), 0
                 self._check_cluster_in_schema(database, cluster)
             count, last_position = count + 1, position
-            if start is not None and key >= start:
-                hash_sums[database, cluster] += record_hash(position, value)
+            hash_sums[database, cluster] += record_hash(position, value)
             self._check_record(database, cluster, position, value, sums_entries=sums_entries)
             self.counts.records += 1
             if self.counts.records % _PROGRESS_EVERY == 0:
@@ -312,12 +306,10 @@ class IndexCheck:
         self,
         engine: Engine,
         schemas: dict[int, DatabaseSchema],
-        level: int,
         add_finding: AddFinding,
         progress: Callable[[int], None],
     ) -> None:
         self._engine = engine
-        self._level = level
         self._schemas = schemas
         self._add_finding = add_finding
         self._progress = progress
@@ -437,7 +429,7 @@ class IndexCheck:
         try:
             for index, entries, value in self._compute_expected_entries(database, plan, cluster, position, body):
                 for key in entries if index.id in index_ids else ():
-                    if self._engine.get(INDEXES, key) != value and not self._awaits_correction(index, key):
+                    if self._engine.get(INDEXES, key) != value:
                         text = f"record {keys.format_rid(cluster, position)} has the key, and its entry is missing"
                         self._add_finding(_format_index_entry(index, key), text)
         except (DamagedStore, DiskFailed):
@@ -463,8 +455,6 @@ class IndexCheck:
         if (entry_hash := hash((key, value))) in self._proven_entries:
             self._proven_entries.remove(entry_hash)
             return None
-        if self._awaits_correction(index, key):
-            return None
         encoded_rid = value if index.unique else key[-ENTRY_RID.size :]
         if len(encoded_rid) != ENTRY_RID.size or (value and not index.unique):
             return "it names no record"
@@ -486,10 +476,6 @@ class IndexCheck:
             later_entries = (hash((other, value)) for other in entries if other > key)
             self._proven_entries.update(islice(later_entries, _MAX_PROVEN_ENTRIES - len(self._proven_entries)))
         return None if key in entries else f"it names {rid}, which does not have that key"
-
-    def _awaits_correction(self, index: IndexPlan, key: bytes) -> bool:
-        """Return whether a wrong entry under this key is no damage, because the rebuild of the index corrects it."""
-        return has_unicode_16_letters(index, key) and needs_rebuild(index, self._level, partial(self._engine.get, META))
 
     def _get_class_plan(self, database: int, cluster: int) -> ClassPlan | None:
         """Return the index plan for the documents of a record cluster, or None if they are in no index."""

@@ -597,7 +597,7 @@ class Consensus:
         return await self._checkpoints.release_checkpoint(checkpoint_id)
 
     def get_supported_levels(self) -> Mapping[int, int]:
-        """Return the highest level that each connected node supports, and this one. 0: the node does not report it."""
+        """Return the highest level that each connected node supports, and this one."""
         peers = {node: hello.level for node, hello in self._peers.callers.items()}
         return peers | {self._node_id: self._options.level}
 

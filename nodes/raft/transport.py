@@ -57,7 +57,7 @@ from quiesce_core.server.tls import (
 
 _log = structlog.get_logger(__name__)
 # Every connection begins with this. The last byte is the version of the protocol.
-MAGIC = b"quiesce\x01"
+MAGIC = b"quiesce\x02"
 # The common name of a certificate that `quiesce certs issue` creates for a node.
 _NODE_NAME = re.compile(r"node-(\d{1,19})")
 # The size of the payload, and the kind of the frame.
@@ -357,7 +357,7 @@ class IncomingCall:
 
     def check_receiver(self, node_id: int) -> None:
         """Refuse a call that is meant for another node, so that the caller tries another address. Raises WrongNode."""
-        if self.caller.to_node_id not in (0, node_id):
+        if self.caller.to_node_id != node_id:
             raise WrongNode(actual=node_id, address=self._get_called_address(), expected=self.caller.to_node_id)
 
     async def read_request(self, request_type: type[M]) -> M:

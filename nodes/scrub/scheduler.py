@@ -15,7 +15,6 @@ import structlog
 from msgspec.structs import replace
 
 from nodes.data_directory import DataDirectory, NodeIdentity
-from nodes.levels import CHECKSUMS_LEVEL
 from nodes.scrub.progress import NORMAL_RATE, RATE_DURING_BACKUP, ScrubProgress, ScrubReport
 from nodes.service.watermark import Watermark
 from nodes.state import ReplicatedState
@@ -238,7 +237,7 @@ class Scrubber:
         state = self._state.store.state
         voters = list_voter_ids(state.membership) if state.membership is not None else ()
         is_spare_voter = self._identity.node_id in voters and len(voters) > 1
-        return is_spare_voter and state.level.level >= CHECKSUMS_LEVEL and not list_diverged_members(state)
+        return is_spare_voter and not list_diverged_members(state)
 
 
 async def _read_report(worker: WorkerProcess[ScrubReport], timeout_s: float) -> ScrubReport:

@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-from nodes.levels import AUDIT_SHARES_LEVEL
 from nodes.service.requests import ClientCalls, Proposer, ViewProvider
 from quiesce.limits import AUDIT_DAYS, AUDIT_ENTRIES, AUDIT_USER_ENTRIES
 from quiesce.text import DAY_MS
@@ -49,7 +48,7 @@ class AuditService(audit_pb2_grpc.AuditServicer):
             entry.daemon = caller.name if caller is not None else ""
         # Nodes of different versions may have other limits. The limits in the command are the same for all replicas.
         request.maximum = AUDIT_ENTRIES
-        request.maximum_per_user = AUDIT_USER_ENTRIES if self._proposals.has_level(AUDIT_SHARES_LEVEL) else 0
+        request.maximum_per_user = AUDIT_USER_ENTRIES
         request.delete_before_ms = max(0, self._proposals.calendar_ms() - AUDIT_DAYS * DAY_MS)
         await self._proposals.propose(timeout_s=timeout_s, append_audit_entries=request)
         return audit_pb2.AppendAuditEntriesResponse()

@@ -7,11 +7,9 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Iterable
-from typing import Any
 
 import structlog
 
-from nodes.levels import CHECKSUMS_LEVEL
 from nodes.raft import Consensus
 from nodes.service.requests import ClientCalls, Proposer, ViewProvider
 from nodes.service.validation import (
@@ -23,12 +21,11 @@ from nodes.service.validation import (
 )
 from nodes.service.views import ReadScheduler
 from nodes.state import ReplicatedState
-from nodes.state.commands import INDEX_BUILDS_LEVEL
 from quiesce.errors import BatchTooLarge, InvalidRequest, QuiesceError, UnknownDatabase
 from quiesce.limits import BATCH_OPERATIONS, INDEX_BUILD_BATCH_RECORDS, MEBIBYTE, REQUEST_ID_CHARACTERS
 from quiesce.v1 import database_pb2, database_pb2_grpc, record_pb2
 from quiesce.v1.access_pb2 import RIGHT_MONITOR, RIGHT_READ
-from quiesce.v1.peer_pb2 import BuildIndex, ComputeChecksums
+from quiesce.v1.peer_pb2 import BuildIndex
 from quiesce_core.schema.patterns import check_pattern_steps, list_new_patterns
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, Caller
@@ -40,11 +37,7 @@ from quiesce_core.server.shares import PRINCIPAL
 _POLL_INTERVAL_S = 0.1
 _ERROR_BACKOFF_S = 1.0
 _PROPOSE_TIMEOUT_S = 10.0
-# A rebuild that has met a duplicate key tries again after this time.
-_REBUILD_RETRY_S = 10.0
 _STEP_BYTES = 4 * MEBIBYTE
-# A step of the checksums takes about 10 ms.
-_CHECKSUM_STEP_RECORDS = 5_000
 # One user gets only one of them.
 _PATTERN_THREADS = 2
 _log = structlog.get_logger("indexes")
@@ -90,17 +83,17 @@ class DatabasesService(database_pb2_grpc.DatabasesServicer):
             self._proposals.check_accepts_writes()
             slot = await self._pattern_checks.wait_and_acquire(PRINCIPAL.get(), timeout_s)
             await slot.run_in_thread(lambda: check_pattern_steps(request.database, patterns))
-        level, frees_space = 0, False
+        in_steps = frees_space = False
         # This node may not know a new database yet. The state machine does.
         with (
             contextlib.suppress(UnknownDatabase),
             await self._reads.open_view(record_pb2.READ_CONSISTENCY_STALE, timeout_s) as view,
         ):
             async with self._scheduler.run_inline(view):
-                level = INDEX_BUILDS_LEVEL if needs_stepwise_index_build(request, view) else 0
+                in_steps = needs_stepwise_index_build(request, view)
                 frees_space = only_frees_space(request, view.get_schema(request.database))
         outcome = await self._proposals.propose(
-            timeout_s=timeout_s, frees_space=frees_space, alter_schema=request, level=level
+            timeout_s=timeout_s, frees_space=frees_space, alter_schema=request, builds_indexes_in_steps=in_steps
         )
         return strip_definition_if_too_large(outcome.database, limit)
 
@@ -195,56 +188,31 @@ def _is_listed_by_default(database: database_pb2.Database) -> bool:
 
 
 async def run_index_builds(consensus: Consensus, state: ReplicatedState, proposals: Proposer) -> None:
-    """Fill new indexes and compute missing checksums, step by step, while this node leads. Runs until cancelled.
+    """Fill new indexes, step by step, while this node leads. Runs until cancelled.
 
     Source: docs/decisions/0059-indexes-are-built-in-steps.md.
     """
-    retry_at: dict[tuple[int, ...], float] = {}
     while True:
-        step = (
-            (_find_next_build_step(state) or _find_next_rebuild_step(state, retry_at)) if consensus.is_leader else None
-        )
+        step = _find_next_build_step(state) if consensus.is_leader else None
         if step is None:
             await asyncio.sleep(_POLL_INTERVAL_S)
             continue
         started_s = time.monotonic()
         try:
-            await proposals.propose(timeout_s=_PROPOSE_TIMEOUT_S, **step)
+            await proposals.propose(timeout_s=_PROPOSE_TIMEOUT_S, build_index=step)
         except QuiesceError as error:
-            _log.info("a build in steps is interrupted", step=next(iter(step)), error=str(error))
+            _log.info("the build of an index is interrupted", error=str(error))
             await asyncio.sleep(_ERROR_BACKOFF_S)
         else:
             # Other commands get at least half of the time.
             await asyncio.sleep(time.monotonic() - started_s)
 
 
-def _find_next_rebuild_step(state: ReplicatedState, retry_at: dict[tuple[int, ...], float]) -> dict[str, Any] | None:
-    """Return the fields of the command that continues the rebuild of a `ci` index, or None. See docs/decisions/0088.
-
-    `retry_at` has the time of the next attempt for each rebuild with a duplicate key. This function updates it.
-    """
-    with state.store.open_view() as view:
-        rebuilds = view.read_unfinished_rebuilds()
-    for ids, status in rebuilds.items():
-        if status.failure:
-            if ids not in retry_at:
-                _log.warning("a unique index has a duplicate key; run `quiesce doctor`", index=status.fields["index"])
-            elif time.monotonic() < retry_at[ids]:
-                continue
-            retry_at[ids] = time.monotonic() + _REBUILD_RETRY_S
-        step = BuildIndex(database_id=ids[0], index_id=ids[1], records=INDEX_BUILD_BATCH_RECORDS, bytes=_STEP_BYTES)
-        return {"rebuild_index": step}
-    return None
-
-
-def _find_next_build_step(state: ReplicatedState) -> dict[str, Any] | None:
-    """Return the fields of the next command, or None. Indexes come first, because clients wait for them."""
+def _find_next_build_step(state: ReplicatedState) -> BuildIndex | None:
+    """Return the next step, or None if no index is being built."""
     for schema in state.store.state.databases.values():
         for index in schema.building_indexes:
-            step = BuildIndex(
+            return BuildIndex(
                 database_id=schema.id, index_id=index.id, records=INDEX_BUILD_BATCH_RECORDS, bytes=_STEP_BYTES
             )
-            return {"build_index": step, "level": INDEX_BUILDS_LEVEL}
-    if state.level.level >= CHECKSUMS_LEVEL and not state.store.state.has_checksums:
-        return {"compute_checksums": ComputeChecksums(records=_CHECKSUM_STEP_RECORDS, bytes=_STEP_BYTES)}
     return None

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 
 import structlog
 
-from nodes.levels import FIRST_LEVEL, compute_next_level
+from nodes.levels import compute_next_level
 from nodes.raft import Consensus
 from nodes.service.requests import Proposer
 from nodes.service.serving import MemberProgress, check_learner_caught_up, check_majority_reachable, check_voter_removal
@@ -202,7 +202,6 @@ class ClusterMembers:
 
         Raises:
             NotLeader, NoLeader: nothing has changed. The call may succeed on another node.
-            LevelTooLow: not all nodes know this command yet.
         """
         await self._proposals.propose(timeout_s=timeout_s, hold_level=request)
         return self._state.level
@@ -212,11 +211,9 @@ class ClusterMembers:
         while True:
             current, current_level = self._state.membership, self._state.level
             if current is not None and self._consensus.is_leader:
-                supported = {
-                    node_id: level or FIRST_LEVEL for node_id, level in self._consensus.get_supported_levels().items()
-                }
+                supported = self._consensus.get_supported_levels()
                 level = compute_next_level(current_level, [node.node_id for node in current.nodes], supported)
-                if level > current_level.level:
+                if level is not None:
                     await self._raise_level(node_pb2.ClusterLevel(level=level, version=__version__))
             await asyncio.sleep(_LEVEL_POLL_INTERVAL_S)
 

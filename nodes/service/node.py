@@ -23,7 +23,6 @@ from nodes.service.snapshots import SnapshotRunner, VerificationWorker, WorkerRa
 from nodes.service.watermark import Watermark
 from nodes.state import ReplicatedState
 from nodes.state.divergence import list_diverged_members
-from nodes.state.leases import SOFT_DRAIN_LEVEL
 from nodes.store.change_log import build_change_log_status
 from quiesce.errors import ClusterDegraded, DamagedStore, InvalidRequest, NotAwaitingRestore, ReplicaDiverged
 from quiesce.text import clock_ms
@@ -112,9 +111,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
             cluster_level=self.state.level,
             clock_ms=clock_ms(),
             long_reads=self.calls.count_long_reads(),
-            allows_soft_drain=self.state.level.level >= SOFT_DRAIN_LEVEL,
             diverged_nodes=list_diverged_members(self.state.store.state),
-            has_checksums=self.state.store.state.has_checksums,
             change_log=build_change_log_status(self.state.store.state.change_log),
             scrub=self.get_scrub_status(),
             state_transfers=self.consensus.list_state_transfers(),
@@ -184,8 +181,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
         await self._wait_until_drainable(
             request.node_id, min(timeout_s / 2, _DRAIN_CHECK_TIMEOUT_S), keep_serving=request.keep_serving
         )
-        level = SOFT_DRAIN_LEVEL if request.soft else 0
-        return (await self.proposals.propose(timeout_s=timeout_s, drain=request, level=level)).lease
+        return (await self.proposals.propose(timeout_s=timeout_s, drain=request)).lease
 
     async def RenewDrain(self, request: node_pb2.RenewDrainRequest, context: Context) -> node_pb2.ReplicaLease:
         """Extend a valid lease, or move it to another node."""

@@ -28,7 +28,6 @@ from nodes.service.validation import (
 )
 from nodes.service.views import OpenViews, ReadScheduler, get_online_database, send_stream_message
 from nodes.service.writes import WriteHandler
-from nodes.state.sessions import encode_session_label
 from nodes.store import StoreView
 from nodes.store.engine import close_on_error
 from nodes.store.view import PackedRecords
@@ -158,8 +157,10 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
         """Propose a new session."""
         timeout_s = self._calls.admit_change(context, request)
         caller = CALLER.get()
-        request.client = encode_session_label(owner="" if caller is None else caller.name, client=request.client)
-        return (await self._proposals.propose(timeout_s=timeout_s, open_session=request)).open_session
+        owner = "" if caller is None else caller.name
+        return (
+            await self._proposals.propose(timeout_s=timeout_s, open_session=request, session_owner=owner)
+        ).open_session
 
     async def _read_scanned_database(self, view: StoreView, name: str) -> database_pb2.Database:
         with close_on_error(view.close):

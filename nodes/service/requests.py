@@ -28,7 +28,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
-from nodes.levels import BUDGET_LEVEL, CHANGE_LOG_LEVEL, set_and_check_level
+from nodes.levels import set_and_check_level
 from nodes.raft import Consensus
 from nodes.service.pacing import ProposalPacer
 from nodes.service.serving import GateState, ServingGate
@@ -54,7 +54,6 @@ from quiesce.v1 import peer_pb2, record_pb2
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.peer_pb2 import Account
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
-from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, Caller, hash_token
 from quiesce_core.server.calls import Context
@@ -302,10 +301,6 @@ class ViewProvider:
             await self._applied.wait(min_index, max(0.0, deadline - time.monotonic()))
         return self._state.store.open_view()
 
-    def find_schema(self, database: str) -> DatabaseSchema | None:
-        """Return the schema of a database as this node knows it now, or None if there is no such database."""
-        return self._state.store.state.databases.get(database)
-
     async def wait_for_session(self, session_id: int, context: Context) -> None:
         """Wait until this node knows the owner of each session up to this id that was opened before the call.
 
@@ -519,11 +514,7 @@ class Proposer:
         """
         self._consensus.check_can_propose()
 
-    def has_level(self, level: int) -> bool:
-        """Return whether all members can apply the commands of a level."""
-        return self._level().level >= level
-
-    def check_level(self, command: peer_pb2.Command) -> None:
+    def _check_level(self, command: peer_pb2.Command) -> None:
         """Set the level of a command, and check that the cluster has it.
 
         Raises:
@@ -547,7 +538,7 @@ class Proposer:
             QuiesceError: the state machine refused the command for this reason.
         """
         proposed = self._build_command(**command)
-        self.check_level(proposed)
+        self._check_level(proposed)
         is_for_system = SYSTEM in (proposed.create_database.name, proposed.alter_schema.database)
         may_use_reserve = frees_space or is_for_system or not _BACKUP_COMMANDS.isdisjoint(command)
         needs_space = (
@@ -582,7 +573,7 @@ class Proposer:
 
         async def propose_now(remaining_s: float) -> Sequence[peer_pb2.Outcome]:
             header.time_ms = self._clock.now_ms()
-            if not is_control and self.has_level(BUDGET_LEVEL):
+            if not is_control:
                 header.work_limit = self.compute_work_limit(header.user)
             with self.admit_command(size, may_use_reserve):
                 return await self._consensus.propose_writes(writes, header, timeout_s=remaining_s)
@@ -596,17 +587,16 @@ class Proposer:
         """Return a command with the time, and with what the change log needs: the user, and the calendar time."""
         command = peer_pb2.Command(time_ms=self._clock.now_ms(), **fields)
         # Also while the change log is off: a command that is on its way may turn it on.
-        if self.has_level(CHANGE_LOG_LEVEL):
-            if (caller := CALLER.get()) is not None:
-                command.user = caller.on_behalf_of or caller.name
-            # Delayed messages make the other clocks look late. So this node's clock must agree that log time is ahead.
-            if command.time_ms - clock_ms() > _MIN_CLOCK_LEAD_MS:
-                lead_ms = command.time_ms - self.calendar_ms()
-                command.clock_lead_ms = lead_ms if lead_ms > _MIN_CLOCK_LEAD_MS else 0
-            offset_ms = command.time_ms - command.clock_lead_ms - 1000 * time.monotonic()
-            if abs(offset_ms - (self._clock_offset_ms or offset_ms)) > CLOCK_TOLERANCE_MS:
-                command.clock_jumped = True
-            self._clock_offset_ms = offset_ms
+        if (caller := CALLER.get()) is not None:
+            command.user = caller.on_behalf_of or caller.name
+        # Delayed messages make the other clocks look late. So this node's clock must agree that log time is ahead.
+        if command.time_ms - clock_ms() > _MIN_CLOCK_LEAD_MS:
+            lead_ms = command.time_ms - self.calendar_ms()
+            command.clock_lead_ms = lead_ms if lead_ms > _MIN_CLOCK_LEAD_MS else 0
+        offset_ms = command.time_ms - command.clock_lead_ms - 1000 * time.monotonic()
+        if abs(offset_ms - (self._clock_offset_ms or offset_ms)) > CLOCK_TOLERANCE_MS:
+            command.clock_jumped = True
+        self._clock_offset_ms = offset_ms
         return command
 
 

@@ -29,6 +29,7 @@ from nodes.worker.process import (
     WorkerProcess,
     build_checkpoint_arguments,
     build_protection_arguments,
+    build_read_arguments,
     build_repository_arguments,
 )
 from nodes.worker.walk import select_databases
@@ -204,7 +205,6 @@ class SnapshotRunner(CheckpointWorker[node_pb2.SnapshotProgress]):
             *self._build_checkpoint_arguments(request.epoch),
             f"--snapshot-id={request.snapshot_id}",
             *(["--full"] if request.full else []),
-            *(["--deltas"] if request.accepts_deltas else []),
             *build_protection_arguments(request.protection),
             *build_repository_arguments(request.repository, request.databases, request.rate_limit),
         ]
@@ -225,7 +225,6 @@ class SnapshotRunner(CheckpointWorker[node_pb2.SnapshotProgress]):
                         phase = node_pb2.SnapshotProgress.Phase.Name(progress.phase).lower()
                         hit_failpoint(f"node.snapshot.{phase}")
                         steps.begin_step(phase.removeprefix("phase_"))
-                        progress.full = request.full
                         yield progress
         except QuiesceError as error:
             # The checkpoint is removed when the lease ends, and the worker may notice that first.
@@ -261,15 +260,14 @@ class SnapshotRunner(CheckpointWorker[node_pb2.SnapshotProgress]):
 
 
 class CheckpointDigests:
-    """The definitions and rolling checksums of one state of a store, which must have checksums. No record is read."""
+    """The definitions and rolling checksums of one state of a store. No record is read."""
 
     def __init__(self, state: StoreState, view: StoreView) -> None:
         with view:
             definitions = (schema.message for schema in state.databases.values())
             self._databases: list[Database] = read_snapshot_databases(definitions, view.scan_meta)
             self._tallies = {
-                database.name: read_cluster_tallies(database, view.scan_meta, has_checksums=True)
-                for database in self._databases
+                database.name: read_cluster_tallies(database, view.scan_meta) for database in self._databases
             }
 
     def build_report(self, database_names: Sequence[str]) -> ContentIdProgress:
@@ -311,7 +309,7 @@ class VerificationWorker(CheckpointWorker[ContentIdProgress]):
     def capture_digests(self, epoch: int, store: Store, executor: Executor) -> None:
         """Keep the digests of the current state. The applier calls this at a checkpoint, so `executor` reads them."""
         state, self._digests = store.state, None
-        if state.has_checksums and self._node_id not in state.diverged.named_at:
+        if self._node_id not in state.diverged.named_at:
             self._digests = epoch, executor.submit(CheckpointDigests, state, store.open_view())
 
     async def run(self) -> None:
@@ -339,8 +337,6 @@ class VerificationWorker(CheckpointWorker[ContentIdProgress]):
             NoCheckpoint: this node has no checkpoint of that epoch.
             QuiesceError: the worker ended with this error.
         """
-        if not request.repository:
-            raise InvalidRequest(detail="the repository is missing")
         self._check_lease(request.epoch)
         if request.digests_suffice and (captured := self._digests) is not None and captured[0] == request.epoch:
             digests = await asyncio.shield(asyncio.wrap_future(captured[1]))
@@ -349,7 +345,7 @@ class VerificationWorker(CheckpointWorker[ContentIdProgress]):
         arguments = [
             "--content-id-only",
             *self._build_checkpoint_arguments(request.epoch),
-            *build_repository_arguments(request.repository, request.databases, request.rate_limit),
+            *build_read_arguments(request.databases, request.rate_limit),
         ]
         async with self._start_lock:
             await self._kill_worker(self._build_worker_error("another request for verification replaced this one"))

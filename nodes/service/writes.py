@@ -4,12 +4,9 @@ from __future__ import annotations
 
 from functools import partial
 
-from nodes.levels import CHANGE_LOG_LEVEL, DATABASE_ID_LEVEL, PUT_LEVEL, TEMPORARY_IDS_LEVEL
 from nodes.service.requests import ClientCalls, Proposer, ViewProvider, get_remaining_timeout_s, raise_on_failure
 from nodes.service.validation import validate_and_encode_write
-from nodes.state.writes import check_database_id
 from quiesce.v1.access_pb2 import RIGHT_RESTORE
-from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.record_pb2 import Operation, Put, WriteRequest, WriteResponse
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import Authorizer, MethodAccess
@@ -61,24 +58,13 @@ class WriteHandler:
     def validate_and_encode(self, request: WriteRequest) -> bytes:
         """Check the session and the operations of a write. Return its bytes for the log."""
         self._reads.check_session_owner(request)
-        if request.database_id and not self._proposals.has_level(DATABASE_ID_LEVEL):
-            # An older member would stop at the unknown field. So the leader checks it in place of the state machine.
-            if (schema := self._reads.find_schema(request.database)) is not None:
-                check_database_id(request, schema)
-            request.database_id = 0
-        if request.statement_id and not self._proposals.has_level(CHANGE_LOG_LEVEL):
-            request.statement_id = 0
-        encoded = validate_and_encode_write(request)
-        # Each temporary id contains these bytes. The search is much faster than the loop over the operations.
-        if b":-" in encoded and any(operation.create.temporary_id for operation in request.operations):
-            self._proposals.check_level(Command(level=TEMPORARY_IDS_LEVEL))
-        return encoded
+        return validate_and_encode_write(request)
 
     async def execute(self, request: WriteRequest, context: Context) -> WriteResponse:
         """Check one write of an admitted call, propose it, and return its result.
 
         Raises:
-            NotAllowed, LevelTooLow: it puts records back, and the caller or the cluster may not do that.
+            NotAllowed: it puts records back, and the caller may not do that.
         """
         await self._reads.wait_for_session(request.session_id, context)
         encoded = self.validate_and_encode(request)
@@ -86,7 +72,6 @@ class WriteHandler:
         if _PUT_TAG not in encoded or not has_put(request):
             return await self._propose_write(encoded, request, context)
         self._put_access.authorize_request(request, context)
-        self._proposals.check_level(Command(level=PUT_LEVEL))
         propose_with_audit = self._put_access.wrap_with_audit(partial(self._propose_write, encoded))
         response: WriteResponse = await propose_with_audit(request, context)
         return response

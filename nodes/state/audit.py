@@ -24,8 +24,7 @@ def append_entries(working: WorkingState, request: AppendAuditEntriesRequest) ->
     state.requests.append(request.id)
     del state.requests[:-_MAX_REQUEST_IDS]
     for entry in request.entries:
-        if request.maximum_per_user:
-            _assign_chain(entry, state, request.maximum_per_user)
+        _assign_chain(entry, state, request.maximum_per_user)
         chain = state.chains[entry.chain]
         chain.last_number += 1
         entry.number, entry.previous_hash = chain.last_number, chain.last_hash
@@ -68,6 +67,5 @@ def _delete_old_entries(
             return
         working.pending.put(META, key, None)
         chain.deleted_through += 1
-        # Entries from before level 3 were not counted. So the count may reach 0 too early, but never too late.
         if (count := state.share_counts.pop(_format_share_key(oldest), 0)) > 1:
             state.share_counts[_format_share_key(oldest)] = count - 1

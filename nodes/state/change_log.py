@@ -148,7 +148,7 @@ def record_write(
         schema.cluster_labels,
         write_set.get_counter,
         # `WriteSet.finish` has updated the checksum of each record cluster that the write touches.
-        write_set.meta if working.state.has_checksums else None,
+        write_set.meta,
     )
     # Joined messages are one message.
     if schema.dictionary_prefixes:

@@ -18,7 +18,7 @@ from google.protobuf.message import EncodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from nodes import levels
-from nodes.state import audit, change_log, checksums, databases, divergence, leases, membership, rebuilds, recovery
+from nodes.state import audit, change_log, databases, divergence, leases, membership, recovery
 from nodes.state.sessions import SESSION_NUMBER_BITS, check_same_request, encode_canonical
 from nodes.state.working import WorkingState, WriteSet
 from nodes.state.writes import apply_write_request
@@ -71,13 +71,11 @@ _DETERMINISTIC_EXCEPTIONS = (
 # their own, not even the log time: after a crash, the store must have the state of exactly the earlier commands.
 _DIRECT_STORE_COMMANDS = frozenset(
     {
-        "alter_schema", "build_index", "compute_checksums", "drop_database", "publish_database", "publish_recovered",
-        "rebuild_index", "set_change_log", "set_key_owners", "trim_changes",
+        "alter_schema", "build_index", "drop_database", "publish_database", "publish_recovered",
+        "set_change_log", "set_key_owners", "trim_changes",
     }
 )  # fmt: skip
 _log = structlog.get_logger(__name__)
-# From this level on, new indexes are built in steps: see docs/decisions/0059.
-INDEX_BUILDS_LEVEL = 1
 # The search for the name of a field stops after this many messages. A hostile request may have millions of them.
 _MAX_SEARCHED_MESSAGES = 10_000
 
@@ -118,9 +116,8 @@ def apply_command(working: WorkingState, command: Command, position: CommandPosi
         if kind == "open_session":
             # Commands of one entry share its index, so the number is part of the id.
             session_id = (position.index << SESSION_NUMBER_BITS) + position.number
-            label, by_user = command.open_session.client, working.state.level.level >= levels.BUDGET_LEVEL
             return Outcome(
-                open_session=working.sessions.open(session_id, label, working.state.log_time_ms, by_user=by_user)
+                open_session=working.sessions.open(session_id, command.session_owner, working.state.log_time_ms)
             )
         return _apply_atomically(working, command, kind, position)
     except QuiesceError as error:
@@ -173,18 +170,15 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
         check_same_request(request, earlier_outcome.request_digest)
         earlier_outcome.ClearField("request_digest")
         return earlier_outcome
-    encoded, outcome, level = encode_canonical(request), Outcome(), working.state.level.level
-    has_budget = level >= levels.BUDGET_LEVEL
-    budget = WriteBudget(enforced=has_budget)
+    encoded, outcome = encode_canonical(request), Outcome()
+    budget = WriteBudget(enforced=True)
     # The garbage collector would take half the time of a large write, and find nothing.
     was_collecting = gc.isenabled()
     gc.disable()
     try:
         schema = working.get_schema(request.database)
-        write_set = WriteSet(working.pending, working.state.checksummed_from)
-        apply_write_request(
-            write_set, schema, request, encoded, position.index, outcome.write, level=level, budget=budget
-        )
+        write_set = WriteSet(working.pending)
+        apply_write_request(write_set, schema, request, encoded, position.index, outcome.write, budget=budget)
         if working.state.change_log is not None:
             change_log.record_write(working, command, position.to_change_position(), schema, write_set, budget)
         write_set.commit()
@@ -200,7 +194,7 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
             gc.enable()
     working.user_work.add_work(command, budget.recurring_work)
     if request.session_id:
-        working.sessions.store_outcome(request, encoded, outcome, working.state.log_time_ms, by_user=has_budget)
+        working.sessions.store_outcome(request, encoded, outcome, working.state.log_time_ms)
     return outcome
 
 
@@ -214,19 +208,13 @@ def _dispatch_command(working: WorkingState, command: Command, kind: str | None,
         databases.drop_database(working, command.drop_database)
         return Outcome(done=Done())
     if kind == "alter_schema":
-        in_steps = command.level >= INDEX_BUILDS_LEVEL
+        in_steps = command.builds_indexes_in_steps
         return Outcome(database=databases.alter_schema(working, command.alter_schema, index, in_steps=in_steps))
     if kind == "build_index":
         _apply_index_build_step(working, command.build_index, position)
         return Outcome(done=Done())
-    if kind == "compute_checksums":
-        checksums.compute_checksums_step(working, command.compute_checksums)
-        return Outcome(done=Done())
     if kind == "record_verification":
         working.set_diverged(divergence.apply_verification(working.state, command.record_verification, index))
-        return Outcome(done=Done())
-    if kind == "rebuild_index":
-        rebuilds.rebuild_index_step(working, command.rebuild_index)
         return Outcome(done=Done())
     if kind == "publish_database":
         return Outcome(database=databases.publish_database(working, command.publish_database, index))
@@ -259,8 +247,6 @@ def _change_level(working: WorkingState, command: Command) -> None:
     current_level = working.state.level
     if command.HasField("raise_level"):
         working.set_level(levels.apply_level_raise(current_level, command.raise_level))
-        if current_level.level < levels.UNICODE_LEVEL <= working.state.level.level:
-            rebuilds.begin_index_rebuilds(working)
     else:
         working.set_level(
             ClusterLevel(level=current_level.level, version=current_level.version, held=command.hold_level.held)
@@ -380,9 +366,8 @@ def decode_commands(data: bytes, log_index: int, node_id: int) -> Sequence[Comma
         if received.ByteSize() != entry.ByteSize():
             problem = _describe_unknown_field(received)
     for command in entry.commands:
-        if command.level > levels.LEVEL:
-            problem = f"a command has level {command.level}, and this version knows levels up to {levels.LEVEL}"
-        elif command.WhichOneof("command") is None:
+        problem = levels.describe_unsupported_level(command) or problem
+        if command.WhichOneof("command") is None:
             problem = problem or "a command is of an unknown kind"
     if problem is not None:
         raise UpgradeRequired(node_id=node_id, index=log_index, detail=problem)

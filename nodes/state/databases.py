@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
-from nodes.levels import BUDGET_LEVEL, PATTERN_STEPS_LEVEL
 from nodes.state.change_log import check_dictionary_keys
 from nodes.state.used_ids import remember_used_ids
 from nodes.state.working import WorkingState
@@ -140,33 +139,28 @@ def alter_schema(working: WorkingState, request: AlterSchemaRequest, log_index: 
     """
     old_schema = working.get_schema(request.database)
     next_cluster, next_index = working.get_next_ids(old_schema.id)
-    has_budget = working.state.level.level >= BUDGET_LEVEL
-    budget = WriteBudget(enforced=has_budget, limit=SCHEMA_CHANGE_WORK)
+    budget = WriteBudget(enforced=True, limit=SCHEMA_CHANGE_WORK)
     budget.pay_for_schema_changes(old_schema.message, request.changes)
     result = change_schema(
         old_schema.message, request.changes, next_cluster=next_cluster, next_index=next_index, budget=budget
     )
     new_schema = DatabaseSchema(result.message)
-    if has_budget:
-        budget.spent += _check_definition_work(old_schema, new_schema)
+    budget.spent += _check_definition_work(old_schema, new_schema)
     filled_clusters = set(working.list_filled_clusters(old_schema.id, old_schema.clusters))
     fills, additions, removals = index_entries.plan_index_changes(
         old_schema, new_schema, filled_clusters, result.dropped_clusters
     )
-    if has_budget:
-        # This budget never raises BatchTooLarge, because smaller requests are no remedy here.
-        records_budget = WriteBudget(enforced=True)
-        records_budget.spent = budget.spent
-        for changes, checks_keys in ((removals, False), (additions, True)):
-            if index := _find_unaffordable_index(working, new_schema, changes, records_budget, checks_keys=checks_keys):
-                raise InvalidSchemaChange(
-                    database=request.database,
-                    detail=f"adding records to index `{index.name}`, or removing them, needs more than "
-                    f"{SCHEMA_CHANGE_WORK} units of work. Drop that index, repeat the change, and create it again",
-                )
-        in_steps = in_steps or bool(
-            _find_unaffordable_index(working, new_schema, fills, records_budget, checks_keys=True)
-        )
+    # This budget never raises BatchTooLarge, because smaller requests are no remedy here.
+    records_budget = WriteBudget(enforced=True)
+    records_budget.spent = budget.spent
+    for changes, checks_keys in ((removals, False), (additions, True)):
+        if index := _find_unaffordable_index(working, new_schema, changes, records_budget, checks_keys=checks_keys):
+            raise InvalidSchemaChange(
+                database=request.database,
+                detail=f"adding records to index `{index.name}`, or removing them, needs more than "
+                f"{SCHEMA_CHANGE_WORK} units of work. Drop that index, repeat the change, and create it again",
+            )
+    in_steps = in_steps or bool(_find_unaffordable_index(working, new_schema, fills, records_budget, checks_keys=True))
     if in_steps:
         fills = []
         for definition in result.message.indexes:
@@ -174,7 +168,7 @@ def alter_schema(working: WorkingState, request: AlterSchemaRequest, log_index: 
                 definition.maintained = False
                 definition.build.SetInParent()
     _check_definition_size(working, result)
-    if working.state.level.level >= PATTERN_STEPS_LEVEL and list_new_patterns(request.changes):
+    if list_new_patterns(request.changes):
         # The leader has checked the patterns of the request, but not those of the whole database.
         check_pattern_steps(request.database, list_class_patterns(result.message.classes))
     if fills or additions or removals or result.dropped_clusters or result.dropped_indexes:
@@ -260,7 +254,7 @@ def build_index_step(working: WorkingState, request: BuildIndex, log_index: int)
     plan = plan_index(schema.id, definition)
     clusters = working.list_filled_clusters(schema.id, schema.list_class_clusters(definition.class_name))
     engine, max_records = working.store.engine, request.records
-    if plan.list_fields and working.state.level.level >= BUDGET_LEVEL:
+    if plan.list_fields:
         # The bytes of a step do not bound its work, because repeated items give only one key.
         rows = islice(index_entries.scan_unbuilt_records(engine, schema.id, plan, clusters), max_records)
         budget = WriteBudget(enforced=True)

@@ -10,8 +10,6 @@ from quiesce.text import format_exact_duration, format_time
 from quiesce.v1.node_pb2 import DrainRequest, RenewDrainRequest, ReplicaLease
 
 MAX_TTL_MS = 24 * 3_600_000
-# From this level on, a lease may be soft: see docs/decisions/0091.
-SOFT_DRAIN_LEVEL = 3
 
 
 def grant_lease(current_lease: ReplicaLease | None, request: DrainRequest, *, epoch: int, now_ms: int) -> ReplicaLease:

@@ -106,13 +106,10 @@ class PendingChanges:
         value = self.get(META, keys.highest_version_key(database_id, cluster))
         return 1 if value is None else keys.unpack_value(keys.VERSION_VALUE, value)[0]
 
-    def compute_updated_checksums(self, records: Changes, previous: Changes, start_key: bytes) -> Changes:
-        """Return the meta keys and values of the rolling checksums after `records` have replaced `previous`.
-
-        Records with keys below `start_key` are ignored.
-        """
+    def compute_updated_checksums(self, records: Changes, previous: Changes) -> Changes:
+        """Return the meta keys and values of the rolling checksums after `records` have replaced `previous`."""
         checksums: Changes = {}
-        for cluster, change in checksum_changes(records, previous, start_key):
+        for cluster, change in checksum_changes(records, previous, b""):
             key = keys.CHECKSUM_PREFIX + cluster
             checksums[key] = add_to_checksum(self.get(META, key) or EMPTY_CHECKSUM, change)
         return checksums

@@ -17,7 +17,6 @@ from quiesce.errors import (
     DatabaseNotImporting,
     InvalidRequest,
     RecoveredDatabaseDiffers,
-    RecoveryRefused,
 )
 from quiesce.indexing import IndexPlan, build_index_entries, plan_index
 from quiesce.records.types import MAX_POSITION
@@ -90,7 +89,6 @@ def publish_recovered(working: WorkingState, request: PublishRecoveredRequest, l
         UnknownDatabase, DatabaseNotImporting: there is no such hidden database.
         InvalidDatabaseName, DatabaseExists, DatabaseImporting: a name is invalid or taken.
         RecoveredDatabaseDiffers: the records do not have the expected numbers or checksums.
-        RecoveryRefused: the store has no checksums yet.
     """
     schema = _get_hidden_schema(working, request.database)
     _check_records(working, schema, request)
@@ -112,9 +110,6 @@ def _get_hidden_schema(working: WorkingState, name: str) -> DatabaseSchema:
 
 
 def _check_records(working: WorkingState, schema: DatabaseSchema, request: PublishRecoveredRequest) -> None:
-    start_key = working.state.checksummed_from
-    if start_key is None or start_key > keys.get_database_range(schema.id)[0]:
-        raise RecoveryRefused(detail="the nodes still compute their checksums, as after an upgrade or a restore")
     pending, name = working.pending, request.new_name
     stored = {
         (name, cluster): RecordTally(

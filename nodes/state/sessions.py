@@ -30,8 +30,6 @@ MAX_OUTCOMES = SESSION_OUTCOMES
 MAX_SESSIONS = SESSIONS
 # The id of a session is the index of the entry that opens it, followed by the number of the command in these bits.
 SESSION_NUMBER_BITS = 16
-_MAX_LABEL_BYTES = 256
-_OWNER_SEPARATOR = "\n"
 _DIGEST_BYTES = 16
 
 
@@ -46,29 +44,13 @@ class _Share:
 
 @dataclass(slots=True)
 class _Session:
-    # From `encode_session_label`.
-    label: bytes
+    # The user that has opened the session; empty: none.
+    owner: str
     last_used_ms: int
     # Writes with a sequence up to this one are refused. Their outcomes are deleted.
     discarded_through: int = 0
     # The sequences whose outcomes are kept, with the size of each outcome in bytes.
     outcome_sizes: dict[int, int] = field(default_factory=dict)
-    # The user that has opened the session; empty: none.
-    owner: str = field(init=False)
-
-    def __post_init__(self) -> None:
-        owner, separator, _ = self.label.partition(_OWNER_SEPARATOR.encode())
-        self.owner = owner.decode() if separator else ""
-
-
-def encode_session_label(*, owner: str, client: str) -> str:
-    """Return the user, if any, and the client's name as one text, for `OpenSessionRequest.client` in the log.
-
-    The log and the store have one field for both, and older nodes must be able to apply it. Only this module knows the
-    format. A client's name cannot pass for an owner.
-    """
-    client = client.replace(_OWNER_SEPARATOR, " ")
-    return f"{owner}{_OWNER_SEPARATOR}{client}" if owner else client
 
 
 def encode_canonical(request: WriteRequest) -> bytes:
@@ -77,7 +59,7 @@ def encode_canonical(request: WriteRequest) -> bytes:
     All protobuf libraries encode the fields of a message without maps in the order of their numbers. A test compares
     the digest of a sample with a constant, because nodes of different versions must agree.
     """
-    # A retry may acknowledge more answers, and a leader below level 3 removes the two ids from an attempt.
+    # A retry may acknowledge more answers. The two ids do not change what the write does.
     # The fields are cleared in place: a copy of a large request is expensive.
     cleared_values = request.acknowledged_through, request.database_id, request.statement_id
     request.acknowledged_through = request.database_id = request.statement_id = 0
@@ -93,15 +75,15 @@ def compute_request_digest(encoded: bytes) -> bytes:
 
 def check_same_request(request: WriteRequest, digest: bytes) -> None:
     """Raise SequenceReused if the kept outcome with this digest belongs to a different request."""
-    # Outcomes of older versions have no digest. A request without operations asks for the outcome itself.
-    if request.operations and digest not in (b"", compute_request_digest(encode_canonical(request))):
+    # A request without operations asks for the outcome itself.
+    if request.operations and digest != compute_request_digest(encode_canonical(request)):
         raise SequenceReused(session_id=request.session_id, sequence=request.sequence)
 
 
 class Sessions:
     """All open sessions, the least recently used first.
 
-    At a limit, the user who holds most loses a session, if the caller passes `by_user`. That is a rule of level 3.
+    At a limit, the user who holds most loses a session.
     """
 
     def __init__(self, pending: PendingChanges) -> None:
@@ -117,13 +99,13 @@ class Sessions:
     def __len__(self) -> int:
         return len(self._sessions)
 
-    def open(self, session_id: int, label: str, now_ms: int, *, by_user: bool) -> OpenSessionResponse:
-        """Open a session with a label from `encode_session_label`. At the limit, close the least recently used one."""
+    def open(self, session_id: int, owner: str, now_ms: int) -> OpenSessionResponse:
+        """Open a session for a user. At the limit, close the least recently used one."""
         if len(self._sessions) >= MAX_SESSIONS:
-            candidates = self._find_largest_share(lambda share: len(share.sessions)) if by_user else self._sessions
+            candidates = self._find_largest_share(lambda share: len(share.sessions))
             if (evicted_id := _find_least_recently_used(candidates)) is not None:
                 self._delete_session(evicted_id)
-        session = _Session(label.encode()[:_MAX_LABEL_BYTES], now_ms)
+        session = _Session(owner, now_ms)
         self._add_session(session_id, session)
         self._store_session(session_id, session)
         return OpenSessionResponse(session_id=session_id, expires_after_ms=EXPIRES_AFTER_MS)
@@ -146,7 +128,7 @@ class Sessions:
     def get_owner(self, session_id: int) -> str:
         """Return the user that has opened a session. Any thread may call this.
 
-        Empty: the session is unknown, or an earlier version or a cluster without users has opened it.
+        Empty: the session is unknown, or a cluster without users has opened it.
         """
         session = self._sessions.get(session_id)
         return "" if session is None else session.owner
@@ -181,9 +163,7 @@ class Sessions:
             raise OutcomeForgotten(session_id=request.session_id, sequence=request.sequence)
         return None
 
-    def store_outcome(
-        self, request: WriteRequest, encoded: bytes, outcome: Outcome, now_ms: int, *, by_user: bool
-    ) -> None:
+    def store_outcome(self, request: WriteRequest, encoded: bytes, outcome: Outcome, now_ms: int) -> None:
         """Store the outcome of a write with its digest. Delete the outcomes that the client has received.
 
         `encoded` is the request from `encode_canonical`.
@@ -211,7 +191,7 @@ class Sessions:
         self._store_session(session_id, session)
         while self._outcome_count > OUTCOMES or self._outcome_bytes > OUTCOMES_BYTES:
             measure = attrgetter("outcome_count" if self._outcome_count > OUTCOMES else "outcome_bytes")
-            self._evict_outcomes(self._find_largest_share(measure) if by_user else self._sessions, session_id)
+            self._evict_outcomes(self._find_largest_share(measure), session_id)
 
     def _evict_outcomes(self, candidates: Mapping[int, _Session], writing_session_id: int) -> None:
         """Close the least recently used other session. If there is none, delete the oldest outcome of this one."""
@@ -248,7 +228,7 @@ class Sessions:
             del self._shares[session.owner]
 
     def _store_session(self, session_id: int, session: _Session) -> None:
-        value = keys.SESSION_VALUE.pack(session.last_used_ms, session.discarded_through) + session.label
+        value = keys.SESSION_VALUE.pack(session.last_used_ms, session.discarded_through) + session.owner.encode()
         self._changes[keys.session_key(session_id)] = value
 
     def _load_sessions(self) -> None:
@@ -257,7 +237,7 @@ class Sessions:
         for key, value in engine.scan(META, keys.SESSION_PREFIX, keys.get_prefix_end(keys.SESSION_PREFIX)):
             last_used_ms, discarded_through = keys.SESSION_VALUE.unpack_from(value)
             sessions[keys.parse_session_key(key)] = _Session(
-                value[keys.SESSION_VALUE.size :], last_used_ms, discarded_through
+                value[keys.SESSION_VALUE.size :].decode(), last_used_ms, discarded_through
             )
         for key, value in engine.scan(META, keys.OUTCOME_PREFIX, keys.get_prefix_end(keys.OUTCOME_PREFIX)):
             session_id, sequence = keys.parse_outcome_key(key)

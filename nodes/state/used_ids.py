@@ -7,7 +7,6 @@ See docs/decisions/0115-recovered-ids-and-versions.md.
 
 from __future__ import annotations
 
-from nodes.levels import RECOVERY_LEVEL
 from nodes.state.working import WorkingState
 from nodes.store import keys
 from nodes.store.engine import META
@@ -25,7 +24,7 @@ CLUSTER_JUMP = 1_000
 def remember_used_ids(working: WorkingState, schema: DatabaseSchema) -> None:
     """Add a database that loses its name to the list. All earlier changes must be in the store."""
     # No client has seen the ids of a hidden database.
-    if working.state.level.level < RECOVERY_LEVEL or schema.importing:
+    if schema.importing:
         return
     former = _read_former_databases(working)
     former.databases.append(_read_used_ids(working, schema))

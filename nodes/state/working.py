@@ -18,7 +18,7 @@ from nodes.state.user_work import UserWork
 from nodes.store import keys
 from nodes.store.change_log import ChangeLogState
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA
-from nodes.store.metadata import StoreState, encode_database, get_store_format
+from nodes.store.metadata import STORE_FORMAT, StoreState, encode_database
 from nodes.store.store import Store
 from quiesce.errors import UnknownDatabase
 from quiesce.v1.database_pb2 import Database
@@ -35,7 +35,7 @@ class WorkingState:
         self.state: StoreState = store.state
         self.pending = PendingChanges(store.engine)
         # An empty store gets it with its first changes.
-        self.pending.families[META][keys.FORMAT] = get_store_format(self.state)
+        self.pending.families[META][keys.FORMAT] = STORE_FORMAT
         self.sessions = Sessions(self.pending)
         self.user_work = UserWork(self.pending)
         # False during a store write: a failure at that point cannot be rolled back.
@@ -101,14 +101,8 @@ class WorkingState:
         """Set the level of the cluster."""
         self.pending.put(META, keys.LEVEL, level.SerializeToString(deterministic=True))
         self.state = replace(self.state, level=level)
-        self.pending.put(META, keys.FORMAT, get_store_format(self.state))
 
-    # --- checksums and verification
-
-    def set_checksummed_from(self, key: bytes) -> None:
-        """Set the key from which the rolling checksums cover the records. Empty: they cover all records."""
-        self.pending.put(META, keys.CHECKSUMMED_FROM, key)
-        self.state = replace(self.state, checksummed_from=key)
+    # --- verification
 
     def set_diverged(self, diverged: DivergedNodes) -> None:
         """Set the replicas that differ from the majority."""
@@ -209,11 +203,10 @@ class WriteSet:
     value.
     """
 
-    __slots__ = ("_checksummed_from", "counters", "indexes", "meta", "pages", "pending", "previous", "records")
+    __slots__ = ("counters", "indexes", "meta", "pages", "pending", "previous", "records")
 
-    def __init__(self, pending: PendingChanges, checksummed_from: bytes | None) -> None:
+    def __init__(self, pending: PendingChanges) -> None:
         self.pending = pending
-        self._checksummed_from = checksummed_from
         # The records that this command has read, as they were before it.
         self.previous: Changes = {}
         self.records: Changes = {}
@@ -253,9 +246,8 @@ class WriteSet:
 
     def finish(self) -> None:
         """Add the rolling checksums and the counters to `meta`, after the last change of a record."""
-        start_key, meta = self._checksummed_from, self.meta
-        if start_key is not None:
-            meta.update(self.pending.compute_updated_checksums(self.records, self.previous, start_key))
+        meta = self.meta
+        meta.update(self.pending.compute_updated_checksums(self.records, self.previous))
         for cluster_key, counter in self.counters.items():
             meta[keys.counters_key(*cluster_key)] = keys.COUNTERS_VALUE.pack(*counter)
 

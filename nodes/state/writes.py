@@ -11,12 +11,9 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from nodes.levels import BUDGET_LEVEL, PUT_LEVEL
 from nodes.state.index_changes import IndexChanges
-from nodes.state.rebuilds import compute_entry_corrections
 from nodes.state.working import WriteSet
 from nodes.store import keys
-from nodes.store.case_folding_repair import has_unicode_16_letters
 from nodes.store.engine import INDEXES
 from nodes.store.index_entries import parse_lookup_key
 from nodes.store.keys import ENTRY_RID, PAGE_SHIFT, RECORD, RECORD_HEADER, format_rid, split_record
@@ -57,8 +54,6 @@ from quiesce_core.schema.constraints import check_constraints, check_read_only_u
 from quiesce_core.schema.database_schema import ClassPlan, DatabaseSchema
 from quiesce_core.schema.write_budget import WriteBudget
 
-# From this level on, a document with an invalid reserved key is refused: see docs/decisions/0094.
-RESERVED_KEYS_LEVEL = 3
 _DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
 _BLOB = RecordKind.RECORD_KIND_BLOB
 
@@ -71,42 +66,30 @@ def apply_write_request(
     log_index: int,
     response: WriteResponse,
     *,
-    level: int,
     budget: WriteBudget,
 ) -> None:
     """Apply a request to a draft, and fill the response. Then commit the draft. After an error, discard both.
 
-    `encoded` has the operations of the request. `level` is the level of the cluster. All work is paid from `budget`.
+    `encoded` has the operations of the request. All work is paid from `budget`.
 
     Raises:
         QuiesceError: one of UnknownClass, UnknownRecordCluster, UnknownRecord, UnknownIndex, IndexNotMaintained,
             StaleVersion, PositionTaken, DuplicateKey, InvalidDocument, InvalidRequest, ConstraintViolated,
             DatabaseImporting, DatabaseNotImporting, DatabaseReplaced, BatchTooLarge, RecordTooLarge, EngineCluster.
     """
-    check_database_id(request, schema)
+    if request.database_id not in (0, schema.id):
+        raise DatabaseReplaced(database=schema.name)
     budget.pay_for_request(len(request.operations), len(encoded))
     response.index = log_index
     if not _try_native_creates(write_set, schema, request, encoded, log_index, response, budget):
-        writer = _WriteApplier(write_set, schema, log_index, response, level, budget)
+        writer = _WriteApplier(write_set, schema, log_index, response, budget)
         writer.assign_final_ids(request)
         for operation in request.operations:
             writer.apply(operation)
-        if level >= PUT_LEVEL:
-            writer.store_highest_versions()
+        writer.store_highest_versions()
         if schema.message.indexes:
-            if schema.ci_indexes:
-                for plan, suspect_keys in writer.indexes.find_keys_needing_correction():
-                    write_set.indexes.update(
-                        compute_entry_corrections(write_set.pending, schema, plan, suspect_keys, level)
-                    )
             writer.indexes.apply_to(write_set)
     write_set.finish()
-
-
-def check_database_id(request: WriteRequest, schema: DatabaseSchema) -> None:
-    """Raise DatabaseReplaced if a write expects another database than the one that has the name now."""
-    if request.database_id not in (0, schema.id):
-        raise DatabaseReplaced(database=schema.name)
 
 
 def _try_native_creates(
@@ -153,21 +136,18 @@ class _WriteApplier:
         schema: DatabaseSchema,
         log_index: int,
         response: WriteResponse,
-        level: int,
         budget: WriteBudget,
     ) -> None:
         self.write_set = write_set
         self.schema = schema
         self.stamp = keys.STAMP.pack(log_index)
         self.response = response
-        self.indexes = IndexChanges(limits_key_bytes=level < BUDGET_LEVEL)
+        self.indexes = IndexChanges()
         self.budget = budget
-        self.level = level
         # The ids of the new records by their temporary ids.
         self.final_ids: dict[str, RID] = {}
         # The highest version that this request has written or deleted, by record cluster.
         self.highest_versions: dict[int, int] = {}
-        self.check_body = validate_strictly_and_read_class if level >= RESERVED_KEYS_LEVEL else validate_and_read_class
 
     def assign_final_ids(self, request: WriteRequest) -> None:
         """Compute the id of each new record that has a temporary id. An operation may link to a later one."""
@@ -277,7 +257,7 @@ class _WriteApplier:
         if not schema.is_cluster_importing(cluster):
             raise DatabaseNotImporting(database=schema.name)
         schema.check_cluster_exportable(cluster)
-        positions, bodies, records = parse_bulk_load(schema.id, bulk_load, self.check_body)
+        positions, bodies, records = parse_bulk_load(schema.id, bulk_load)
         next_position, count = write_set.get_counter(schema.id, cluster)
         existing_keys = self._find_existing_keys(records) if positions[0] < next_position else ()
         new_records = list(zip(positions, bodies, strict=True))
@@ -336,7 +316,7 @@ class _WriteApplier:
         body = self._resolve_links(update.body, kind)
         if kind == _DOCUMENT:
             location = format_rid(cluster, position)
-            class_name = self.check_body(body, location)
+            class_name = validate_strictly_and_read_class(body, location)
             plan = self._get_cluster_plan(cluster)
             if not _is_same_class(class_name, plan):
                 self.budget.pay_for_document(old_body)
@@ -415,8 +395,6 @@ class _WriteApplier:
         self.budget.pay_for_free_key(plan, expect.free_key.key)
         key = parse_lookup_key(plan, expect.free_key.key)
         holder = pending.get(INDEXES, key)
-        if has_unicode_16_letters(plan, key):
-            holder = compute_entry_corrections(pending, self.schema, plan, [key], self.level).get(key, holder)
         if holder is not None:
             rid = format_rid(*ENTRY_RID.unpack(holder))
             raise DuplicateKey(key=plan.format_entry_key(key), index=plan.name, rid=rid, other="another record")
@@ -447,7 +425,7 @@ class _WriteApplier:
             raise InvalidRequest(detail="a record is either a document or a blob")
         if by_class:
             requested_class = create.class_name
-            class_name = self.check_body(create.body, f"a new record in class `{requested_class}`")
+            class_name = validate_strictly_and_read_class(create.body, f"a new record in class `{requested_class}`")
             plan = self._get_class_plan(requested_class)
             if class_name != plan.name and not _is_same_class(class_name, plan):
                 raise InvalidDocument(
@@ -458,7 +436,7 @@ class _WriteApplier:
             return plan.default_cluster, plan
         cluster = create.cluster
         location = f"a new record in cluster {cluster}"
-        class_name = self.check_body(create.body, location)
+        class_name = validate_strictly_and_read_class(create.body, location)
         plan = self._get_cluster_plan(cluster)
         if not _is_same_class(class_name, plan):
             raise self._build_class_mismatch_error(class_name, plan, cluster, location)
@@ -532,7 +510,6 @@ class _WriteApplier:
             self.budget.pay_for_keys(plan.prices, old_values, location, stored_before=True)
         if new_values is not None:
             self.budget.pay_for_keys(plan.prices, new_values, location, stored_before=stored_before)
-        key_lists: list[list[bytes]] = []
         for index in plan.indexes:
             old_keys = (
                 [] if old_values is None else build_index_entries(index, old_values, field_positions, rid, location)
@@ -540,9 +517,7 @@ class _WriteApplier:
             new_keys = (
                 [] if new_values is None else build_index_entries(index, new_values, field_positions, rid, location)
             )
-            key_lists += (old_keys, new_keys)
             self.indexes.replace_entries(index, rid, old_keys, new_keys)
-        self.indexes.count_key_bytes(*key_lists)
 
     def _mark_page_changed(self, cluster: int, position: int) -> None:
         """Stamp the page of a record with this log index, so that the next snapshot reads the page."""
@@ -556,9 +531,7 @@ def _is_same_class(class_name: str | None, plan: ClassPlan | None) -> bool:
     return class_name == plan.name or to_lower_case(class_name) == to_lower_case(plan.name)
 
 
-def parse_bulk_load(
-    database_id: int, bulk_load: Fill, check_body: Callable[[bytes, str], object]
-) -> tuple[list[int], list[bytes], dict[bytes, bytes]]:
+def parse_bulk_load(database_id: int, bulk_load: Fill) -> tuple[list[int], list[bytes], dict[bytes, bytes]]:
     """Return positions, bodies, and the keys and values for the store, all in the order of the fill.
 
     Raises:
@@ -582,6 +555,8 @@ def parse_bulk_load(
         )
     if bulk_load.kind == _DOCUMENT:
         for body_index in doubtful_bodies(bodies):
-            check_body(bodies[body_index], keys.format_rid(bulk_load.cluster, positions[body_index]))
+            validate_strictly_and_read_class(
+                bodies[body_index], keys.format_rid(bulk_load.cluster, positions[body_index])
+            )
     cluster = keys.CLUSTER.pack(database_id, bulk_load.cluster)
     return positions, bodies, stored_records(cluster, bulk_load.kind, positions, versions, bodies)

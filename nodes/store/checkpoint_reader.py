@@ -9,7 +9,7 @@ from operator import itemgetter
 from pathlib import Path
 
 from nodes.store import keys
-from nodes.store.engine import INDEXES, META, PAGES, RECORDS, Engine, close_on_error, translate_rocksdb_error
+from nodes.store.engine import META, PAGES, RECORDS, Engine, close_on_error, translate_rocksdb_error
 from nodes.store.metadata import read_state_and_definitions
 from quiesce.errors import DamagedStore
 from quiesce.unicode import to_upper_case
@@ -49,12 +49,12 @@ def read_snapshot_databases(definitions: Iterable[Database], scan_meta: MetaScan
     return databases
 
 
-def read_cluster_tallies(database: Database, scan_meta: MetaScan, *, has_checksums: bool) -> dict[int, RecordTally]:
+def read_cluster_tallies(database: Database, scan_meta: MetaScan) -> dict[int, RecordTally]:
     """Return count and rolling checksum by record cluster, for a result of `read_snapshot_databases`."""
     rows = scan_meta(*keys.get_checksums_range(database.id))
     checksums = {keys.parse_counters_key(key)[1]: checksum for key, checksum in rows}
     return {
-        cluster.id: RecordTally(cluster.records, checksums.get(cluster.id, EMPTY_CHECKSUM) if has_checksums else b"")
+        cluster.id: RecordTally(cluster.records, checksums.get(cluster.id, EMPTY_CHECKSUM))
         for cluster in database.clusters
     }
 
@@ -102,11 +102,6 @@ class SnapshotReader:
         """The lowest id that no database has ever had."""
         return self._state.next_database
 
-    @property
-    def has_checksums(self) -> bool:
-        """Whether the rolling checksums cover all records."""
-        return self._state.has_checksums
-
     def list_accounts(self) -> list[Account]:
         """Return the accounts at that entry, sorted by name. They must not be changed."""
         return [account for _, account in sorted(self._state.accounts.items())]
@@ -117,7 +112,7 @@ class SnapshotReader:
 
     def read_tallies(self, database: Database) -> dict[int, RecordTally]:
         """Return count and rolling checksum by record cluster, for a result of `list_databases`. No record is read."""
-        return read_cluster_tallies(database, partial(self._engine.scan, META), has_checksums=self.has_checksums)
+        return read_cluster_tallies(database, partial(self._engine.scan, META))
 
     def list_databases(self) -> list[Database]:
         """Return the databases of a snapshot, as `read_snapshot_databases` does."""
@@ -141,18 +136,14 @@ class SnapshotReader:
         if not (indexes := _list_dictionaries(database)):
             return
         # These modules take as long to import as all others that a worker needs.
-        from nodes.store.case_folding_repair import compute_index_corrections
         from nodes.store.index_entries import find_irregular_key_owners
         from quiesce.indexing import plan_index
         from quiesce_core.schema.database_schema import DatabaseSchema
 
-        schema, read = DatabaseSchema(database), self._engine.get
+        schema = DatabaseSchema(database)
         for index in sorted(indexes, key=lambda index: index.id):
             plan, clusters = plan_index(database.id, index), schema.list_class_clusters(index.class_name)
-            find_corrections = partial(
-                compute_index_corrections, schema, plan, partial(read, RECORDS), partial(read, INDEXES)
-            )
-            owners = find_irregular_key_owners(self._engine, database.id, plan, clusters, on_read, find_corrections)
+            owners = find_irregular_key_owners(self._engine, database.id, plan, clusters, on_read)
             # Each page of records has its own owner pages, so that a change leaves the others as they are.
             pages = (
                 page

@@ -44,7 +44,7 @@ INDEXES = "indexes"
 SCHEMA = "schema"
 META = "meta"
 PAGES = "pages"
-# Older versions do not know it, so it is created when the change log is turned on. Until then it reads as empty.
+# It is created when the change log is turned on. Until then it reads as empty.
 CHANGES = "changes"
 FAMILIES = (RECORDS, INDEXES, SCHEMA, META, PAGES, CHANGES)
 

@@ -304,20 +304,17 @@ def find_irregular_key_owners(
     index: IndexPlan,
     clusters: list[int],
     on_read: Callable[[int], None],
-    find_corrections: Callable[[Iterable[bytes]], dict[bytes, bytes | None]],
 ) -> Iterator[tuple[tuple[int, int], KeyOwner]]:
     """Yield the keys of a DICTIONARY index that a restore would give to another record, with their owners.
 
     A restore gives a key to the highest record id, but writes give it to the last writer. There is one item for
     each key of a record whose owner is a lower id, or none. It begins with the record cluster and the page of that
     record. The order is that of the records, and then of the keys. `on_read` gets the number of bytes of each batch.
-    `find_corrections` returns the changes that a rebuild would make for some keys: replicas may differ until then.
     """
     # A record that does not fit the index must not stop the backup of all databases. The restore names it.
     with contextlib.suppress(InvalidDocument):
         for entries in compute_entries(engine, database, index, clusters, on_read):
             owners = _read_stored_values(engine, dict(entries))
-            owners |= find_corrections(owners)
             for rid, key in sorted((rid, key) for key, rid in entries if (owners[key] or b"") < rid):
                 cluster, position = ENTRY_RID.unpack(rid)
                 owner = owners[key]

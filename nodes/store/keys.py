@@ -37,7 +37,6 @@ FORMAT = b"format"
 NEXT_DATABASE = b"next-database"
 FORMER_DATABASES = b"former-databases"
 AUDIT = b"audit"
-CHECKSUMMED_FROM = b"hashed-from"
 DIVERGED = b"diverged"
 CHANGE_LOG = b"log-of-changes"
 
@@ -69,8 +68,6 @@ OUTCOME_PREFIX = b"o"
 ACCOUNT_PREFIX = b"u/"
 WORK_PREFIX = b"w/"
 AUDIT_PREFIX = b"a/"
-# The prefix of an index follows.
-REBUILD_PREFIX = b"i/"
 
 
 # Every write creates such keys, so these are native calls.

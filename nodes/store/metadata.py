@@ -23,10 +23,7 @@ from quiesce.v1.peer_pb2 import Account, AuditState, DivergedNodes, Membership
 if TYPE_CHECKING:
     from quiesce_core.schema.database_schema import DatabaseSchema
 
-# A store has the first format until the level of the cluster rises for the first time. Version 0.1.0 knows only this
-# one, so it refuses to start in a cluster that it can no longer follow. Later versions look at the level.
-STORE_FORMAT = b"\x00\x00\x00\x01"
-_FORMAT_WITH_LEVEL = b"\x00\x00\x00\x02"
+STORE_FORMAT = b"\x00\x00\x00\x03"
 
 
 class StoreState(Struct, frozen=True):
@@ -43,7 +40,6 @@ class StoreState(Struct, frozen=True):
     lease: ReplicaLease | None = None
     # None until the cluster has replicated a membership. Until then, the members from the start of the node are used.
     membership: Membership | None = None
-    # The level of version 0.1.0, until the cluster has recorded another one.
     level: ClusterLevel = field(default_factory=lambda: ClusterLevel(level=FIRST_LEVEL))
     databases: Mapping[str, DatabaseSchema] = field(default_factory=lambda: MappingProxyType({}))
     # The users by name.
@@ -51,8 +47,6 @@ class StoreState(Struct, frozen=True):
     # Where the audit log begins and ends. Must not be changed.
     audit: AuditState = field(default_factory=AuditState)
     next_database: int = 1
-    # The rolling checksums cover the records from this key on. None: they cover no record yet.
-    checksummed_from: bytes | None = None
     # The replicas that differ from the majority. Must not be changed.
     diverged: DivergedNodes = field(default_factory=DivergedNodes)
     # None: the change log is off.
@@ -69,11 +63,6 @@ class StoreState(Struct, frozen=True):
     def dropped_databases(self) -> int:
         """How many databases were ever dropped. Their ids are never used again."""
         return self.next_database - 1 - len(self.databases)
-
-    @property
-    def has_checksums(self) -> bool:
-        """Whether the rolling checksums cover all records."""
-        return self.checksummed_from == b""
 
 
 def load_state(engine: Engine) -> StoreState:
@@ -103,7 +92,7 @@ def read_state_and_definitions(engine: Engine) -> tuple[StoreState, list[Databas
     level = ClusterLevel.FromString(encoded_level) if encoded_level else StoreState().level
     # This comes first: in a newer store, everything else may have another format.
     check_level_supported(level)
-    if stored_format not in (STORE_FORMAT, _FORMAT_WITH_LEVEL):
+    if stored_format != STORE_FORMAT:
         raise DamagedStore(
             path=engine.directory, detail=f"its format {stored_format.hex()} is not known to this version"
         )
@@ -127,18 +116,12 @@ def read_state_and_definitions(engine: Engine) -> tuple[StoreState, list[Databas
             accounts=MappingProxyType({account.user.name: account for account in accounts}),
             audit=AuditState.FromString(engine.get(META, keys.AUDIT) or b""),
             next_database=int.from_bytes(engine.get(META, keys.NEXT_DATABASE) or b"\x01", "big"),
-            checksummed_from=engine.get(META, keys.CHECKSUMMED_FROM),
             diverged=DivergedNodes.FromString(engine.get(META, keys.DIVERGED) or b""),
             change_log=ChangeLogState.decode(change_log) if change_log else None,
         )
     except ValueError as error:
         raise DamagedStore(path=engine.directory, detail=str(error)) from error
     return state, databases
-
-
-def get_store_format(state: StoreState) -> bytes:
-    """Return the value of the key `format`."""
-    return _FORMAT_WITH_LEVEL if state.level.version else STORE_FORMAT
 
 
 def encode_database(message: Database) -> bytes:

@@ -30,9 +30,7 @@ from quiesce_core.base import durable_files
 
 CURRENT_FILE = "CURRENT"
 FIRST_GENERATION = "store-1"
-# The format of older versions, without a checksum.
-_CURRENT_WITHOUT_CHECKSUM = re.compile(r"store-[1-9][0-9]*")
-_CURRENT_WITH_CHECKSUM = re.compile(r"(store-[1-9][0-9]*) ([0-9a-f]{8})\n")
+_CURRENT_CONTENT = re.compile(r"(store-[1-9][0-9]*) ([0-9a-f]{8})\n")
 _MAX_SPARE_ITERATORS = 64
 
 
@@ -366,13 +364,11 @@ def find_current_directory(directory: Path, files: StoreFileSystem | None = None
 
 
 def _parse_current_file(text: str) -> str:
-    if match := _CURRENT_WITH_CHECKSUM.fullmatch(text):
-        if zlib.crc32(match[1].encode()) != int(match[2], 16):
-            raise ValueError(f"its checksum does not fit `{match[1]}`")
-        return match[1]
-    if not _CURRENT_WITHOUT_CHECKSUM.fullmatch(text):
+    if not (match := _CURRENT_CONTENT.fullmatch(text)):
         raise ValueError(f"it names `{text}`")
-    return text
+    if zlib.crc32(match[1].encode()) != int(match[2], 16):
+        raise ValueError(f"its checksum does not fit `{match[1]}`")
+    return match[1]
 
 
 def _read_or_create_current_file(directory: Path, files: StoreFileSystem) -> str:

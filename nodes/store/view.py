@@ -9,14 +9,12 @@ import math
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
-from functools import partial
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from rocksdict import RdictIter, Snapshot
 
 from nodes.store import index_entries, keys
-from nodes.store.case_folding_repair import IndexRepair, has_unicode_16_letters, list_key_variants, needs_rebuild
 from nodes.store.engine import (
     INDEXES,
     META,
@@ -32,7 +30,6 @@ from quiesce.errors import (
     AnswerTooLarge,
     DamagedStore,
     DatabaseImporting,
-    IndexNotBuilt,
     ReadTooCostly,
     StoreClosed,
     UnknownDatabase,
@@ -43,9 +40,8 @@ from quiesce.limits import INDEX_PAGE_ENTRIES, READ_PROCESSOR_S, READ_RESPONSE_B
 from quiesce.records.changes import ChangePosition
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1.audit_pb2 import AuditChainState, AuditEntry
-from quiesce.v1.database_pb2 import Database, IndexBuild
+from quiesce.v1.database_pb2 import Database
 from quiesce.v1.node_pb2 import ReplicaLease
-from quiesce.v1.peer_pb2 import RebuildProgress
 from quiesce.v1.record_pb2 import (
     IndexEntry,
     LookupMatch,
@@ -306,7 +302,7 @@ class StoreView:
             remaining_bytes -= _MATCH_BYTES
             earlier_rids, known_rids[key] = known_rids.get(key), []
             for count, rid in enumerate(
-                self._look_up_rids(schema, plan, key) if earlier_rids is None else earlier_rids
+                self._read_stored_rids(plan.unique, key) if earlier_rids is None else earlier_rids
             ):
                 known_rids[key].append(rid)
                 if count == limit or (not empty and (remaining_bytes <= 0 or self.is_out_of_time())):
@@ -326,7 +322,7 @@ class StoreView:
         """Return keys without entries, in one pass. A seek for each of them could step over the same tombstones."""
         if index.unique or len(index_keys) == 1:
             return set()
-        sought_keys = {key for key in index_keys if not self._needs_verification(index, key)}
+        sought_keys = set(index_keys)
         ranges = ((key, keys.get_prefix_end(key)) for key in self._iterate_in_time(sorted(sought_keys)))
         first_entries = self._scan_with_iterator(
             INDEXES, lambda rows: scan_ranges(Cursor(rows), ranges, self._directory, first_only=True)
@@ -369,16 +365,9 @@ class StoreView:
 
     def _scan_index_ranges(self, index: IndexPlan, request: ReadRangesRequest) -> Generator[tuple[bytes, bytes]]:
         """Yield the entries that a request has not seen yet. Their keys lack the prefix of the index."""
-        is_suspect = index.ignores_case and needs_rebuild(index, self._state.level.level, self._read_meta)
-
-        def check_key(key: bytes) -> None:
-            if is_suspect and has_unicode_16_letters(index, key):
-                raise IndexNotBuilt(index=index.name, detail="its keys with letters of Unicode 16 are not rebuilt yet")
-
         ranges = []
         for key_range in reversed(request.ranges) if request.descending else request.ranges:
             begin, end = index.prefix + key_range.begin, index.prefix + key_range.end
-            check_key(begin + end)
             if request.after and request.descending:
                 end = min(end, index.prefix + request.after)
             elif request.after:
@@ -388,7 +377,6 @@ class StoreView:
 
         def scan_rows(rows: RdictIter) -> Iterator[tuple[bytes, bytes]]:
             for key, value in scan_ranges(Cursor(rows), ranges, self._directory, descending=request.descending):
-                check_key(key)
                 yield key[len(index.prefix) :], value
 
         return self._scan_with_iterator(INDEXES, scan_rows)
@@ -400,31 +388,6 @@ class StoreView:
             raise DamagedStore(path=self._directory, detail=f"index `{index.name}` names {keys.format_rid(*rid)}")
         return value
 
-    def _needs_verification(self, index: IndexPlan, key: bytes) -> bool:
-        return has_unicode_16_letters(index, key) and needs_rebuild(index, self._state.level.level, self._read_meta)
-
-    def _look_up_rids(self, schema: DatabaseSchema, index: IndexPlan, key: bytes) -> Iterator[tuple[int, int]]:
-        if self._needs_verification(index, key):
-            return self._look_up_verified_rids(schema, index, key)
-        return self._read_stored_rids(index.unique, key)
-
-    def _look_up_verified_rids(self, schema: DatabaseSchema, index: IndexPlan, key: bytes) -> Iterator[tuple[int, int]]:
-        """Yield the records that have a key, whichever Python wrote their entries."""
-        read_record, read_entry = (
-            partial(get_from_snapshot, self._get_family_snapshot(family), directory=self._directory)
-            for family in (RECORDS, INDEXES)
-        )
-        repair = IndexRepair(schema, index, read_record, read_entry)
-        yielded_rids = set()
-        for variant in list_key_variants(index, key):
-            for rid in self._read_stored_rids(index.unique, variant):
-                packed = keys.ENTRY_RID.pack(*rid)
-                if rid not in yielded_rids and repair.has_key(packed, key if index.unique else key + packed):
-                    yielded_rids.add(rid)
-                    yield rid
-                    if index.replaces_duplicates:
-                        return
-
     def _read_stored_rids(self, unique: bool, key: bytes) -> Iterator[tuple[int, int]]:
         if unique:
             value = get_from_snapshot(self._get_family_snapshot(INDEXES), key, self._directory)
@@ -433,14 +396,6 @@ class StoreView:
             return
         for entry, _ in self._scan_range(INDEXES, key, keys.get_prefix_end(key)):
             yield keys.ENTRY_RID.unpack(entry[-keys.ENTRY_RID.size :])
-
-    def read_unfinished_rebuilds(self) -> dict[tuple[int, ...], IndexBuild]:
-        """Return the unfinished rebuilds of `ci` indexes, by database id and index id."""
-        prefix = keys.REBUILD_PREFIX
-        return {
-            keys.INDEX.unpack(key.removeprefix(prefix)): RebuildProgress.FromString(value).status
-            for key, value in self._scan_range(META, prefix, keys.get_prefix_end(prefix))
-        }
 
     def scan_index(self, database: str, index_name: str, batch_size: int = 1000) -> Iterator[list[IndexEntry]]:
         """Yield the entries of an index in key order, in lists of at most `batch_size`.
@@ -489,19 +444,12 @@ class StoreView:
             if cursor is not None:
                 records = keys.unpack_value(keys.BUILD_VALUE, cursor)[2]
                 next(definition for definition in message.indexes if definition.id == index.id).build.records = records
-        rebuilds = self.read_unfinished_rebuilds() if schema.ci_indexes else {}
-        for plan in schema.ci_indexes:
-            if (schema.id, plan.id) in rebuilds:
-                message.rebuilds[plan.name].CopyFrom(rebuilds[schema.id, plan.id])
         for key, value in self._scan_range(META, begin, end):
             # The counters of a dropped record cluster stay, so that its positions are never used again.
             cluster = by_id.get(keys.parse_counters_key(key)[1])
             if cluster is not None:
                 cluster.next_position, cluster.records = keys.COUNTERS_VALUE.unpack(value)
         return message
-
-    def _read_meta(self, key: bytes) -> bytes | None:
-        return dict(self._scan_range(META, key, key + b"\x00")).get(key)
 
     def _get_family_snapshot(self, name: str) -> Snapshot:
         if self._snapshots is None:

@@ -97,14 +97,13 @@ SIGTERM_EXIT_CODE = 128 + 15
 def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m nodes.worker", description=__doc__)
     parser.add_argument("--checkpoint", type=Path, required=True)
-    parser.add_argument("--repository", required=True)
+    parser.add_argument("--repository", default="", help="required for a snapshot")
     parser.add_argument("--repository-id", default="", help="refuse a repository with another id")
     parser.add_argument("--encrypted", action="store_true", help="refuse a plain repository")
     parser.add_argument("--lock-days", type=int, default=0, help="refuse a repository without these locks")
     parser.add_argument("--snapshot-id", default="")
     parser.add_argument("--content-id-only", action="store_true", help="read all records, and upload nothing")
     parser.add_argument("--full", action="store_true", help="share no object with other snapshots")
-    parser.add_argument("--deltas", action="store_true", help="store changed pages as deltas, from level 3 on")
     parser.add_argument("--cluster-id", required=True)
     parser.add_argument("--node-id", type=int, required=True)
     parser.add_argument("--log-term", type=int, required=True)
@@ -116,8 +115,8 @@ def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--rate-limit", type=int, default=0, help="most bytes read a second; 0: no limit")
     parser.add_argument("--parent", type=int, help="process id of the daemon, so as not to outlive it")
     options = parser.parse_args(arguments)
-    if bool(options.snapshot_id) is options.content_id_only:
-        parser.error("either --snapshot-id or --content-id-only")
+    if bool(options.snapshot_id and options.repository) is options.content_id_only:
+        parser.error("either --snapshot-id with --repository, or --content-id-only")
     return options
 
 
@@ -177,7 +176,6 @@ def _create_snapshot(
             log_position,
             tuple(options.database),
             options.software,
-            options.deltas,
         )
         manifest = builder.run(request, started_ms=started_ms)
         manifest = msgspec.structs.replace(manifest, ended_ms=clock_ms())

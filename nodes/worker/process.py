@@ -268,9 +268,10 @@ def build_protection_arguments(protection: node_pb2.RepositoryProtection) -> lis
 
 
 def build_repository_arguments(repository: str, databases: Sequence[str], rate_limit: int) -> list[str]:
-    """Return the worker's arguments for its repository. Raises UnsupportedAddress if it is a relative path."""
-    return [
-        f"--repository={resolve_shared_repository(repository)}",
-        f"--rate-limit={rate_limit}",
-        *(f"--database={name}" for name in databases),
-    ]
+    """Return the worker's arguments for an upload. Raises UnsupportedAddress if the repository is a relative path."""
+    return [f"--repository={resolve_shared_repository(repository)}", *build_read_arguments(databases, rate_limit)]
+
+
+def build_read_arguments(databases: Sequence[str], rate_limit: int) -> list[str]:
+    """Return the worker's arguments for what it reads, and how fast."""
+    return [f"--rate-limit={rate_limit}", *(f"--database={name}" for name in databases)]

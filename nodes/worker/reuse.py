@@ -232,7 +232,6 @@ class BaseSnapshot:
 
     Attributes:
         usable_packs: the digests of the packs that a new snapshot may refer to.
-        allows_deltas: whether a new snapshot may have deltas. If not, those of the base are not reused either.
     """
 
     def __init__(
@@ -248,7 +247,6 @@ class BaseSnapshot:
         self.table = table
         self.fetcher = PackFetcher(repository, manifest, table)
         self.usable_packs = usable_packs
-        self.allows_deltas = True
         self.same_history = same_history
         self._databases = {(database.name, database.id) for database in table.databases}
         self._rows_by_digest = {row.digest: row for row in table.rows}
@@ -257,8 +255,7 @@ class BaseSnapshot:
             self._pages.setdefault((table.databases[row.database].name, row.cluster, row.page), []).append(row)
 
     def _is_usable(self, row: SegmentRow) -> bool:
-        has_packs = all(self.table.packs[frame.pack] in self.usable_packs for frame in row.frames)
-        return has_packs and (self.allows_deltas or row.base is None)
+        return all(self.table.packs[frame.pack] in self.usable_packs for frame in row.frames)
 
     def find_segment(self, digest: bytes) -> SegmentLocation | None:
         """Return the place of the content with this digest, or None."""
@@ -268,7 +265,7 @@ class BaseSnapshot:
     def find_delta_base(self, database_name: str, cluster: int, page: int, segment: int) -> DeltaBase | None:
         """Return the full segment that the base has, or refers to, at this place. None: there is no usable one."""
         rows = self._pages.get((database_name, cluster, page), [])
-        if not self.allows_deltas or segment >= len(rows):
+        if segment >= len(rows):
             return None
         row = rows[segment]
         base = row.base or DeltaBase(row.digest, row.raw_length, row.pack, row.offset, row.stored_length, 0)

@@ -50,7 +50,6 @@ from quiesce_core.snapshot.manifest import (
     UnbuiltIndex,
     summarise_databases,
 )
-from quiesce_core.snapshot.pages import DELTAS_LEVEL
 
 # Maximum number of segments that wait for compression or packing. A segment has 4 MiB, or one record.
 _MAX_PENDING = 4
@@ -64,10 +63,7 @@ _Content = tuple[bytes, int, int, bytes]
 
 @dataclass(frozen=True, slots=True)
 class SnapshotRequest:
-    """The parameters of a snapshot. `databases` is empty for all databases.
-
-    `accepts_deltas` says whether the coordinator can read a snapshot with deltas.
-    """
+    """The parameters of a snapshot. `databases` is empty for all databases."""
 
     snapshot_id: str
     cluster_id: str
@@ -75,7 +71,6 @@ class SnapshotRequest:
     log_position: ManifestPosition
     databases: tuple[str, ...] = ()
     software: str = ""
-    accepts_deltas: bool = True
 
 
 class SnapshotBuilder:
@@ -111,8 +106,6 @@ class SnapshotBuilder:
             TallyMismatch: the records do not match their checksums or counts.
         """
         databases = self._walk.begin(request.log_position, request.databases)
-        if self._reusable.base:
-            self._reusable.base.allows_deltas = request.accepts_deltas and self._source.level >= DELTAS_LEVEL
         table = self._walk.build_checked_table(databases, partial(self._upload_pages, databases))
         table_digest, table_size = self._repository.put_table(table, self._reusable.excluded_names)
         pack_sizes = self._repository.list_pack_sizes()

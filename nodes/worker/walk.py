@@ -39,7 +39,6 @@ from quiesce_core.snapshot.checksums import (
     digest_tallies,
     tally_table,
 )
-from quiesce_core.snapshot.pages import FULL_STATE_LEVEL
 
 
 class TallyMismatch(Exception):
@@ -62,8 +61,6 @@ class CheckpointWalk:
         self._progress = progress
         self._expected_tallies: Tallies = {}
         self.counts = SnapshotCounts()
-        # Whether the pages include the id allocation and the owners of DICTIONARY keys.
-        self.full_state = source.level >= FULL_STATE_LEVEL
         # False: the records alone say which pages exist, and no page is taken from the base.
         self.trusts_stamps = True
         # False: the pages with records are left out.
@@ -87,12 +84,8 @@ class CheckpointWalk:
             for database in databases
             for cluster, tally in self._source.read_tallies(database).items()
         }
-        if self._source.has_checksums:
-            self.counts.checksum = digest_tallies(self._expected_tallies)
-            self.counts.definitions_digest = digest_definitions(databases)
-        else:
-            # Nothing would reveal a wrong base or a wrong stamp.
-            self.trusts_stamps = False
+        self.counts.checksum = digest_tallies(self._expected_tallies)
+        self.counts.definitions_digest = digest_definitions(databases)
         self._count_pages(databases)
         return databases
 
@@ -152,15 +145,10 @@ class CheckpointWalk:
 
     def _add_definition(self, database_number: int, database: Database, sink: SegmentSink) -> None:
         """Add the pages of a database that have no records."""
-        definition = Database()
-        definition.CopyFrom(database)
-        if not self.full_state:
-            definition.ClearField("allocation")
-        self._add_page((database_number, DATABASE_PAGE, 0), 0, encode_database_segments(definition), sink)
-        if self.full_state:
-            for page, raw in self._source.iter_owner_pages(database, self._count_bytes_read):
-                self.counts.pages_total += 1
-                self._add_page((database_number, DATABASE_PAGE, page), 0, [(raw, 0)], sink)
+        self._add_page((database_number, DATABASE_PAGE, 0), 0, encode_database_segments(database), sink)
+        for page, raw in self._source.iter_owner_pages(database, self._count_bytes_read):
+            self.counts.pages_total += 1
+            self._add_page((database_number, DATABASE_PAGE, page), 0, [(raw, 0)], sink)
 
     def _count_bytes_read(self, length: int) -> None:
         self._throttle.consume(length)
@@ -246,13 +234,12 @@ def compute_store_table(
     *,
     with_records: bool = True,
 ) -> PageTable:
-    """Return the digests that a snapshot of the named databases, or of all, would have at the highest level.
+    """Return the digests that a snapshot of the named databases, or of all, would have.
 
-    The level of the store does not count: a restored store begins at the lowest level, whatever its snapshot had.
     Without `with_records`, the table has only the definitions and the owner pages.
     """
     walk = CheckpointWalk(source, None, Throttle(0), progress)
-    walk.full_state, walk.with_records = True, with_records
+    walk.with_records = with_records
     return _build_digest_table(walk, select_databases(source.list_databases(), database_names))
 
 
@@ -296,10 +283,6 @@ class SnapshotSource(Protocol):
     @property
     def next_database(self) -> int:
         """The lowest id that no database has ever had."""
-
-    @property
-    def has_checksums(self) -> bool:
-        """Whether the rolling checksums cover all records."""
 
     def list_accounts(self) -> list[Account]:
         """Return the accounts of all users."""

@@ -119,7 +119,6 @@ class AsyncAdmin:
         """Hold the level of the cluster, or let it rise again. Return the level.
 
         Raises:
-            LevelTooLow: the cluster still has the level of version 0.1.0, which cannot be held.
             OutcomeUnknown: the answer was lost. The call can be repeated safely.
         """
         request = arguments.build_message(node_pb2.HoldLevelRequest, held=held)
@@ -175,7 +174,7 @@ class AsyncAdmin:
         With `soft` clients avoid the node, but it ends no read and answers new calls, as during a backup.
 
         Raises:
-            LeaseInUse, ClusterDegraded, UnknownNode, LevelTooLow: the lease was refused.
+            LeaseInUse, ClusterDegraded, UnknownNode: the lease was refused.
             OutcomeUnknown: the answer was lost. A lease that was granted expires by itself.
         """
         request = arguments.build_message(
@@ -312,7 +311,6 @@ class AsyncAdmin:
         """Record which replicas differ from the majority. They stop serving reads.
 
         Raises:
-            LevelTooLow: the cluster has a level below 3.
             ClusterDegraded: no voter would be left to serve reads.
         """
         operation = "recording the verification"
@@ -321,11 +319,7 @@ class AsyncAdmin:
         )
 
     async def set_change_log(self, *, enabled: bool) -> ChangeLogStatus:
-        """For coordinators: turn the change log on or off. Turning it off deletes it. The call can be repeated safely.
-
-        Raises:
-            LevelTooLow: the cluster is below level 3.
-        """
+        """For coordinators: turn the change log on or off. Turning it off deletes it. The call is idempotent."""
         request = SetChangeLogRequest(enabled=enabled)
         return await self._calls.call_leader(
             lambda node: node.changes.SetChangeLog, request, "setting the change log", Idempotency.IDEMPOTENT
@@ -364,7 +358,7 @@ class AsyncAdmin:
         """Check a recovered database, and give it its name. Only daemons may do this.
 
         Raises:
-            DatabaseExists, RecoveredDatabaseDiffers, LevelTooLow, ...: the database is still hidden.
+            DatabaseExists, RecoveredDatabaseDiffers, ...: the database is still hidden.
             OutcomeUnknown: the answer was lost. The database may be published some seconds later.
         """
         await self._calls.call_leader(

@@ -21,7 +21,6 @@ from quiesce.client.connections import ConnectionPool, Request, Response, split_
 from quiesce.errors import (
     DeadlineExceeded,
     FileUnusable,
-    FullBackupUnsupported,
     JobTakenOver,
     NotAllowed,
     NotAuthenticated,
@@ -321,7 +320,6 @@ class AsyncBackups(AsyncCoordinatorClient["backup_pb2_grpc.BackupsAsyncStub"]):
 
         Raises:
             WrongCluster, LeaseInUse, ClusterDegraded, UnknownNode, RepositoryUnusable, ...: the backup was refused.
-            FullBackupUnsupported: an old coordinator ignores `full`. Its job continues as an incremental backup.
         """
         request = arguments.build_message(
             backup_pb2.CreateBackupRequest,
@@ -341,8 +339,7 @@ class AsyncBackups(AsyncCoordinatorClient["backup_pb2_grpc.BackupsAsyncStub"]):
         return self._follow_job_progress(
             self._stream_with_failover(
                 lambda stub: stub.Create, request, "the backup", idempotency=Idempotency.IDEMPOTENT
-            ),
-            full=full,
+            )
         )
 
     async def preview(
@@ -370,15 +367,8 @@ class AsyncBackups(AsyncCoordinatorClient["backup_pb2_grpc.BackupsAsyncStub"]):
         request = arguments.build_message(backup_pb2.WatchJobRequest, job_id=job_id)
         return self._stream_with_failover(lambda stub: stub.Watch, request, "watching the job")
 
-    async def _follow_job_progress(
-        self, stream: AsyncGenerator[JobProgress, None], *, full: bool = False
-    ) -> AsyncGenerator[JobProgress, None]:
-        followed = self._follow_job(stream, lambda progress: progress.job.id, self._open_watch_stream)
-        async with contextlib.aclosing(followed):
-            async for progress in followed:
-                if full and not progress.job.full:
-                    raise FullBackupUnsupported(process=f"the coordinator of job {progress.job.id}")
-                yield progress
+    def _follow_job_progress(self, stream: AsyncGenerator[JobProgress, None]) -> AsyncGenerator[JobProgress, None]:
+        return self._follow_job(stream, lambda progress: progress.job.id, self._open_watch_stream)
 
     async def cancel(self, job_id: str) -> Job:
         """Cancel a job."""

@@ -95,7 +95,7 @@ def create(
         position: the position that the record must get, so that the batch can link to it. If the position is not free,
             the batch is refused with PositionTaken.
         temporary_id: an id with a position below -1, such as `RID(-1, -2)`. The documents of the batch use it to link
-            to the record, and the cluster replaces it by the record's id. This needs cluster level 3.
+            to the record, and the cluster replaces it by the record's id.
 
     Raises:
         InvalidDocument: a field's name or value cannot be written.

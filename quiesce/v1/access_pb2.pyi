@@ -229,9 +229,7 @@ class TokenInfo(_message.Message):
     CREATED_MS_FIELD_NUMBER: _builtins.int
     EXPIRES_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
-    """The first 16 hexadecimal digits of the token's SHA-256. They are no secret. The replicated state has all digits,
-    and so have the answers of version 0.2.0.
-    """
+    """The first 16 hexadecimal digits of the token's SHA-256. They are no secret. The replicated state has all digits."""
     description: _builtins.str
     created_ms: _builtins.int
     expires_ms: _builtins.int

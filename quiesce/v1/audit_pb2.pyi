@@ -233,9 +233,7 @@ class AppendAuditEntriesRequest(_message.Message):
     """Set by the leader: delete entries that were recorded before this, and the oldest ones above this number in a chain."""
     maximum: _builtins.int
     maximum_per_user: _builtins.int
-    """Set by the leader, from level 3 on: the share of one user in the chains CALLS and ACCESS. 0: entries stay in the
-    chain that they name.
-    """
+    """Set by the leader: the share of one user in the chains CALLS and ACCESS."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___AuditEntry]:
         """Without `number`, `previous_hash`, `daemon` and `recorded_ms`."""

@@ -261,9 +261,7 @@ class CreateBackupRequest(_message.Message):
     gets the locks of the old one. An encrypted one is never created this way. Needs RIGHT_PROTECTION.
     """
     full: _builtins.bool
-    """Read and upload all records, and share no object with other snapshots. Coordinators before version 0.3.0 ignore
-    this, so check `Job.full`.
-    """
+    """Read and upload all records, and share no object with other snapshots."""
     request_id: _builtins.str
     """An id that the caller chooses for each backup, at most 100 characters. If the answer is lost, repeat the request
     with the same id. It then follows the job that the first request started. Without an id, it would start another

@@ -281,7 +281,7 @@ class ClusterChange(_message.Message):
     """These three describe the whole record cluster after the change."""
     records: _builtins.int
     checksum: _builtins.bytes
-    """See docs/formats/record.md, "Rolling checksum". Empty: the nodes still compute their first checksums."""
+    """See docs/formats/record.md, "Rolling checksum". It may be empty in an old archive."""
     hidden: _builtins.bool
     """An import, a merge or a recovery fills the record cluster."""
     @_builtins.property

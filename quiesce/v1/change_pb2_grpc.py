@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class ChangesStub:
-    """The change log: what each committed command has changed. Offered by every node. It needs cluster level 3, and is off
+    """The change log: what each committed command has changed. Offered by every node. It is off
     until a policy with continuous backup turns it on. A message to the client has at most 4 MiB, unless the request
     allows more.
     """
@@ -60,7 +60,7 @@ class ChangesStub:
 
 
 class ChangesServicer:
-    """The change log: what each committed command has changed. Offered by every node. It needs cluster level 3, and is off
+    """The change log: what each committed command has changed. Offered by every node. It is off
     until a policy with continuous backup turns it on. A message to the client has at most 4 MiB, unless the request
     allows more.
     """
@@ -131,7 +131,7 @@ def add_ChangesServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Changes:
-    """The change log: what each committed command has changed. Offered by every node. It needs cluster level 3, and is off
+    """The change log: what each committed command has changed. Offered by every node. It is off
     until a policy with continuous backup turns it on. A message to the client has at most 4 MiB, unless the request
     allows more.
     """

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ChangesStub:
-    """The change log: what each committed command has changed. Offered by every node. It needs cluster level 3, and is off
+    """The change log: what each committed command has changed. Offered by every node. It is off
     until a policy with continuous backup turns it on. A message to the client has at most 4 MiB, unless the request
     allows more.
     """
@@ -55,7 +55,7 @@ class ChangesStub:
 
 @_typing.type_check_only
 class ChangesAsyncStub(ChangesStub):
-    """The change log: what each committed command has changed. Offered by every node. It needs cluster level 3, and is off
+    """The change log: what each committed command has changed. Offered by every node. It is off
     until a policy with continuous backup turns it on. A message to the client has at most 4 MiB, unless the request
     allows more.
     """
@@ -79,7 +79,7 @@ class ChangesAsyncStub(ChangesStub):
     """
 
 class ChangesServicer(metaclass=_abc_1.ABCMeta):
-    """The change log: what each committed command has changed. Offered by every node. It needs cluster level 3, and is off
+    """The change log: what each committed command has changed. Offered by every node. It is off
     until a policy with continuous backup turns it on. A message to the client has at most 4 MiB, unless the request
     allows more.
     """

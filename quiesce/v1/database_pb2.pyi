@@ -47,27 +47,6 @@ class Database(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
-    class RebuildsEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        @_builtins.property
-        def value(self) -> Global___IndexBuild: ...
-        def __init__(
-            self,
-            *,
-            key: _builtins.str = ...,
-            value: Global___IndexBuild | None = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-    @_typing.final
     class PreservedEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
@@ -95,7 +74,6 @@ class Database(_message.Message):
     INDEXES_FIELD_NUMBER: _builtins.int
     CHANGED_AT_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
-    REBUILDS_FIELD_NUMBER: _builtins.int
     PRESERVED_FIELD_NUMBER: _builtins.int
     ALLOCATION_FIELD_NUMBER: _builtins.int
     name: _builtins.str
@@ -112,12 +90,6 @@ class Database(_message.Message):
     def classes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClassDefinition]: ...
     @_builtins.property
     def indexes(self) -> _containers.RepeatedCompositeFieldContainer[Global___IndexDefinition]: ...
-    @_builtins.property
-    def rebuilds(self) -> _containers.MessageMap[_builtins.str, Global___IndexBuild]:
-        """The `ci` indexes that are being rebuilt after an upgrade, by name. They stay in use, also after a failure: the
-        rebuild continues when its cause is removed. Only in the answers of Get and List.
-        """
-
     @_builtins.property
     def preserved(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
         """Parts of an import that Quiesce does not use, as JSON by section. An export contains them again."""
@@ -137,13 +109,12 @@ class Database(_message.Message):
         indexes: _abc.Iterable[Global___IndexDefinition] | None = ...,
         changed_at: _builtins.int = ...,
         request_id: _builtins.str = ...,
-        rebuilds: _abc.Mapping[_builtins.str, Global___IndexBuild] | None = ...,
         preserved: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
         allocation: Global___IdAllocation | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["allocation", b"allocation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation", b"allocation", "changed_at", b"changed_at", "classes", b"classes", "clusters", b"clusters", "id", b"id", "indexes", b"indexes", "name", b"name", "preserved", b"preserved", "rebuilds", b"rebuilds", "request_id", b"request_id", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation", b"allocation", "changed_at", b"changed_at", "classes", b"classes", "clusters", b"clusters", "id", b"id", "indexes", b"indexes", "name", b"name", "preserved", b"preserved", "request_id", b"request_id", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

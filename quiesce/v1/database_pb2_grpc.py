@@ -134,14 +134,14 @@ class DatabasesServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SetKeyOwners(self, request, context):
-        """For recoveries: sets who has the keys of a DICTIONARY index in a hidden database. Needs cluster level 3.
+        """For recoveries: sets who has the keys of a DICTIONARY index in a hidden database.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PublishRecovered(self, request, context):
-        """For recoveries: checks a hidden database, and gives it its name. Needs cluster level 3.
+        """For recoveries: checks a hidden database, and gives it its name.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -147,9 +147,7 @@ class NodeStatus(_message.Message):
     CLOCK_MS_FIELD_NUMBER: _builtins.int
     CLUSTER_NAME_FIELD_NUMBER: _builtins.int
     LONG_READS_FIELD_NUMBER: _builtins.int
-    ALLOWS_SOFT_DRAIN_FIELD_NUMBER: _builtins.int
     DIVERGED_NODES_FIELD_NUMBER: _builtins.int
-    HAS_CHECKSUMS_FIELD_NUMBER: _builtins.int
     STAGING_FIELD_NUMBER: _builtins.int
     AUTHORITY_FINGERPRINTS_FIELD_NUMBER: _builtins.int
     CHANGE_LOG_FIELD_NUMBER: _builtins.int
@@ -178,17 +176,13 @@ class NodeStatus(_message.Message):
     certificate_name: _builtins.str
     """The common name in that certificate."""
     supported_level: _builtins.int
-    """The highest level that this node supports. 0: version 0.1.0, whose level is 1."""
+    """The highest level that this node supports."""
     clock_ms: _builtins.int
-    """The clock of this node when it answered, in Unix milliseconds. 0: not known, from an older version."""
+    """The clock of this node when it answered, in Unix milliseconds."""
     cluster_name: _builtins.str
-    """Empty: version 0.2.0 or earlier, or a node without a configured name that waits for a restore."""
+    """Empty: a node without a configured name that waits for a restore."""
     long_reads: _builtins.int
     """The scans and views that have been open on this node for more than a moment."""
-    allows_soft_drain: _builtins.bool
-    """The level of the cluster allows `soft` in a DrainRequest."""
-    has_checksums: _builtins.bool
-    """The rolling checksums cover all records. Until then, each backup reads all records."""
     staging: _builtins.bool
     """Only while the node waits for a restore: it is configured for a staging cluster."""
     @_builtins.property
@@ -217,7 +211,7 @@ class NodeStatus(_message.Message):
     def change_log(self) -> _change_pb2.ChangeLogStatus: ...
     @_builtins.property
     def scrub(self) -> Global___ScrubStatus:
-        """Missing: version 0.2.0 or earlier, or a node without data."""
+        """Missing: a node without data."""
 
     @_builtins.property
     def state_transfers(self) -> _containers.RepeatedCompositeFieldContainer[Global___StateTransferStatus]:
@@ -252,9 +246,7 @@ class NodeStatus(_message.Message):
         clock_ms: _builtins.int = ...,
         cluster_name: _builtins.str = ...,
         long_reads: _builtins.int = ...,
-        allows_soft_drain: _builtins.bool = ...,
         diverged_nodes: _abc.Iterable[_builtins.int] | None = ...,
-        has_checksums: _builtins.bool = ...,
         staging: _builtins.bool = ...,
         authority_fingerprints: _abc.Iterable[_builtins.str] | None = ...,
         change_log: _change_pb2.ChangeLogStatus | None = ...,
@@ -263,7 +255,7 @@ class NodeStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["change_log", b"change_log", "cluster_level", b"cluster_level", "disk", b"disk", "lease", b"lease", "scrub", b"scrub"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allows_soft_drain", b"allows_soft_drain", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "has_checksums", b"has_checksums", "history", b"history", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "role", b"role", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "history", b"history", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "role", b"role", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -676,7 +668,7 @@ class MemberList(_message.Message):
     0: from a version that does not report the drained node.
     """
     cluster_name: _builtins.str
-    """The name that the operator chose. Empty: version 0.2.0 or earlier, for which it is `cluster_id`."""
+    """The name that the operator chose."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     @_builtins.property
@@ -934,7 +926,7 @@ class DrainRequest(_message.Message):
     """Do not drain the node. Such a lease is also granted if the cluster is degraded, because no node stops serving."""
     soft: _builtins.bool
     """The drain of a backup: health checks fail, but the node ends no read and answers new calls. Otherwise it refuses new
-    reads, and ends running ones after its `drain_grace`. Needs cluster level 3.
+    reads, and ends running ones after its `drain_grace`.
     """
     def __init__(
         self,
@@ -1069,7 +1061,7 @@ class CheckpointPosition(_message.Message):
     term: _builtins.int
     index: _builtins.int
     time_ms: _builtins.int
-    """When the command was proposed, in Unix milliseconds on the clocks of a majority. Before version 0.3.0: log time."""
+    """When the command was proposed, in Unix milliseconds on the clocks of a majority."""
     epoch: _builtins.int
     def __init__(
         self,
@@ -1129,7 +1121,6 @@ class TakeSnapshotRequest(_message.Message):
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     PROTECTION_FIELD_NUMBER: _builtins.int
     FULL_FIELD_NUMBER: _builtins.int
-    ACCEPTS_DELTAS_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     snapshot_id: _builtins.str
     repository: _builtins.str
@@ -1140,8 +1131,6 @@ class TakeSnapshotRequest(_message.Message):
     """The largest message that the caller accepts, in bytes. 0: 4 MiB. A manifest may need 24 MiB."""
     full: _builtins.bool
     """Read and upload all records, and share no object with other snapshots. See `SnapshotProgress.full`."""
-    accepts_deltas: _builtins.bool
-    """The caller can read snapshots with deltas. Coordinators before version 0.3.0 cannot, and never set this."""
     @_builtins.property
     def databases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Empty: all."""
@@ -1162,11 +1151,10 @@ class TakeSnapshotRequest(_message.Message):
         max_response_bytes: _builtins.int = ...,
         protection: Global___RepositoryProtection | None = ...,
         full: _builtins.bool = ...,
-        accepts_deltas: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["protection", b"protection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_deltas", b"accepts_deltas", "databases", b"databases", "epoch", b"epoch", "fence", b"fence", "full", b"full", "max_response_bytes", b"max_response_bytes", "protection", b"protection", "rate_limit", b"rate_limit", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "epoch", b"epoch", "fence", b"fence", "full", b"full", "max_response_bytes", b"max_response_bytes", "protection", b"protection", "rate_limit", b"rate_limit", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1201,7 +1189,6 @@ class SnapshotProgress(_message.Message):
     BYTES_UPLOADED_FIELD_NUMBER: _builtins.int
     RECORDS_FIELD_NUMBER: _builtins.int
     MANIFEST_DRAFT_FIELD_NUMBER: _builtins.int
-    FULL_FIELD_NUMBER: _builtins.int
     BYTES_DOWNLOADED_FIELD_NUMBER: _builtins.int
     DEFINITIONS_DIGEST_FIELD_NUMBER: _builtins.int
     phase: Global___SnapshotProgress.Phase.ValueType
@@ -1214,8 +1201,6 @@ class SnapshotProgress(_message.Message):
     records: _builtins.int
     manifest_draft: _builtins.bytes
     """Only with PHASE_DONE: the draft of the manifest. The owner of the lease publishes it."""
-    full: _builtins.bool
-    """The worker makes a full snapshot. Nodes before version 0.3.0 ignore the request for one, and never set this."""
     bytes_downloaded: _builtins.int
     """Bytes of packs that the worker has fetched from the repository, mostly the bases of deltas."""
     definitions_digest: _builtins.str
@@ -1231,13 +1216,12 @@ class SnapshotProgress(_message.Message):
         bytes_uploaded: _builtins.int = ...,
         records: _builtins.int = ...,
         manifest_draft: _builtins.bytes = ...,
-        full: _builtins.bool = ...,
         bytes_downloaded: _builtins.int = ...,
         definitions_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_downloaded", b"bytes_downloaded", "bytes_read", b"bytes_read", "bytes_uploaded", b"bytes_uploaded", "definitions_digest", b"definitions_digest", "full", b"full", "manifest_draft", b"manifest_draft", "pages_done", b"pages_done", "pages_reused", b"pages_reused", "pages_total", b"pages_total", "phase", b"phase", "records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_downloaded", b"bytes_downloaded", "bytes_read", b"bytes_read", "bytes_uploaded", b"bytes_uploaded", "definitions_digest", b"definitions_digest", "manifest_draft", b"manifest_draft", "pages_done", b"pages_done", "pages_reused", b"pages_reused", "pages_total", b"pages_total", "phase", b"phase", "records", b"records"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1415,14 +1399,11 @@ class RestorePlan(_message.Message):
 
     WITH_USERS_FIELD_NUMBER: _builtins.int
     STAGING_FIELD_NUMBER: _builtins.int
-    OUTDATED_NODE_ID_FIELD_NUMBER: _builtins.int
     POINT_MANIFEST_FIELD_NUMBER: _builtins.int
     with_users: _builtins.bool
     """The new cluster gets the users of the snapshot."""
     staging: _builtins.bool
     """The request or the configuration of a node asks for a staging cluster."""
-    outdated_node_id: _builtins.int
-    """A node of version 0.2.0 or earlier; 0: none. It cannot load users, so no node does."""
     point_manifest: _builtins.bytes
     """Only from PlanRestore: as in RestoreProgress."""
     def __init__(
@@ -1430,12 +1411,11 @@ class RestorePlan(_message.Message):
         *,
         with_users: _builtins.bool = ...,
         staging: _builtins.bool = ...,
-        outdated_node_id: _builtins.int = ...,
         point_manifest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["outdated_node_id", b"outdated_node_id", "point_manifest", b"point_manifest", "staging", b"staging", "with_users", b"with_users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["point_manifest", b"point_manifest", "staging", b"staging", "with_users", b"with_users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1470,11 +1450,11 @@ class RestoreProgress(_message.Message):
     """Only with `until`, after the changes were read: a manifest that describes the state there, and names no objects."""
     @_builtins.property
     def exclusions(self) -> Global___RestoreExclusions:
-        """What the node leaves out. Version 0.2.0 ignores the exclusions of a request, and does not set this."""
+        """What the node leaves out."""
 
     @_builtins.property
     def plan(self) -> Global___RestorePlan:
-        """Set by the coordinator. Missing: it has version 0.2.0 or earlier, and restores no users."""
+        """Set by the coordinator."""
 
     def __init__(
         self,

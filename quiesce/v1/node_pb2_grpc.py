@@ -297,7 +297,7 @@ class NodeServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RecordVerification(self, request, context):
-        """Only on the leader. Records which replicas differ from the majority. Needs level 3. Refused with CLUSTER_DEGRADED
+        """Only on the leader. Records which replicas differ from the majority. Refused with CLUSTER_DEGRADED
         if no voter would be left to serve reads.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

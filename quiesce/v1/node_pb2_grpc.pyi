@@ -92,7 +92,7 @@ class NodeStub:
     suffice. If the call is cancelled, the worker stops.
     """
     RecordVerification: _grpc.UnaryUnaryMultiCallable[_verify_pb2.RecordVerificationRequest, _verify_pb2.RecordVerificationResponse]
-    """Only on the leader. Records which replicas differ from the majority. Needs level 3. Refused with CLUSTER_DEGRADED
+    """Only on the leader. Records which replicas differ from the majority. Refused with CLUSTER_DEGRADED
     if no voter would be left to serve reads.
     """
     GetClientLatency: _grpc.UnaryUnaryMultiCallable[_latency_pb2.GetClientLatencyRequest, _latency_pb2.GetClientLatencyResponse]
@@ -166,7 +166,7 @@ class NodeAsyncStub(NodeStub):
     suffice. If the call is cancelled, the worker stops.
     """
     RecordVerification: _aio.UnaryUnaryMultiCallable[_verify_pb2.RecordVerificationRequest, _verify_pb2.RecordVerificationResponse]  # type: ignore[assignment]
-    """Only on the leader. Records which replicas differ from the majority. Needs level 3. Refused with CLUSTER_DEGRADED
+    """Only on the leader. Records which replicas differ from the majority. Refused with CLUSTER_DEGRADED
     if no voter would be left to serve reads.
     """
     GetClientLatency: _aio.UnaryUnaryMultiCallable[_latency_pb2.GetClientLatencyRequest, _latency_pb2.GetClientLatencyResponse]  # type: ignore[assignment]
@@ -351,7 +351,7 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         request: _verify_pb2.RecordVerificationRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_verify_pb2.RecordVerificationResponse, _abc.Awaitable[_verify_pb2.RecordVerificationResponse]]:
-        """Only on the leader. Records which replicas differ from the majority. Needs level 3. Refused with CLUSTER_DEGRADED
+        """Only on the leader. Records which replicas differ from the majority. Refused with CLUSTER_DEGRADED
         if no voter would be left to serve reads.
         """
 

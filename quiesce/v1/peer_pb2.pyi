@@ -100,9 +100,9 @@ class PeerHello(_message.Message):
     applied yet.
     """
     level: _builtins.int
-    """The highest command level that the caller supports. 0: version 0.1.0, whose level is 1."""
+    """The highest command level that the caller supports."""
     to_node_id: _builtins.int
-    """The node that the caller expects at this address. Any other node refuses the call. 0: a version before 0.3.0."""
+    """The node that the caller expects at this address. Any other node refuses the call."""
     def __init__(
         self,
         *,
@@ -358,22 +358,18 @@ class MeetResponse(_message.Message):
     the calling node.
     """
     cluster_id: _builtins.str
-    """The id of the cluster if `has_met_all`. Otherwise the id that the node would accept; empty: it knows none yet.
-    Not set: version 0.2.0 or earlier, for which the name is the id.
-    """
+    """The id of the cluster if `has_met_all`. Otherwise the id that the node would accept; empty: it knows none yet."""
     def __init__(
         self,
         *,
         has_met_all: _builtins.bool = ...,
-        cluster_id: _builtins.str | None = ...,
+        cluster_id: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_cluster_id", b"_cluster_id", "cluster_id", b"cluster_id"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cluster_id", b"_cluster_id", "cluster_id", b"cluster_id", "has_met_all", b"has_met_all"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "has_met_all", b"has_met_all"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__cluster_id: _TypeAlias = _typing.Literal["cluster_id"]  # noqa: Y015
-    _WhichOneofArgType__cluster_id: _TypeAlias = _typing.Literal["_cluster_id", b"_cluster_id"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__cluster_id) -> _WhichOneofReturnType__cluster_id | None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___MeetResponse: _TypeAlias = MeetResponse  # noqa: Y015
 
@@ -449,6 +445,8 @@ class Command(_message.Message):
     CLOCK_LEAD_MS_FIELD_NUMBER: _builtins.int
     CLOCK_JUMPED_FIELD_NUMBER: _builtins.int
     WORK_LIMIT_FIELD_NUMBER: _builtins.int
+    BUILDS_INDEXES_IN_STEPS_FIELD_NUMBER: _builtins.int
+    SESSION_OWNER_FIELD_NUMBER: _builtins.int
     OPEN_SESSION_FIELD_NUMBER: _builtins.int
     WRITE_FIELD_NUMBER: _builtins.int
     CREATE_DATABASE_FIELD_NUMBER: _builtins.int
@@ -468,9 +466,7 @@ class Command(_message.Message):
     RAISE_LEVEL_FIELD_NUMBER: _builtins.int
     HOLD_LEVEL_FIELD_NUMBER: _builtins.int
     APPEND_AUDIT_ENTRIES_FIELD_NUMBER: _builtins.int
-    COMPUTE_CHECKSUMS_FIELD_NUMBER: _builtins.int
     RECORD_VERIFICATION_FIELD_NUMBER: _builtins.int
-    REBUILD_INDEX_FIELD_NUMBER: _builtins.int
     SET_KEY_OWNERS_FIELD_NUMBER: _builtins.int
     PUBLISH_RECOVERED_FIELD_NUMBER: _builtins.int
     SET_CHANGE_LOG_FIELD_NUMBER: _builtins.int
@@ -484,18 +480,21 @@ class Command(_message.Message):
     """The minimum level of a node that can apply this command. The proposer sets the level of the newest kind, field,
     enum value or rule that the command uses, and proposes nothing above the level of the cluster. A node with a lower
     level stops before the entry.
-    From level 1 on, `alter_schema` only adds the definitions of new indexes, and `build_index` fills them.
     """
     user: _builtins.str
-    """From cluster level 3 on. Who has asked for the command. Empty: no user is known."""
+    """Who has asked for the command. Empty: no user is known."""
     clock_lead_ms: _builtins.int
-    """For the change log, from cluster level 3 on. How far `time_ms` is ahead of the clocks. Usually 0."""
+    """For the change log. How far `time_ms` is ahead of the clocks. Usually 0."""
     clock_jumped: _builtins.bool
     """For the change log. The clocks have jumped since the previous command of this leader."""
     work_limit: _builtins.int
-    """For a write, from cluster level 3 on. It is refused if the count of the work of `user` has reached this value.
+    """For a write. It is refused if the count of the work of `user` has reached this value.
     0: the write is neither refused nor counted.
     """
+    builds_indexes_in_steps: _builtins.bool
+    """For `alter_schema`: it only adds the definitions of new indexes, and `build_index` fills them."""
+    session_owner: _builtins.str
+    """For `open_session`: who may write in the session. Unlike `user`, never the user for whom a daemon works."""
     @_builtins.property
     def open_session(self) -> _record_pb2.OpenSessionRequest: ...
     @_builtins.property
@@ -533,41 +532,25 @@ class Command(_message.Message):
         """Changes only addresses. Each node must be a member."""
 
     @_builtins.property
-    def build_index(self) -> Global___BuildIndex:
-        """Level 1."""
-
+    def build_index(self) -> Global___BuildIndex: ...
     @_builtins.property
     def change_account(self) -> Global___ChangeAccount: ...
     @_builtins.property
     def raise_level(self) -> _node_pb2.ClusterLevel:
-        """Level 2. The leader proposes `raise_level` when all members support the new level. A held level stays as it is."""
+        """The leader proposes `raise_level` when all members support the new level. A held level stays as it is."""
 
     @_builtins.property
     def hold_level(self) -> _node_pb2.HoldLevelRequest: ...
     @_builtins.property
-    def append_audit_entries(self) -> _audit_pb2.AppendAuditEntriesRequest:
-        """Level 2."""
-
-    @_builtins.property
-    def compute_checksums(self) -> Global___ComputeChecksums:
-        """Level 3."""
-
+    def append_audit_entries(self) -> _audit_pb2.AppendAuditEntriesRequest: ...
     @_builtins.property
     def record_verification(self) -> _verify_pb2.RecordVerificationRequest: ...
     @_builtins.property
-    def rebuild_index(self) -> Global___BuildIndex:
-        """Level 3. The next step of the rebuild of a `ci` index."""
-
-    @_builtins.property
-    def set_key_owners(self) -> _database_pb2.SetKeyOwnersRequest:
-        """Level 3."""
-
+    def set_key_owners(self) -> _database_pb2.SetKeyOwnersRequest: ...
     @_builtins.property
     def publish_recovered(self) -> _database_pb2.PublishRecoveredRequest: ...
     @_builtins.property
-    def set_change_log(self) -> Global___SetChangeLog:
-        """Level 3."""
-
+    def set_change_log(self) -> Global___SetChangeLog: ...
     @_builtins.property
     def record_archived(self) -> _change_pb2.ChangePosition: ...
     @_builtins.property
@@ -582,6 +565,8 @@ class Command(_message.Message):
         clock_lead_ms: _builtins.int = ...,
         clock_jumped: _builtins.bool = ...,
         work_limit: _builtins.int = ...,
+        builds_indexes_in_steps: _builtins.bool = ...,
+        session_owner: _builtins.str = ...,
         open_session: _record_pb2.OpenSessionRequest | None = ...,
         write: _record_pb2.WriteRequest | None = ...,
         create_database: _database_pb2.CreateDatabaseRequest | None = ...,
@@ -601,20 +586,18 @@ class Command(_message.Message):
         raise_level: _node_pb2.ClusterLevel | None = ...,
         hold_level: _node_pb2.HoldLevelRequest | None = ...,
         append_audit_entries: _audit_pb2.AppendAuditEntriesRequest | None = ...,
-        compute_checksums: Global___ComputeChecksums | None = ...,
         record_verification: _verify_pb2.RecordVerificationRequest | None = ...,
-        rebuild_index: Global___BuildIndex | None = ...,
         set_key_owners: _database_pb2.SetKeyOwnersRequest | None = ...,
         publish_recovered: _database_pb2.PublishRecoveredRequest | None = ...,
         set_change_log: Global___SetChangeLog | None = ...,
         record_archived: _change_pb2.ChangePosition | None = ...,
         trim_changes: Global___TrimChanges | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "checkpoint", b"checkpoint", "command", b"command", "compute_checksums", b"compute_checksums", "create_database", b"create_database", "drain", b"drain", "drop_database", b"drop_database", "hold_level", b"hold_level", "open_session", b"open_session", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "rebuild_index", b"rebuild_index", "record_archived", b"record_archived", "record_verification", b"record_verification", "renew_drain", b"renew_drain", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "trim_changes", b"trim_changes", "undrain", b"undrain", "write", b"write"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "checkpoint", b"checkpoint", "command", b"command", "create_database", b"create_database", "drain", b"drain", "drop_database", b"drop_database", "hold_level", b"hold_level", "open_session", b"open_session", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "record_archived", b"record_archived", "record_verification", b"record_verification", "renew_drain", b"renew_drain", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "trim_changes", b"trim_changes", "undrain", b"undrain", "write", b"write"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "checkpoint", b"checkpoint", "clock_jumped", b"clock_jumped", "clock_lead_ms", b"clock_lead_ms", "command", b"command", "compute_checksums", b"compute_checksums", "create_database", b"create_database", "drain", b"drain", "drop_database", b"drop_database", "hold_level", b"hold_level", "level", b"level", "open_session", b"open_session", "proposal_id", b"proposal_id", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "rebuild_index", b"rebuild_index", "record_archived", b"record_archived", "record_verification", b"record_verification", "renew_drain", b"renew_drain", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "time_ms", b"time_ms", "trim_changes", b"trim_changes", "undrain", b"undrain", "user", b"user", "work_limit", b"work_limit", "write", b"write"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "build_index", b"build_index", "builds_indexes_in_steps", b"builds_indexes_in_steps", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "checkpoint", b"checkpoint", "clock_jumped", b"clock_jumped", "clock_lead_ms", b"clock_lead_ms", "command", b"command", "create_database", b"create_database", "drain", b"drain", "drop_database", b"drop_database", "hold_level", b"hold_level", "level", b"level", "open_session", b"open_session", "proposal_id", b"proposal_id", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "record_archived", b"record_archived", "record_verification", b"record_verification", "renew_drain", b"renew_drain", "session_owner", b"session_owner", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "time_ms", b"time_ms", "trim_changes", b"trim_changes", "undrain", b"undrain", "user", b"user", "work_limit", b"work_limit", "write", b"write"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "drain", "renew_drain", "undrain", "checkpoint", "advance_clock", "change_membership", "adopt_membership", "change_addresses", "build_index", "change_account", "raise_level", "hold_level", "append_audit_entries", "compute_checksums", "record_verification", "rebuild_index", "set_key_owners", "publish_recovered", "set_change_log", "record_archived", "trim_changes"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "drain", "renew_drain", "undrain", "checkpoint", "advance_clock", "change_membership", "adopt_membership", "change_addresses", "build_index", "change_account", "raise_level", "hold_level", "append_audit_entries", "record_verification", "set_key_owners", "publish_recovered", "set_change_log", "record_archived", "trim_changes"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -933,36 +916,6 @@ class TrimChanges(_message.Message):
 Global___TrimChanges: _TypeAlias = TrimChanges  # noqa: Y015
 
 @_typing.final
-class RebuildProgress(_message.Message):
-    """How far the rebuild of a `ci` index is. Both of its passes go backwards."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    STATUS_FIELD_NUMBER: _builtins.int
-    RECORDS_END_FIELD_NUMBER: _builtins.int
-    ENTRIES_END_FIELD_NUMBER: _builtins.int
-    records_end: _builtins.bytes
-    """The first pass continues before this key of a record. Empty: it has ended."""
-    entries_end: _builtins.bytes
-    """The second pass continues before this key of an entry."""
-    @_builtins.property
-    def status(self) -> _database_pb2.IndexBuild: ...
-    def __init__(
-        self,
-        *,
-        status: _database_pb2.IndexBuild | None = ...,
-        records_end: _builtins.bytes = ...,
-        entries_end: _builtins.bytes = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries_end", b"entries_end", "records_end", b"records_end", "status", b"status"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___RebuildProgress: _TypeAlias = RebuildProgress  # noqa: Y015
-
-@_typing.final
 class BuildIndex(_message.Message):
     """Adds the next records to an index that is being built. Does nothing if there is no such build."""
 
@@ -995,7 +948,7 @@ Global___BuildIndex: _TypeAlias = BuildIndex  # noqa: Y015
 
 @_typing.final
 class FormerDatabases(_message.Message):
-    """The databases that have lost their name since level 3, by a drop or a recovery. The oldest comes first."""
+    """The databases that have lost their name, by a drop or a recovery. The oldest comes first."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1014,31 +967,6 @@ class FormerDatabases(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FormerDatabases: _TypeAlias = FormerDatabases  # noqa: Y015
-
-@_typing.final
-class ComputeChecksums(_message.Message):
-    """Adds the next records to the rolling checksums. Does nothing if they cover all records."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    RECORDS_FIELD_NUMBER: _builtins.int
-    BYTES_FIELD_NUMBER: _builtins.int
-    records: _builtins.int
-    """The step ends after this many records, or after this many bytes."""
-    bytes: _builtins.int
-    def __init__(
-        self,
-        *,
-        records: _builtins.int = ...,
-        bytes: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "records", b"records"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ComputeChecksums: _TypeAlias = ComputeChecksums  # noqa: Y015
 
 @_typing.final
 class DivergedNodes(_message.Message):
@@ -1101,7 +1029,7 @@ class Outcome(_message.Message):
     REQUEST_DIGEST_FIELD_NUMBER: _builtins.int
     request_digest: _builtins.bytes
     """Only in outcomes that a session keeps: a digest of the request. So a different request with the same sequence
-    number is refused. Outcomes of older versions have no digest.
+    number is refused.
     """
     @_builtins.property
     def failure(self) -> Global___Failure: ...

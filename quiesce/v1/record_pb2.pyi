@@ -424,7 +424,7 @@ class Create(_message.Message):
     temporary_id: _builtins.str
     """An id with a position below -1, such as "#12:-2", by which the documents of this batch link to the new record. The
     cluster replaces each JSON string in them that is exactly this text by the id that the record gets. Unlike
-    `position`, it never conflicts with other writers. Below cluster level 3, the batch is refused with LEVEL_TOO_LOW.
+    `position`, it never conflicts with other writers.
     """
     def __init__(
         self,
@@ -634,8 +634,8 @@ Global___Fill: _TypeAlias = Fill  # noqa: Y015
 @_typing.final
 class Put(_message.Message):
     """Puts a record back under an id that it had before. Only a recovery needs this operation. The caller needs
-    RIGHT_RESTORE in addition to RIGHT_WRITE, and the write gets an entry in the audit log. Below cluster level 3, the
-    batch is refused with LEVEL_TOO_LOW. Today's constraints and unique keys apply. Set `WriteRequest.database_id`, too.
+    RIGHT_RESTORE in addition to RIGHT_WRITE, and the write gets an entry in the audit log.
+    Today's constraints and unique keys apply. Set `WriteRequest.database_id`, too.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -655,7 +655,7 @@ class Put(_message.Message):
     """0: the record must be absent. Otherwise the batch is refused with STALE_VERSION."""
     min_version: _builtins.int
     """The record gets at least this version. An absent one also gets a version above all that the cluster has written in
-    its record cluster. The cluster does not know the versions from before level 3, or from before its restore.
+    its record cluster. The cluster does not know the versions from before its restore.
     """
     def __init__(
         self,
@@ -765,11 +765,10 @@ class WriteRequest(_message.Message):
     database_id: _builtins.int
     """The `Database.id` that the name must still have. Otherwise the write is refused with DATABASE_REPLACED: in another
     database, the record ids and versions that the client has read prove nothing. 0: any database of this name.
-    Below cluster level 3, the leader checks it before the log, and misses a replacement that is not applied yet.
     """
     statement_id: _builtins.int
     """A random number that all writes of one statement share, also if they are repeated. The change log keeps it, so that
-    the statement can be found and undone. 0: the write is a statement of its own. Nodes before version 0.3.0 refuse it.
+    the statement can be found and undone. 0: the write is a statement of its own.
     Put the hours since 1970 into its low 20 bits. Otherwise a search for the statement reads the whole archive.
     """
     @_builtins.property
@@ -976,7 +975,7 @@ class LookupResponse(_message.Message):
     HAS_SAME_DEFINITION_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     has_same_definition: _builtins.bool
-    """The request has a `definition_digest`, and it is that of the state that was read. Always false before version 0.3.0."""
+    """The request has a `definition_digest`, and it is that of the state that was read."""
     @_builtins.property
     def matches(self) -> _containers.RepeatedCompositeFieldContainer[Global___LookupMatch]:
         """One match for each key, in order."""
@@ -1202,7 +1201,7 @@ class ReadRangesResponse(_message.Message):
     continue_after: _builtins.bytes
     """Not empty: there are more entries. Send the request again with this as `after`."""
     has_same_definition: _builtins.bool
-    """The request has a `definition_digest`, and it is that of the state that was read. Always false before version 0.3.0."""
+    """The request has a `definition_digest`, and it is that of the state that was read."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___IndexEntry]: ...
     @_builtins.property

@@ -131,7 +131,7 @@ class RepositoryStatus(_message.Message):
     def error_fields(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
     def kits(self) -> Global___KitReceipts:
-        """Missing if the coordinator cannot open the repository, or is older than 0.3.0."""
+        """Missing if the coordinator cannot open the repository."""
 
     def __init__(
         self,
@@ -419,7 +419,7 @@ class GetSnapshotRequest(_message.Message):
     """Also return `sole_base_end_ms`. This reads the recovery window, which may take seconds."""
     @_builtins.property
     def at(self) -> _recovery_target_pb2.RecoveryTarget:
-        """Return the snapshot from which this target is restored. Version 0.2.0 ignores this: check `point` in the answer."""
+        """Return the snapshot from which this target is restored."""
 
     def __init__(
         self,
@@ -538,9 +538,7 @@ class RestoreSnapshotRequest(_message.Message):
     repository: _builtins.str
     snapshot_id: _builtins.str
     staging: _builtins.bool
-    """Leave out the users, and refuse nodes that trust a certificate authority of the snapshot's cluster. Version 0.2.0
-    ignores this. It has no PlanRestore either, so call that first.
-    """
+    """Leave out the users, and refuse nodes that trust a certificate authority of the snapshot's cluster."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[_node_pb2.Member]:
         """Ids and addresses of the nodes that will form the new cluster."""

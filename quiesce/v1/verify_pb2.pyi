@@ -25,13 +25,10 @@ class ComputeContentIdRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     EPOCH_FIELD_NUMBER: _builtins.int
-    REPOSITORY_FIELD_NUMBER: _builtins.int
     DATABASES_FIELD_NUMBER: _builtins.int
     RATE_LIMIT_FIELD_NUMBER: _builtins.int
     DIGESTS_SUFFICE_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
-    repository: _builtins.str
-    """Version 0.2.0 takes the digests of unchanged pages from this repository. Later versions do not open it."""
     rate_limit: _builtins.int
     """Maximum bytes read per second; 0: no limit."""
     digests_suffice: _builtins.bool
@@ -46,14 +43,13 @@ class ComputeContentIdRequest(_message.Message):
         self,
         *,
         epoch: _builtins.int = ...,
-        repository: _builtins.str = ...,
         databases: _abc.Iterable[_builtins.str] | None = ...,
         rate_limit: _builtins.int = ...,
         digests_suffice: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "digests_suffice", b"digests_suffice", "epoch", b"epoch", "rate_limit", b"rate_limit", "repository", b"repository"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "digests_suffice", b"digests_suffice", "epoch", b"epoch", "rate_limit", b"rate_limit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -65,7 +61,6 @@ class ContentIdProgress(_message.Message):
 
     PAGES_TOTAL_FIELD_NUMBER: _builtins.int
     PAGES_DONE_FIELD_NUMBER: _builtins.int
-    PAGES_REUSED_FIELD_NUMBER: _builtins.int
     BYTES_READ_FIELD_NUMBER: _builtins.int
     RECORDS_FIELD_NUMBER: _builtins.int
     CONTENT_ID_FIELD_NUMBER: _builtins.int
@@ -75,14 +70,12 @@ class ContentIdProgress(_message.Message):
     DEFINITIONS_DIGEST_FIELD_NUMBER: _builtins.int
     pages_total: _builtins.int
     pages_done: _builtins.int
-    pages_reused: _builtins.int
-    """Only from version 0.2.0: pages that were not read, because they have not changed since the latest snapshot."""
     bytes_read: _builtins.int
     records: _builtins.int
     content_id: _builtins.str
     """Only in the last message: the content id that a snapshot of this node's state would have."""
     checksum: _builtins.str
-    """The digest of this node's rolling checksums and counts. Empty: the node has no checksums yet."""
+    """The digest of this node's rolling checksums and counts."""
     reread_why: _builtins.str
     """Not empty: the pages did not match the checksums in this way, so the node reads all records again."""
     diverged: _builtins.bool
@@ -94,7 +87,6 @@ class ContentIdProgress(_message.Message):
         *,
         pages_total: _builtins.int = ...,
         pages_done: _builtins.int = ...,
-        pages_reused: _builtins.int = ...,
         bytes_read: _builtins.int = ...,
         records: _builtins.int = ...,
         content_id: _builtins.str = ...,
@@ -105,7 +97,7 @@ class ContentIdProgress(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_read", b"bytes_read", "checksum", b"checksum", "content_id", b"content_id", "definitions_digest", b"definitions_digest", "diverged", b"diverged", "pages_done", b"pages_done", "pages_reused", b"pages_reused", "pages_total", b"pages_total", "records", b"records", "reread_why", b"reread_why"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_read", b"bytes_read", "checksum", b"checksum", "content_id", b"content_id", "definitions_digest", b"definitions_digest", "diverged", b"diverged", "pages_done", b"pages_done", "pages_total", b"pages_total", "records", b"records", "reread_why", b"reread_why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

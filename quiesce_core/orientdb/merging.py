@@ -48,7 +48,7 @@ from quiesce_core.schema.changes import change_schema, check_definition_size
 from quiesce_core.schema.constraints import Constraint, check_constraints, compile_constraints
 
 MAX_CONFLICTS_SHOWN = 5
-# Below cluster level 3, one log entry adds all records to the indexes. That takes a minute for some million records.
+# The last step of a merge adds its records to the indexes, and may wait behind other changes of the schema.
 PUBLISH_TIMEOUT_S = 600.0
 
 

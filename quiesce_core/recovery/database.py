@@ -19,7 +19,6 @@ from quiesce.errors import (
     DatabaseImporting,
     DatabaseIncomplete,
     InvalidDocument,
-    LevelTooLow,
     RecoveryTargetExists,
     UnknownDatabase,
 )
@@ -58,7 +57,7 @@ from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.schema.changes import check_database_name
 from quiesce_core.snapshot.checksums import RecordTally, add_to_checksum
 from quiesce_core.snapshot.history import Lineage
-from quiesce_core.snapshot.pages import FULL_STATE_LEVEL, STORED_HEADER, KeyOwner, replace_versions
+from quiesce_core.snapshot.pages import STORED_HEADER, KeyOwner, replace_versions
 
 # After `replace`, all records get one random version from this range: see docs/decisions/0115.
 _NEW_VERSIONS = range(1 << 28, 1 << 29)
@@ -70,7 +69,7 @@ async def recover_database(
     """Write a database of a recovery point into the cluster, or in a dry run only check that this is possible.
 
     Raises:
-        LevelTooLow, InvalidDatabaseName, RecoveryTargetExists, DatabaseImporting: the cluster cannot take it.
+        InvalidDatabaseName, RecoveryTargetExists, DatabaseImporting: the cluster cannot take it.
         UnknownDatabase, DatabaseIncomplete: the snapshot lacks the database, or has only a part of it.
         DamagedObject, RecoveredDatabaseDiffers, and the errors of writes: the database stays hidden.
         OutcomeUnknown: the database may be published.
@@ -78,8 +77,6 @@ async def recover_database(
     target = get_target(request)
     check_database_name(target)
     members = await client.admin.members()
-    if members.level.level < FULL_STATE_LEVEL:
-        raise LevelTooLow(level=members.level.level, needed=FULL_STATE_LEVEL)
     existing = await _find_database(client, target)
     if existing is not None and existing.state == DatabaseState.DATABASE_STATE_IMPORTING:
         raise DatabaseImporting(database=target)

@@ -20,7 +20,6 @@ from itertools import chain, islice
 from quiesce.client import AsyncClient
 from quiesce.errors import (
     AtomicWriteContended,
-    LevelTooLow,
     PartOfOtherDatabase,
     QuiesceError,
     RecordsConflict,
@@ -68,7 +67,6 @@ from quiesce_core.recovery.writer import DraftOutdatedError, LiveDatabase, PartW
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.snapshot.history import Lineage
-from quiesce_core.snapshot.pages import FULL_STATE_LEVEL
 
 # If the cluster may not know all versions that a record has had, its version rises by this much.
 _UNKNOWN_VERSIONS_JUMP = 1_000_000
@@ -92,7 +90,6 @@ async def recover_part(
     """Recover the selection of a request. A dry run reports each change, and raises the same errors.
 
     Raises:
-        LevelTooLow: the cluster cannot put records back yet.
         PartOfOtherDatabase: the old record ids could name other records in the live database.
         NotInSnapshot: the snapshot lacks a selected class or record.
         RecordsConflict, InvalidSchemaChange: the checks before the first change have failed.
@@ -104,8 +101,6 @@ async def recover_part(
     source = await asyncio.to_thread(point.open_database, request.database)
     old = DatabaseSchema(build_visible_definition(source))
     members = await client.admin.members()
-    if members.level.level < FULL_STATE_LEVEL:
-        raise LevelTooLow(level=members.level.level, needed=FULL_STATE_LEVEL)
     lineage = Lineage.from_member_list(members)
     _refuse_other_database(request, part_schema.find_history_problem(manifest, lineage))
     try:

@@ -54,8 +54,9 @@ def validate_and_read_class(body: bytes, where: str) -> str | None:
     Raises:
         InvalidDocument: the check failed. The error names the record with the text `where`.
     """
-    class_name = _decode_class(body, where)
+    # Replicas store the error. Whether the decoder ends at a deep level or at a later fault depends on the Python.
     _check_nesting_depth(body, where)
+    class_name = _decode_class(body, where)
     _check_numbers(body, where)
     return class_name
 
@@ -63,15 +64,12 @@ def validate_and_read_class(body: bytes, where: str) -> str | None:
 def validate_strictly_and_read_class(body: bytes, where: str) -> str | None:
     """Like `validate_and_read_class`, but also check OrientDB's reserved keys, such as `@rid` and `@fieldTypes`.
 
-    Only new bodies are checked in this way. Older versions stored bodies that fail this check.
+    Only new bodies are checked in this way. A body from an old snapshot may fail this check.
 
     Raises:
         InvalidDocument: the check failed. The error names the record with the text `where`.
     """
-    # Replicas store the error. Whether the decoder ends at a deep level or at a later fault depends on the Python.
-    _check_nesting_depth(body, where)
-    class_name = _decode_class(body, where)
-    _check_numbers(body, where)
+    class_name = validate_and_read_class(body, where)
     if (reason := reserved_key_error(body)) is not None:
         raise InvalidDocument(where=where, detail=reason)
     return class_name

@@ -98,12 +98,6 @@ class DatabaseSchema:
         return [index for index in self.message.indexes if is_updated_by_writes(index) and not index.maintained]
 
     @cached_property
-    def ci_indexes(self) -> list[IndexPlan]:
-        """The indexes that writes update, and that have a field with the collate `ci`."""
-        plans = (plan_index(self.id, index) for index in self.message.indexes if is_updated_by_writes(index))
-        return [plan for plan in plans if plan.ignores_case]
-
-    @cached_property
     def dictionary_prefixes(self) -> frozenset[bytes]:
         """How the keys begin of the DICTIONARY indexes that writes update."""
         plans = (plan_index(self.id, index) for index in self.message.indexes if is_updated_by_writes(index))

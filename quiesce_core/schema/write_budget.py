@@ -1,7 +1,7 @@
 """The budget of work for one write or schema change, and the prices of what it does. See docs/decisions/0127.
 
 A price follows from the request, the schema and the stored records alone. It never depends on a cache, a code path or a
-clock, so all replicas refuse the same writes. The prices are rules of cluster level 3: a change needs a new level.
+clock, so all replicas refuse the same writes. The prices are replicated rules: a change needs a new level.
 
 A unit takes one or two nanoseconds of processor time at most. `make costs` looks for work whose price is too low.
 """

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 import structlog
 
-from quiesce.errors import DeadlineExceeded, LevelTooLow, OutcomeUnknown
+from quiesce.errors import DeadlineExceeded, OutcomeUnknown
 from quiesce.limits import AUDIT_PENDING_ENTRIES, AUDIT_REPEAT_S, AUDIT_SOURCES
 from quiesce.text import clock_ms
 from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AppendAuditEntriesRequest, AuditEntry
@@ -32,7 +32,7 @@ _SHUTDOWN_FLUSH_S = 1.0
 # earlier version refuses all requests until it is upgraded.
 _MAX_REFUSED_S = 3_600.0
 # These errors are no refusals.
-_TRANSIENT_ERRORS = (DeadlineExceeded, LevelTooLow, OutcomeUnknown)
+_TRANSIENT_ERRORS = (DeadlineExceeded, OutcomeUnknown)
 
 
 @dataclass(slots=True)

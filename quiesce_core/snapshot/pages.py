@@ -216,8 +216,6 @@ DATABASE_PAGE = -1
 # takes about 150.
 MAX_TABLE_BYTES = 128 << 20
 CHECKSUM_BYTES = 16
-# From this level of the cluster on, a snapshot may have deltas. Version 0.2.0 cannot read them.
-DELTAS_LEVEL = 3
 _TABLE_MAGIC, _TABLE_WITH_DELTAS_MAGIC = b"QPT\x01", b"QPT\x02"
 _SKIPPABLE_FRAME = struct.Struct("<II")
 _SKIPPABLE_MAGIC = 0x184D2A50

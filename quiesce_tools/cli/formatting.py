@@ -18,7 +18,7 @@ from quiesce.text import (
     format_time_of_day,
 )
 from quiesce.v1.backup_pb2 import Job, JobEvent, JobProgress
-from quiesce.v1.database_pb2 import Database, IndexBuild, IndexDefinition
+from quiesce.v1.database_pb2 import IndexDefinition
 from quiesce.v1.node_pb2 import RestoreProgress, RestoreStep
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
 from quiesce_tools.cli.output import Output, StagedProgress
@@ -29,22 +29,13 @@ if TYPE_CHECKING:
     from quiesce_core.repository.window import Period
 
 
-def format_index_status(database: Database, index: IndexDefinition) -> str:
-    """Return why an index cannot be used or is being rebuilt, for a list of indexes, or an empty string."""
+def format_index_status(index: IndexDefinition) -> str:
+    """Return why an index cannot be used, for a list of indexes, or an empty string."""
     if index.build.failure:
         return f" (not built: {index.build.failure} {index.build.fields.get('key', '')}".rstrip() + ")"
     if index.HasField("build"):
         return f" (being built: {format_amount(index.build.records, 'records')})"
-    if (rebuild := database.rebuilds.get(index.name)) is not None:
-        if rebuild.failure:
-            return f" (in use, but {format_duplicate_key(rebuild)})"
-        return f" (in use, being rebuilt: {format_amount(rebuild.records, 'records')})"
     return "" if index.maintained else " (definition only)"
-
-
-def format_duplicate_key(rebuild: IndexBuild) -> str:
-    """Return the duplicate key at which the rebuild of an index waits."""
-    return "records {rid} and {other} have the same key {key}".format_map(rebuild.fields)
 
 
 def get_os_user_name() -> str:

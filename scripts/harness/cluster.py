@@ -238,7 +238,6 @@ class Cluster(RunningCluster):
         defaults = {
             "cluster": self.addresses,
             "repository": str(self.repository),
-            # Version 0.1.0 does not know this option.
             **({"repositories": places} if places else {}),
             **(coordinator_options or {}),
         }

@@ -19,16 +19,15 @@ from scripts.harness.waiting import until
 
 # Run by the child itself, not as preexec_fn: gRPC's threads in this process do not go with code between fork and exec.
 _QUIESCE = """
-import ctypes, importlib.util, runpy, signal, sys
+import ctypes, runpy, signal, sys
 if sys.platform == "linux":
     ctypes.CDLL(None).prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG
 sys.argv[0] = "quiesce"
-# Up to version 0.2.0, the command was in the package `quiesce`.
-runpy.run_module("quiesce_tools" if importlib.util.find_spec("quiesce_tools") else "quiesce", run_name="__main__")
+runpy.run_module("quiesce_tools", run_name="__main__")
 """
 
 
-# By default each node would occupy 512 MiB. Older versions ignore this variable.
+# By default each node would occupy 512 MiB.
 SMALL_BALLAST = {"QUIESCE_NODE_DISK_BALLAST": "64KiB"}
 
 

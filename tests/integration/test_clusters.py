@@ -24,7 +24,6 @@ CLUSTERS: dict[str, Callable[[Path], AnyCluster]] = {
 @pytest.mark.parametrize("kind", CLUSTERS)
 def test_clusters_conform(kind: str, tmp_path: Path) -> None:
     with CLUSTERS[kind](tmp_path) as cluster, cluster.client() as client:
-        until(lambda: client.admin.status(cluster.leader()).has_checksums)
         check_writes(client)
         check_index_build(client)
         check_watch(client)

@@ -67,7 +67,6 @@ LIMITS = {
     "Database.clusters": 0,
     "Database.indexes": 0,
     "Database.preserved": 0,
-    "Database.rebuilds": 0,  # A new database has none.
     "DrillReport.parts": 10,
     "ExportResponse.data": CHUNK_BYTES,
     "ExportResponse.report": CHUNK_BYTES,

@@ -61,7 +61,7 @@ def test_a_node_is_not_restarted_if_an_operator_must_act_first() -> None:
         error.__name__ for error in list_error_classes() if error.exit_code in (2, 8, 10) and error.scope is Scope.NODE
     }
     of_data = {"DamagedLog", "DamagedStore", "DiskFailed", "DirectoryNotEmpty", "DirectoryLost", "LogRolledBack"}
-    of_data.add("DatabaseNotRestored")
+    of_data |= {"DatabaseNotRestored", "DataDirectoryTooOld"}
     assert final == {"InvalidConfiguration", "NodeBelowLevel", "NodeRemoved", "UpgradeRequired", *of_data}
 
 

@@ -173,7 +173,5 @@ def _format_database(database: Database) -> str:
     lines += ["", "Indexes"]
     for index in database.indexes:
         fields = ", ".join(field.name for field in index.fields)
-        lines.append(
-            f"  {index.name}: {index.type} on {index.class_name} ({fields}){format_index_status(database, index)}"
-        )
+        lines.append(f"  {index.name}: {index.type} on {index.class_name} ({fields}){format_index_status(index)}")
     return "\n".join(lines)

@@ -10,7 +10,8 @@ from typing import Any
 
 import click
 
-from coordinator.health.state import explain_blocked_level, get_cluster_levels
+from coordinator.health.state import get_cluster_levels
+from nodes.levels import describe_level, explain_blocked_level
 from quiesce.addresses import parse_node_address
 from quiesce.client import Client
 from quiesce.errors import InvalidConfiguration, InvalidRequest, MembershipChangeRefused, QuiesceError, UnknownNode
@@ -76,7 +77,7 @@ def list_nodes(output: Output, cluster: str) -> None:
     }
     output.print_table(columns, rows, json_form, wide=wide)
     if not output.json:
-        if reason := explain_blocked_level(level, supported, (member.node_id for member, _ in statuses)):
+        if reason := explain_blocked_level(level, supported, [member.node_id for member, _ in statuses]):
             output.print_message(reason)
         for lease in leases.values():
             owner, reason = escape_to_single_line(lease.owner), escape_to_single_line(lease.reason)
@@ -113,12 +114,9 @@ def show_or_hold_level(output: Output, hold: bool | None, cluster: str) -> None:
             client.admin.hold_level(hold)
         statuses = client.admin.statuses()
     level, supported = get_cluster_levels(statuses)
-    highest = max(supported.values(), default=0)
-    rises = f", and rises to {highest} now" if highest > level.level else ""
     output.print_result(
         {"level": level.level, "held": level.held, "supported": supported},
-        explain_blocked_level(level, supported, (member.node_id for member, _ in statuses))
-        or f"The cluster has level {level.level}{rises}.",
+        describe_level(level, supported, [member.node_id for member, _ in statuses]),
     )
 
 

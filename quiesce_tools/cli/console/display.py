@@ -240,7 +240,7 @@ def describe_indexes(catalog: Catalog, width: int) -> tuple[str, dict[str, Any]]
         [
             str(number),
             index.name,
-            f"{index.type}{format_index_status(catalog.database, index)}",
+            f"{index.type}{format_index_status(index)}",
             index.class_name,
             str(entry["collate"]),
             ",".join(map(_format_index_field, index.fields)),

@@ -23,7 +23,6 @@ _HEALTHY_TEXTS = {
     Topic.VERSIONS: "All daemons have the same version.",
     Topic.DISKS: "All nodes that answer have enough free space.",
     Topic.CERTIFICATES: "No certificate and no authority expires within 30 days.",
-    Topic.INDEXES: "No index reports a duplicate key.",
     Topic.COORDINATOR: "A coordinator runs the backups.",
     Topic.BACKUPS: "No backup, copy or test restore is late or has failed.",
     Topic.KIT: "The recovery kit is current.",

@@ -4,22 +4,18 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from nodes.levels import FIRST_LEVEL, LEVEL
 from scripts.harness.daemon import Daemon
 from scripts.harness.paths import ROOT
 
 _RELEASED = re.compile(r"^## (\S+) \(([0-9a-f]{40})\)\n\nCluster level (\d+)\.$", re.MULTILINE)
-# Python runs this module at its start.
-_NEXT = """
-from nodes import levels
-
-levels.LEVEL += 1
-"""
 # A node starts its workers with this interpreter, and so with the code that belongs to it.
 _WORKERS = """
 import sys
@@ -57,9 +53,11 @@ def last_version() -> Build:
     """Build the last version of CHANGELOG.md beside this one, unless that was done earlier.
 
     Raises:
-        NoLastVersion: the clone lacks its commit.
+        NoLastVersion: it is too old for a rolling upgrade, or the clone lacks its commit.
     """
-    version, (commit, _) = next(iter(recorded_versions().items()))
+    version, (commit, level) = next(iter(recorded_versions().items()))
+    if level < FIRST_LEVEL:
+        raise NoLastVersion("no recorded version can run in a cluster with this one")
     if _git("cat-file", "-e", f"{commit}^{{commit}}") != 0:
         raise NoLastVersion(f"this clone lacks the commit of version {version}: git fetch --unshallow")
     directory = ROOT / "build" / version
@@ -74,8 +72,10 @@ def last_version() -> Build:
 
 
 def next_version(scratch: Path) -> Build:
-    """Return a version that differs from this one only in the level that it supports."""
-    return Build("next", environment=_at_start(scratch, _NEXT))
+    """Return a copy of the code of the nodes that supports one more level."""
+    levels = shutil.copytree(ROOT / "nodes", scratch / "nodes") / "levels.py"
+    levels.write_text(levels.read_text().replace(f"\nLEVEL = {LEVEL}\n", f"\nLEVEL = {LEVEL + 1}\n"))
+    return Build("next", scratch, environment={"PYTHONPATH": str(scratch)})
 
 
 def without_restart(older: Build, newer: Build, scratch: Path) -> Build:

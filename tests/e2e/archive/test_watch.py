@@ -24,7 +24,6 @@ pytestmark = pytest.mark.timeout(600)
 
 
 def turn_on_change_log(client: Client) -> None:
-    until(lambda: client.admin.members().level.level >= 3, 60, "the level has risen")
     assert client.admin.set_change_log(enabled=True).enabled
 
 

@@ -22,7 +22,6 @@ from scripts.harness.cli import Answer, quiesce
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import Daemon
 from scripts.harness.paths import ROOT
-from scripts.harness.waiting import until
 from tests.support.e2e.node_bugs import forget_stamps, leave_out_page, reuse_changed_pages
 from tests.support.e2e.people import DATABASE, contents, make_database, person
 from tests.support.e2e.replicas import restored_contents
@@ -39,8 +38,6 @@ def cluster_with(directory: Path, *bugs: Callable[[], None], size: int = 3) -> I
     for node, daemon in cluster.nodes.items():
         cluster.nodes[node] = Daemon(daemon.arguments, daemon.log, through=["env", f"PYTHONPATH={code}:{ROOT}"])
     with cluster:
-        with cluster.client() as client:
-            until(lambda: client.admin.status(cluster.leader()).has_checksums, 60, "the store has checksums")
         yield cluster
 
 

@@ -74,7 +74,7 @@ def test_every_voter_keeps_its_checkpoint_as_long_as_the_lease(cluster: Cluster,
 
     admin.checkpoint(lease.epoch, verify=True)
     until(lambda: epochs() == [[lease.epoch]] * 3, 10, "a checkpoint on every node")
-    request = verify_pb2.ComputeContentIdRequest(epoch=lease.epoch, repository=str(cluster.repository))
+    request = verify_pb2.ComputeContentIdRequest(epoch=lease.epoch)
     held = {node: list(admin.compute_content_id(node, request))[-1].content_id for node in cluster.members}
     assert len(set(held.values())) == 1
     assert len(held[out]) == 64
@@ -87,7 +87,7 @@ def test_every_voter_keeps_its_checkpoint_as_long_as_the_lease(cluster: Cluster,
 
     # It would take hours: the end of the lease ends it.
     leader = cluster.leader()
-    slow = verify_pb2.ComputeContentIdRequest(epoch=lease.epoch, repository=str(cluster.repository), rate_limit=10)
+    slow = verify_pb2.ComputeContentIdRequest(epoch=lease.epoch, rate_limit=10)
     answers = admin.compute_content_id(leader, slow)
     next(answers)
     admin.undrain(lease.epoch)

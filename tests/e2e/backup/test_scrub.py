@@ -44,7 +44,6 @@ def test_damage_that_a_state_transfer_spreads_reaches_no_snapshot(tmp_path: Path
     """Two of three replicas get the same wrong record, and then the same wrong checksum. The third one is right."""
     with Cluster(tmp_path, size=2, spare=1, node_options=STABLE_LEADER) as cluster, cluster.client() as client:
         people = make_database(client, 2_100)
-        until(lambda: client.admin.status(1).has_checksums, 60, "the store has checksums")
         assert backup(cluster)[0].code == 0
         flip_silently(cluster, 1, client.database(DATABASE).id, people[7])
         lead(cluster, client, 1)

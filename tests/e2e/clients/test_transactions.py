@@ -15,11 +15,9 @@ from quiesce.client import WriteResult
 from quiesce.errors import DatabaseReplaced, InvalidTransaction, QuiesceError, StaleVersion, TransactionAborted
 from quiesce.records import RID
 from quiesce.sql.parser import parse_statement
-from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.record_pb2 import Operation
 from quiesce_tools.cli.console.session import ConsoleSession
 from scripts.harness.cluster import Cluster
-from scripts.harness.waiting import until
 
 CLIENTS = 8
 
@@ -34,10 +32,6 @@ def client(cluster: Cluster) -> Iterator[Client]:
 
 def count_records(client: Client, class_name: str) -> int:
     return int(next(client.query("graph", f"SELECT count(*) AS n FROM {class_name}"))["n"])
-
-
-def get_level(status: NodeStatus | QuiesceError) -> int:
-    return status.cluster_level.level if isinstance(status, NodeStatus) else 0
 
 
 def test_a_block_commits_at_its_end_and_rolls_back_after_an_error(client: Client) -> None:
@@ -121,7 +115,6 @@ async def test_an_asynchronous_block_commits_unless_it_is_cancelled(cluster: Clu
 def test_writers_of_unrelated_edges_never_conflict(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch, edges: int
 ) -> None:
-    until(lambda: all(get_level(status) >= 3 for _, status in client.admin.statuses()), 60, "level 3")
     vertices = client.command("graph", f"INSERT INTO V (n) VALUES {', '.join(['(1)'] * 2 * CLIENTS)}").records
     write, sent_writes = AsyncClient.write, []
 

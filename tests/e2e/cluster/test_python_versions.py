@@ -15,7 +15,6 @@ from quiesce.v1.database_pb2 import IndexDefinition, IndexField, SchemaChange
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import Daemon
 from scripts.harness.paths import ROOT
-from scripts.harness.waiting import until
 from tests.compat.upgrade.builds import Build
 from tests.compat.upgrade.replay import differences, made_logs
 from tests.support.e2e.pythons import python_with_quiesce
@@ -25,15 +24,6 @@ from tests.support.nodes import entries
 CAPITAL, SMALL = "\ua7cb", "\u0264"
 # Unicode 14 has neither.
 EMOJI, DIGIT = "\U0001fae8", "\U00011f53"
-# Python runs this at its start. The node then has the level and the keys of version 0.2.0 on Python 3.14.
-OLD_NODE = f"""
-from nodes import levels
-from nodes.levels import LEVEL
-from quiesce import indexing
-
-levels.LEVEL = 2
-indexing.fold_case = lambda text: text.casefold().replace({CAPITAL!a}, {SMALL!a})
-"""
 
 
 def run(python: str, *arguments: str | Path) -> str:
@@ -61,27 +51,6 @@ def insert(client: Client, name: str) -> None:
 
 def count(client: Client, name: str) -> int:
     return len(list(client.query("d", "SELECT FROM U WHERE name = ?", name)))
-
-
-def test_leader_rebuilds_ci_indexes_after_the_level_rises(tmp_path: Path) -> None:
-    (tmp_path / "sitecustomize.py").write_text(OLD_NODE)
-    cluster = Cluster(tmp_path, size=1)
-    upgraded = cluster.nodes[1]
-    cluster.nodes[1] = Daemon(upgraded.arguments, upgraded.log, through=["env", f"PYTHONPATH={tmp_path}"])
-    with cluster, cluster.client() as client:
-        create_users(client)
-        insert(client, CAPITAL)
-        assert client.admin.status(cluster.members[1]).cluster_level.level < 3
-        cluster.nodes[1].stop()
-        cluster.nodes[1] = upgraded
-        cluster.start()
-        assert count(client, CAPITAL) == 1
-        until(lambda: client.admin.status(cluster.members[1]).cluster_level.level >= 3, 60, "the level has risen")
-        until(lambda: not client.database("d").rebuilds, 60, "the index is rebuilt")
-        # Now lookups and writes use only the key of Unicode 14.
-        assert count(client, CAPITAL) == 1
-        with pytest.raises(DuplicateKey):
-            insert(client, CAPITAL)
 
 
 @pytest.mark.long

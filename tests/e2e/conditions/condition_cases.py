@@ -25,12 +25,11 @@ import pytest
 
 from coordinator.health.conditions import Condition, ConditionKind
 from nodes.store import keys
-from nodes.store.engine import INDEXES, META, PAGES, RECORDS, Engine
+from nodes.store.engine import PAGES, RECORDS, Engine
 from nodes.store.store import StoreFileSystem, find_current_directory
 from quiesce.errors import QuiesceError
 from quiesce.records import delete
 from quiesce.text import clock_ms
-from quiesce.v1.peer_pb2 import RebuildProgress
 from quiesce.v1.record_pb2 import OpenViewRequest, ScanRequest
 from quiesce.v1.record_pb2_grpc import RecordsStub
 from quiesce_core.repository import storage
@@ -436,41 +435,6 @@ def drop_database_under_view(site: Production) -> Case:
             assert "1 view " in run_command(site, condition)
             # The condition must end while this client still wants its view.
             yield
-
-
-@provokes(ConditionKind.DUPLICATE_KEY, "names/User.name")
-def rebuild_index_with_duplicates(site: Production) -> Case:
-    """Leave the stores as an upgrade does after the old version has given two equal names different keys.
-
-    The rebuild looks only at names with a letter whose case Unicode 16 has changed.
-    """
-    with site.connect_application() as client:
-        database_id = client.create_database("names").id
-        for statement in (
-            "CREATE CLASS User", "CREATE PROPERTY User.name STRING", "ALTER PROPERTY User.name COLLATE ci",
-            "CREATE INDEX User.name UNIQUE", "INSERT INTO User SET name = 'ɤMILE'",
-        ):  # fmt: skip
-            client.command("names", statement)
-        [index] = client.database("names").indexes
-    prefix = keys.INDEX.pack(database_id, index.id)
-    progress = RebuildProgress(records_end=keys.get_database_range(database_id)[1]).SerializeToString()
-
-    def delete_entry(engine: Engine) -> None:
-        write_to_store(
-            engine, INDEXES, {engine.open_cursor_at_end(INDEXES, keys.get_prefix_end(prefix)).rows.key(): None}
-        )
-
-    edit_stores(site, site.hosts.values(), delete_entry)
-    with site.connect_application() as client:
-        client.command("names", "INSERT INTO User SET name = 'ɤmile'")
-    edit_stores(
-        site, site.hosts.values(), lambda engine: write_to_store(engine, META, {keys.REBUILD_PREFIX + prefix: progress})
-    )
-    condition = yield
-    assert condition.remedy.startswith("Change or delete one of the two records")
-    assert "mile" not in repr(condition)
-    with site.connect_application() as client:
-        client.command("names", "DELETE FROM " + re.findall(r"#\d+:\d+", condition.summary)[0])
 
 
 # --- Certificates

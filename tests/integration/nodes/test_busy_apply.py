@@ -13,7 +13,6 @@ import pytest
 
 from nodes import daemon
 from nodes.config import parse_node_config
-from nodes.levels import BUDGET_LEVEL
 from nodes.service import serving
 from nodes.state import ReplicatedState, user_work
 from quiesce import AsyncClient, create
@@ -40,11 +39,6 @@ async def run_node(
         node = monitor.node
         assert node is not None
         async with AsyncClient(address, insecure=True, timeout_s=60) as client:
-
-            async def has_budgets() -> bool:
-                return (await client.admin.status(1)).cluster_level.level >= BUDGET_LEVEL
-
-            await async_until(has_budgets)
             yield node, client
     finally:
         running.cancel()

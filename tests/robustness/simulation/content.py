@@ -68,13 +68,11 @@ def _check_counters(where: str, database: int, tables: Tables, records: Mapping[
 
 
 def check_checksums(where: str, records: Mapping[bytes, bytes], meta: Mapping[bytes, bytes]) -> None:
-    """Check that the rolling checksums are the sums over the records that they cover."""
-    start = meta.get(keys.CHECKSUMMED_FROM)
+    """Check that the rolling checksums are the sums over the records."""
     sums: Counter[bytes] = Counter()
     for key, value in records.items():
-        if start is not None and key >= start:
-            database, cluster, position = keys.RECORD.unpack(key)
-            sums[keys.checksum_key(database, cluster)] += record_hash(position, value)
+        database, cluster, position = keys.RECORD.unpack(key)
+        sums[keys.checksum_key(database, cluster)] += record_hash(position, value)
     for key in {*sums, *(key for key in meta if key.startswith(keys.CHECKSUM_PREFIX))}:
         stored = int.from_bytes(meta.get(key, b""))
         require(stored == sums[key] % 2**128, f"{where}: the checksum {key.hex()} is not that of its records")

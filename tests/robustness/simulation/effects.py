@@ -9,7 +9,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
-from nodes.levels import BUDGET_LEVEL
 from nodes.raft.applier import Outcomes
 from nodes.raft.membership import parse_membership_change
 from nodes.raft.node import PeerMessages, Proposal, WaitingReader
@@ -208,7 +207,7 @@ class NodeEffects:
             return None
         node.log_clock.observe(node.state.store.state.log_time_ms)
         command.time_ms = node.log_clock.now_ms()
-        if command.HasField("write") and node.state.level.level >= BUDGET_LEVEL:
+        if command.HasField("write"):
             command.work_limit = node.state.compute_work_limit(command.user)
         command.proposal_id = next(self._ids)
         self._waiting[command.proposal_id] = answer

@@ -8,12 +8,11 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from nodes.levels import LEVEL
 from nodes.store import StoreView
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import node_pb2
-from quiesce.v1.peer_pb2 import BuildIndex, Command, ComputeChecksums, Outcome
+from quiesce.v1.peer_pb2 import BuildIndex, Command, Outcome
 from quiesce.v1.record_pb2 import Operation, RecordId, WriteRequest
 from tests.robustness.simulation import schema
 from tests.robustness.simulation.clients import SimulatedClient
@@ -84,29 +83,27 @@ class Workload:
         if outcome is None:
             self._made_database(Outcome())
             return
-        operations = [schema.create("Register", value=0, pad=self._pad()) for _ in range(self._plan.registers)]
-        operations += [schema.create("Account", balance=BALANCE, note=0) for _ in range(self._plan.accounts)]
-        self.clients[0].write(_write(operations), self._made_records)
+        self._make_records()
 
-    def _made_records(self, outcome: Outcome | None) -> None:
-        if outcome is None or outcome.HasField("failure"):
-            # The write may have been applied. Look for the records first.
-            self.clients[0].read(self._look_for_records, lambda: self._made_records(None), stale=False)
-            return
-        self._have(list(_rids(outcome)))
+    def _make_records(self) -> None:
+        # A write without an outcome may have been applied. So look for the records first.
+        self.clients[0].read(self._make_next_record, self._make_records, stale=False)
 
-    def _look_for_records(self, view: StoreView) -> None:
+    def _make_next_record(self, view: StoreView) -> None:
+        """Create one missing record, because a write with several operations may be above a small budget."""
         clusters = schema.Clusters.of(view.get_database(DATABASE))
-        # An earlier attempt that timed out may have been applied, too. Ignore its additional records.
-        found = [
-            (record.cluster, record.position)
-            for cluster, count in ((clusters.register, self._plan.registers), (clusters.account, self._plan.accounts))
-            for record in itertools.islice(itertools.chain(*view.scan_cluster(DATABASE, cluster)), count)
-        ]
-        if found:
-            self._have(found)
-        else:
-            self._made_schema(Outcome())
+        rids: list[Rid] = []
+        for cluster, count, operation in (
+            (clusters.register, self._plan.registers, schema.create("Register", value=0, pad=self._pad())),
+            (clusters.account, self._plan.accounts, schema.create("Account", balance=BALANCE, note=0)),
+        ):
+            # An earlier attempt that timed out may have been applied, too. Ignore its additional records.
+            records = list(itertools.islice(itertools.chain(*view.scan_cluster(DATABASE, cluster)), count))
+            if len(records) < count:
+                self.clients[0].write(_write([operation]), lambda _: self._make_records())
+                return
+            rids += [(record.cluster, record.position) for record in records]
+        self._have(rids)
 
     def _have(self, rids: list[Rid]) -> None:
         self.registers, self.accounts = rids[: self._plan.registers], rids[self._plan.registers :]
@@ -114,10 +111,6 @@ class Workload:
         states = ((rid, self._world.applied.truth.at(rid, _EVER)) for rid in self.registers)
         self._world.judge.found({rid: state for rid, state in states if state is not None})
         self._world.ready()
-        if self._plan.seed % 4:
-            # Only now, because the first write may be above a small budget.
-            raise_level = Command(raise_level=node_pb2.ClusterLevel(level=LEVEL), level=LEVEL)
-            self.clients[0].request(raise_level, lambda _: None, again=True)
         for client in self.clients:
             for _ in range(self._plan.pipeline):
                 self._next(client)
@@ -347,22 +340,18 @@ class Workload:
         client.request(command, lambda _: self._next(client), again=True)
 
     def _index(self, client: SimulatedClient) -> None:
-        """Create an index over existing records, continue its build, or drop it. Or continue the checksums."""
-        if self._rng.random() < 0.3:
-            checksum_step = ComputeChecksums(records=self._rng.choice((1, 3, 100)), bytes=1 << 20)
-            client.request(Command(compute_checksums=checksum_step, level=3), lambda _: self._next(client), again=True)
-            return
+        """Create an index over existing records, continue its build, or drop it."""
 
         def look(view: StoreView) -> None:
             database = view.get_database(DATABASE)
             found = next((index for index in database.indexes if index.name == schema.LATE), None)
             if found is None:
                 field, kind = self._rng.choice((("note", "UNIQUE"), ("colour", "UNIQUE"), ("colour", "NOTUNIQUE")))
-                command = Command(alter_schema=schema.late_index(field, kind), level=1)
+                command = Command(alter_schema=schema.late_index(field, kind), builds_indexes_in_steps=True)
             elif found.HasField("build") and not found.build.failure:
                 step = BuildIndex(database_id=database.id, index_id=found.id, records=self._rng.randint(1, 3))
                 step.bytes = self._rng.choice((1, 1 << 20))
-                command = Command(build_index=step, level=1)
+                command = Command(build_index=step)
             else:
                 self._world.counts["indexes built" if found.maintained else "indexes not built"] += 1
                 change = db.SchemaChange(drop_index=schema.LATE)

@@ -9,14 +9,12 @@ from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple, Protocol, Self, TypeVar
 
-from nodes.levels import CHECKSUMS_LEVEL, LEVEL
 from nodes.service.requests import raise_on_failure
 from nodes.store import StoreView, keys
 from nodes.store.engine import META, RECORDS, Engine
-from quiesce import AsyncClient, Client, __version__
+from quiesce import AsyncClient, Client
 from quiesce.v1.database_pb2 import Database, SchemaChange
-from quiesce.v1.node_pb2 import ClusterLevel
-from quiesce.v1.peer_pb2 import Command, ComputeChecksums, Outcome
+from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce.v1.record_pb2 import Record
 from quiesce_core.snapshot.history import Lineage
 from tests.robustness.simulation.disk import SimulatedDisk
@@ -65,10 +63,9 @@ class InProcessCluster(Faults):
         storage: a directory for RocksDB, which snapshots need; or the only replica, which the caller closes.
             None: the simulation's engine in memory, which starts much faster.
         size: the number of nodes.
-        level: the level of a new cluster.
     """
 
-    def __init__(self, storage: Path | Replica | None = None, *, size: int = 1, level: int = LEVEL) -> None:
+    def __init__(self, storage: Path | Replica | None = None, *, size: int = 1) -> None:
         super().__init__()
         self.lineage = Lineage(CLUSTER_ID, CLUSTER_ID)
         self.listeners = {node: Listener(partial(self._get_services, node)) for node in range(1, size + 1)}
@@ -85,7 +82,6 @@ class InProcessCluster(Faults):
             self.log = InstantLog(dict(enumerate(self._own_replicas, 1)), self.listeners)
             nodes = [{"node_id": node, "address": address} for node, address in self.members.items()]
             self.apply(entries.command(adopt_membership={"nodes": nodes}))
-            self.raise_level(level)
 
     def __enter__(self) -> Self:
         return self
@@ -166,11 +162,6 @@ class InProcessCluster(Faults):
     def apply(self, *commands: Command) -> Outcome:
         """Apply one entry. Return the last outcome, or raise the first failure."""
         return [raise_on_failure(outcome) for outcome in self.log.append(*commands)][-1]
-
-    def raise_level(self, level: int = LEVEL) -> None:
-        self.apply(Command(raise_level=ClusterLevel(level=level, version=__version__)))
-        while level >= CHECKSUMS_LEVEL and not self.replica.state.store.state.has_checksums:
-            self.apply(Command(compute_checksums=ComputeChecksums(records=1_000, bytes=1 << 20)))
 
     def open_store(self) -> StoreView:
         return self.replica.state.store.open_view()

@@ -3,14 +3,12 @@
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from nodes.levels import CHANGE_LOG_LEVEL
 from nodes.store import keys
 from nodes.store.store import Store
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.change_pb2 import Change, ClusterChange
 from quiesce.v1.database_pb2 import Database
-from quiesce.v1.node_pb2 import ClusterLevel
-from quiesce.v1.peer_pb2 import Command, ComputeChecksums, SetChangeLog, TrimChanges
+from quiesce.v1.peer_pb2 import Command, SetChangeLog, TrimChanges
 from quiesce_core._native import record_hash
 from tests.support.nodes.entries import Replica, command
 
@@ -32,18 +30,14 @@ def read_changes(store: Store, after: ChangePosition | None = None) -> list[Chan
 
 
 class LoggingReplica(Replica):
-    """A replica at level 3, with rolling checksums and with the change log.
+    """A replica with the change log.
 
     Commands come from `entries.py`. Set `user` of a command, and pass `statement_id=` and `time_ms=` to `write`.
     """
 
     def __init__(self, directory: Path, node_id: int = 1) -> None:
         super().__init__(directory, node_id)
-        self.apply_ok(
-            command(raise_level=ClusterLevel(level=CHANGE_LOG_LEVEL, version="0.3.0")),
-            command(compute_checksums=ComputeChecksums(records=1, bytes=1)),
-            set_change_log(),
-        )
+        self.apply_ok(set_change_log())
 
     @property
     def position(self) -> ChangePosition:

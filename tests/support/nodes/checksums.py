@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from quiesce.v1.peer_pb2 import Command, ComputeChecksums
+from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.verify_pb2 import RecordVerificationRequest
 from tests.robustness.simulation.content import check_checksums
 from tests.support.nodes import entries
 from tests.support.nodes.entries import Replica, command, create, dump_store
-
-
-def checksum_step(records: int = 1_000, size: int = 1 << 20) -> Command:
-    return command(compute_checksums=ComputeChecksums(records=records, bytes=size))
 
 
 def assert_checksums_match(replica: Replica) -> None:

@@ -70,7 +70,7 @@ def make_survivor_node(
         state = ReplicatedState(directory, node_id)
         state.apply(log[:applied])
         state.close()
-    write_identity(directory, NodeIdentity(node_id, cluster_id, MEMBERS))
+    write_identity(directory, NodeIdentity(node_id, cluster_id, MEMBERS, cluster_name=cluster_id))
     return directory
 
 
@@ -132,7 +132,7 @@ def make_killed_node(directory: Path) -> KilledNode:
     log = recover_log(data.raft, segment_bytes=_SEGMENT_BYTES).log
     state = ReplicatedState(live, 1)
     state.on_checkpoint = lambda _, log_position: data.record_log_position(log_position)
-    write_identity(live, NodeIdentity(1, "shop", MEMBERS))
+    write_identity(live, NodeIdentity(1, "shop", MEMBERS, cluster_name="shop"))
     entries: list[Entry] = []
     epoch = 0
 

@@ -92,14 +92,14 @@ def alter(*changes: db.SchemaChange, database: str = "people") -> peer_pb2.Comma
 def alter_in_steps(*changes: db.SchemaChange, database: str = "people") -> peer_pb2.Command:
     """Schema changes whose new indexes are filled by `build_index_step` afterwards."""
     made = alter(*changes, database=database)
-    made.level = 1
+    made.builds_indexes_in_steps = True
     return made
 
 
 def build_index_step(index: int = 1, records: int = 1, *, database: int = 1, size: int = 1 << 20) -> peer_pb2.Command:
     """The next step of a build."""
     step = peer_pb2.BuildIndex(database_id=database, index_id=index, records=records, bytes=size)
-    return command(build_index=step, level=1)
+    return command(build_index=step)
 
 
 def new_database(name: str = "people", *, importing: bool = False, request_id: str = "") -> peer_pb2.Command:

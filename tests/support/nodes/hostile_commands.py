@@ -403,7 +403,7 @@ COMMANDS = st.sampled_from(WEIGHTED).flatmap(
     lambda kind: st.builds(
         peer_pb2.Command,
         time_ms=mostly(st.just(0), TIMES),
-        level=st.integers(0, 1),
+        builds_indexes_in_steps=st.booleans(),
         **{kind: KINDS_OF_COMMAND[kind]},
     )
 )

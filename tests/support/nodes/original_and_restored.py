@@ -73,7 +73,6 @@ SCHEMA_CHANGES = st.one_of(
 def without_log_index(database: db.Database) -> db.Database:
     database.ClearField("changed_at")
     # A restored cluster checks its `ci` indexes when its level rises. They stay in use.
-    database.ClearField("rebuilds")
     for definition in database.classes:
         # NaN has many encodings, and equals none of them.
         definition.custom_fields["oversize"] = repr(definition.oversize)

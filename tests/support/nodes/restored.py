@@ -17,10 +17,10 @@ from quiesce_core.snapshot import Manifest, ManifestPosition
 from tests.support.nodes.entries import Replica, command
 
 
-def new_replica(directory: Path, level: int = LEVEL) -> Replica:
+def new_replica(directory: Path) -> Replica:
     """Open the store in a node's directory, and raise its level."""
     replica = Replica(directory)
-    replica.apply_ok(command(raise_level=ClusterLevel(level=level, version="test")))
+    replica.apply_ok(command(raise_level=ClusterLevel(level=LEVEL, version="test")))
     return replica
 
 

@@ -12,8 +12,6 @@ import pytest
 from hypothesis import strategies as st
 
 from nodes.levels import LEVEL
-from nodes.state.checksums import compute_checksums_step
-from nodes.state.working import WorkingState
 from nodes.store import Store, StoreLoader
 from nodes.store.keys import RECORD_HEADER
 from nodes.store.restore_workers import PageSegment
@@ -26,7 +24,7 @@ from quiesce.errors import (
 )
 from quiesce.text import clock_ms
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
-from quiesce.v1.peer_pb2 import Account, ComputeChecksums
+from quiesce.v1.peer_pb2 import Account
 from quiesce_core._native import record_hash
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, open_repository, storage
@@ -47,9 +45,6 @@ def make_checkpoint(root: Path, records: int) -> Path:
     loader.load_records(4, 3, encode_segments(loaded))
     loader.finish(1000, 3)
     store = Store(root / "store")
-    working = WorkingState(store)
-    compute_checksums_step(working, ComputeChecksums(records=records + 1, bytes=1 << 31))
-    working.flush()
     store.create_checkpoint(root / "checkpoint")
     store.close()
     return root / "checkpoint"
@@ -67,7 +62,6 @@ class MemoryStore:
     level: int = LEVEL
     next_database: int = 1
     pages_read: list[tuple[int, int, int]] = field(default_factory=list)
-    has_checksums: bool = True
     # What the checksums cover, if the records were changed behind the state machine.
     hashed_records: dict[tuple[int, int, int], tuple[int, int, bytes]] | None = None
 
@@ -114,8 +108,7 @@ class MemoryStore:
             if database_id == database.id:
                 hashes.setdefault(cluster, []).append(record_hash(position, RECORD_HEADER.pack(version, kind) + body))
         return {
-            cluster: RecordTally(len(values), add_to_checksum(b"", sum(values)) if self.has_checksums else b"")
-            for cluster, values in hashes.items()
+            cluster: RecordTally(len(values), add_to_checksum(b"", sum(values))) for cluster, values in hashes.items()
         }
 
     def iter_occupied_pages(self, database_id: int) -> Iterator[tuple[int, int, int]]:
@@ -161,7 +154,6 @@ def take_snapshot(
     node_id: int = 2,
     publish: bool = True,
     full: bool = False,
-    accepts_deltas: bool = True,
     warnings: list[str] | None = None,
 ) -> tuple[Manifest, SnapshotCounts]:
     """Make a snapshot of the store as it is, as the worker's main function does."""
@@ -173,7 +165,7 @@ def take_snapshot(
         opened, cluster_id, at, names, ([] if warnings is None else warnings).append, writing.excluded_names, full=full
     )
     maker = SnapshotBuilder(store, opened, known, Throttle(0), lambda counts: None)
-    request = SnapshotRequest(snapshot_id, cluster_id, node_id, at, databases, "test", accepts_deltas)
+    request = SnapshotRequest(snapshot_id, cluster_id, node_id, at, databases, "test")
     manifest = maker.run(request, started_ms=1_700_000_000_000 + store.index)
     if publish:
         opened.publish_manifest(manifest)

@@ -13,7 +13,7 @@ from nodes.membership.addresses import (
     resolve_initial_members,
 )
 from quiesce.addresses import format_members, parse_members
-from quiesce.errors import DamagedStore, DirectoryInUse, DirectoryNotEmpty, InvalidConfiguration
+from quiesce.errors import DamagedStore, DataDirectoryTooOld, DirectoryInUse, DirectoryNotEmpty, InvalidConfiguration
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce.v1.peer_pb2 import Membership
 from quiesce_core.daemon.configuration import read_toml
@@ -110,11 +110,18 @@ def test_identity_round_trip(tmp_path):
         assert read_identity(tmp_path) == identity
 
 
-def test_identity_in_fixed_members_format_is_read(tmp_path):
+def test_identity_of_the_first_format_is_too_old(tmp_path):
     old = {"format": 1, "node_id": 1, "cluster_id": "x", "members": {"1": "a:1", "2": "b:2"}}
     (tmp_path / IDENTITY_FILE).write_text(json.dumps(old))
-    members = {1: "a:1", 2: "b:2"}
-    assert read_identity(tmp_path) == NodeIdentity(1, "x", members, members)
+    with pytest.raises(DataDirectoryTooOld):
+        read_identity(tmp_path)
+
+
+@pytest.mark.parametrize("identity", [NodeIdentity(1, "x", {2: "a:1"}), NodeIdentity(1, "", {1: "a:1"})])
+def test_incomplete_identity_is_refused(tmp_path, identity):
+    write_identity(tmp_path, identity)
+    with pytest.raises(DamagedStore, match="is missing"):
+        read_identity(tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -124,9 +131,6 @@ def test_identity_in_fixed_members_format_is_read(tmp_path):
         "[]",
         "{}",
         json.dumps({"format": 9, "node_id": 1, "cluster_id": "x", "members": {"1": "a:1"}}),
-        json.dumps({"format": 1, "node_id": 1, "cluster_id": "x", "members": {"2": "a:1"}}),
-        json.dumps({"format": 1, "node_id": 1, "cluster_id": "", "members": {"1": "a:1"}}),
-        json.dumps({"format": 1, "node_id": 1, "cluster_id": "x", "members": ["a:1"]}),
         json.dumps({"format": 2, "node_id": 1, "cluster_id": "x", "members": {"1": "a:1"}}),
     ],
 )
@@ -196,7 +200,7 @@ def test_checkpoint_requires_its_log_position(tmp_path):
 
 
 MEMBERS = {1: "a:1", 2: "b:2", 3: "c:3"}
-IDENTITY = NodeIdentity(2, "x", MEMBERS, MEMBERS)
+IDENTITY = NodeIdentity(2, "x", MEMBERS, MEMBERS, cluster_name="x")
 
 
 def build_membership(**addresses: str) -> Membership:

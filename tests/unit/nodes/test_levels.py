@@ -4,31 +4,26 @@ import math
 import re
 import tomllib
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
 from nodes import levels
 from nodes.levels import compute_next_level
 from nodes.service.requests import Proposer
-from nodes.service.writes import WriteHandler
 from nodes.store import keys
 from nodes.store.engine import META
-from nodes.store.metadata import STORE_FORMAT
-from quiesce.errors import DatabaseReplaced, InvalidRequest, LevelTooLow, NodeBelowLevel, NotLeader, UpgradeRequired
-from quiesce.records import RID, create
+from quiesce.errors import LevelTooLow, NodeBelowLevel, NotLeader, UpgradeRequired
 from quiesce.v1.node_pb2 import ClusterLevel, HoldLevelRequest, UndrainRequest
 from quiesce.v1.peer_pb2 import AdvanceClock, Command, Outcome
-from quiesce.v1.record_pb2 import WriteRequest
 from scripts.harness.paths import ROOT
 from tests.support.nodes.entries import Replica, command, tick
 
-# The commands of version 0.1.0. Never add one: newer commands need a level in nodes/levels.py.
+# The commands of the first level. Never add one: newer commands need a level in nodes/levels.py.
 FIRST_COMMANDS = {
     "open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "drain",
     "renew_drain", "undrain", "checkpoint", "advance_clock", "change_membership", "adopt_membership",
-    "change_addresses", "build_index", "change_account",
+    "change_addresses", "build_index", "change_account", "hold_level", "append_audit_entries", "record_verification",
+    "set_key_owners", "publish_recovered", "set_change_log", "record_archived", "trim_changes",
 }  # fmt: skip
 
 
@@ -37,20 +32,22 @@ FIRST_COMMANDS = {
     [
         (1, {1: 2, 2: 2, 3: 2}, 2),
         # One member has the previous version.
-        (1, {1: 2, 2: 2, 3: 1}, 1),
+        (1, {1: 2, 2: 2, 3: 1}, None),
         # A member that is down may come back with the previous version.
-        (1, {1: 2, 2: 2}, 1),
+        (1, {1: 2, 2: 2}, None),
         # A version may be skipped.
         (1, {1: 4, 2: 3, 3: 4}, 3),
         # The level never falls.
-        (3, {1: 2, 2: 2, 3: 2}, 3),
+        (3, {1: 2, 2: 2, 3: 2}, None),
         # A node that is not a member does not count.
         (1, {1: 2, 2: 2, 3: 2, 4: 1}, 2),
     ],
 )
-def test_the_level_rises_to_what_all_members_support(present: int, supported: dict[int, int], expected: int) -> None:
+def test_the_level_rises_to_what_all_members_support(
+    present: int, supported: dict[int, int], expected: int | None
+) -> None:
     assert compute_next_level(ClusterLevel(level=present), [1, 2, 3], supported) == expected
-    assert compute_next_level(ClusterLevel(level=present, held=True), [1, 2, 3], supported) == present
+    assert compute_next_level(ClusterLevel(level=present, held=True), [1, 2, 3], supported) is None
 
 
 def raise_to(level: int) -> Command:
@@ -58,15 +55,16 @@ def raise_to(level: int) -> Command:
     return Command(raise_level=ClusterLevel(level=level, version=f"0.{level}.0"))
 
 
-def test_held_level_does_not_rise_in_either_order(tmp_path: Path) -> None:
+def test_held_level_does_not_rise_in_either_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(levels, "LEVEL", 6)
     replica = Replica(tmp_path)
-    assert replica.state.level == ClusterLevel(level=1)
-    replica.apply_ok(raise_to(2))
-    replica.apply_ok(command(hold_level=HoldLevelRequest(held=True)), raise_to(3))
+    assert replica.state.level == ClusterLevel(level=4)
+    replica.apply_ok(raise_to(5))
+    replica.apply_ok(command(hold_level=HoldLevelRequest(held=True)), raise_to(6))
     replica.reopen()
-    assert replica.state.level == ClusterLevel(level=2, version="0.2.0", held=True)
-    replica.apply_ok(command(hold_level=HoldLevelRequest(held=False)), raise_to(1))
-    assert replica.state.level == ClusterLevel(level=2, version="0.2.0")
+    assert replica.state.level == ClusterLevel(level=5, version="0.5.0", held=True)
+    replica.apply_ok(command(hold_level=HoldLevelRequest(held=False)), raise_to(4))
+    assert replica.state.level == ClusterLevel(level=5, version="0.5.0")
 
 
 def test_a_node_below_the_level_does_not_start_and_installs_nothing(
@@ -74,32 +72,24 @@ def test_a_node_below_the_level_does_not_start_and_installs_nothing(
 ) -> None:
     newer, older = Replica(tmp_path / "newer", 1), Replica(tmp_path / "older", 2)
     older.apply_ok(tick(1))
-    newer.apply_ok(raise_to(2))
+    newer.apply_ok(raise_to(5))
     # An older version need not know the format of a newer store.
     engine = newer.state.store.engine
     engine.add_changes(batch := engine.create_batch(), {META: {keys.FORMAT: b"next"}})
     engine.write(batch)
     newer.state.create_checkpoint(tmp_path / "copy")
     newer.state.close()
-    monkeypatch.setattr(levels, "LEVEL", 1)
-    with pytest.raises(NodeBelowLevel, match=r"up to 1, and the cluster has level 2.*Install version 0\.2\.0"):
+    monkeypatch.setattr(levels, "LEVEL", 4)
+    with pytest.raises(NodeBelowLevel, match=r"up to 4, and the cluster has level 5.*Install version 0\.5\.0"):
         Replica(newer.directory, 1)
     with pytest.raises(NodeBelowLevel):
         older.state.install_checkpoint(tmp_path / "copy")
     assert older.state.applied == (1, 1)
     # The entry that raises the level stops an older node, too.
-    monkeypatch.setattr(levels, "LEVEL", 1)
+    monkeypatch.setattr(levels, "LEVEL", 4)
     late = Replica(tmp_path / "late", 3)
     with pytest.raises(UpgradeRequired):
-        late(Command(raise_level=ClusterLevel(level=2), level=2))
-
-
-def test_version_0_1_0_refuses_the_store_after_the_level_has_risen(tmp_path: Path) -> None:
-    replica = Replica(tmp_path)
-    replica.apply_ok(tick(1))
-    assert replica.state.store.engine.get("meta", b"format") == STORE_FORMAT
-    replica.apply_ok(raise_to(2))
-    assert replica.state.store.engine.get("meta", b"format") != STORE_FORMAT
+        late(Command(raise_level=ClusterLevel(level=5), level=5))
 
 
 class FakeConsensus:
@@ -127,7 +117,8 @@ class Clock:
         return 1
 
 
-async def test_command_above_cluster_level_is_not_proposed() -> None:
+async def test_command_above_cluster_level_is_not_proposed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(levels, "_COMMAND_LEVELS", {"hold_level": 2})
     log, level = FakeConsensus(), ClusterLevel(level=1)
     proposals = Proposer(log, Clock(), lambda: level)  # type: ignore[arg-type]
     with pytest.raises(LevelTooLow, match="has level 1, and this request needs level 2"):
@@ -161,33 +152,4 @@ async def test_joining_node_redirects_to_leader_before_level_check() -> None:
     log.is_leader = False
     proposals = Proposer(log, Clock(), lambda: ClusterLevel(level=1))  # type: ignore[arg-type]
     with pytest.raises(NotLeader):
-        await proposals.propose(timeout_s=1, append_audit_entries={})
-
-
-@pytest.mark.parametrize(("level", "logged_id"), [(2, 0), (3, 7)])
-def test_the_database_id_gets_into_the_log_from_level_3(level: int, logged_id: int) -> None:
-    schema = SimpleNamespace(id=7, name="d")
-    reads: Any = SimpleNamespace(check_session_owner=lambda _: None, find_schema=lambda _: schema)
-    consensus: Any = FakeConsensus()
-    writes = WriteHandler(reads, reads, Proposer(consensus, reads, lambda: ClusterLevel(level=level)))
-    request = WriteRequest(database="d", database_id=7, operations=[create({}, class_name="A")])
-    assert WriteRequest.FromString(writes.validate_and_encode(request)).database_id == logged_id
-    if not logged_id:
-        request.database_id = 6
-        with pytest.raises(DatabaseReplaced):
-            writes.validate_and_encode(request)
-
-
-def test_a_write_with_a_temporary_id_needs_level_3() -> None:
-    level = ClusterLevel(level=2)
-    reads: Any = SimpleNamespace(check_session_owner=lambda _: None)
-    consensus: Any = FakeConsensus()
-    writes = WriteHandler(reads, reads, Proposer(consensus, reads, lambda: level))
-    request = WriteRequest(database="d", operations=[create({}, class_name="A", temporary_id=RID(-1, -2))])
-    with pytest.raises(LevelTooLow):
-        writes.validate_and_encode(request)
-    level.level = 3
-    writes.validate_and_encode(request)
-    request.operations[0].create.temporary_id = "#6:0"
-    with pytest.raises(InvalidRequest, match="not a temporary id"):
-        writes.validate_and_encode(request)
+        await proposals.propose(timeout_s=1, append_audit_entries={}, level=2)

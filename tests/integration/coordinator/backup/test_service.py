@@ -215,26 +215,6 @@ async def test_failure_is_typed_and_releases_lease(
         await collect(client.watch(job.id))
 
 
-async def test_full_backup_is_refused_by_old_nodes(
-    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
-) -> None:
-    coordinator, client = running
-    cluster.hooks["take_snapshot_answer"] = lambda progress: progress.ClearField("full")
-    with pytest.raises(errors.FullBackupUnsupported, match="because node"):
-        await collect(client.create(full=True))
-    assert cluster.lease is None
-    assert await coordinator.snapshots.list() == []
-
-
-async def test_client_notices_a_coordinator_that_ignores_full(
-    running: tuple[Coordinator, AsyncBackups], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    begin_job = jobs.begin_job
-    monkeypatch.setattr(jobs, "begin_job", lambda request, *rest: begin_job(replace(request, full=False), *rest))
-    with pytest.raises(errors.FullBackupUnsupported, match="because the coordinator"):
-        await collect(running[1].create(full=True))
-
-
 async def test_no_other_replica_waits_for_a_hanging_repository(
     running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,6 +18,7 @@ from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec, Policy
 from coordinator.schedule.scheduler import POLICIES, PolicyStore, Scheduler
 from coordinator.schedule.service import PoliciesService, policy_to_message, spec_from_message
 from coordinator.schedule.timetable import MissedRunMode, OverlapMode, Timetable
+from coordinator.schedule.timing import Cron
 from quiesce import errors
 from quiesce.client import AsyncPolicies
 from quiesce.errors import InvalidRequest
@@ -191,9 +192,9 @@ async def test_invalid_policies_are_rejected(running: tuple[Coordinator, AsyncPo
     assert await client.list() == []
 
 
-def test_midnight_is_stored_as_daily() -> None:
+def test_midnight_means_daily() -> None:
     message = policy_pb2.PolicySpec(name="a", schedule=policy_pb2.Schedule(cron="@midnight"))
-    assert spec_from_message(message).cron == "@daily"
+    assert Cron(spec_from_message(message).cron).fields == Cron("@daily").fields
 
 
 async def test_paused_policy_starts_no_runs_and_does_not_catch_up(running: tuple[Coordinator, AsyncPolicies]) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import shlex
 from collections.abc import Iterator
@@ -11,14 +10,13 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from nodes.store import CheckpointReader, keys
+from nodes.store import keys
 from nodes.store.engine import INDEXES, META, RECORDS
-from nodes.worker.walk import TallyMismatch, compute_store_content_id
+from nodes.worker.walk import TallyMismatch
 from quiesce.errors import ExitCode, IndexNotRestored, InvalidRequest
 from quiesce.v1 import database_pb2 as db
-from quiesce.v1.node_pb2 import ClusterLevel, RestoreExclusions
-from quiesce.v1.peer_pb2 import ComputeChecksums
-from quiesce_core.repository import RecoveryPoint, Repository, open_repository, storage, verify_snapshot
+from quiesce.v1.node_pb2 import RestoreExclusions
+from quiesce_core.repository import Repository, open_repository, storage, verify_snapshot
 from quiesce_core.snapshot import DATABASE_PAGE, Manifest
 from quiesce_core.snapshot.omissions import NEVER_INCLUDED
 from quiesce_tools.cli.main import run
@@ -36,9 +34,9 @@ def repository(tmp_path: Path) -> Repository:
 
 
 @pytest.fixture
-def people(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Replica]:
-    """A database with class A in record cluster 6. An indirect parameter is the level."""
-    replica = new_replica(tmp_path / "original", *getattr(request, "param", ()))
+def people(tmp_path: Path) -> Iterator[Replica]:
+    """A database with class A in record cluster 6."""
+    replica = new_replica(tmp_path / "original")
     replica.apply_ok(new_database(), alter(new_class("A")))
     yield replica
     replica.state.close()
@@ -106,26 +104,9 @@ def test_dictionary_keys_keep_their_owners(people: Replica, repository: Reposito
     verify_snapshot(repository, "s1")
 
 
-@pytest.mark.parametrize("people", [(2,)], indirect=True)
-def test_a_dictionary_key_that_awaits_its_rebuild_is_kept(people: Replica, repository: Repository) -> None:
-    fields = [db.IndexField(name="k", key_type="STRING", collate="ci")]
-    people.apply_ok(alter(new_index("A", "k", kind="DICTIONARY", fields=fields)))
-    people.write(create("A", k="\ua7cb"))
-    expected = people.read_index("A.k")
-    # Version 0.2.0 on Python 3.14 has folded this letter.
-    engine = people.state.store.engine
-    [(key, rid)] = entries.dump_store(people.state.store)[INDEXES]
-    batch = engine.create_batch()
-    engine.add_changes(batch, {INDEXES: {key: None, key.replace("\ua7cb".encode(), "\u0264".encode()): rid}})
-    engine.write(batch)
-    people.apply_ok(command(raise_level=ClusterLevel(level=3, version="test")))
-    assert back_up_and_restore(people, repository).read_index("A.k") == expected
-
-
 @pytest.mark.parametrize("damaged_value", [b'"y"', b"[{}"])
 def test_damaged_record_reaches_no_owner_page(people: Replica, repository: Repository, damaged_value: bytes) -> None:
     """The page of the record has no write, but the owner pages are computed from the records on the disk."""
-    people.apply_ok(command(compute_checksums=ComputeChecksums(records=1, bytes=1)))
     take_over_dictionary_keys(people)
     back_up(people, repository, "s1")
     engine = people.state.store.engine
@@ -146,26 +127,6 @@ def test_a_change_of_one_owner_uploads_one_owner_page(people: Replica, repositor
     people.write(entries.delete(6, 3))
     # The page of the record, and its owner page.
     assert back_up(people, repository, "s2").totals.pages_uploaded == 2
-
-
-@pytest.mark.parametrize("people", [(2,)], indirect=True)
-def test_below_level_3_the_snapshot_has_the_old_form(people: Replica, repository: Repository, capsys: Capture) -> None:
-    take_over_dictionary_keys(people)
-    people.apply_ok(alter(new_class("B")), alter(db.SchemaChange(drop_class="B")))
-    manifest = back_up(people, repository, "s1")
-    table = repository.read_table(manifest)
-    [row] = [row for row in table.rows if row.cluster == DATABASE_PAGE]
-    page = json.loads(next(RecoveryPoint(repository, manifest).read_segments([row])).raw)
-    assert (page["format"], "allocation" in page) == ("quiesce-database/1", False)
-    assert run(restore_arguments(repository)) == 0
-    printed = capsys.readouterr().out
-    assert "ids of dropped record clusters" in printed
-    assert "owners of DICTIONARY keys" in printed
-    # A drill computes the content id again after the level has risen.
-    replica = new_replica(people.directory.parent / "new" / "node-1")
-    replica.state.store.create_checkpoint(people.directory / "risen")
-    with CheckpointReader(people.directory / "risen") as reader:
-        assert compute_store_content_id(reader) == manifest.content_id
 
 
 @pytest.mark.parametrize("people", [(2,), (3,)], indirect=True)

@@ -10,7 +10,6 @@ import pytest
 from msgspec.structs import replace
 
 from coordinator.restore import plan_restore
-from nodes.levels import LEVEL
 from nodes.offline.restore import restore_node
 from nodes.offline.salvage import read_survivor, salvage_node
 from quiesce.errors import DamagedObject, DirectoryNotEmpty, ExitCode, StagingSharesAuthority
@@ -244,17 +243,16 @@ def production(replica: Replica, encrypted: Repository) -> Manifest:
 @pytest.mark.parametrize(
     ("request_message", "second_node", "with_users"),
     [
-        (RestoreSnapshotRequest(), NodeStatus(supported_level=LEVEL, authority_fingerprints=["old"]), True),
-        (RestoreSnapshotRequest(exclusions=RestoreExclusions(users=True)), NodeStatus(supported_level=LEVEL), False),
-        (RestoreSnapshotRequest(staging=True), NodeStatus(supported_level=LEVEL), False),
-        (RestoreSnapshotRequest(), NodeStatus(supported_level=LEVEL, staging=True), False),
-        (RestoreSnapshotRequest(), NodeStatus(node_id=2, version="0.2.0"), False),
+        (RestoreSnapshotRequest(), NodeStatus(authority_fingerprints=["old"]), True),
+        (RestoreSnapshotRequest(exclusions=RestoreExclusions(users=True)), NodeStatus(), False),
+        (RestoreSnapshotRequest(staging=True), NodeStatus(), False),
+        (RestoreSnapshotRequest(), NodeStatus(staging=True), False),
     ],
 )
 def test_all_nodes_load_the_users_or_none(
     production: Manifest, request_message: RestoreSnapshotRequest, second_node: NodeStatus, with_users: bool
 ) -> None:
-    plan = plan_restore(request_message, production, [NodeStatus(supported_level=LEVEL), second_node])
+    plan = plan_restore(request_message, production, [NodeStatus(), second_node])
     assert plan.with_users is with_users
 
 

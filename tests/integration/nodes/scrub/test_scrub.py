@@ -30,7 +30,7 @@ from quiesce.v1.database_pb2 import IndexField
 from quiesce.v1.peer_pb2 import Command
 from scripts.harness.waiting import async_until
 from tests.support.nodes import damages, entries
-from tests.support.nodes.checksums import add_people, checksum_step, record_verification
+from tests.support.nodes.checksums import add_people, record_verification
 from tests.support.nodes.directories import make_killed_node
 from tests.support.nodes.entries import Replica
 from tests.support.nodes.hostile_commands import COMMANDS, prelude
@@ -82,7 +82,7 @@ def test_changes_between_steps_are_no_damage(commands: list[Command], steps_per_
     with tempfile.TemporaryDirectory() as directory:
         replica, position = Replica(Path(directory)), ScrubPosition()
         with contextlib.closing(replica.state):
-            for command in (*prelude(), checksum_step(records=2), *commands):
+            for command in (*prelude(), *commands):
                 replica(command)
                 for _ in range(steps_per_command):
                     report = run_shortest_step(replica.state.store.engine, position)
@@ -164,7 +164,6 @@ class ScrubbedNode:
 
     def __init__(self, directory: Path) -> None:
         self.replica, self.data = Replica(directory), DataDirectory(directory)
-        self.replica.apply_ok(checksum_step())
         add_people(self.replica, 30)
         self.watermark = Watermark(lambda: 1 << 40, 1 << 20)
         self.now_ms = 100 * DAY_MS

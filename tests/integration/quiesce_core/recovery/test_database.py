@@ -15,9 +15,7 @@ from quiesce.errors import (
     DamagedObject,
     DatabaseIncomplete,
     JobTakenOver,
-    LevelTooLow,
     RecoveredDatabaseDiffers,
-    RecoveryRefused,
     RecoveryTargetExists,
     UnknownDatabase,
 )
@@ -38,7 +36,7 @@ from tests.support.core.site import RecordingAttempt, recover_whole
 from tests.support.nodes import entries
 from tests.support.nodes import original_and_restored as histories
 from tests.support.nodes.entries import Replica, alter, body, command, create, dump_store, new_class, update
-from tests.support.nodes.restored import back_up, new_replica
+from tests.support.nodes.restored import back_up
 from tests.support.sampling import EXHAUSTIVE
 
 pytestmark = pytest.mark.timeout(1_800 if EXHAUSTIVE else 300)
@@ -114,8 +112,6 @@ class RecoveredHistories(histories.OriginalAndRestored):
     def back_up_and_restore(self) -> None:
         self.snapshots += 1
         replica, cluster = self.original, InProcessCluster(self.original)
-        while not replica.state.store.state.has_checksums:
-            replica.apply_ok(command(compute_checksums={"records": 1_000, "bytes": 1 << 20}))
         manifest = back_up(replica, self.repository, f"s{self.snapshots}")
         # During the recovery, the cluster fills the unfinished indexes of the original.
         original = describe_database(replica, "people")
@@ -216,22 +212,6 @@ def test_list_of_former_databases_is_bounded_in_bytes(site: Site, monkeypatch: p
     stored = site.replica.state.store.engine.get(META, keys.FORMER_DATABASES) or b""
     assert 0 < len(stored) <= 30
     assert FormerDatabases.FromString(stored).databases[-1].name == "h"
-
-
-def test_below_level_3_a_drop_keeps_nothing_and_recovery_is_refused(site: Site, tmp_path: Path) -> None:
-    old = InProcessCluster(new_replica(tmp_path / "old", 2))
-    old.replica.apply_ok(entries.new_database(), command(drop_database={"name": "people"}))
-    assert old.replica.state.store.engine.get(META, keys.FORMER_DATABASES) is None
-    with pytest.raises(LevelTooLow):
-        recover_whole(old, RecoveryPoint(site.repository, site.manifest))
-    old.replica.state.close()
-
-
-def test_nothing_is_published_without_checksums(site: Site, tmp_path: Path) -> None:
-    fresh = InProcessCluster(new_replica(tmp_path / "fresh"))
-    with pytest.raises(RecoveryRefused, match="checksums"):
-        recover_whole(fresh, RecoveryPoint(site.repository, site.manifest))
-    fresh.replica.state.close()
 
 
 def test_dry_run_and_taken_name_change_nothing(site: Site) -> None:

@@ -16,7 +16,6 @@ from quiesce.errors import (
     FailedAfterChange,
     InvalidRequest,
     InvalidSchemaChange,
-    LevelTooLow,
     NotInSnapshot,
     PartOfOtherDatabase,
     RecordsConflict,
@@ -310,15 +309,12 @@ def test_a_vertex_that_needs_its_edges_comes_back_only_in_one_write(
     assert not site.write_count
 
 
-def test_a_low_level_or_little_free_space_changes_nothing(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_little_free_space_changes_nothing(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     site.write([create({"name": "Dan", "text": "x" * 100_000}, class_name="Person")])
     point = site.back_up()
     site.sql("DROP CLASS Person UNSAFE")
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=200_000))
     with pytest.raises(RecoveryTooLarge, match="disk space"):
-        site.recover(point, "Person")
-    site.cluster.hooks["members_answer"] = lambda members: setattr(members.level, "level", 2)
-    with pytest.raises(LevelTooLow):
         site.recover(point, "Person")
     assert site.catalog.find_class("Person") is None
 

@@ -116,13 +116,6 @@ def test_choice_fails_without_eligible_replica(
         choose_replica(survey, ReplicaCriteria(drain=DrainMode.ALWAYS, **arguments))  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize(("drain", "drained"), [(DrainMode.AUTO, False), (DrainMode.ALWAYS, True)])
-@pytest.mark.parametrize("patient", [False, True])
-def test_only_always_drains_if_the_level_allows_no_soft_drain(drain: DrainMode, drained: bool, patient: bool) -> None:
-    survey = replace(cluster(), allows_soft_drain=False)
-    assert choose_replica(survey, ReplicaCriteria(drain=drain, wait_for_spare=patient)).drain == drained
-
-
 def test_refusal_of_a_second_backup_names_the_job_and_no_node() -> None:
     assert LeaseInUse(node_id=None, job_id="j1").message().startswith("Backup j1 is running.")
 

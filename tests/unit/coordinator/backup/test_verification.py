@@ -122,14 +122,6 @@ def test_a_slow_replica_still_votes_with_its_checksum() -> None:
     )
 
 
-def test_old_nodes_with_one_base_do_not_outvote_a_node_that_read_all() -> None:
-    old = [ReplicaContentId(node, B, trusted_base=True) for node in (1, 3)]
-    assert outcome(compare(2, A, old)) == (False, (), ())
-    assert outcome(compare(2, B, [old[0], ReplicaContentId(3, A)], trusted_base=True)) == (False, (), ())
-    assert outcome(compare(2, A, [old[0], ReplicaContentId(3, B)])) == (False, (2,), ())
-    assert outcome(compare(2, B, old, trusted_base=True)) == (True, (), (1, 2, 3))
-
-
 def test_equal_checksums_do_not_hide_another_schema() -> None:
     answers = [ReplicaContentId(node, B, checksum=C) for node in (1, 3)]
     assert outcome(compare(2, A, answers, checksum=C)) == (False, (2,), ())
@@ -298,7 +290,7 @@ async def collect_content_ids(
     cluster: BackupCluster, within_s: float = 5.0, stall_s: float = 1.0
 ) -> dict[int, ReplicaContentId]:
     assert cluster.lease is not None
-    request = ComputeContentIdRequest(epoch=cluster.lease.epoch, repository="/unused")
+    request = ComputeContentIdRequest(epoch=cluster.lease.epoch)
     verification = ReplicaVerification(cluster.async_client.admin, (1, 3), request, stall_s=stall_s)
     results = await verification.collect_results(ReplicaContentId(2, NOTHING), within_s)
     return {result.node_id: result for result in results}

@@ -46,7 +46,7 @@ def test_snapshot_is_too_old_within_one_interval_or_six_hours(interval_ms: int) 
 def test_scrub_is_overdue_by_the_clock_of_its_node() -> None:
     scrub = {"period_ms": DAY_MS, "deadline_ms": 5}
     assert not find_problems({"scrub": scrub, "clock_ms": 5})
-    assert not find_problems({"clock_ms": 6}), "version 0.2.0 has no scrub"
+    assert not find_problems({"clock_ms": 6}), "a node without data has no scrub"
     assert [*find_problems({"scrub": scrub, "clock_ms": 6})] == [ConditionKind.SCRUB_OVERDUE]
     damaged = {"scrub": scrub | {"damage": "x"}, "clock_ms": 6, "diverged_nodes": [1]}
     assert [*find_problems(damaged)] == [ConditionKind.NODE_DAMAGED]
@@ -171,7 +171,7 @@ def test_earliest_link_is_named(certificate_days: int, authority_days: int, expe
 
 def test_drain_of_a_backup_is_no_condition_for_six_hours() -> None:
     lease = ReplicaLease(node_id=1, soft=True, acquired_ms=NOW_MS)
-    status = {"serving": SERVING_STATE_DRAINED, "allows_soft_drain": True, "lease": lease}
+    status = {"serving": SERVING_STATE_DRAINED, "lease": lease}
     assert not find_problems(status | {"log_time_ms": NOW_MS + 5 * HOUR_MS})
     assert [*find_problems(status | {"log_time_ms": NOW_MS + 7 * HOUR_MS})] == [ConditionKind.NODE_NOT_SERVING]
 

@@ -28,7 +28,7 @@ class FakeNode:
         self.alternative_addresses = {}
         self.apply(*commands)
         if read_identity(directory) is None:
-            write_identity(directory, NodeIdentity(2, "x", MEMBERS, MEMBERS))
+            write_identity(directory, NodeIdentity(2, "x", MEMBERS, MEMBERS, cluster_name="x"))
 
     def apply(self, *commands):
         for command in commands:

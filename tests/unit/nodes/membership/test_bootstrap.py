@@ -22,7 +22,6 @@ from nodes.data_directory import (
 from nodes.membership.bootstrap import Bootstrap
 from quiesce.errors import DamagedStore, DirectoryLost, DiskFailed
 from quiesce.v1.peer_pb2 import MeetResponse
-from quiesce_core.snapshot.containers import seal_json
 from quiesce_core.snapshot.history import Lineage
 from tests.support.sampling import EXHAUSTIVE
 
@@ -88,26 +87,6 @@ def test_a_directory_of_an_earlier_installation_does_not_get_the_new_id(tmp_path
     meeting.record_and_build_response(1)
     with pytest.raises(DirectoryLost):
         restart(tmp_path).process_response(1, build_participating_response("new"))
-
-
-def test_name_becomes_id_with_member_of_previous_version(tmp_path: Path) -> None:
-    meeting = create_node(tmp_path, 2)
-    meeting.record_and_build_response(3)
-    meeting.process_response(3, MeetResponse(has_met_all=True))
-    meeting.process_response(1, build_waiting_response("random"))
-    assert meeting.missing_members == {1}
-    meeting.process_response(1, build_waiting_response("shop"))
-    assert not meeting.missing_members
-    assert meeting.commit_cluster_id().cluster_id == "shop"
-
-
-def test_bootstrap_begun_by_previous_version_keeps_its_id(tmp_path: Path) -> None:
-    (tmp_path / "meeting").write_bytes(seal_json({"answered": [2]}))
-    write_identity(tmp_path, NodeIdentity(1, "shop", {1: "h:1", 2: "h:2"}))
-    meeting = restart(tmp_path)
-    meeting.process_response(2, build_participating_response("shop"))
-    assert not meeting.missing_members
-    assert meeting.commit_cluster_id().cluster_id == "shop"
 
 
 def test_unrecorded_response_is_not_sent(tmp_path: Path) -> None:

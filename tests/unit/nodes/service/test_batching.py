@@ -12,13 +12,11 @@ from unittest import mock
 
 import pytest
 
-from nodes.levels import LEVEL, set_and_check_level
 from nodes.service.records import RecordsService
 from nodes.store import StoreView
 from quiesce.errors import DamagedStore, InvalidRequest, NotLeader, Overloaded, SessionExpired
 from quiesce.limits import BATCHED_REQUESTS, LARGE_RESPONSES, OPEN_BATCHED_REQUESTS
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_DEVELOPER
-from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce.v1.record_pb2 import (
     READ_CONSISTENCY_STALE,
@@ -32,7 +30,6 @@ from quiesce.v1.record_pb2 import (
     RecordId,
     WriteRequest,
 )
-from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Authorizer, Caller
 from quiesce_core.server.calls import Context
@@ -88,9 +85,6 @@ class StubRecordsService(RecordsService):
 
     def check_accepts_writes(self) -> None:
         raise NotLeader(node_id=1, leader_address="b:2")
-
-    def find_schema(self, database: str) -> None:
-        return None
 
     def create_pool(self, name: str, capacity: int) -> Pool:
         return Pool(name, capacity, lambda _, detail: Overloaded(node_id=1, detail=detail, retry_ms=100))
@@ -192,14 +186,7 @@ class FakeLog:
         self.replica = replica
         self.proposed: list[int] = []
         self.barriers = 0
-        self.level = ClusterLevel(level=LEVEL)
         self.authorizer = Authorizer(lambda: b"")
-
-    def check_level(self, command: Command) -> None:
-        set_and_check_level(command, self.level)
-
-    def find_schema(self, database: str) -> DatabaseSchema | None:
-        return self.replica.state.store.state.databases.get(database)
 
     def check_accepts_writes(self) -> None:
         pass
@@ -282,17 +269,15 @@ async def test_small_writes_of_one_call_share_an_entry_and_have_their_own_outcom
             assert extract_field([record.body for record in records], "name") == names
 
 
-async def test_a_put_needs_the_right_to_restore_and_level_3_and_is_audited(log: FakeLog) -> None:
+async def test_a_put_needs_the_right_to_restore_and_is_audited(log: FakeLog) -> None:
     log.replica.apply_ok(write(create("Person")), write(delete(6, 0)))
     plain = Part(write=WriteRequest(database="people", operations=[create("Person")]))
     mixed = Part(write=WriteRequest(database="people", operations=[create("Person"), put(6, 0, body("Person"))]))
-    for role, level, reason, audited in (
-        (ROLE_DEVELOPER, 3, "NOT_ALLOWED", ["NOT_ALLOWED"]),
-        (ROLE_ADMIN, 2, "LEVEL_TOO_LOW", []),
-        (ROLE_ADMIN, 3, "", ["OK"]),
+    for role, reason, audited in (
+        (ROLE_DEVELOPER, "NOT_ALLOWED", ["NOT_ALLOWED"]),
+        (ROLE_ADMIN, "", ["OK"]),
     ):
         CALLER.set(Caller("ada", ROLE_RIGHTS[role]))
-        log.level.level = level
         assert [part.error.reason for part in await execute_batch(log, plain, mixed)] == ["", reason]
         entries = log.authorizer.audit.pop_batch()
         assert [(entry.user, entry.call, entry.result) for entry in entries] == [

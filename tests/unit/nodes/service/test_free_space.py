@@ -247,7 +247,7 @@ def test_leader_refuses_a_session_only_if_a_majority_has_no_reserve() -> None:
 @pytest.mark.parametrize("free", [900, 100])
 async def test_full_disk_refuses_growth_first_and_backups_last(free: int) -> None:
     node = FakeNode()
-    proposals = Proposer(node, FakeLogClock(), lambda: ClusterLevel(level=1))  # type: ignore[arg-type]
+    proposals = Proposer(node, FakeLogClock(), ClusterLevel)  # type: ignore[arg-type]
     proposals.admit_command = make_monitor(free, node)[2].admit_command
     with pytest.raises(DiskFull):
         await proposals.propose_writes([b"data"], timeout_s=1)

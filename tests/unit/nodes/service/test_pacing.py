@@ -157,7 +157,7 @@ async def test_control_commands_and_coordinators_never_wait() -> None:
             return 1
 
     log: Any = Log()
-    proposals = Proposer(log, log, lambda: ClusterLevel(level=3), apply.seconds)
+    proposals = Proposer(log, log, ClusterLevel, apply.seconds)
     proposals.compute_work_limit = lambda _: 7
     await proposals.propose_writes([b""], timeout_s=1)
     await proposals.propose(timeout_s=100, alter_schema={"database": "people"})
@@ -184,7 +184,7 @@ async def test_commands_without_a_budget_go_one_at_a_time(kind: str) -> None:
         return Outcome()
 
     log: Any = SimpleNamespace(propose=propose, now_ms=lambda: 1, get_write_limit=lambda: math.inf)
-    proposals, command = Proposer(log, log, lambda: ClusterLevel(level=3)), dict[str, Any]({kind: {}})
+    proposals, command = Proposer(log, log, ClusterLevel), dict[str, Any]({kind: {}})
     await asyncio.gather(*(proposals.propose(timeout_s=10, **command) for _ in range(3)))
     assert started_s == [0, 1, 2]
 
@@ -196,7 +196,7 @@ class SlowedLog:
         self.write_limit = 100_000.0
         self.written: defaultdict[str, int] = defaultdict(int)
         log: Any = self
-        self.proposals = Proposer(log, log, lambda: ClusterLevel(level=3))
+        self.proposals = Proposer(log, log, ClusterLevel)
 
     def now_ms(self) -> int:
         return 1

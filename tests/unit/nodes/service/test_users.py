@@ -168,7 +168,6 @@ async def test_no_answer_has_the_hash_of_a_token_and_ids_revoke(tmp_path: Path) 
         assert hash_token(first.token) not in str(answer)
     stored_ids = [info.id for info in replica.state.store.state.accounts["ada"].user.tokens]
     assert stored_ids == [hash_token(first.token), hash_token(second.token)]
-    # Version 0.2.0 has answered with the whole hash.
     for token_id in (first.info.id, hash_token(second.token)):
         await service.RevokeTokens(RevokeTokensRequest(user="ada", id=token_id), context)
     assert not replica.state.store.state.accounts["ada"].user.tokens
@@ -178,8 +177,8 @@ async def test_a_session_belongs_to_the_user_who_has_opened_it(tmp_path: Path) -
     replica, nothing = Replica(tmp_path), cast("Any", None)
     reads = ViewProvider(nothing, replica.state)
     opened = [
-        replica.apply_ok(command(open_session=OpenSessionRequest(client=client)))[0].open_session.session_id
-        for client in ("ada\nshop", "of an earlier version")
+        replica.apply_ok(command(open_session={}, session_owner=owner))[0].open_session.session_id
+        for owner in ("ada", "")
     ]
     replica.reopen()
     for name in ("ada", "bob"):

@@ -175,12 +175,14 @@ class FakeLeader:
         return peer_pb2.Outcome()
 
 
-@pytest.mark.parametrize(("records", "level"), [(INDEX_BUILD_BATCH_RECORDS, 0), (INDEX_BUILD_BATCH_RECORDS + 1, 1)])
-async def test_only_a_large_index_needs_nodes_that_build_in_steps(records: int, level: int) -> None:
+@pytest.mark.parametrize(
+    ("records", "in_steps"), [(INDEX_BUILD_BATCH_RECORDS, False), (INDEX_BUILD_BATCH_RECORDS + 1, True)]
+)
+async def test_only_a_large_index_is_built_in_steps(records: int, in_steps: bool) -> None:
     leader: Any = FakeLeader(make_schema(0), records=records)
     request = db.AlterSchemaRequest(database="people", changes=[new_index("A", "k")])
     await DatabasesService(leader, leader, leader, mock.MagicMock()).AlterSchema(request, FakeContext())
-    assert leader.proposed == {"alter_schema": request, "level": level, "frees_space": False}
+    assert leader.proposed == {"alter_schema": request, "builds_indexes_in_steps": in_steps, "frees_space": False}
 
 
 @pytest.mark.parametrize(
@@ -225,3 +227,10 @@ async def test_drop_of_a_class_may_use_the_reserve() -> None:
 def test_json_that_would_spoil_exports_is_refused(change: dict[str, object]) -> None:
     with pytest.raises(InvalidRequest, match="not the JSON that an export needs"):
         validate_alter_request(db.AlterSchemaRequest(database="d", changes=[change]))
+
+
+def test_temporary_id_must_not_be_a_record_id() -> None:
+    operation = create("A")
+    operation.create.temporary_id = "#6:0"
+    with pytest.raises(InvalidRequest, match="not a temporary id"):
+        validate_and_encode_write(record_pb2.WriteRequest(database="d", operations=[operation]))

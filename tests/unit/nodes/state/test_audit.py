@@ -31,8 +31,8 @@ def append(
     time_ms: int = 0,
     maximum: int = 100,
     delete_before_ms: int = 0,
-    user: str = "",
-    share: int = 0,
+    user: str = "ada",
+    share: int = 10_000,
 ) -> Command:
     entries = [AuditEntry(chain=chain, user=user, call=call, subject={"name": "a", "database": "b"}) for call in calls]
     fields = {"id": request.encode(), "entries": entries, "maximum": maximum, "delete_before_ms": delete_before_ms}
@@ -76,7 +76,9 @@ def test_one_user_cannot_push_out_the_entries_of_others(tmp_path: Path) -> None:
     replica.apply_ok(append("1", "drop", user="ada", maximum=4, share=2))
     replica.apply_ok(append("2", *"abcdefgh", user="eve", maximum=4, share=2))
     replica.reopen()
-    replica.apply_ok(append("3", "i", user="eve", maximum=4, share=2), append("4", *"stuvwxyz", maximum=4, share=2))
+    replica.apply_ok(
+        append("3", "i", user="eve", maximum=4, share=2), append("4", *"stuvwxyz", user="", maximum=4, share=2)
+    )
     assert calls(replica) == ["drop", "a", "b"]
     assert (calls(replica, AUDIT_CHAIN_OVERFLOW), calls(replica, AUDIT_CHAIN_ANONYMOUS)) == ([*"fghi"], [*"wxyz"])
     # The share is free again after its entries are deleted.

@@ -99,7 +99,6 @@ def test_failures_retries_and_the_system_database_leave_no_change(replica: Loggi
     session = {"session_id": opened.open_session.session_id, "sequence": 1}
     assert len(replica.apply_and_read(write(create("Person"), **session))) == 1
     before = replica.position
-    # A leader below level 3 has removed the statement id from the first attempt.
     replica.apply_ok(write(create("Person"), statement_id=7, **session))
     replica.apply_refused(write(create("Person"), delete(PERSON, 9)))
     replica.apply_refused(alter(new_class("City"), db.SchemaChange(drop_class="Missing")))
@@ -252,7 +251,7 @@ def test_lost_change_is_damage(replica: LoggingReplica) -> None:
 
 
 def test_column_family_exists_only_after_the_log_was_on(tmp_path: Path) -> None:
-    """An older version must be able to open the store. And copies of the store have the changes."""
+    """Copies of the store have the changes."""
     replica = Replica(tmp_path / "1")
     replica.apply_ok(new_database(), alter(new_class("Person")), write(create("Person")))
     replica.reopen()

@@ -12,15 +12,14 @@ from hypothesis import strategies as st
 
 from nodes.state.divergence import list_diverged_members
 from nodes.store import keys
-from nodes.store.engine import META
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.peer_pb2 import Command, Membership
 from quiesce.v1.verify_pb2 import RecordVerificationRequest
 from quiesce_core._native import record_hash, segment_checksum
 from scripts.harness.reference_segments import encode_page
 from tests.support.nodes import entries
-from tests.support.nodes.checksums import add_people, assert_checksums_match, checksum_step, record_verification
-from tests.support.nodes.entries import Replica, body, command, create, delete, dump_store, fill, update
+from tests.support.nodes.checksums import add_people, assert_checksums_match, record_verification
+from tests.support.nodes.entries import Replica, body, command, create, delete, fill, update
 from tests.support.nodes.hostile_commands import COMMANDS, prelude
 from tests.support.sampling import examples
 
@@ -49,38 +48,7 @@ def test_a_segment_has_the_sum_of_its_records() -> None:
     assert segment_checksum(2, segment) != segment_checksum(1, segment)
 
 
-def test_a_store_has_no_checksums_before_the_first_step(replica: Replica) -> None:
-    add_people(replica, 3)
-    assert not replica.state.store.state.has_checksums
-    assert not list(replica.state.store.engine.scan(META, *keys.get_checksums_range(1)))
-
-
-def test_steps_survive_restarts_and_writes_on_both_sides(replica: Replica) -> None:
-    cluster = add_people(replica, 10)
-    for number in range(4):
-        assert not replica.state.store.state.has_checksums
-        changes = (update(cluster, position, body("Person", round=number)) for position in range(10))
-        replica.apply_ok(
-            entries.write(create("Person"), *changes), checksum_step(records=4), entries.write(create("Person"))
-        )
-        replica.reopen()
-        assert_checksums_match(replica)
-        if replica.state.store.state.has_checksums:
-            break
-    assert replica.state.store.state.has_checksums
-    before = dump_store(replica.state.store)
-    replica.apply_ok(checksum_step())
-    assert dump_store(replica.state.store) == before
-
-
-def test_a_step_ends_after_its_bytes(replica: Replica) -> None:
-    cluster = add_people(replica, 10)
-    replica.apply_ok(checksum_step(size=1))
-    assert replica.state.store.state.checksummed_from == keys.RECORD.pack(1, cluster, 9)
-
-
 def test_checksums_follow_batches_imports_and_drops(replica: Replica) -> None:
-    replica.apply_ok(checksum_step())
     cluster = add_people(replica, 5)
     imported = [(3, 2, body(n=3)), (2000, 1, body(n=4))]
     for change in (
@@ -102,19 +70,16 @@ def test_checksums_follow_batches_imports_and_drops(replica: Replica) -> None:
 
 def test_a_failed_write_changes_no_checksum(replica: Replica) -> None:
     cluster = add_people(replica, 2)
-    replica.apply_ok(checksum_step())
     replica.apply_refused(entries.write(create("Person"), delete(cluster, 0), delete(cluster, 99)))
 
 
 @settings(max_examples=examples(60), deadline=None, suppress_health_check=list(HealthCheck))
-@given(
-    st.lists(st.lists(COMMANDS | st.integers(1, 3).map(checksum_step), min_size=1, max_size=4), min_size=3, max_size=8)
-)
+@given(st.lists(st.lists(COMMANDS, min_size=1, max_size=4), min_size=3, max_size=8))
 def test_checksums_follow_random_commands(log: list[list[Command]]) -> None:
     with tempfile.TemporaryDirectory() as directory:
         replica = Replica(Path(directory))
         try:
-            for commands in (*([first] for first in prelude()), [checksum_step(2)], *log, [checksum_step()]):
+            for commands in (*([first] for first in prelude()), *log):
                 replica(*commands)
                 assert_checksums_match(replica)
         finally:

@@ -37,12 +37,11 @@ from tests.support.sampling import examples
 ADA, BOB = body("Person", name="Ada"), body("Person", name="Bob")
 
 
-def open_people(directory: Path, level: int = 3) -> Replica:
+def open_people(directory: Path) -> Replica:
     """Return a replica in which Ada (#6:0) is deleted, and Bob (#6:1) exists."""
-    replica = new_replica(directory, level)
+    replica = new_replica(directory)
     name = db.PropertyDefinition(name="name", type="STRING", mandatory=True)
     replica.apply_ok(
-        checksums.checksum_step(),
         new_database(),
         alter(new_class("Person", properties=[name]), new_index("Person", "name")),
     )
@@ -114,13 +113,10 @@ def test_a_record_never_has_a_version_twice(actions: list[str]) -> None:
         replica.state.close()
 
 
-@pytest.mark.parametrize(("level", "entry_count"), [(2, 0), (3, 1)])
-def test_highest_versions_begin_with_level_3_and_end_with_their_database(
-    tmp_path: Path, level: int, entry_count: int
-) -> None:
-    replica = open_people(tmp_path, level)
+def test_highest_versions_end_with_their_database(tmp_path: Path) -> None:
+    replica = open_people(tmp_path)
     replica.apply_ok(write(update(PERSON, 1, BOB)))
-    assert len(list(replica.state.store.engine.scan(META, *keys.get_highest_versions_range(1)))) == entry_count
+    assert len(list(replica.state.store.engine.scan(META, *keys.get_highest_versions_range(1)))) == 1
     replica.apply_ok(command(drop_database=db.DropDatabaseRequest(name="people")))
     assert not list(replica.state.store.engine.scan(META, *keys.get_highest_versions_range(1)))
     replica.state.close()

@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 
 from nodes.state import sessions
-from nodes.state.sessions import encode_session_label
 from nodes.store import keys
 from nodes.store.engine import META
 from quiesce.v1 import record_pb2
@@ -112,26 +111,6 @@ def test_a_request_without_operations_settles_a_number(replica: Replica) -> None
     late = write(create("Person"), session_id=session, sequence=3)
     assert replica.apply_refused(late)[0] == "SEQUENCE_REUSED"
     assert len(replica.read_bodies(6)) == 2
-
-
-def test_retry_after_the_level_has_risen_is_the_same_request(replica: Replica) -> None:
-    """Below level 3, the leader removes `database_id`."""
-    session, ada = open_session(replica), create("Person", name="Ada")
-    first = replica.apply_ok(write(ada, session_id=session, sequence=1))
-    assert replica.apply_ok(write(ada, session_id=session, sequence=1, database_id=1)) == first
-
-
-def test_outcome_without_digest_is_returned(replica: Replica) -> None:
-    session = open_session(replica)
-    ada = write(create("Person", name="Ada"), session_id=session, sequence=1)
-    first = replica.apply_ok(ada)
-    engine = replica.state.store.engine
-    batch = engine.create_batch()
-    engine.select_column_family(batch, META)
-    batch[keys.outcome_key(session, 1)] = first[0].SerializeToString()
-    engine.write(batch)
-    replica.reopen()
-    assert replica.apply_ok(ada) == first
 
 
 def test_the_digest_of_a_request_never_changes() -> None:
@@ -258,8 +237,7 @@ def test_user_who_holds_most_loses_sessions(
     replica.apply_ok(new_database(), alter_schema(new_class("Person")))
     writes = []
     for number, owner in enumerate(["ada"] + ["flooder"] * 10):
-        request = record_pb2.OpenSessionRequest(client=encode_session_label(owner=owner, client="test"))
-        [opened] = replica.apply_ok(command(1000 + number, open_session=request))
+        [opened] = replica.apply_ok(command(1000 + number, open_session={}, session_owner=owner))
         writes.append(write(create("Person"), session_id=opened.open_session.session_id, sequence=1))
         replica.apply_ok(writes[-1])
         if number == 5:
@@ -296,8 +274,3 @@ def test_a_sequence_is_needed(replica: Replica) -> None:
     assert replica.write(create("Person"), session_id=session).failure.reason == "INVALID_REQUEST"
     assert replica.write(create("Person"), session_id=12345, sequence=1).failure.reason == "SESSION_EXPIRED"
     assert dump_store(replica.state.store) == before
-
-
-@pytest.mark.parametrize(("owner", "label"), [("ada", "ada\nbob app"), ("", "bob app")])
-def test_client_name_cannot_pass_for_owner(owner: str, label: str) -> None:
-    assert encode_session_label(owner=owner, client="bob\napp") == label

@@ -193,15 +193,6 @@ def test_garbage_collector_pauses_only_during_a_write(replica: Replica, monkeypa
     assert (during_write, gc.isenabled()) == ([False, False], True)
 
 
-def test_lower_levels_have_no_budget(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(write_budget, "WRITE_WORK", 0)
-    monkeypatch.setattr(write_budget, "RECORD_KEYS_WORK", 0)
-    replica = new_replica(tmp_path, 2)
-    replica.apply_ok(new_database(), alter(new_class("A"), new_index("A", "k")))
-    replica.apply_ok(write(create("A", k="a"), create("A", k="b")))
-    replica.state.close()
-
-
 def test_indexes_over_few_but_costly_records_are_built_in_steps(
     replica: Replica, monkeypatch: pytest.MonkeyPatch
 ) -> None:

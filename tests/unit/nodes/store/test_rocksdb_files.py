@@ -148,14 +148,3 @@ def test_current_file_bit_flip_is_detected_and_removes_nothing(tmp_path: Path) -
         with pytest.raises(DamagedStore, match="CURRENT"):
             Store(tmp_path)
     assert len(list(tmp_path.iterdir())) == 5
-
-
-def test_an_older_file_without_a_checksum_is_read(tmp_path: Path) -> None:
-    (tmp_path / "store-3").mkdir()
-    (tmp_path / CURRENT_FILE).write_text("store-3")
-    assert find_current_directory(tmp_path) == tmp_path / "store-3"
-    # One bit away, and a name that is made where nothing is there yet.
-    (tmp_path / CURRENT_FILE).write_text("store-1")
-    with pytest.raises(DamagedStore, match="store-1 is missing"):
-        Store(tmp_path)
-    assert (tmp_path / "store-3").exists()

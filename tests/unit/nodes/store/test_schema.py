@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 
-from nodes.state import index_changes
 from nodes.store import keys
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA
 from quiesce.v1 import database_pb2 as db
@@ -335,19 +334,6 @@ def test_the_super_classes_of_a_class_are_bounded(replica: Replica) -> None:
 
     replica.apply_ok(alter(*chain(0, 201)))
     assert "more than 200 super-classes" in detail(replica, *chain(201, 202))
-
-
-def test_many_short_index_keys_are_too_many_below_level_3(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each takes time, however short it is: a batch of 36 KB with a thousand records and indexes took ten seconds."""
-    indexes = [
-        Change(create_index=db.IndexDefinition(name=f"i{n}", type="NOTUNIQUE", class_name="A", fields=[FIELD]))
-        for n in range(40)
-    ]
-    monkeypatch.setattr(index_changes, "MAX_KEY_BYTES", index_changes.MAX_KEY_BYTES // 100)
-    replica.apply_ok(alter(new_class("A"), *indexes))
-    replica.apply_ok(write(*[create("A", k=n) for n in range(100)]))
-    reason, fields = replica.apply_refused(write(*[create("A", k=n) for n in range(300)]))
-    assert (reason, fields["unit"]) == ("BATCH_TOO_LARGE", "bytes of index keys")
 
 
 def test_a_write_does_not_rewrite_the_schema(replica: Replica) -> None:

@@ -41,12 +41,11 @@ def publish_with_rows(repository: Repository, manifest: Manifest, rows: list[Seg
 
 
 @settings(max_examples=examples(100), deadline=None)
-@given(RECORD_CHANGES, RECORD_CHANGES, st.booleans(), st.booleans())
+@given(RECORD_CHANGES, RECORD_CHANGES, st.booleans())
 def test_wrong_base_or_stamp_never_corrupts_snapshot(
     other_history: list[tuple[int, int, int, bytes | None]],
     own_history: list[tuple[int, int, int, bytes | None]],
     stamps_are_lost: bool,
-    has_checksums: bool,
 ) -> None:
     other, store = build_sample_store(pages=2, per_page=3), build_sample_store(pages=2, per_page=3)
     stamps = dict(store.stamps)
@@ -54,7 +53,6 @@ def test_wrong_base_or_stamp_never_corrupts_snapshot(
         for change in history:
             target.put(*change)
     store.index += 100
-    store.has_checksums = has_checksums
     if stamps_are_lost:
         store.stamps = stamps
     with tempfile.TemporaryDirectory() as directory:
@@ -117,18 +115,6 @@ def test_damaged_record_never_reaches_an_incremental_snapshot(
         store.records = store.hashed_records
         assert take_snapshot(store, repository, "other")[0].content_id == right_content_id
         verify_snapshot(repository, "other")
-
-
-def test_a_store_without_checksums_is_read_whole_and_counted(tmp_path: Path) -> None:
-    store = build_sample_store()
-    store.has_checksums = False
-    take_snapshot(store, tmp_path, "s1")
-    manifest, counts = take_snapshot(store, tmp_path, "s2")
-    assert (counts.pages_reused, counts.pages_uploaded, manifest.reread_why) == (0, 0, "")
-    store.hashed_records = dict(store.records)
-    del store.records[1, 9, 7]
-    with pytest.raises(TallyMismatch, match="has 79 records instead of 80"):
-        take_snapshot(store, tmp_path, "s3")
 
 
 def test_pages_of_a_base_without_checksums_are_read_once(tmp_path: Path) -> None:

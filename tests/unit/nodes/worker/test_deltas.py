@@ -10,10 +10,10 @@ import pytest
 from nodes.worker import deltas
 from nodes.worker import snapshot as snapshot_module
 from quiesce.errors import RepositoryUnusable
-from quiesce_core.repository import DirectoryStore, RecoveryPoint, markers, open_repository, storage, verify_snapshot
+from quiesce_core.repository import DirectoryStore, markers, open_repository, storage, verify_snapshot
 from quiesce_core.repository.keys import create_repository, generate_key
 from quiesce_core.snapshot import Manifest
-from quiesce_core.snapshot.pages import DELTAS_LEVEL, PAGE_POSITIONS
+from quiesce_core.snapshot.pages import PAGE_POSITIONS
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
 from tests.support.repository.contents import read_live_records, read_snapshot_records
 from tests.support.repository.stores import WatchedStore
@@ -160,30 +160,15 @@ def test_failing_storage_fails_the_backup(tmp_path: Path, monkeypatch: pytest.Mo
         take_snapshot(store, tmp_path, "s2")
 
 
-@pytest.mark.parametrize("full_segments", [False, True])
-def test_deltas_of_a_dead_worker_are_reused_only_as_deltas(tmp_path: Path, full_segments: bool) -> None:
+def test_deltas_of_a_dead_worker_are_reused(tmp_path: Path) -> None:
     store = build_store(10, 200)
     take_snapshot(store, tmp_path, "s1")
     change_each_page(store, 0)
     draft, _ = take_snapshot(store, tmp_path, "s2", publish=False)
     change_each_page(store, 1, pages=1)
-    second, _ = take_snapshot(store, tmp_path, "s2", node_id=3, accepts_deltas=not full_segments)
-    assert (set(draft.packs) < set(second.packs)) is not full_segments
+    second, _ = take_snapshot(store, tmp_path, "s2", node_id=3)
+    assert set(draft.packs) < set(second.packs)
     assert_restorable(tmp_path, second, store)
-
-
-@pytest.mark.parametrize(("level", "accepts_deltas"), [(DELTAS_LEVEL - 1, True), (DELTAS_LEVEL, False)])
-def test_snapshot_has_the_old_format_beside_older_versions(tmp_path: Path, level: int, accepts_deltas: bool) -> None:
-    store = build_store(10, 200)
-    take_snapshot(store, tmp_path, "s1")
-    change_each_page(store, 0)
-    take_snapshot(store, tmp_path, "s2")
-    store.level = level
-    change_each_page(store, 1, pages=PAGES // 2)
-    third, _ = take_snapshot(store, tmp_path, "s3", accepts_deltas=accepts_deltas)
-    assert third.format == 1
-    assert not RecoveryPoint(open_repository(tmp_path), third).table.has_deltas
-    assert_restorable(tmp_path, third, store)
 
 
 def test_pack_with_one_tiny_delta_is_not_sparse(tmp_path: Path) -> None:

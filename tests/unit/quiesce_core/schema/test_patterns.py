@@ -9,7 +9,6 @@ from unittest import mock
 
 import pytest
 
-from nodes.levels import PATTERN_STEPS_LEVEL
 from nodes.service.databases import DatabasesService
 from quiesce.errors import InvalidSchemaChange
 from quiesce.limits import PATTERN_STEPS
@@ -19,7 +18,7 @@ from quiesce_core.schema.patterns import build_pattern, check_pattern_steps, com
 from quiesce_core.server.shares import AdmissionController
 from tests.support.core.export_builder import CLUSTERS, INDEXES, SCHEMA, build_record_json, write_export
 from tests.support.core.patterns import COSTLY_PATTERNS, JAVA_MATCHES
-from tests.support.nodes.entries import Replica, alter, command, create, new_class, new_database
+from tests.support.nodes.entries import Replica, alter, create, new_class, new_database
 from tests.support.nodes.entries import write as written
 
 ABOVE_THE_LIMIT = "[" + r"\pL" * 1_350 + "]{1,3}|(1?){250}2(3*){700}"
@@ -110,11 +109,12 @@ def test_patterns_are_found_in_every_kind_of_change() -> None:
     assert [change.WhichOneof("change") for change in changes if not list_new_patterns([change])] == ["alter_class"]
 
 
-def test_patterns_of_a_database_share_the_limit_from_level_3_on(tmp_path: Path) -> None:
+def test_patterns_of_a_database_share_the_limit(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
     replica.apply_ok(new_database())
-    replica.apply_ok(alter(declare(ABOVE_THE_LIMIT, name="Old")))
-    replica.apply_ok(command(raise_level={"level": PATTERN_STEPS_LEVEL}))
+    # An old snapshot may have such a class.
+    with mock.patch("nodes.state.databases.check_pattern_steps"):
+        replica.apply_ok(alter(declare(ABOVE_THE_LIMIT, name="Old")))
     replica.reopen()
     replica.apply_ok(written(create("Old", p0="aaa")))
     assert replica.apply_refused(written(create("Old", p0="aaaa")))[0] == "CONSTRAINT_VIOLATED"

@@ -9,24 +9,23 @@ import tempfile
 from datetime import UTC
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from nodes.offline.check import measure_extent
-from nodes.state.writes import RESERVED_KEYS_LEVEL
 from quiesce.errors import InvalidDocument, MalformedExport, UnfitValue
 from quiesce.records import RID, Record, decode_document
 from quiesce.sql.rows import RecordRow
 from quiesce.v1 import record_pb2
 from quiesce.v1.database_pb2 import PreserveSection, RecordCluster, SchemaChange
-from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce_core._native import remove_invalid_keys, reserved_key_error
 from quiesce_core.orientdb import ExportReport, ImportOptions, export_database, import_database, import_plan, importer
 from quiesce_core.orientdb.inspection import inspect_export
 from quiesce_core.orientdb.options import ExportOptions, parse_engine_version
-from quiesce_core.schema.bodies import MAX_NESTING, validate_strictly_and_read_class
+from quiesce_core.schema.bodies import MAX_NESTING, validate_and_read_class, validate_strictly_and_read_class
 from quiesce_tools.web.record_json import row_to_json
 from quiesce_tools.web.requests import encode_json
 from tests.support.cluster import InProcessCluster
@@ -36,7 +35,7 @@ from tests.support.core.sample_database import (
     add_database,
 )
 from tests.support.nodes import entries
-from tests.support.nodes.entries import BLOB, DOCUMENT, Replica, alter, command, create_in, fill, update, write
+from tests.support.nodes.entries import BLOB, DOCUMENT, Replica, alter, create_in, fill, update, write
 from tests.support.sampling import examples
 
 # The record clusters of the class Item, of records without a class, and of a running merge.
@@ -59,9 +58,8 @@ def item(member: str) -> bytes:
     return f'{{"@class":"Item","link":"#6:999999",{member}}}'.encode()
 
 
-def new_replica(directory: Path, level: int) -> Replica:
+def new_replica(directory: Path) -> Replica:
     replica = Replica(directory)
-    replica.apply_ok(command(raise_level=ClusterLevel(level=level)))
     merged = SchemaChange(create_cluster=RecordCluster(name="merged", importing=True))
     replica.apply_ok(entries.new_database(), alter(entries.new_class("Item"), merged))
     replica.apply_ok(write(entries.create("Item"), create_in(CLASSLESS, b"blob", BLOB)))
@@ -70,12 +68,12 @@ def new_replica(directory: Path, level: int) -> Replica:
 
 @pytest.fixture(scope="module")
 def strict(tmp_path_factory: pytest.TempPathFactory) -> Replica:
-    return new_replica(tmp_path_factory.mktemp("strict"), RESERVED_KEYS_LEVEL)
+    return new_replica(tmp_path_factory.mktemp("strict"))
 
 
-@pytest.fixture(scope="module")
-def lenient(tmp_path_factory: pytest.TempPathFactory) -> Replica:
-    return new_replica(tmp_path_factory.mktemp("lenient"), RESERVED_KEYS_LEVEL - 1)
+def store_invalid_keys() -> contextlib.AbstractContextManager[object]:
+    """Let writes store the documents that the restore of an old snapshot may bring."""
+    return mock.patch("nodes.state.writes.validate_strictly_and_read_class", validate_and_read_class)
 
 
 def writes_of(body: bytes, position: int) -> list[record_pb2.Operation]:
@@ -96,11 +94,14 @@ def test_reserved_keys_are_ordinary_in_values_maps_and_blobs(strict: Replica) ->
     strict.apply_ok(*map(write, writes_of(body, 1)), write(update(CLASSLESS, 0, item('"@rid":1'), None)))
 
 
-def test_a_lower_level_stores_invalid_keys_and_a_drill_reads_them(tmp_path: Path) -> None:
-    replica = new_replica(tmp_path / "node", RESERVED_KEYS_LEVEL - 1)
-    for position, member in enumerate(INVALID):
-        replica.apply_ok(*map(write, writes_of(item(member), position)))
-    replica.apply_ok(write(create_in(ITEMS, item('"@fieldTypes":"link=x,link==[[","far":"#1:' + "9" * 5_000 + '"'))))
+def test_a_drill_reads_invalid_keys(tmp_path: Path) -> None:
+    replica = new_replica(tmp_path / "node")
+    with store_invalid_keys():
+        for position, member in enumerate(INVALID):
+            replica.apply_ok(*map(write, writes_of(item(member), position)))
+        replica.apply_ok(
+            write(create_in(ITEMS, item('"@fieldTypes":"link=x,link==[[","far":"#1:' + "9" * 5_000 + '"')))
+        )
     replica.state.store.create_checkpoint(tmp_path / "checkpoint")
     [database] = measure_extent(tmp_path / "checkpoint", lambda _done: None).databases
     assert database.records == 3 + 3 * len(INVALID)
@@ -170,10 +171,10 @@ def accepts(replica: Replica, body: bytes) -> bool:
 
 
 def database_with(body: bytes, kind: record_pb2.RecordKind.ValueType = DOCUMENT) -> InProcessCluster:
-    cluster = InProcessCluster(level=RESERVED_KEYS_LEVEL - 1)
+    cluster = InProcessCluster()
     clusters = [RecordCluster(id=0, name="internal"), RecordCluster(id=4, name="notes")]
-    add_database(cluster, "source", [record_pb2.Record(cluster=4, version=1, kind=kind, body=body)], clusters)
-    cluster.raise_level()
+    with store_invalid_keys():
+        add_database(cluster, "source", [record_pb2.Record(cluster=4, version=1, kind=kind, body=body)], clusters)
     return cluster
 
 
@@ -186,8 +187,8 @@ async def copy_by_export(cluster: InProcessCluster, path: Path) -> tuple[bytes, 
 
 def run_statements(memory: SqlDatabase, record: Record) -> None:
     rid = RID(CLASSLESS, 0)
-    memory.write([create_in(CLASSLESS, record.body)])
-    memory.cluster.raise_level()
+    with store_invalid_keys():
+        memory.write([create_in(CLASSLESS, record.body)])
     for projection in ("*", "a.@class, a.a", "a.asString()"):
         assert len(memory.run(f"SELECT {projection} FROM {rid}")) == 1
     # A map has no positions.
@@ -204,7 +205,7 @@ async def run_readers(body: bytes, folder: Path) -> bytes:
     cluster = database_with(body)
     record = Record.from_proto(cluster.databases["source"].records[4, 0])
     encode_json(row_to_json(RecordRow.from_record(record, UTC)))
-    with SqlDatabase(InProcessCluster(level=RESERVED_KEYS_LEVEL - 1)) as memory:
+    with SqlDatabase(InProcessCluster()) as memory:
         run_statements(memory, record)
     copied, _ = await copy_by_export(cluster, folder / "export.json")
     inspect_export(folder / "export.json")
@@ -223,8 +224,10 @@ async def run_readers(body: bytes, folder: Path) -> bytes:
 @example(body=b'{"a":["#4:999"],"@fieldTypes":"a==["}')
 @example(body=b'{"@rid":{"@fieldTypes":1},"@type":"b","a":1,"@version":-1,"@fieldTypes":[]}')
 @example(body=DEEPEST)
-def test_every_reader_accepts_what_a_node_has_stored(lenient: Replica, strict: Replica, body: bytes) -> None:
-    if not accepts(lenient, body):
+def test_every_reader_accepts_what_a_node_has_stored(strict: Replica, body: bytes) -> None:
+    with store_invalid_keys():
+        may_be_stored = accepts(strict, body)
+    if not may_be_stored:
         assert not accepts(strict, body)
         return
     valid = without_invalid_keys(parsed(body), top=True)

@@ -1,38 +1,19 @@
-"""`python -m tests.compat.upgrade`: exchanges the nodes of a running cluster between two versions, in random order.
-
-First both versions must apply the same commands alike. Then the nodes go from the last version to this one, and from
-this one to a next one. Clients write meanwhile, and each mixed state makes a backup.
-
-Exit codes: 0 all that must hold did; 1 something did not; 77 the last version cannot be built here.
-"""
+"""Exchanges the daemons of a running cluster in random order. Clients write, and each mixed state makes a backup."""
 
 from __future__ import annotations
 
-import argparse
 import os
 import random
-import secrets
 import subprocess
-import sys
-import tempfile
 import time
 from pathlib import Path
 
-from nodes.levels import LEVEL
 from quiesce.errors import NodeBelowLevel
-from scripts.harness.cluster import use_test_certificate
 from tests.compat.upgrade.builds import (
     Build,
-    NoLastVersion,
-    last_version,
-    next_version,
-    recorded_versions,
-    without_restart,
 )
-from tests.compat.upgrade.replay import differences, made_logs
 from tests.robustness.deaths.harness import CrashHarness, InvariantViolated
 
-SKIPPED = 77
 _SERVES_S = 90.0
 _RISES_S = 20.0
 _BACKUPS = 10
@@ -54,11 +35,11 @@ class Upgrade:
             coordinator.arguments += ["--drill-directory", str(coordinator.log.with_suffix(".drills"))]
         cluster.coordinators = [coordinator_build.daemon(daemon) for daemon in cluster.coordinators]
 
-    def to(self, build: Build) -> None:
-        """Exchange all nodes that have another version."""
+    def to(self, build: Build, count: int | None = None) -> None:
+        """Exchange `count` of the nodes that have another version, or all of them."""
         waiting = [node for node, present in self._builds.items() if present is not build]
         self._rng.shuffle(waiting)
-        for node in waiting:
+        for node in waiting[:count]:
             self._exchange(node, build)
             self._check()
 
@@ -104,7 +85,7 @@ class Upgrade:
     def level(self) -> int:
         """Return the level of the cluster."""
         with self._field.cluster.client() as client:
-            return client.admin.members().level.level or 1
+            return client.admin.members().level.level
 
     def hold_level(self, held: bool) -> None:
         """Hold the level of the cluster, or let it rise."""
@@ -145,81 +126,3 @@ class Upgrade:
 
 def _since(began: float) -> str:
     return f"{time.monotonic() - began:.0f} s"
-
-
-def _run(directory: Path, last: Build, last_level: int, rng: random.Random) -> None:
-    this, following = Build("this"), next_version(directory / "next")
-    field = CrashHarness(directory / "cluster", coordinators=2)
-    # At first, the nodes run as after the installation of this version, before their restart. A coordinator of 0.2.0
-    # needs its restart at once: it starts its children as `python -m quiesce`, which is only the client now.
-    upgrade = Upgrade(field, rng, without_restart(last, this, directory / "workers"), last)
-    with field:
-        try:
-            print(f"from {last.name} to this version, back, and up again", flush=True)
-            upgrade.has(last_level)
-            upgrade.hold_level(True)
-            upgrade.serves_clients_of(last)
-            upgrade.coordinators_to(this)
-            upgrade.to(this)
-            upgrade.coordinators_to(last)
-            upgrade.to(last)
-            # These commands also read a snapshot that this version has made.
-            upgrade.serves_clients_of(last)
-            upgrade.to(this)
-            upgrade.coordinators_to(this)
-            upgrade.serves_clients_of(last)
-            upgrade.has(last_level)
-            upgrade.hold_level(False)
-            upgrade.has(LEVEL)
-            upgrade.is_refused(last)
-            upgrade.serves_clients_of(this)
-
-            print("from this version to the next one, back, and up again", flush=True)
-            upgrade.hold_level(True)
-            upgrade.to(following)
-            upgrade.to(this)
-            upgrade.to(following)
-            upgrade.has(LEVEL)
-            upgrade.hold_level(False)
-            upgrade.has(LEVEL + 1)
-            upgrade.is_refused(this)
-        except (InvariantViolated, TimeoutError, AssertionError) as error:
-            raise InvariantViolated(f"{error}\n{field.last_words()}") from error
-        writes = sum(len(writer.created) for writer in field.writers)
-    print(f"{writes} writes were acknowledged, none failed")
-
-
-def main(arguments: list[str]) -> int:
-    """Run the test."""
-    parser = argparse.ArgumentParser(
-        prog="python -m tests.compat.upgrade", description=(__doc__ or "").partition("\n\n")[0]
-    )
-    parser.add_argument("--seed", type=int, default=None, help="of the order of the nodes (random)")
-    options = parser.parse_args(arguments)
-    seed = secrets.randbits(32) if options.seed is None else options.seed
-    try:
-        last = last_version()
-    except NoLastVersion as error:
-        print(f"skipped: {error}")
-        return SKIPPED
-    began = time.monotonic()
-    print(f"upgrade: seed {seed}", flush=True)
-    _, last_level = recorded_versions()[last.name]
-    logs = made_logs(seed, last_level)
-    if different := differences(logs, last, Build("this")):
-        print(f"WRONG: the versions apply {len(different)} commands differently, such as\n{different[0]}")
-        return 1
-    print(f"both versions apply {sum(map(len, logs))} random commands alike, {_since(began)}", flush=True)
-    with tempfile.TemporaryDirectory(prefix="upgrade-") as directory:
-        use_test_certificate(Path(directory) / "certificates")
-        try:
-            _run(Path(directory), last, last_level, random.Random(seed))
-        except InvariantViolated as error:
-            print(f"WRONG after {_since(began)}, seed {seed}: {error}", flush=True)
-            return 1
-    print(f"all that must hold held: {_since(began)}")
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,101 @@
+"""Rolling upgrades under writes, and data directories that are too old for one. `make upgrade` runs this file."""
+
+from __future__ import annotations
+
+import os
+import random
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+
+from nodes.levels import LEVEL
+from quiesce.errors import DataDirectoryTooOld
+from scripts.harness.cli import quiesce
+from scripts.harness.cluster import Cluster
+from scripts.harness.daemon import Daemon
+from tests.compat.upgrade import builds
+from tests.compat.upgrade.record_data_directory import ARCHIVE, NAMES
+from tests.compat.upgrade.replay import differences, made_logs
+from tests.compat.upgrade.rolling import Upgrade
+from tests.robustness.deaths.harness import CrashHarness
+
+SEED = int(os.environ.get("SEED") or 1)
+THIS = builds.Build("this")
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("rollback_count", [1, pytest.param(3, marks=pytest.mark.long)])
+def test_rolling_upgrade_to_the_next_level(tmp_path: Path, rollback_count: int) -> None:
+    following, harness = builds.next_version(tmp_path / "next"), CrashHarness(tmp_path / "cluster")
+    upgrade = Upgrade(harness, random.Random(SEED), THIS, THIS)
+    with harness:
+        upgrade.hold_level(True)
+        upgrade.to(following)
+        upgrade.to(THIS, rollback_count)
+        upgrade.to(following)
+        assert upgrade.level() == LEVEL
+        upgrade.hold_level(False)
+        upgrade.has(LEVEL + 1)
+        upgrade.is_refused(THIS)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_rolling_upgrade_from_the_last_recorded_version(tmp_path: Path) -> None:
+    try:
+        last = builds.last_version()
+    except builds.NoLastVersion as error:
+        pytest.skip(str(error))
+    _, last_level = builds.recorded_versions()[last.name]
+    assert not differences(made_logs(SEED, last_level), last, THIS)
+    harness = CrashHarness(tmp_path / "cluster", coordinators=2)
+    # At first, the nodes run as after the installation of this version, before their restart.
+    upgrade = Upgrade(harness, random.Random(SEED), builds.without_restart(last, THIS, tmp_path / "workers"), last)
+    with harness:
+        upgrade.has(last_level)
+        upgrade.hold_level(True)
+        for build in (THIS, last, THIS):
+            upgrade.coordinators_to(build)
+            upgrade.to(build)
+            upgrade.serves_clients_of(last)
+        assert upgrade.level() == last_level
+        upgrade.hold_level(False)
+        upgrade.has(LEVEL)
+        if last_level < LEVEL:
+            upgrade.is_refused(last)
+        upgrade.serves_clients_of(THIS)
+
+
+def read_tree(directory: Path) -> dict[Path, tuple[int, bytes]]:
+    paths = (directory, *directory.rglob("*"))
+    return {path: (path.stat().st_mtime_ns, path.read_bytes() if path.is_file() else b"") for path in paths}
+
+
+def test_older_data_directory_is_refused_unchanged_and_its_data_moves_through_a_snapshot(tmp_path: Path) -> None:
+    shutil.unpack_archive(ARCHIVE, tmp_path)
+    cluster = Cluster(tmp_path, size=1)
+    old, new = (tmp_path / "node").rename(cluster.data(1)), tmp_path / "new"
+    # A command that took the lock would create this file again.
+    (old / "lock").unlink()
+    before = read_tree(old)
+    cluster.nodes[1].start()
+    assert cluster.nodes[1].wait_for_failure() is DataDirectoryTooOld
+    for arguments in (["check"], ["salvage", "--dry-run"], ["salvage", "--data", str(new)]):
+        answer = quiesce(*arguments, str(old))
+        assert answer.code == DataDirectoryTooOld.exit_code, answer.error
+    assert read_tree(old) == before
+
+    # The older version has run `quiesce backup` when the directory was recorded.
+    backup, restore = re.findall(r"`quiesce ([^`]+)`", answer.error)
+    assert backup == "backup"
+    places = {"REPOSITORY": str(cluster.repository), "NEW_DIRECTORY": str(new)}
+    address = cluster.members[1]
+    layout = ["--nodes=1", f"--first-port={int(address.rpartition(':')[2]) - 1}"]
+    answer = quiesce(*(places.get(word, word) for word in restore.split()), *layout)
+    assert answer.code == 0, answer.error
+    node_arguments = ["node", "--node-id=1", f"--data={new}/node-1", f"--listen={address}"]
+    cluster.nodes[1] = Daemon(node_arguments, tmp_path / "new.log")
+    with cluster, cluster.client() as client:
+        assert sorted(row["name"] for row in client.query("shop", "SELECT name FROM Person")) == NAMES
