@@ -18,7 +18,6 @@ from quiesce.v1.node_pb2 import (
     RestoreProgress,
 )
 from quiesce.v1.snapshot_pb2 import RestoreSnapshotRequest
-from quiesce_core.snapshot.history import Lineage
 from quiesce_core.snapshot.manifest import Manifest
 from quiesce_core.snapshot.pages import FULL_STATE_LEVEL
 
@@ -79,7 +78,7 @@ def plan_restore(request: RestoreSnapshotRequest, manifest: Manifest, statuses: 
     staging = request.staging or any(status.staging for status in statuses)
     for status in statuses:
         if staging and not set(status.authority_fingerprints).isdisjoint(manifest.authority_fingerprints):
-            raise StagingSharesAuthority(node_id=status.node_id, cluster=Lineage.from_manifest(manifest).name)
+            raise StagingSharesAuthority(node_id=status.node_id, cluster=manifest.cluster_name)
     outdated_id = next((status.node_id for status in statuses if status.supported_level < FULL_STATE_LEVEL), 0)
     if outdated_id and request.HasField("until"):
         raise InvalidRequest(detail=f"node {outdated_id} is older than version 0.3.0, and cannot restore changes")

@@ -42,7 +42,6 @@ from quiesce_core.server.access import Authorizer
 from quiesce_core.server.calls import Context
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.server.server import RpcServer
-from quiesce_core.snapshot.history import Lineage
 from quiesce_core.snapshot.manifest import LATEST
 
 _REPORT_INTERVAL_S = 0.2
@@ -90,7 +89,7 @@ def _has_cluster_snapshots(address: str, cluster_name: str) -> bool:
         return False
     damages: list[DamagedObject] = []
     manifests = repository.iter_manifests_newest_first(damages.append)
-    return any(Lineage.from_manifest(manifest).name == cluster_name for manifest in manifests) or bool(damages)
+    return any(manifest.cluster_name == cluster_name for manifest in manifests) or bool(damages)
 
 
 async def _check_no_member_runs(config: NodeConfig) -> None:

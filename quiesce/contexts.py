@@ -31,7 +31,7 @@ class ClusterContext(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def is_insecure(self) -> bool:
-        """Whether the user has chosen plain text to other machines. It is no field, because 0.2.0 refuses new ones."""
+        """Whether the user has chosen plain text to other machines."""
         # Imported here, because it imports the errors, which take 60 ms.
         from quiesce.addresses import is_loopback
 

@@ -127,7 +127,7 @@ def find_conflicts(
             )
             return not is_decided and log.lacks_snapshot(manifest)
         is_known = manifest.cluster_id in accepted or lineage.descends_from(manifest.cluster_id)
-        return Lineage.from_manifest(manifest).name == lineage.name and not is_known
+        return manifest.cluster_name == lineage.name and not is_known
 
     return list(filter(is_conflict, manifests))
 

@@ -124,7 +124,7 @@ class RecoveryProcesses:
 
     async def _choose_latest_of_ancestor(self, location: str, lineage: Lineage, restored: Manifest) -> Manifest:
         """Return what `latest` means if this cluster comes from `restored`, and its source may have continued since."""
-        source_name = Lineage.from_manifest(restored).name
+        source_name = restored.cluster_name
         newest = await self._repositories.find_manifest(location, LATEST, source_name)
         # A copy, such as staging, wants the newest data. But a cluster may have been restored to get rid of them.
         if newest.snapshot_id != restored.snapshot_id and source_name == lineage.name:

@@ -385,7 +385,7 @@ def is_own_snapshot(lineage: Lineage, manifest: Manifest) -> bool:
     Production is an ancestor of its staging cluster, but has another name. Its snapshots may have databases that the
     restore has left out.
     """
-    has_own_name = manifest.cluster_id == lineage.cluster_id or Lineage.from_manifest(manifest).name == lineage.name
+    has_own_name = manifest.cluster_id == lineage.cluster_id or manifest.cluster_name == lineage.name
     return has_own_name and lineage.includes(manifest)
 
 
@@ -409,7 +409,7 @@ def _describe_snapshot(manifest: Manifest, caller: Caller | None) -> messages.Re
         id=manifest.snapshot_id,
         log_position=CheckpointPosition(**msgspec.structs.asdict(manifest.log_position)),
         cluster_id=manifest.cluster_id,
-        cluster_name=Lineage.from_manifest(manifest).name,
+        cluster_name=manifest.cluster_name,
         databases=[name for name in names if caller is None or caller.can_use_database(name)],
         complete=manifest.complete,
     )

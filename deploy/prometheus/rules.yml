@@ -36,10 +36,3 @@ groups:
         annotations:
           summary: "No node leads: the cluster accepts no writes"
           runbook_url: "{{ $externalLabels.quiesce_docs }}docs/guide/production.md#quiescenoleader"
-      - alert: QuiesceConditionsMissing
-        expr: absent(quiesce_conditions) unless absent(quiesce_coordinator_leads)
-        for: 15m
-        labels: {severity: page}
-        annotations:
-          summary: "No coordinator reports conditions: failed backups raise no alert"
-          runbook_url: "{{ $externalLabels.quiesce_docs }}docs/guide/production.md#quiesceconditionsmissing"

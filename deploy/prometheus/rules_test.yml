@@ -8,7 +8,6 @@ tests:
       - {series: 'quiesce_coordinator_leads{instance="c1"}', values: '1x60'}
       - {series: 'quiesce_coordinator_leads{instance="c2"}', values: '0x60'}
       - {series: 'quiesce_raft_leads{instance="n1"}', values: '1x60'}
-      - {series: 'quiesce_conditions{instance="c1", severity="error"}', values: '0x60'}
       - {series: 'quiesce_condition{instance="c1", kind="no-leader", severity="error"}', values: '_x3 1 stale'}
     promql_expr_test:
       - {expr: 'count(ALERTS{alertstate="firing"})', eval_time: 4m, exp_samples: []}
@@ -59,16 +58,3 @@ tests:
             exp_annotations:
               summary: "disk-low of 2: see quiesce status"
               runbook_url: docs/guide/production.md#quiescewarning
-
-  - name: a coordinator of version 0.2.0 has no conditions
-    interval: 1m
-    input_series:
-      - {series: 'quiesce_coordinator_leads{instance="c1"}', values: '1x30'}
-    alert_rule_test:
-      - alertname: QuiesceConditionsMissing
-        eval_time: 20m
-        exp_alerts:
-          - exp_labels: {severity: page}
-            exp_annotations:
-              summary: "No coordinator reports conditions: failed backups raise no alert"
-              runbook_url: docs/guide/production.md#quiesceconditionsmissing

@@ -80,6 +80,7 @@ from quiesce_core.snapshot import (
     compute_table_content_id,
     encode_database_segments,
 )
+from quiesce_core.snapshot.checksums import sum_checksums
 from quiesce_core.snapshot.history import Lineage, generate_cluster_id
 from quiesce_core.snapshot.manifest import encode_manifest
 from quiesce_core.snapshot.pages import OWNER_PAGE_BITS, PAGE_POSITIONS, SEGMENT_BYTES, KeyOwner, get_position_range
@@ -189,7 +190,7 @@ def load_store(
     max_workers = workers or min(len(os.sched_getaffinity(0)), _MAX_DEFAULT_WORKERS)
     worker_count = min(max_workers, 1 + snapshot.totals.bytes_raw // BYTES_PER_WORKER)
     with closing(RestoreWorkers(worker_count, load.report_progress)) as pool:
-        loader = StoreLoader(data.store, manifest.source.next_database if manifest.source else 1, pool)
+        loader = StoreLoader(data.store, manifest.source.next_database, pool)
         with closing(loader):
             loader.add_accounts(accounts)
             _fill_store(loader, load, index, term)
@@ -359,11 +360,13 @@ class SnapshotLoad:
         database_id = loader.add_database(definition)
         self._databases[database_id] = database
         for cluster, cluster_rows in groupby(rows, key=lambda row: row.cluster):
-            count = sum(1 for _ in cluster_rows)
+            checksums = [row.checksum for row in cluster_rows]
             if cluster == DATABASE_PAGE:
-                self._report_loaded_segments(count)
+                self._report_loaded_segments(len(checksums))
             else:
-                loader.load_records(database_id, cluster, self._check_order(islice(segments, count)))
+                # The reader compares each segment with its checksum, so the loader need not hash the records again.
+                cluster_segments = self._check_order(islice(segments, len(checksums)))
+                loader.load_records(database_id, cluster, cluster_segments, sum_checksums(checksums))
 
     def _exclude_indexes(self, database: Database) -> None:
         """Remove the excluded indexes from a definition, and from the rows that the restored store must have."""
@@ -413,12 +416,9 @@ class SnapshotLoad:
         return False
 
     def _check_order(self, segments: Iterable[Segment]) -> Iterator[PageSegment]:
-        """Yield the segments of a record cluster if they are well-formed, and in the order of their records."""
+        """Yield the segments of a record cluster if they are in the order of their records."""
         next_position = 0
         for segment in segments:
-            if not segment.row.checksum:
-                # The reader has not looked at the records of this old segment.
-                self.point.decode_records(segment)
             positions = get_position_range(segment.row.page, segment.raw)
             if positions.start < next_position:
                 detail = "its records belong before those of an earlier segment"
@@ -440,8 +440,8 @@ class RecordLoader(Protocol):
     def add_database(self, database: Database) -> int:
         """Create a database with its original id, and return the id."""
 
-    def load_records(self, database_id: int, cluster: int, segments: Iterable[PageSegment]) -> None:
-        """Store records, sorted by position."""
+    def load_records(self, database_id: int, cluster: int, segments: Iterable[PageSegment], checksum: bytes) -> None:
+        """Store records, sorted by position. Their checksum is empty if it is not known."""
 
 
 def load_system_database(loader: StoreLoader, manifest: Manifest, database_id: int, *, staging: bool) -> None:

@@ -128,7 +128,6 @@ class OpenViews:
                     view=view_id,
                     database=database,
                     watch_token=self.build_watch_token(view),
-                    can_read_ranges=True,
                     definition_digest=view.get_schema(request.database).digest,
                 )
                 if response.ByteSize() > (limit := get_max_response_bytes(request)):

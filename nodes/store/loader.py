@@ -7,6 +7,7 @@ store cannot be mistaken for a complete one.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from itertools import chain
@@ -31,8 +32,10 @@ from quiesce.errors import DirectoryNotEmpty, DuplicateKey, InvalidDocument, Inv
 from quiesce.indexing import plan_index
 from quiesce.v1.database_pb2 import Database, IndexDefinition
 from quiesce.v1.peer_pb2 import Account
+from quiesce_core._native import segment_checksum
 from quiesce_core.base import durable_files
 from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, add_to_checksum
 from quiesce_core.snapshot.pages import KeyOwner, get_id_allocation, get_position_range, parse_record_count
 
 # The data for one table file, before compression.
@@ -74,6 +77,7 @@ class StoreLoader:
         self._databases: dict[int, DatabaseSchema] = {}
         # (next position, number of records) by (database, record cluster).
         self._counters: dict[tuple[int, int], tuple[int, int]] = {}
+        self._hash_sums: Counter[tuple[int, int]] = Counter()
         # The values of the allocation keys, by database.
         self._allocations: dict[int, bytes] = {}
         self._next_database = next_database
@@ -109,16 +113,23 @@ class StoreLoader:
         """Add users with their passwords and tokens."""
         self._accounts += accounts
 
-    def load_records(self, database_id: int, cluster: int, segments: Iterable[PageSegment]) -> None:
+    def load_records(
+        self, database_id: int, cluster: int, segments: Iterable[PageSegment], checksum: bytes = b""
+    ) -> None:
         """Load well-formed segments, in the order of their records. Other workers may finish this later.
 
-        A record cluster may be loaded in several calls. Each call continues after the previous one.
+        A record cluster may be loaded in several calls. Each call continues after the previous one. `checksum` is
+        that of the records in this call. Without it, the loader hashes them.
 
         Raises:
             UnknownRecordCluster: the database has no such record cluster.
             DamagedStore: the records are not in order.
         """
         self._databases[database_id].get_cluster(cluster)
+        if checksum:
+            self._hash_sums[database_id, cluster] += int.from_bytes(checksum)
+        else:
+            segments = self._hash_segments(database_id, cluster, segments)
         key_prefix, remaining = keys.CLUSTER.pack(database_id, cluster), iter(segments)
         for first in remaining:
             table_segments = self._take_table_segments(database_id, cluster, chain([first], remaining))
@@ -129,6 +140,11 @@ class StoreLoader:
                 self._workers.submit(lambda _: None, write_spooled_table, path, key_prefix, spool_path)
             else:
                 write_record_table(path, key_prefix, table_segments)
+
+    def _hash_segments(self, database_id: int, cluster: int, segments: Iterable[PageSegment]) -> Iterator[PageSegment]:
+        for page, raw in segments:
+            self._hash_sums[database_id, cluster] += int.from_bytes(segment_checksum(page, raw))
+            yield page, raw
 
     def _take_table_segments(
         self, database_id: int, cluster: int, segments: Iterable[PageSegment]
@@ -187,6 +203,9 @@ class StoreLoader:
         for (database_id, cluster), counter in sorted(self._counters.items()):
             if any(counter):
                 batch[keys.counters_key(database_id, cluster)] = keys.COUNTERS_VALUE.pack(*counter)
+        for (database_id, cluster), hash_sum in sorted(self._hash_sums.items()):
+            batch[keys.checksum_key(database_id, cluster)] = add_to_checksum(EMPTY_CHECKSUM, hash_sum)
+        batch[keys.CHECKSUMMED_FROM] = b""
         for database_id, allocation in self._allocations.items():
             batch[keys.allocation_key(database_id)] = allocation
         for account in self._accounts:

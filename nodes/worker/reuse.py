@@ -290,8 +290,8 @@ class BaseSnapshot:
         if not is_covered:
             return None
         rows = self._pages.get((database_name, cluster, page), [])
-        # If the stamps differ, one of them is wrong. So the page must be read. Snapshots before version 0.3.0 have no
-        # checksums, so nothing could confirm their pages.
+        # If the stamps differ, one of them is wrong. So the page must be read. A page without a checksum must be
+        # read too, because nothing could confirm it.
         if all(row.stamp == stamp and row.checksum and self._is_usable(row) for row in rows):
             return [(row, SegmentLocation.from_row(self.table, row)) for row in rows]
         return None

@@ -118,12 +118,12 @@ class SnapshotBuilder:
         pack_sizes = self._repository.list_pack_sizes()
         self._record_damage(table, pack_sizes, started_ms)
         manifest = self._build_manifest(
-            request, table, TableSummary(table_digest, table_size, len(table.rows)), pack_sizes, started_ms
+            request, databases, table, TableSummary(table_digest, table_size, len(table.rows)), pack_sizes, started_ms
         )
         user_table = None
         if manifest.complete:
             user_table = put_user_table(self._repository, self._source.list_accounts(), self._reusable.excluded_names)
-        return replace(manifest, source=self._build_source_state(databases), user_table=user_table)
+        return replace(manifest, user_table=user_table)
 
     def _build_source_state(self, databases: Iterable[Database]) -> SourceState:
         unbuilt = [
@@ -165,6 +165,7 @@ class SnapshotBuilder:
     def _build_manifest(
         self,
         request: SnapshotRequest,
+        databases: Iterable[Database],
         table: PageTable,
         summary: TableSummary,
         pack_sizes: Mapping[str, int],
@@ -175,6 +176,8 @@ class SnapshotBuilder:
         return Manifest(
             snapshot_id=request.snapshot_id,
             cluster_id=request.cluster_id,
+            # The coordinator sets the real name when it publishes the manifest.
+            cluster_name=request.cluster_id,
             node_id=request.node_id,
             log_position=request.log_position,
             content_id=compute_table_content_id(table),
@@ -201,6 +204,7 @@ class SnapshotBuilder:
             started_ms=started_ms,
             ended_ms=0,
             software=request.software,
+            source=self._build_source_state(databases),
             format=FORMAT_WITH_DELTAS if table.has_deltas else FORMAT_VERSION,
         )
 

@@ -273,7 +273,6 @@ class AsyncAdmin:
 
         Raises:
             NodeCannotWrite: it cannot. The error says why.
-            InvalidRequest: the version of the node is too old for this call.
         """
         request = arguments.build_message(node_pb2.CheckRepositoryRequest, repository=repository, protection=protection)
         await self._call_node(
@@ -387,9 +386,6 @@ class AsyncAdmin:
         """Return the latencies of client calls on a node in the last ten seconds.
 
         `since` is `second` of an earlier answer. Only the seconds after it are included.
-
-        Raises:
-            InvalidRequest: the version of the node is too old for this call.
         """
         request = arguments.build_message(latency_pb2.GetClientLatencyRequest, since=since)
         return await self._call_node(

@@ -7,8 +7,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
-import grpc.aio
-
 from quiesce.errors import DeadlineExceeded, MaxResponseBytesExceeded, OutcomeUnknown, build_error_from_reason
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.v1 import record_pb2
@@ -142,19 +140,15 @@ class BatchedMethod:
             for pending in batch:
                 getattr(request.parts.add(), self._kind).CopyFrom(pending.request)
             timeout_s = max(pending.timeout_s for pending in batch)
-            remaining_result: BaseException | None = OutcomeUnknown(detail="the node ended the call without an answer")
+            remaining_error: BaseException = OutcomeUnknown(detail="the node ended the call without an answer")
             try:
                 async for response in self._records.Combine(request, timeout=timeout_s, metadata=metadata):
                     for part in response.parts:
                         _resolve_future(batch[part.place].response, self._unpack_part(part))
             except BaseException as error:  # noqa: BLE001  the callers get it
-                # An older node does not know the method.
-                unimplemented = (
-                    isinstance(error, grpc.aio.AioRpcError) and error.code() is grpc.StatusCode.UNIMPLEMENTED
-                )
-                remaining_result = None if unimplemented else error
+                remaining_error = error
             for pending in batch:
-                _resolve_future(pending.response, remaining_result)
+                _resolve_future(pending.response, remaining_error)
 
     def _unpack_part(self, part: record_pb2.CombineResponse.Part) -> Any:
         if not part.HasField("error"):
@@ -163,7 +157,7 @@ class BatchedMethod:
 
 
 def _resolve_future(future: asyncio.Future[Any], result: Any) -> None:
-    """Give a caller its answer or error. None: it must send its request alone."""
+    """Give a caller its answer or error."""
     if future.done():
         return
     if isinstance(result, BaseException):

@@ -449,8 +449,6 @@ class Discovery:
         self._refreshed_s = self._last_used_s = 0.0
         self._closed = False
         self.cluster_id: str | None = None
-        # The highest level of the cluster that a node has reported. It never decreases.
-        self.level = 0
 
     async def wait_for_members(self, attempts: RetryState) -> None:
         """Wait until the members and the drained node are known, or until the call has no time left.
@@ -592,7 +590,6 @@ class Discovery:
             self._connections.metadata = ((CLUSTER_KEY, member_list.cluster_id),)
         elif member_list.cluster_id != self.cluster_id:
             raise WrongCluster(actual=member_list.cluster_id, expected=self.cluster_id)
-        self.level = max(self.level, member_list.level.level)
         members = tuple((member.node_id, member.address) for member in member_list.members)
         self._refreshed_s = time.monotonic()
         self._router.handle_event(

@@ -10,7 +10,7 @@ import copy
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, NamedTuple, NoReturn
 
-from quiesce.errors import IndexNotMaintained, InvalidRequest, QuiesceError, UnknownIndex
+from quiesce.errors import QuiesceError
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.graph import GRAPH_FUNCTIONS
 from quiesce.sql.rows import Row
@@ -64,8 +64,6 @@ class SingleRead:
         send: sends a request to any node that serves, and returns the answer.
     """
 
-    can_read_ranges = True
-
     def __init__(self, definition: KnownDefinition, send: Callable[[Any, Any], Awaitable[Any]]) -> None:
         self._definition = definition
         self._send = send
@@ -101,9 +99,6 @@ class SingleRead:
         request.database, request.definition_digest = self._definition.catalog.name, self._definition.digest
         try:
             response = await self._send(select_method, request)
-        except (InvalidRequest, UnknownIndex, IndexNotMaintained):
-            # A node of version 0.2.0 lacks the method, or has ignored the digest.
-            raise ViewNeeded from None
         except QuiesceError as error:
             self._call_error = error
             raise

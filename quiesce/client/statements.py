@@ -24,8 +24,6 @@ from quiesce.client.results import WriteResult
 from quiesce.client.single_reads import KnownDefinition, SingleRead, ViewNeeded, may_need_one_read
 from quiesce.errors import (
     DatabaseReplaced,
-    IndexNotBuilt,
-    InvalidRequest,
     Overloaded,
     QuiesceError,
     ServerOverloaded,
@@ -40,7 +38,7 @@ from quiesce.sql.execution import CommandResult, WriteStatement, run_command, ru
 from quiesce.sql.parameters import Parameters
 from quiesce.sql.parser import is_script, parse_script, parse_statement
 from quiesce.sql.queries import QueryExecutor
-from quiesce.sql.record_writes import RecordWrite, send_record_writes
+from quiesce.sql.record_writes import RecordWrite, build_operations
 from quiesce.sql.rows import Row
 from quiesce.sql.scripts import check_script, run_script
 from quiesce.sql.syntax import Select
@@ -283,8 +281,8 @@ class ClientDatabase:
         self._name = arguments.check_database_name(name)
         self._open_views: set[NodeView] = set()
         self._view_error: QuiesceError | None = None
-        # The definition of the database in the last view.
-        self._catalog = Catalog(Database())
+        # The id of the database in the first view. 0: there was no view yet.
+        self._database_id = 0
 
     @contextmanager
     def open_view(self) -> Iterator[ClientView]:
@@ -292,18 +290,14 @@ class ClientDatabase:
         node_view = self._loop.run(self._client._open_view(self._name))  # noqa: SLF001  one library
         self._open_views.add(node_view)
         try:
-            self._check_database_id(node_view.database)
-            view = ClientView(Catalog(node_view.database), node_view, self._loop)
-            self._catalog = view.catalog
-            yield view
+            if self._database_id not in (0, node_view.database.id):
+                raise DatabaseReplaced(database=self._name)
+            self._database_id = node_view.database.id
+            yield ClientView(Catalog(node_view.database), node_view, self._loop)
         finally:
             self._open_views.discard(node_view)
             self._view_error = node_view.end_error or self._view_error
             self._loop.start(node_view.close())
-
-    def _check_database_id(self, database: Database) -> None:
-        if self._catalog.database.id not in (0, database.id):
-            raise DatabaseReplaced(database=self._name)
 
     def is_view_lost(self, error: QuiesceError) -> bool:
         """Return whether a view has ended with this error."""
@@ -311,22 +305,10 @@ class ClientDatabase:
 
     def write_records(self, writes: Sequence[RecordWrite], statement_id: int) -> Sequence[tuple[RID, int]]:
         """Apply all writes exactly once, or none."""
-        try:
-            return self._send_writes(writes, self._catalog.database.id, statement_id)
-        except InvalidRequest:
-            # A leader of version 0.2.0 refuses the unknown field, so the client checks. Other causes fail again.
-            self._check_database_id(self._loop.run(self._client.database(self._name)))
-        return self._send_writes(writes, 0, statement_id)
-
-    def _send_writes(
-        self, writes: Sequence[RecordWrite], database_id: int, statement_id: int
-    ) -> Sequence[tuple[RID, int]]:
-        def send(operations: Sequence[Operation]) -> WriteResult:
-            return self._send_change(
-                self._client.write(self._name, operations, database_id=database_id, statement_id=statement_id)
-            )
-
-        return send_record_writes(send, writes, self._catalog)
+        operations = build_operations(writes)
+        return self._send_change(
+            self._client.write(self._name, operations, database_id=self._database_id, statement_id=statement_id)
+        )
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:
         """Apply all changes to the schema, or none."""
@@ -387,8 +369,6 @@ class ClientView:
         self, index: str, ranges: Sequence[KeyInterval], *, descending: bool = False, first_records: int = 0
     ) -> Iterator[IndexPage]:
         """Yield pages as described in DatabaseView.read_ranges."""
-        if not self._view.can_read_ranges:
-            raise IndexNotBuilt(index=index, detail="nodes before version 0.3.0 cannot read its ranges")
         groups = _group_ranges(ranges)
         limit = min(first_records, INDEX_PAGE_ENTRIES)
         while groups:
@@ -471,7 +451,6 @@ class NodeView:
     ) -> None:
         self.database = response.database
         self.definition_digest = response.definition_digest
-        self.can_read_ranges = response.can_read_ranges
         self.end_error: QuiesceError | None = None
         self._calls = calls
         self._address = address

@@ -62,8 +62,6 @@ from quiesce.v1.record_pb2 import OpenSessionRequest, Operation, WriteRequest, W
 
 # The number of outcomes that the cluster keeps for each session.
 SESSION_WINDOW = 1024
-# Below this level of the cluster there is no change log, and an older leader would refuse a statement id.
-_STATEMENT_ID_LEVEL = 3
 
 
 class ClientSession:
@@ -187,8 +185,6 @@ class SessionWriter:
                 self._wake_waiting_writes()
                 raise
             pending = _PendingWrite(session, session.allocate_sequence(), database)
-            if self._calls.discovery.level < _STATEMENT_ID_LEVEL:
-                request.statement_id = 0
             request.session_id = session.session_id
             request.sequence = pending.sequence
             request.acknowledged_through = session.acknowledged_through

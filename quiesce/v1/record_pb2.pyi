@@ -1264,13 +1264,10 @@ class OpenViewResponse(_message.Message):
     VIEW_FIELD_NUMBER: _builtins.int
     DATABASE_FIELD_NUMBER: _builtins.int
     WATCH_TOKEN_FIELD_NUMBER: _builtins.int
-    CAN_READ_RANGES_FIELD_NUMBER: _builtins.int
     DEFINITION_DIGEST_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the state."""
     view: _builtins.int
-    can_read_ranges: _builtins.bool
-    """The node has the method ReadRanges."""
     definition_digest: _builtins.bytes
     """Identifies `database` without its numbers of records, for later reads without a view."""
     @_builtins.property
@@ -1288,12 +1285,11 @@ class OpenViewResponse(_message.Message):
         view: _builtins.int = ...,
         database: _database_pb2.Database | None = ...,
         watch_token: _change_pb2.WatchToken | None = ...,
-        can_read_ranges: _builtins.bool = ...,
         definition_digest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "watch_token", b"watch_token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_read_ranges", b"can_read_ranges", "database", b"database", "definition_digest", b"definition_digest", "index", b"index", "view", b"view", "watch_token", b"watch_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "definition_digest", b"definition_digest", "index", b"index", "view", b"view", "watch_token", b"watch_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -163,8 +163,7 @@ class RecordsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ReadRanges(self, request, context):
-        """Reads one page of the entries in some ranges of an index, with their records. Read all pages from one view. Nodes
-        before version 0.3.0 lack this method: see `OpenViewResponse.can_read_ranges`.
+        """Reads one page of the entries in some ranges of an index, with their records. Read all pages from one view.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -64,9 +64,7 @@ class RecordsStub:
     ScanIndex: _grpc.UnaryStreamMultiCallable[_record_pb2.ScanIndexRequest, _record_pb2.ScanIndexResponse]
     """Streams the entries of an index in key order, all at one log index."""
     ReadRanges: _grpc.UnaryUnaryMultiCallable[_record_pb2.ReadRangesRequest, _record_pb2.ReadRangesResponse]
-    """Reads one page of the entries in some ranges of an index, with their records. Read all pages from one view. Nodes
-    before version 0.3.0 lack this method: see `OpenViewResponse.can_read_ranges`.
-    """
+    """Reads one page of the entries in some ranges of an index, with their records. Read all pages from one view."""
     OpenView: _grpc.UnaryStreamMultiCallable[_record_pb2.OpenViewRequest, _record_pb2.OpenViewResponse]
     """Keeps one state of the store open, so that several reads see the same state: Get, Lookup, ReadRanges, Scan and
     ScanIndex whose `view` has the id in the answer. Send them to the same node, for the same database. Of each kind, one
@@ -114,9 +112,7 @@ class RecordsAsyncStub(RecordsStub):
     ScanIndex: _aio.UnaryStreamMultiCallable[_record_pb2.ScanIndexRequest, _record_pb2.ScanIndexResponse]  # type: ignore[assignment]
     """Streams the entries of an index in key order, all at one log index."""
     ReadRanges: _aio.UnaryUnaryMultiCallable[_record_pb2.ReadRangesRequest, _record_pb2.ReadRangesResponse]  # type: ignore[assignment]
-    """Reads one page of the entries in some ranges of an index, with their records. Read all pages from one view. Nodes
-    before version 0.3.0 lack this method: see `OpenViewResponse.can_read_ranges`.
-    """
+    """Reads one page of the entries in some ranges of an index, with their records. Read all pages from one view."""
     OpenView: _aio.UnaryStreamMultiCallable[_record_pb2.OpenViewRequest, _record_pb2.OpenViewResponse]  # type: ignore[assignment]
     """Keeps one state of the store open, so that several reads see the same state: Get, Lookup, ReadRanges, Scan and
     ScanIndex whose `view` has the id in the answer. Send them to the same node, for the same database. Of each kind, one
@@ -209,9 +205,7 @@ class RecordsServicer(metaclass=_abc_1.ABCMeta):
         request: _record_pb2.ReadRangesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_record_pb2.ReadRangesResponse, _abc.Awaitable[_record_pb2.ReadRangesResponse]]:
-        """Reads one page of the entries in some ranges of an index, with their records. Read all pages from one view. Nodes
-        before version 0.3.0 lack this method: see `OpenViewResponse.can_read_ranges`.
-        """
+        """Reads one page of the entries in some ranges of an index, with their records. Read all pages from one view."""
 
     @_abc_1.abstractmethod
     def OpenView(

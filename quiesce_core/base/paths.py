@@ -217,9 +217,6 @@ def _parse_bucket_address(text: str) -> Bucket:
         options = dict(parse_qsl(parts.query, keep_blank_values=True, strict_parsing=bool(parts.query)))
     except ValueError as error:
         raise build_address_error(error) from None
-    if "as-of" in options:
-        # The name up to version 0.2.0.
-        options.setdefault("bucket-time", options.pop("as-of"))
     if "@" in parts.netloc or options.keys() - {*_BUCKET_OPTIONS}:
         raise build_address_error(
             "its only options are `endpoint`, `region`, `profile` and `bucket-time`; "

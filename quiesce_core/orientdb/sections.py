@@ -72,7 +72,7 @@ class _ClassJson(msgspec.Struct):
     name: str
     default_cluster_id: int = msgspec.field(name="default-cluster-id", default=-1)
     cluster_ids: list[int] = msgspec.field(name="cluster-ids", default_factory=list)
-    # Version 0.2.0 wrote null for infinity.
+    # Some files have null, because JSON has no infinity.
     oversize: float | None = None
     strict_mode: bool = msgspec.field(name="strictMode", default=False)
     # Engines up to 2.0 write one super-class, engines from 2.1 on a list.

@@ -91,7 +91,7 @@ async def recover_database(
         await copy.publish(is_own_history=Lineage.from_member_list(members).includes(point.manifest))
         existing = await _find_database(client, format_replaced_name(target, attempt.job_id))
     report = build_report(target, copy.record_count, existing)
-    unbuilt_indexes = point.manifest.source.unbuilt_indexes if point.manifest.source else []
+    unbuilt_indexes = point.manifest.source.unbuilt_indexes
     report.whole.missing_indexes.extend(index.name for index in unbuilt_indexes if index.database == request.database)
     return report
 

@@ -113,7 +113,7 @@ async def recover_part(
     except UnknownDatabase:
         raise PartOfOtherDatabase(database=request.database, detail=f"the cluster has no database `{name}`") from None
     _refuse_other_database(request, part_schema.find_identity_problem(old, live.schema))
-    knows_versions = manifest.cluster_id == lineage.cluster_id and part_schema.has_full_state(manifest)
+    knows_versions = manifest.cluster_id == lineage.cluster_id
     with open_worksheet() as sheet:
         recovery = PartRecovery(request, attempt, old, live, sheet, 1 if knows_versions else _UNKNOWN_VERSIONS_JUMP)
         await recovery.select_records(source)

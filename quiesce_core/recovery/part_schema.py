@@ -21,12 +21,6 @@ from quiesce_core.schema.changes import change_schema
 from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.snapshot.history import Lineage
 from quiesce_core.snapshot.manifest import Ancestor, Manifest
-from quiesce_core.snapshot.pages import FULL_STATE_LEVEL
-
-
-def has_full_state(manifest: Manifest) -> bool:
-    """Return whether the cluster had level 3 at a snapshot. From then on it keeps used ids and highest versions."""
-    return manifest.source is not None and manifest.source.level >= FULL_STATE_LEVEL
 
 
 def find_history_problem(manifest: Manifest, lineage: Lineage) -> str:
@@ -34,12 +28,12 @@ def find_history_problem(manifest: Manifest, lineage: Lineage) -> str:
     if manifest.cluster_id == lineage.cluster_id:
         return ""
     if not lineage.descends_from(manifest.cluster_id):
-        return f"the snapshot is of another cluster, {Lineage.from_manifest(manifest).name} ({manifest.cluster_id})"
+        return f"the snapshot is of another cluster, {manifest.cluster_name} ({manifest.cluster_id})"
     if not lineage.includes(manifest):
         return "the snapshot is newer than the one from which this cluster was restored"
     is_restored_one = lineage.ancestors[0] == Ancestor(manifest.cluster_id, manifest.log_position.index)
-    if not is_restored_one and not has_full_state(manifest):
-        return "the snapshot is from before cluster level 3, and a restore since then may have used its ids again"
+    if not is_restored_one and not manifest.source.has_full_state:
+        return "the snapshot does not record which ids were used, and a restore since then may have used them again"
     return ""
 
 

@@ -141,7 +141,7 @@ class ChangeFile:
 
 
 def format_archive_folder(cluster_id: str) -> str:
-    """Return the name of a cluster's folders. Up to version 0.2.0, an id was a name, which may have any characters."""
+    """Return the name of a cluster's folders. An id from a manifest may have any characters."""
     return cluster_id if _PLAIN_ID.fullmatch(cluster_id) else _ENCODED_ID_PREFIX + cluster_id.encode().hex()
 
 

@@ -143,7 +143,7 @@ def list_spellings(typed_key: str) -> list[str]:
 def list_passphrase_variants(passphrase: str) -> list[str]:
     """Return the other texts that may have been stored for a passphrase.
 
-    Editors compose accents differently. Version 0.2.0 took a byte order mark for a part of the passphrase.
+    Editors compose accents differently, and some stored keys have the byte order mark of a file in their passphrase.
     """
     variants = (unicodedata.normalize("NFC", passphrase), unicodedata.normalize("NFD", passphrase))
     return [variant for variant in dict.fromkeys((*variants, f"\ufeff{passphrase}")) if variant != passphrase]

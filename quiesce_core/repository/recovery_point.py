@@ -356,10 +356,11 @@ class RecoveryPoint:
         try:
             if row.cluster != DATABASE_PAGE and (record_count := parse_record_count(raw)) != row.records:
                 raise MalformedObject(f"the segment holds {record_count} records, not {row.records}")
-            checksum = segment_checksum(row.page, raw) if row.checksum else b""
+            # This also checks the structure of the segment.
+            checksum = b"" if row.cluster == DATABASE_PAGE else segment_checksum(row.page, raw)
         except ValueError as error:
             raise self.build_segment_error(row, error) from error
-        if checksum != row.checksum:
+        if row.checksum and checksum != row.checksum:
             detail = f"the records of page {row.page} in record cluster {row.cluster} do not fit their checksum"
             raise self.build_table_error(detail)
         return segment

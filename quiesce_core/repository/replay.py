@@ -26,7 +26,6 @@ from quiesce_core.snapshot.manifest import (
     NO_DIGEST,
     DatabaseSummary,
     Manifest,
-    SourceState,
     UnbuiltIndex,
 )
 from quiesce_core.snapshot.pages import KeyOwner, PageTable
@@ -87,7 +86,7 @@ class ChangeReplay:
         self.databases: dict[int, ReplayedDatabase] = {}
         # The last change of each user, by name.
         self.accounts: dict[str, AccountChange] = {}
-        self._next_database = snapshot.source.next_database if snapshot.source else 0
+        self._next_database = snapshot.source.next_database
         self._time_ms = snapshot.log_position.time_ms
         self._max_bytes = max_bytes
         self._buffered_bytes = self._spilled_bytes = 0
@@ -192,17 +191,16 @@ class ChangeReplay:
             abandoned_snapshots=[],
             databases=summaries,
             totals=replace(snapshot.totals, records=sum(summary.records for summary in summaries)),
-            source=SourceState(
-                snapshot.source.level if snapshot.source else 0,
-                self._next_database,
-                unbuilt_indexes[:MAX_NAMED_INDEXES],
-                len(unbuilt_indexes),
+            source=replace(
+                snapshot.source,
+                next_database=self._next_database,
+                unbuilt_indexes=unbuilt_indexes[:MAX_NAMED_INDEXES],
+                unbuilt_index_count=len(unbuilt_indexes),
             ),
         )
 
     def _list_unbuilt_indexes(self, database: ReplayedDatabase) -> list[UnbuiltIndex]:
         if database.definition is None:
-            named = self._snapshot.source.unbuilt_indexes if self._snapshot.source else []
-            return [index for index in named if index.database == database.name]
+            return [index for index in self._snapshot.source.unbuilt_indexes if index.database == database.name]
         indexes = (index for index in database.definition.indexes if index.HasField("build"))
         return [UnbuiltIndex(database.name, index.name, bool(index.build.failure)) for index in indexes]

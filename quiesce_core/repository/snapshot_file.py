@@ -155,7 +155,7 @@ def _build_manifest(
 ) -> Manifest:
     """Return the manifest of a file, given those of its single databases."""
     first = manifests[0]
-    unbuilt = [index for manifest in manifests if manifest.source for index in manifest.source.unbuilt_indexes]
+    unbuilt = [index for manifest in manifests for index in manifest.source.unbuilt_indexes]
     return replace(
         first,
         content_id=compute_table_content_id(table),
@@ -170,7 +170,7 @@ def _build_manifest(
             bytes_raw=sum(row.raw_length for row in table.rows),
             bytes_stored=sum(row.stored_length for row in table.rows),
         ),
-        source=first.source and replace(first.source, unbuilt_indexes=unbuilt, unbuilt_index_count=len(unbuilt)),
+        source=replace(first.source, unbuilt_indexes=unbuilt, unbuilt_index_count=len(unbuilt)),
     )
 
 

@@ -133,7 +133,7 @@ def _build_summary(
             term=position.term, index=position.index, time_ms=position.time_ms, epoch=position.epoch
         ),
         cluster_id=manifest.cluster_id,
-        cluster_name=manifest.cluster_name or manifest.cluster_id,
+        cluster_name=manifest.cluster_name,
         node_id=manifest.node_id,
         started_ms=manifest.started_ms,
         ended_ms=manifest.ended_ms,

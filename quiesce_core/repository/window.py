@@ -113,7 +113,7 @@ class Timeline:
         position, time_ms = get_snapshot_position(snapshot), snapshot.log_position.time_ms
         for span in (span for span in self.outline.ranges if span.after <= position <= span.until):
             if not snapshot.checkpoint_log_time_ms:
-                # Earlier versions archived no checkpoints. But a snapshot cannot be newer than the changes after it.
+                # No checkpoint can prove the history. But a snapshot cannot be newer than the changes after it.
                 if time_ms > span.until_ms + CLOCK_TOLERANCE_MS:
                     return None
             elif span.after.log_index == position.log_index:

@@ -6,7 +6,7 @@ A replica updates them with each write. A snapshot gets them from its own bytes.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from blake3 import blake3
@@ -33,6 +33,11 @@ Tallies = Mapping[tuple[str, int], RecordTally]
 def add_to_checksum(checksum: bytes, addend: int) -> bytes:
     """Return a checksum after a hash, or a sum of hashes, is added."""
     return ((int.from_bytes(checksum) + addend) % _MODULUS).to_bytes(CHECKSUM_BYTES)
+
+
+def sum_checksums(checksums: Sequence[bytes]) -> bytes:
+    """Return the checksum of several segments together. It is empty if one of their checksums is not known."""
+    return add_to_checksum(EMPTY_CHECKSUM, sum(map(int.from_bytes, checksums))) if all(checksums) else b""
 
 
 def tally_table(table: PageTable) -> Tallies:

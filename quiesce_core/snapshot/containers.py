@@ -10,7 +10,7 @@ import json
 import math
 import struct
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Literal, NamedTuple, TypeVar, get_args
 
 import lz4.frame
@@ -255,8 +255,13 @@ def unseal_json(data: bytes) -> dict[str, Any]:
     return document
 
 
-def unseal_json_as(document_type: type[Document], data: bytes, *versions: int) -> Document:
-    """Return the document as a value of type `document_type`.
+def unseal_json_as(
+    document_type: type[Document],
+    data: bytes,
+    *versions: int,
+    upgrade: Callable[[dict[str, Any]], dict[str, Any]] = dict,
+) -> Document:
+    """Return the document as a value of type `document_type`, after `upgrade` has added what old documents lack.
 
     Raises:
         MalformedObject: also if the document does not match the type, or if `versions` lack its format.
@@ -266,6 +271,6 @@ def unseal_json_as(document_type: type[Document], data: bytes, *versions: int) -
         known = " and ".join(map(str, versions))
         raise MalformedObject(f"format {document.get('format')} is not known; this software knows {known}")
     try:
-        return msgspec.convert(document, document_type)
+        return msgspec.convert(upgrade(document), document_type)
     except msgspec.ValidationError as error:
         raise MalformedObject(str(error)) from error

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from quiesce.v1.snapshot_pb2 import SnapshotSummary
     from quiesce.v1.snapshot_records_pb2 import ReadableSnapshot
 
-# Selects by id alone. In snapshots of version 0.2.0, the id is the name, which a later cluster may have too.
+# Selects by id alone, because the id of one cluster may be the name of another.
 _ID_PREFIX = "id:"
 
 
@@ -50,7 +50,7 @@ class Lineage:
     @classmethod
     def from_manifest(cls, manifest: Manifest) -> Lineage:
         """Return the lineage of the cluster that made a snapshot."""
-        return cls(manifest.cluster_id, manifest.cluster_name or manifest.cluster_id, tuple(manifest.ancestors))
+        return cls(manifest.cluster_id, manifest.cluster_name, tuple(manifest.ancestors))
 
     @classmethod
     def from_member_list(cls, member_list: MemberList) -> Lineage:
@@ -58,7 +58,7 @@ class Lineage:
         ancestors = tuple(
             Ancestor(ancestor.cluster_id, ancestor.index, ancestor.end_index) for ancestor in member_list.ancestors
         )
-        return cls(member_list.cluster_id, member_list.cluster_name or member_list.cluster_id, ancestors)
+        return cls(member_list.cluster_id, member_list.cluster_name, ancestors)
 
     def derive_successor(self, cluster_id: str, index: int, name: str = "", end_index: int = 0) -> Lineage:
         """Return the lineage of a new cluster that continues this one after a log index. By default the name stays."""
@@ -91,7 +91,6 @@ def select_cluster_snapshots(manifests: Sequence[Manifest], selector: str) -> li
         return [manifest for manifest in manifests if manifest.cluster_id == selector.removeprefix(_ID_PREFIX)]
     if not selector:
         return list(manifests)
-    # A snapshot that a coordinator of version 0.2.0 has published lacks the name of its cluster.
     ids = {manifest.cluster_id for manifest in manifests if selector in (manifest.cluster_id, manifest.cluster_name)}
     ids = ids or {manifest.cluster_id for manifest in manifests if manifest.cluster_id.startswith(selector)}
     return [manifest for manifest in manifests if manifest.cluster_id in ids]
@@ -138,13 +137,13 @@ def _get_log_order_key(manifest: Manifest) -> tuple[int, int, int, str]:
 
 
 def _find_reused_cluster_ids(sorted_manifests: Sequence[Manifest]) -> set[str]:
-    """Return the ids under which version 0.2.0 made snapshots of different logs. In one log, time never goes back."""
-    unnamed = sorted(
-        (manifest for manifest in sorted_manifests if not manifest.cluster_name), key=lambda m: m.cluster_id
-    )
+    """Return the ids that are names, and have snapshots of different logs. In one log, log time never goes back."""
+    # A snapshot with the full state has calendar time, which may go back.
+    candidates = [m for m in sorted_manifests if m.cluster_id == m.cluster_name and not m.source.has_full_state]
+    candidates.sort(key=lambda manifest: manifest.cluster_id)
     return {
         later.cluster_id
-        for earlier, later in pairwise(unnamed)
+        for earlier, later in pairwise(candidates)
         if earlier.cluster_id == later.cluster_id and later.log_position.time_ms < earlier.log_position.time_ms
     }
 
@@ -155,7 +154,7 @@ def _format_history_choices(
     """Return what a user can type to get the newest snapshot of each history. `current_manifests` is in log order."""
     reused_ids, choices = _find_reused_cluster_ids(current_manifests), []
     for cluster_id, last in {manifest.cluster_id: manifest for manifest in current_manifests}.items():
-        name = Lineage.from_manifest(last).name
+        name = last.cluster_name
         if cluster_id in reused_ids:
             newest = max(
                 (m for m in current_manifests if m.cluster_id == cluster_id), key=lambda m: m.log_position.time_ms

@@ -45,7 +45,7 @@ def build_snapshot_id(time_ms: int, random_bits: int) -> str:
     return f"{timestamp:%Y%m%dT%H%M%SZ}-{random_bits & 0xFFFFFF:06x}"
 
 
-# Only a snapshot with deltas has the second format. So version 0.2.0 reads all others.
+# Only a snapshot with deltas has the second format.
 FORMAT_VERSION, FORMAT_WITH_DELTAS = 1, 2
 # In a manifest that only describes a state, and is never published.
 NO_DIGEST = "0" * 64
@@ -166,6 +166,8 @@ class SourceState(msgspec.Struct, frozen=True):
     # The first MAX_NAMED_INDEXES of them, and the number of all.
     unbuilt_indexes: Annotated[list[UnbuiltIndex], msgspec.Meta(max_length=MAX_NAMED_INDEXES)]
     unbuilt_index_count: Count
+    # Whether the snapshot has the id allocation and the owners of DICTIONARY keys, and names its unbuilt indexes.
+    has_full_state: bool = True
 
 
 class ProtectionDocument(msgspec.Struct, frozen=True):
@@ -183,7 +185,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     node_id: Count
     log_position: ManifestPosition
     content_id: Digest
-    # The digest of the counts and checksums of all record clusters. Empty: a version before 0.3.0 wrote the manifest.
+    # The digest of the counts and checksums of all record clusters. Empty: a row of the table has no checksum.
     records_checksum: Name = ""
     # Not empty: the first pass did not match the rolling checksums in this way, so all records were read again.
     reread_why: str = ""
@@ -209,10 +211,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     manual_run: bool = False
     # The policies of the cluster. A restored cluster gets them, and they are paused there. None: they are unknown.
     policies: Annotated[list[PolicyDocument], msgspec.Meta(max_length=_MAX_POLICIES)] | None = None
-    # None: a node or a coordinator before version 0.3.0 took part.
-    source: SourceState | None = None
-    # Empty: version 0.2.0 or earlier published the snapshot, and the name is `cluster_id`.
-    cluster_name: Name = ""
+    source: SourceState
+    cluster_name: Name
     # The nearest first.
     ancestors: Annotated[list[Ancestor], msgspec.Meta(max_length=MAX_ANCESTORS)] = []
     # What an operator has confirmed to be outside this history: ids of clusters that have the same name, and ids of
@@ -222,11 +222,11 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     # The timeline that began when an operator confirmed such a new history, and the timelines before it.
     timeline: Name = ""
     earlier_timelines: list[Name] = []
-    # The archive of the snapshot's own history has a checkpoint with this log time. 0: an earlier version wrote it.
+    # The archive of the snapshot's own history has a checkpoint with this log time. 0: unknown.
     checkpoint_log_time_ms: Count = 0
     # What the cluster remembers about its repositories. A restored cluster remembers the same.
     repositories: Annotated[list[ProtectionDocument], msgspec.Meta(max_length=MAX_KNOWN_REPOSITORIES)] = []
-    # None: the repository is plain, the backup selected databases, or a version before 0.3.0 took part.
+    # None: the snapshot has no users, for example because the repository is plain, or the backup selected databases.
     user_table: UserTableSummary | None = None
     # The certificate authorities that the cluster trusted. A staging cluster must trust none of them.
     authority_fingerprints: list[Digest] = []
@@ -263,10 +263,8 @@ def reduce_manifest(manifest: Manifest, name: str) -> Manifest:
 
     The result names no objects. Its content id, its table and its totals are zeros.
     """
-    source = manifest.source
-    if source is not None:
-        indexes = [index for index in source.unbuilt_indexes if index.database == name]
-        source = msgspec.structs.replace(source, unbuilt_indexes=indexes, unbuilt_index_count=len(indexes))
+    indexes = [index for index in manifest.source.unbuilt_indexes if index.database == name]
+    source = msgspec.structs.replace(manifest.source, unbuilt_indexes=indexes, unbuilt_index_count=len(indexes))
     return Manifest(
         snapshot_id=manifest.snapshot_id,
         cluster_id=manifest.cluster_id,
@@ -325,7 +323,21 @@ def decode_manifest(data: bytes) -> Manifest:
     Raises:
         MalformedObject: the object was changed, or the version of its format is unknown.
     """
-    manifest = unseal_json_as(Manifest, data, FORMAT_VERSION, FORMAT_WITH_DELTAS)
+    manifest = unseal_json_as(Manifest, data, FORMAT_VERSION, FORMAT_WITH_DELTAS, upgrade=_upgrade_manifest)
     if not is_snapshot_id(manifest.snapshot_id):
         raise MalformedObject(f"`{manifest.snapshot_id}` is not the id of a snapshot")
     return manifest
+
+
+def _upgrade_manifest(document: dict[str, Any]) -> dict[str, Any]:
+    """Return a stored manifest in today's form. Only this function knows what earlier versions wrote.
+
+    Versions 0.1 and 0.2 used the name of a cluster as its id, and wrote no `source`. Below level 3, a snapshot did not
+    have the full state. Other missing keys get the defaults of `Manifest`. The document is not validated yet.
+    """
+    source = document.get("source")
+    if source is None:
+        source = {"level": 0, "next_database": 1, "unbuilt_indexes": [], "unbuilt_index_count": 0}
+    if isinstance(source, dict):
+        source = {"has_full_state": source.get("level") not in (0, 1, 2)} | source
+    return document | {"source": source, "cluster_name": document.get("cluster_name") or document.get("cluster_id")}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from quiesce_core.snapshot.manifest import Manifest
-from quiesce_core.snapshot.pages import FULL_STATE_LEVEL
 
 # No snapshot has this state. The format page uses the same keys.
 NEVER_INCLUDED = {
@@ -23,20 +22,17 @@ def describe_omissions(manifest: Manifest) -> list[str]:
     if manifest.user_table is None:
         texts.append(
             "users, with their passwords and tokens. Only a snapshot of all databases in an encrypted repository has "
-            "them, from version 0.3.0 on. Create them again: quiesce users create --help"
+            "them. Create them again: quiesce users create --help"
         )
-    if source is None:
-        texts.append("indexes that were being built or had failed, if any. Version 0.2.0 did not record their names")
-    else:
-        for index in source.unbuilt_indexes:
-            reason = "its build had failed" if index.failed else "it was being built"
-            texts.append(f"index `{index.name}` of database `{index.database}`: {reason}. Create it again")
-        if (unnamed := source.unbuilt_index_count - len(source.unbuilt_indexes)) > 0:
-            texts.append(f"{unnamed:,} more indexes that were not built")
-    if source is None or source.level < FULL_STATE_LEVEL:
-        below = f"below cluster level {FULL_STATE_LEVEL}"
+    for index in source.unbuilt_indexes:
+        reason = "its build had failed" if index.failed else "it was being built"
+        texts.append(f"index `{index.name}` of database `{index.database}`: {reason}. Create it again")
+    if (unnamed := source.unbuilt_index_count - len(source.unbuilt_indexes)) > 0:
+        texts.append(f"{unnamed:,} more indexes that were not built")
+    if not source.has_full_state:
         texts += [
-            f"ids of dropped record clusters ({below}). An old link may lead to a record of a new class",
-            f"owners of DICTIONARY keys ({below}). If records share a key, the highest record id gets it",
+            "indexes that were being built or had failed, if any (old snapshot format)",
+            "ids of dropped record clusters (old snapshot format). An old link may lead to a record of a new class",
+            "owners of DICTIONARY keys (old snapshot format). If records share a key, the highest record id gets it",
         ]
     return texts

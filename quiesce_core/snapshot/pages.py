@@ -251,7 +251,7 @@ class SegmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_de
     """One segment. `database` and `pack` are indexes into the table's lists.
 
     `stamp` is the log index of the last change of the page. `checksum` is the sum of the hashes of the segment's
-    records. It is empty for a database page, and in snapshots before version 0.3.0.
+    records. It is empty for a database page, and if the writer has stored none.
 
     With a `base`, the frame at `offset` is a delta. `digest` and `raw_length` are still those of the segment.
     """

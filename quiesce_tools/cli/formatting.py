@@ -72,7 +72,7 @@ def build_snapshot_properties(summary: SnapshotSummary) -> dict[str, str]:
         "Snapshot": summary.id,
         "Content id": summary.content_id,
         "Log position": f"term {summary.log_position.term}, index {summary.log_position.index}",
-        "Replica": f"node {summary.node_id} of cluster {summary.cluster_name or summary.cluster_id}",
+        "Replica": f"node {summary.node_id} of cluster {summary.cluster_name}",
         "Cluster id": summary.cluster_id,
         "Taken": f"{format_time(taken_ms)}, stored {stored_after} later",
         "Databases": f"{'all' if summary.complete else 'only'}: {', '.join(summary.databases) or 'none'}",
@@ -89,7 +89,7 @@ def build_snapshot_properties(summary: SnapshotSummary) -> dict[str, str]:
 
 
 def format_snapshot_protection(summary: SnapshotSummary) -> str:
-    """Return the protection of a snapshot's repository. It is empty if the coordinator is too old to report it."""
+    """Return the protection of a snapshot's repository. It is empty if the summary does not have it."""
     protection = summary.protection
     return format_protection(protection.encrypted, protection.lock_days) if summary.HasField("protection") else ""
 

@@ -116,21 +116,13 @@ class RestoreSummary:
         if not self.manifest.complete:
             texts.append("other databases of the old cluster: the backup had selected these")
         if self.manifest.user_table is not None and not self.plan.with_users:
+            reason = "staging" if self.plan.staging else "--without-users"
             texts.append(
-                f"users, with their passwords and tokens ({self._explain_missing_users()}). "
-                "Create new ones: quiesce users create --help"
+                f"users, with their passwords and tokens ({reason}). Create new ones: quiesce users create --help"
             )
         if self.point is not None:
             texts.append(f"changes of policies after the snapshot of {format_time(self.snapshot.log_position.time_ms)}")
         return [*texts, *describe_omissions(self.manifest)]
-
-    def _explain_missing_users(self) -> str:
-        if self.plan.staging:
-            return "staging"
-        if self.options.exclusions.users:
-            return "--without-users"
-        daemon = f"node {self.plan.outdated_node_id}" if self.plan.outdated_node_id else "the coordinator"
-        return f"{daemon} is older than version 0.3.0"
 
     def _list_warnings(self) -> list[str]:
         user_table = self._get_user_table()

@@ -144,7 +144,7 @@ class BackupReader:
         """Return the policies with their calendars, the time line, the snapshots, and the latest backups."""
         now_ms = clock_ms()
         policies, jobs = await asyncio.gather(self._policies.list(), self._backups.list(limit=STATUS_JOBS))
-        inventory = await self._build_inventory(policies, jobs)
+        inventory = await self._build_inventory(jobs)
         snapshots = inventory.select_by_history(lineage)
         newest = find_newest_snapshot(snapshots)
         report = await fetch_report() if any(policy.spec.continuous_ms for policy in policies) else None
@@ -202,7 +202,7 @@ class BackupReader:
     async def read_repositories(self, lineage: Lineage | None) -> dict[str, Any]:
         """Return the repositories with their sizes, their protection and their copies."""
         policies, jobs = await asyncio.gather(self._policies.list(), self._backups.list(limit=STATUS_JOBS))
-        inventory = await self._build_inventory(policies, jobs, measure=True)
+        inventory = await self._build_inventory(jobs, measure=True)
         newest = find_newest_snapshot(inventory.select_by_history(lineage))
         return {
             "answer": build_repositories_headline(inventory.list_intact_copies(newest.id) if newest else []),
@@ -250,17 +250,8 @@ class BackupReader:
             self._due_times_cache[policy.spec.name] = schedule, time.monotonic(), times_ms
         return times_ms
 
-    async def _build_inventory(
-        self, policies: Sequence[Policy], jobs: Sequence[Job], *, measure: bool = False
-    ) -> SnapshotInventory:
-        try:
-            statuses = await self._snapshots.list_repositories(measure=measure)
-        except QuiesceError as error:
-            if error.retryable:
-                raise
-            # A coordinator of version 0.2.0 does not list its repositories.
-            names = {DEFAULT_REPOSITORY}.union(*map(_list_repository_names, policies))
-            statuses = [RepositoryStatus(name=name) for name in names]
+    async def _build_inventory(self, jobs: Sequence[Job], *, measure: bool = False) -> SnapshotInventory:
+        statuses = await self._snapshots.list_repositories(measure=measure)
         statuses.sort(key=lambda status: (status.name != DEFAULT_REPOSITORY, status.name))
         inventory = SnapshotInventory({status.name: status for status in statuses})
         last_job_id = next((job.id for job in jobs if job.ended_ms), "")

@@ -10,6 +10,7 @@ from typing import Any
 import lz4.frame
 import msgspec
 
+from nodes.levels import LEVEL
 from quiesce.records.changes import ChangePosition, derive_statement_id
 from quiesce.v1.change_pb2 import Change, ClusterChange
 from quiesce_core.repository import Repository
@@ -17,7 +18,7 @@ from quiesce_core.repository.archive import Archive
 from quiesce_core.repository.archive_format import measure_header
 from quiesce_core.repository.storage import CHANGES, SNAPSHOTS, SUMMARIES, TABLES, DirectoryStore, ObjectInfo
 from quiesce_core.repository.window import Timeline, compute_window
-from quiesce_core.snapshot.manifest import Manifest, ManifestPosition, TableSummary, Totals
+from quiesce_core.snapshot.manifest import Manifest, ManifestPosition, SourceState, TableSummary, Totals
 from quiesce_core.snapshot.pages import PageTable, compute_table_content_id
 
 START_MS = 1_800_000_000_000
@@ -88,6 +89,8 @@ def publish_empty_snapshot(repository: Repository, cluster_id: str, index: int, 
     manifest = Manifest(
         snapshot_id=f"{cluster_id}-{index}",
         cluster_id=cluster_id,
+        cluster_name=cluster_id,
+        source=SourceState(LEVEL, 1, [], 0),
         node_id=1,
         log_position=ManifestPosition(1, index, time_ms, 1),
         content_id=compute_table_content_id(table),

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 
 import click
 
 from quiesce.client import Backups, Recoveries, Snapshots
 from quiesce.client.recoveries import RECOVERY_ID_PREFIX
-from quiesce.errors import InvalidRequest, NodesDiverged, Unavailable
+from quiesce.errors import NodesDiverged, Unavailable
 from quiesce.v1.backup_pb2 import BackupCandidate, Drain, Job, JobProgress, JobState
-from quiesce.v1.recovery_pb2 import Recovery
 from quiesce_tools.cli.commands.recover import follow_recovery, format_recovery, format_recovery_state, recovery_to_json
 from quiesce_tools.cli.completion import complete_databases, complete_jobs, complete_nodes
 from quiesce_tools.cli.formatting import (
@@ -232,7 +231,8 @@ def list_jobs(output: Output, limit: int, coordinator: str) -> None:
     """
     with Backups(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as backups:
         jobs = backups.list(limit=limit)
-    recoveries = _list_recoveries(coordinator, limit)
+    with _connect_to_recoveries(coordinator) as client:
+        recoveries = client.list(limit=limit)
     rows = [
         (job.started_ms, job.id, _format_job_state(job), job.step, str(job.node_id or "-"), format_job_problems(job))
         for job in jobs
@@ -254,13 +254,6 @@ def list_jobs(output: Output, limit: int, coordinator: str) -> None:
 
 def _connect_to_recoveries(coordinator: str) -> Recoveries:
     return Recoveries(coordinator, **find_credentials(coordinator))
-
-
-def _list_recoveries(coordinator: str, limit: int) -> list[Recovery]:
-    # A coordinator of version 0.2.0 lacks the service, and so has no recoveries.
-    with suppress(InvalidRequest), _connect_to_recoveries(coordinator) as recoveries:
-        return recoveries.list(limit=limit)
-    return []
 
 
 def _is_recovery_id(job_id: str) -> bool:

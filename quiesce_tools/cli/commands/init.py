@@ -492,7 +492,7 @@ def _format_restore_command(prepared: PreparedRepositories) -> str:
     name, manifest = prepared.find_newest_snapshot()
     option = "" if name == DEFAULT_REPOSITORY else f" --repository {name}"
     # The name of a snapshot would also choose a history, and insist on that snapshot even if it is damaged.
-    option += f" --cluster-id {shlex.quote(manifest.cluster_name or manifest.cluster_id)}" if manifest else ""
+    option += f" --cluster-id {shlex.quote(manifest.cluster_name)}" if manifest else ""
     return f"quiesce restore --at end{option}"
 
 

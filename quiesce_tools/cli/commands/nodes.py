@@ -68,7 +68,7 @@ def list_nodes(output: Output, cluster: str) -> None:
     level, supported = get_cluster_levels(statuses)
     json_form = {
         "cluster_id": member_list.cluster_id,
-        "cluster_name": member_list.cluster_name or member_list.cluster_id,
+        "cluster_name": member_list.cluster_name,
         "ancestors": [ancestor.cluster_id for ancestor in member_list.ancestors],
         "nodes": entries,
         "removed": list(member_list.removed_node_ids),

@@ -21,7 +21,6 @@ from quiesce.errors import (
     DamagedObject,
     DeadlineExceeded,
     InvalidConfiguration,
-    InvalidRequest,
     LaterChangesExist,
     NotAwaitingRestore,
     OutsideRecoveryWindow,
@@ -38,7 +37,6 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, build_past_address
 from quiesce_core.snapshot import Manifest, decode_manifest
-from quiesce_core.snapshot.history import Lineage
 from quiesce_core.snapshot.manifest import LATEST
 from quiesce_tools.cli.completion import complete_snapshots
 from quiesce_tools.cli.formatting import format_snapshot_protection, show_restore_progress
@@ -382,7 +380,7 @@ def _restore_into_directories(
         first_port=first_port,
         nodes=node_count,
         repository="",
-        name=Lineage.from_manifest(manifest).name,
+        name=manifest.cluster_name,
     )
     # Staging needs nothing else: `quiesce up` creates a certificate authority for each directory.
     exclusions = RestoreExclusions(users=options.staging, staging=options.staging)
@@ -457,10 +455,8 @@ def _restore_into_waiting_nodes(
             _suggest_other_repositories(output, coordinator, repository)
             raise
         _wait_for_members(members, coordinator, wait)
-        manifest, plan = decode_manifest(details.manifest), RestorePlan()
+        manifest = decode_manifest(details.manifest)
         point = details.point if details.HasField("point") else None
-        if options.target is not None and point is None:
-            raise InvalidRequest(detail="the coordinator is too old for --at and --before. Upgrade it")
         if options.target is None:
             _check_later_changes(
                 output,
@@ -474,19 +470,15 @@ def _restore_into_waiting_nodes(
         arguments: dict[str, Any] = {
             "until": until if has_changes else None,
             "repository": repository,
-            "exclusions": options.exclusions if options.exclusions.ByteSize() else None,
+            "exclusions": options.exclusions,
             "staging": options.staging,
         }
-        if options.dry_run or options.staging:
-            # A coordinator of version 0.2.0 would ignore `staging`. It refuses this call.
+        if options.dry_run:
             plan = snapshots.plan_restore(manifest.snapshot_id, members, **arguments)
-        if not options.dry_run:
+        else:
             progresses = snapshots.restore(manifest.snapshot_id, members, **arguments)
             with _suggest_earlier_snapshot(output, point):
-                plan = _follow_node_restore(output, progresses, options.exclusions)
-    if has_changes and not plan.point_manifest:
-        detail = "a coordinator of version 0.2.0 has answered, and has left out the changes after the snapshot"
-        raise InvalidRequest(detail=f"{detail}. Upgrade it, and restore again")
+                plan = _follow_node_restore(output, progresses)
     restored = decode_manifest(plan.point_manifest) if has_changes else manifest
     summary = RestoreSummary(manifest, restored, point, options, plan)
     result_json = {**summary.to_json(), "members": {str(node_id): address for node_id, address in members.items()}}
@@ -501,9 +493,7 @@ def _restore_into_waiting_nodes(
     output.print_result(result_json, "\n".join(lines))
 
 
-def _follow_node_restore(
-    output: Output, progresses: Iterable[RestoreProgress], exclusions: RestoreExclusions
-) -> RestorePlan:
+def _follow_node_restore(output: Output, progresses: Iterable[RestoreProgress]) -> RestorePlan:
     """Show the progress of the slowest node until all are done. Return the plan that the coordinator has followed."""
     latest: dict[int, RestoreProgress] = {}
     plan = RestorePlan()
@@ -513,8 +503,4 @@ def _follow_node_restore(
             latest[progress.node_id], plan = progress, progress.plan
             plan.point_manifest = progress.point_manifest
             show_restore_progress(bars, min(latest.values(), key=attrgetter("step", "pages_done", "records_checked")))
-    get_excluded_parts = attrgetter("databases", "indexes")
-    if any(get_excluded_parts(progress.exclusions) != get_excluded_parts(exclusions) for progress in latest.values()):
-        detail = "the coordinator or a node is too old for --without-database and --without-index"
-        raise InvalidRequest(detail=f"{detail}, and has restored the whole snapshot. Upgrade it, and restore again")
     return plan

@@ -34,6 +34,7 @@ from quiesce_core.repository.removal import (
 from quiesce_core.repository.summary import summarise_all_snapshots, summarise_snapshots
 from quiesce_core.repository.targets import find_snapshot
 from quiesce_core.repository.window import compute_window
+from quiesce_core.snapshot import decode_manifest
 from quiesce_core.snapshot.manifest import LATEST, Manifest
 from quiesce_core.snapshot.omissions import describe_omissions
 from quiesce_tools.cli.commands.policies import retention_decision_to_json
@@ -205,34 +206,35 @@ def show_snapshot(output: Output, snapshot_id: str, cluster_id: str, repository:
 
     $ quiesce snapshots show latest
     """
-    summary, manifest_json = _read_summary_and_manifest(snapshot_id, cluster_id, repository, coordinator)
+    summary, manifest = _read_summary_and_manifest(snapshot_id, cluster_id, repository, coordinator)
     lines = build_snapshot_properties(summary)
-    lines["Confirmed by"] = format_confirming_replicas(summary.content_id, manifest_json["replica_content_ids"])
-    manifest = msgspec.convert(manifest_json, Manifest)
+    lines["Confirmed by"] = format_confirming_replicas(summary.content_id, manifest.replica_content_ids)
     if manifest.user_table is not None:
         lines["Users"] = format_user_counts(manifest.user_table)
     lines["Left out"] = "; ".join(describe_omissions(manifest))
     try:
-        impact = manifest_json["impact"] or {}
+        impact = manifest.impact or {}
         if "drained" in impact:
             lines["Drained"] = format_drain_decision(bool(impact["drained"]), str(impact["drained_why"]))
         lines |= build_impact_properties(impact.get("clients"))
     except (AttributeError, KeyError, TypeError, ValueError):
         # Other software may have written the manifest. These lines are optional, so leave them out.
         pass
-    output.print_result({**summary_to_json(summary), "manifest": manifest_json}, format_properties(lines))
+    output.print_result(
+        {**summary_to_json(summary), "manifest": msgspec.to_builtins(manifest)}, format_properties(lines)
+    )
 
 
 def _read_summary_and_manifest(
     snapshot_id: str, cluster_id: str, repository: str, coordinator: str
-) -> tuple[SnapshotSummary, dict[str, Any]]:
+) -> tuple[SnapshotSummary, Manifest]:
     """Return the summary and the manifest of a snapshot."""
     if (direct_repository := open_repository_if_address(repository)) is not None:
         manifest = find_snapshot(direct_repository, snapshot_id, cluster_id)
-        return summarise_snapshots(direct_repository, [manifest])[0], msgspec.to_builtins(manifest)
+        return summarise_snapshots(direct_repository, [manifest])[0], manifest
     with Snapshots(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
         details = snapshots.get(snapshot_id, repository=repository, cluster_id=cluster_id)
-    return details.summary, msgspec.json.decode(details.manifest)
+    return details.summary, decode_manifest(details.manifest)
 
 
 @snapshots_group.command("verify")

@@ -248,11 +248,9 @@ def create_token(output: Output, name: str, description: str, ttl_ms: int, clust
 
 @users_group.command("revoke", cls=MutatingCommand)
 @click.argument("name")
-# For scripts of version 0.2.0. `quiesce tokens revoke` replaces it.
-@click.option("--token", "token_id", default="", hidden=True)
 @cluster_option
 @pass_output
-def revoke_tokens(output: Output, name: str, token_id: str, cluster: str) -> None:
+def revoke_tokens(output: Output, name: str, cluster: str) -> None:
     """End all tokens of a user, for example after one has leaked.
 
     $ quiesce users revoke shop
@@ -260,9 +258,8 @@ def revoke_tokens(output: Output, name: str, token_id: str, cluster: str) -> Non
     `quiesce tokens` lists them, and `quiesce tokens revoke` ends a single one.
     """
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        client.users.revoke_tokens(name, token_id)
-    subject = f"Token {token_id}" if token_id else "All tokens"
-    output.print_result({"name": name, "token": token_id or None}, f"{subject} of `{name}` revoked.")
+        client.users.revoke_tokens(name)
+    output.print_result({"name": name}, f"All tokens of `{name}` revoked.")
 
 
 @click.command(name="login")

@@ -19,7 +19,7 @@ const STATE_LABELS = {
 };
 const describeDay = (day) => `${formatDate(day.date)}: ${STATE_LABELS[day.state]}`;
 
-/** The encryption and the locks of a snapshot's repository. Coordinators of version 0.2.0 do not report them. */
+/** The encryption and the locks of a snapshot's repository. */
 const describeProtection = ({ encrypted, lock_days }) => encrypted === undefined ? "unknown"
   : `${encrypted ? "encrypted" : "not encrypted"}, ${lock_days ? `locked for ${lock_days} d` : "not locked"}`;
 

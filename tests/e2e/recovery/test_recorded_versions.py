@@ -8,20 +8,36 @@ from pathlib import Path
 
 import pytest
 
+from nodes.offline.restore import restore_node
 from nodes.store import keys
 from nodes.store.engine import RECORDS
 from quiesce import Client
 from quiesce_core.repository import open_repository
+from quiesce_tools.cli import main
 from scripts.harness.cli import quiesce
 from scripts.harness.cluster import Cluster
-from tests.compat.upgrade.builds import recorded_versions
 from tests.compat.upgrade.record import ARCHIVES, back_up, read_content
 from tests.compat.upgrade.record_continuous import PASSWORD
 from tests.support.nodes import entries, restored
 
+VERSIONS = sorted(path.name.removesuffix(".tar.xz") for path in ARCHIVES.glob("[0-9]*"))
+
+
+def check_policy_and_new_backup(cluster: Cluster) -> None:
+    """Check that a restored cluster has its policy, and that its backup continues the history in the old repository."""
+    coordinator = f"--coordinator={cluster.coordinator_address}"
+    snapshot_id = back_up(cluster)
+    answer = quiesce("snapshots", "verify", snapshot_id, coordinator)
+    assert answer.code == 0, answer.error
+    manifest = open_repository(cluster.repository).read_manifest(snapshot_id)
+    assert "nightly" in [policy.name for policy in manifest.policies or []]
+    assert manifest.ancestors
+    assert manifest.records_checksum
+    assert not manifest.reread_why
+
 
 @pytest.mark.parametrize("snapshot_number", [pytest.param(0, marks=pytest.mark.long), 1], ids=["full", "incremental"])
-@pytest.mark.parametrize("version", recorded_versions())
+@pytest.mark.parametrize("version", VERSIONS)
 def test_snapshot_restores_and_new_cluster_backs_up(
     version: str, snapshot_number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -33,11 +49,12 @@ def test_snapshot_restores_and_new_cluster_backs_up(
         coordinator = ("--coordinator", cluster.coordinator_address)
         answer = quiesce("restore", snapshot_id, *coordinator, "--member", f"1={cluster.members[1]}")
         assert answer.code == 0, answer.error
+        assert "ids of dropped record clusters" in answer.output
+        assert "owners of DICTIONARY keys" in answer.output
         cluster.wait_until_serving()
         with cluster.client() as client:
             assert read_content(client) == expected
-        answer = quiesce("snapshots", "verify", back_up(cluster), *coordinator)
-        assert answer.code == 0, answer.error
+        check_policy_and_new_backup(cluster)
 
 
 @pytest.mark.parametrize("point_name", ["snapshot", "time", "end"])
@@ -59,10 +76,21 @@ def test_continuous_backup_restores_with_users_and_policies(
         with Client(cluster.addresses, token=expected["token"]) as client:
             assert read_content(client) == expected[point_name]["content"]
             client.users.log_in("ada", PASSWORD)
+        check_policy_and_new_backup(cluster)
+
+
+@pytest.mark.parametrize("file_name", sorted(path.name for path in ARCHIVES.iterdir()))
+def test_restored_store_has_checksums_and_indexes_before_its_first_start(
+    file_name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shutil.unpack_archive(ARCHIVES / file_name, tmp_path)
+    monkeypatch.setenv("QUIESCE_KEY_FILE", str(tmp_path / "recovery.key"))
+    restore_node(tmp_path / "node", tmp_path / "repository", "latest", 1, "new", {1: "127.0.0.1:1"})
+    assert main.run(["check", str(tmp_path / "node")]) == 0
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("version", recorded_versions())
+@pytest.mark.parametrize("version", VERSIONS)
 def test_old_segment_becomes_the_base_of_a_delta_and_all_snapshots_restore(
     version: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

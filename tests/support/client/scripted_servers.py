@@ -19,7 +19,6 @@ from nodes.state import ReplicatedState
 from nodes.state.sessions import EXPIRES_AFTER_MS
 from quiesce.client import AsyncClient
 from quiesce.errors import (
-    InvalidRequest,
     NotLeader,
     Overloaded,
     QuiesceError,
@@ -118,8 +117,7 @@ class ScriptedNode:
         self.after: dict[str, list[Fault]] = {}
         self.serving = node_pb2.SERVING_STATE_SERVING
         self.batches = 3
-        # Whether the node knows neither `Combine` nor `database_id`, and how many answers `Combine` leaves out next.
-        self.older = False
+        # How many answers `Combine` leaves out next.
         self.dropped = 0
         # Views that are open, and how many there may be.
         self.views = 0
@@ -211,8 +209,6 @@ class _Records(_Services, record_pb2_grpc.RecordsServicer):
     async def Write(self, request: record_pb2.WriteRequest, context: Any) -> record_pb2.WriteResponse:  # noqa: N802
         def work() -> record_pb2.WriteResponse:
             self._node.lead()
-            if self._node.older and request.database_id:
-                raise InvalidRequest(detail="WriteRequest has an unknown field")
             return self._node.cluster.write(request)
 
         silent = self._node.cluster.silent if request.operations else ""
@@ -227,8 +223,6 @@ class _Records(_Services, record_pb2_grpc.RecordsServicer):
 
     async def Combine(self, request: Any, context: Any) -> AsyncIterator[Any]:  # noqa: N802
         self._node.calls.append("Combine")
-        if self._node.older:
-            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
 
         async def part(place: int, kind: str, one: Any) -> record_pb2.CombineResponse:
             answer = record_pb2.CombineResponse.Part(place=place)

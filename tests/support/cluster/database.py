@@ -35,13 +35,12 @@ class SqlDatabase:
     Attributes:
         before_sql_write: runs before each write of a statement, and may run other statements.
         uses_indexes: whether the planner may use indexes.
-        can_read_ranges: False: the node answers like one of version 0.2.0.
         answers: counts the successful answers by their method, and under `records` all records in them.
     """
 
     def __init__(self, cluster: InProcessCluster | None = None) -> None:
         self.before_sql_write: Callable[[], object] = lambda: None
-        self.uses_indexes = self.can_read_ranges = True
+        self.uses_indexes = True
         self.answers: Counter[str] = Counter()
         self._resources = ExitStack()
         self._connect(cluster or InProcessCluster())
@@ -69,8 +68,6 @@ class SqlDatabase:
         self.answers[type(response).__name__.removesuffix("Response")] += 1
         for part in getattr(response, "matches", [response]):
             self.answers["records"] += len(getattr(part, "records", ()))
-        if isinstance(response, record_pb2.OpenViewResponse):
-            response.can_read_ranges = self.can_read_ranges
 
     def run(self, *statements: str) -> Any:
         """Run statements. Return the rows of the last one as dictionaries, or its count."""

@@ -52,7 +52,9 @@ class CopierFixture:
         made = decode_manifest(make_draft(str(self.here), snapshot_id, 2, 5))
         position = ManifestPosition(1, index, index, 5)
         repository.publish_manifest(
-            msgspec.structs.replace(made, policy=policy, cluster_id=cluster_id, log_position=position)
+            msgspec.structs.replace(
+                made, policy=policy, cluster_id=cluster_id, cluster_name=cluster_id, log_position=position
+            )
         )
         if policy:
             spec = BackupPolicySpec("nightly", every_ms=HOUR, repositories=("", "offsite"))

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from coordinator.drills.assertions import DrillAssertion
 from coordinator.drills.temporary_cluster import DrillCheckResult
+from nodes.levels import LEVEL
 from quiesce.v1.node_pb2 import RestoreProgress
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot import (
@@ -20,6 +21,7 @@ from quiesce_core.snapshot import (
     Totals,
     compute_table_content_id,
 )
+from quiesce_core.snapshot.manifest import SourceState
 
 RECORDS = {"people": 10}
 
@@ -33,6 +35,8 @@ def put_snapshot(location: str, snapshot_id: str, records: Mapping[str, int] = R
         Manifest(
             snapshot_id=snapshot_id,
             cluster_id="c1",
+            cluster_name="c1",
+            source=SourceState(LEVEL, 1, [], 0),
             node_id=1,
             log_position=ManifestPosition(1, 50, 5, 7),
             content_id=compute_table_content_id(table),

@@ -22,6 +22,7 @@ from coordinator.schedule.scheduler import PolicyStore
 from coordinator.snapshots.service import SnapshotsService
 from coordinator.state.leadership import Leadership, run_while_leading
 from coordinator.state.runs import RunHistory
+from nodes.levels import LEVEL
 from quiesce import AsyncClient
 from quiesce.text import DAY_MS
 from quiesce_core.base.throttle import Throttle
@@ -36,6 +37,7 @@ from quiesce_core.snapshot import (
     compute_table_content_id,
     encode_manifest,
 )
+from quiesce_core.snapshot.manifest import SourceState
 from tests.support.cluster import InProcessCluster
 
 POLICY = JobTimeouts(
@@ -54,6 +56,8 @@ def make_draft(repository: str, snapshot_id: str, node_id: int, epoch: int, cont
         Manifest(
             snapshot_id=snapshot_id,
             cluster_id="c1",
+            cluster_name="c1",
+            source=SourceState(LEVEL, 1, [], 0),
             node_id=node_id,
             log_position=ManifestPosition(1, 50, 5, epoch),
             content_id=content,

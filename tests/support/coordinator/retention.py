@@ -54,6 +54,7 @@ class Coordinator:
                 log_position=at,
                 started_ms=at_ms,
                 cluster_id=cluster_id,
+                cluster_name=cluster_id,
                 complete=complete,
                 manual_run=manual_run,
             )

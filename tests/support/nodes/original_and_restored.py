@@ -250,7 +250,6 @@ class OriginalAndRestored(RuleBasedStateMachine):
             self.restored.state.close()
             self.restored = None
         # The restore names these indexes as left out. Nothing else may differ.
-        assert manifest.source is not None
         for index in manifest.source.unbuilt_indexes:
             event("unbuilt index")
             self.original.apply_ok(alter(db.SchemaChange(drop_index=index.name), database=index.database))

@@ -91,7 +91,7 @@ class MemoryStore:
         else:
             self.records[database_id, cluster, position] = (version, 1, body)
 
-    def load_records(self, database_id: int, cluster: int, segments: Iterable[PageSegment]) -> None:
+    def load_records(self, database_id: int, cluster: int, segments: Iterable[PageSegment], checksum: bytes) -> None:
         for position, *fields in (record for segment in segments for record in decode_segment(*segment)):
             self.records[database_id, cluster, position] = tuple(fields)
             self.stamps[database_id, cluster, position // PAGE_POSITIONS] = 1

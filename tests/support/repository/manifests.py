@@ -6,10 +6,13 @@ import msgspec
 
 from quiesce_core.snapshot import DatabaseSummary, Manifest, ManifestPosition, PackSummary, TableSummary, Totals
 from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.manifest import SourceState
 
 FIRST_LINEAGE = Lineage("a1", "shop")
 RESTORED_LINEAGE = FIRST_LINEAGE.derive_successor("b2", 20)
 LATER_INDEX = 10**9
+SOURCE = SourceState(4, 1, [], 0)
+OLD_SOURCE = SourceState(0, 1, [], 0, has_full_state=False)
 
 
 def build_manifest(lineage: Lineage, index: int, *, time_ms: int = 0, **changes: object) -> Manifest:
@@ -18,6 +21,7 @@ def build_manifest(lineage: Lineage, index: int, *, time_ms: int = 0, **changes:
         snapshot_id=f"{lineage.cluster_id}-{index}",
         cluster_id=lineage.cluster_id,
         cluster_name=lineage.name,
+        source=SOURCE,
         ancestors=list(lineage.ancestors),
         node_id=1,
         log_position=ManifestPosition(1, index, time_ms, 1),
@@ -35,12 +39,14 @@ def build_manifest(lineage: Lineage, index: int, *, time_ms: int = 0, **changes:
 
 
 def build_old_manifest(index: int, time_ms: int = 0) -> Manifest:
-    return build_manifest(Lineage("shop", ""), index, time_ms=time_ms)
+    return build_manifest(Lineage("shop", "shop"), index, time_ms=time_ms, source=OLD_SOURCE)
 
 
 MANIFEST = Manifest(
     snapshot_id="20261123T104502Z-3fa9c1",
     cluster_id="c1",
+    cluster_name="c1",
+    source=SOURCE,
     node_id=2,
     log_position=ManifestPosition(3, 1234, 1_700_000_000_000, 99),
     content_id="ab" * 32,

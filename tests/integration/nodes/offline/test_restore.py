@@ -177,7 +177,7 @@ def test_a_store_that_does_not_read_back_as_the_snapshot_is_refused(
 ) -> None:
     real = node_module.StoreLoader.load_records
 
-    def forgetful(self: object, database_id: int, cluster: int, records: object) -> int:
+    def forgetful(self: object, database_id: int, cluster: int, records: object, _checksum: bytes) -> int:
         return real(self, database_id, cluster, list(records)[:-1])  # type: ignore[arg-type, call-overload, no-any-return]
 
     monkeypatch.setattr(node_module.StoreLoader, "load_records", forgetful)
@@ -462,7 +462,7 @@ def test_changed_byte_is_found_and_named_unless_the_restore_does_not_need_it(tmp
 
 def test_loader_that_skips_records_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     take_snapshot(build_sample_store(), tmp_path, "s1")
-    monkeypatch.setattr(MemoryStore, "load_records", lambda self, database_id, cluster, records: next(iter(records)))
+    monkeypatch.setattr(MemoryStore, "load_records", lambda self, database_id, cluster, records, _: next(iter(records)))
     with pytest.raises(AssertionError, match="the loader took"):
         load_into_memory(tmp_path)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import shlex
 from collections.abc import Iterator
@@ -11,14 +10,14 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from nodes.store import CheckpointReader, keys
+from nodes.store import keys
 from nodes.store.engine import INDEXES, META, RECORDS
-from nodes.worker.walk import TallyMismatch, compute_store_content_id
+from nodes.worker.walk import TallyMismatch
 from quiesce.errors import ExitCode, IndexNotRestored, InvalidRequest
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.node_pb2 import ClusterLevel, RestoreExclusions
 from quiesce.v1.peer_pb2 import ComputeChecksums
-from quiesce_core.repository import RecoveryPoint, Repository, open_repository, storage, verify_snapshot
+from quiesce_core.repository import Repository, open_repository, storage, verify_snapshot
 from quiesce_core.snapshot import DATABASE_PAGE, Manifest
 from quiesce_core.snapshot.omissions import NEVER_INCLUDED
 from quiesce_tools.cli.main import run
@@ -146,26 +145,6 @@ def test_a_change_of_one_owner_uploads_one_owner_page(people: Replica, repositor
     people.write(entries.delete(6, 3))
     # The page of the record, and its owner page.
     assert back_up(people, repository, "s2").totals.pages_uploaded == 2
-
-
-@pytest.mark.parametrize("people", [(2,)], indirect=True)
-def test_below_level_3_the_snapshot_has_the_old_form(people: Replica, repository: Repository, capsys: Capture) -> None:
-    take_over_dictionary_keys(people)
-    people.apply_ok(alter(new_class("B")), alter(db.SchemaChange(drop_class="B")))
-    manifest = back_up(people, repository, "s1")
-    table = repository.read_table(manifest)
-    [row] = [row for row in table.rows if row.cluster == DATABASE_PAGE]
-    page = json.loads(next(RecoveryPoint(repository, manifest).read_segments([row])).raw)
-    assert (page["format"], "allocation" in page) == ("quiesce-database/1", False)
-    assert run(restore_arguments(repository)) == 0
-    printed = capsys.readouterr().out
-    assert "ids of dropped record clusters" in printed
-    assert "owners of DICTIONARY keys" in printed
-    # A drill computes the content id again after the level has risen.
-    replica = new_replica(people.directory.parent / "new" / "node-1")
-    replica.state.store.create_checkpoint(people.directory / "risen")
-    with CheckpointReader(people.directory / "risen") as reader:
-        assert compute_store_content_id(reader) == manifest.content_id
 
 
 @pytest.mark.parametrize("people", [(2,), (3,)], indirect=True)

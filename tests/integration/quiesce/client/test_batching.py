@@ -96,14 +96,6 @@ async def test_batch_with_missing_responses_is_retried_at_once(cluster: Scripted
     assert len(cluster.applied) == 11
 
 
-async def test_older_node_gets_unbatched_requests(cluster: ScriptedServers, client: AsyncClient) -> None:
-    await client.write("d", [create({}, class_name="P")])
-    for node in cluster.nodes:
-        node.older = True
-    await asyncio.gather(*(client.write("d", [create({}, class_name="P")]) for _ in range(10)))
-    assert len(cluster.applied) == 11
-
-
 async def test_unbatched_request_is_cancelled_with_its_caller(cluster: ScriptedServers) -> None:
     reached, ended = asyncio.Event(), asyncio.Event()
 

@@ -157,7 +157,6 @@ async def test_reported_address_of_another_machine_is_refused(cluster: ScriptedS
 
 
 def test_context_without_tls_permits_plain_text_only_for_its_addresses() -> None:
-    """Version 0.2.0 made such contexts, too."""
     write_contexts(Contexts(contexts={"lab": ClusterContext("db:1", "db:2")}))
     assert AsyncClient("db:1").credentials["insecure"]
     assert not AsyncClient("127.0.0.1:7101").credentials["insecure"]

@@ -120,13 +120,11 @@ async def test_the_blocking_client_runs_the_same_statements(cluster: ScriptedSer
     await wait_until_views_closed(cluster)
 
 
-@pytest.mark.parametrize("older", [False, True])
 @pytest.mark.parametrize("script", ["INSERT INTO P SET a = 1", "BEGIN; INSERT INTO P SET a = 1; COMMIT RETRY 2"])
 async def test_write_is_refused_if_the_database_was_replaced_after_its_view(
-    cluster: ScriptedServers, client: AsyncClient, script: str, older: bool
+    cluster: ScriptedServers, client: AsyncClient, script: str
 ) -> None:
     leader = cluster.nodes[0]
-    leader.older = older
     leader.before["Write"] = [cluster.replace_database]
     with pytest.raises(DatabaseReplaced):
         await client.command("d", script)

@@ -109,7 +109,7 @@ def test_generated_statements_give_equal_rows_with_and_without_indexes(
     def compare_queries(plain: DatabaseAccess, indexed: DatabaseAccess, count: int) -> None:
         for _ in range(count):
             text = generator.index_query(has_ties=True)
-            database.uses_indexes, database.can_read_ranges = False, random.random() < 0.95
+            database.uses_indexes = False
             expected = run_or_refuse(plain, text)
             database.uses_indexes = True
             # An index may skip the record whose value makes a scan fail.
@@ -119,7 +119,7 @@ def test_generated_statements_give_equal_rows_with_and_without_indexes(
     assert database.answers["ReadRanges"] > QUERY_COUNT / 3
 
     # Two transactions make the same changes, also of the keys that they are reading.
-    database.uses_indexes, database.can_read_ranges = False, True
+    database.uses_indexes = False
     with closing(StagedTransaction(database)) as plain:
         database.uses_indexes = True
         with closing(StagedTransaction(database)) as indexed:
@@ -295,16 +295,6 @@ def test_explain_says_why_a_query_scans(people: SqlDatabase, clauses: str, reaso
     plan = explain(people, clauses)
     assert plan.startswith("+ FETCH FROM CLASS P\n")
     assert reason in plan
-
-
-def test_a_node_without_ranges_is_scanned_but_still_looks_up_keys(
-    people: SqlDatabase, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(people, "can_read_ranges", False)
-    people.answers.clear()
-    for condition in ("id = 599", "id > 598"):
-        assert people.query(f"SELECT id FROM P WHERE {condition}") == [{"id": 599}]
-    assert [people.answers[method] for method in ("Lookup", "Scan", "ReadRanges")] == [1, 1, 0]
 
 
 def test_a_request_for_ranges_is_bounded(people: SqlDatabase) -> None:

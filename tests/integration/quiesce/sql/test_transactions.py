@@ -8,7 +8,6 @@ from unittest import mock
 
 import pytest
 
-from nodes.levels import LEVEL
 from quiesce import indexing
 from quiesce.client.statements import ClientView
 from quiesce.errors import (
@@ -32,7 +31,6 @@ from quiesce.sql.parser import is_script, parse_script, parse_statement, split_s
 from quiesce.sql.queries import MemoryLimits
 from quiesce.sql.scripts import ScriptSession, check_script, run_as_transaction, run_script
 from quiesce.v1.record_pb2 import GetResponse
-from tests.support.cluster import InProcessCluster
 from tests.support.cluster.database import SqlDatabase, run_before_next_write
 from tests.support.sampling import sample
 
@@ -59,8 +57,8 @@ def fail_reads_by_id(database: SqlDatabase, count: int) -> None:
     listener.on_response = lose_answer
 
 
-def create_bank(level: int = LEVEL) -> SqlDatabase:
-    bank = SqlDatabase(InProcessCluster(level=level))
+def create_bank() -> SqlDatabase:
+    bank = SqlDatabase()
     for text in (
         "create class Account extends V",
         "create property Account.name string",
@@ -95,9 +93,8 @@ def read_balances(database: SqlDatabase) -> list[int]:
     return [row["balance"] for row in database.run("select balance from Account order by name")]
 
 
-@pytest.mark.parametrize("level", [2, 3])
-def test_a_transaction_is_one_write_and_returns_final_ids(level: int) -> None:
-    bank = create_bank(level)
+def test_a_transaction_is_one_write_and_returns_final_ids() -> None:
+    bank = create_bank()
     result = run(
         bank,
         "begin; let a = create vertex Account set name = 'Cy'; let b = create vertex Account set friend = $a[0];"

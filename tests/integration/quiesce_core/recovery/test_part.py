@@ -36,6 +36,7 @@ from quiesce_core.snapshot.pages import DATABASE_PAGE, PAGE_POSITIONS, SegmentRo
 from tests.support.core.site import ADA, ADA_KNOWS_BOB, BOB, CY, Site, limit_writes
 from tests.support.nodes import entries
 from tests.support.nodes.restored import restore_replica
+from tests.support.repository.manifests import OLD_SOURCE
 
 
 @pytest.fixture
@@ -458,6 +459,6 @@ def test_a_part_comes_from_an_ancestor_only_up_to_the_restore(site: Site, tmp_pa
         site.recover(abandoned, "Person", on_conflict="overwrite")
     site.recover(earlier, ADA)
     assert site.read(ADA).version > seen_version
-    earlier.manifest = msgspec.structs.replace(earlier.manifest, source=None)
-    with pytest.raises(PartOfOtherDatabase, match="from before cluster level 3"):
+    earlier.manifest = msgspec.structs.replace(earlier.manifest, source=OLD_SOURCE)
+    with pytest.raises(PartOfOtherDatabase, match="does not record which ids were used"):
         site.recover(earlier, ADA)

@@ -151,14 +151,6 @@ def test_plain_text_to_other_machines_needs_a_choice(
     assert main.run(["context", "add", "prod", *PROD]) == 0
     assert main.run(["context", "add", "prod"]) == 0
     assert main.run(["databases"]) == Unavailable.exit_code
-    # Version 0.2.0 refuses a file with other fields.
-    assert set(json.loads(file.read_text())["contexts"]["prod"]) == {
-        "cluster",
-        "coordinator",
-        "cluster_id",
-        "ca",
-        "token",
-    }
     monkeypatch.setenv("QUIESCE_INSECURE", "true")
     assert main.run(["databases", "--cluster", "x:1"]) == Unavailable.exit_code
 

@@ -340,7 +340,9 @@ async def test_ambiguous_latest_is_rejected_without_failed_drill(coordinator: Co
     manifest = repository.read_manifest("s1")
     repository.objects.delete(format_manifest_name("s1"))
     for cluster_id in ("one", "another"):
-        repository.publish_manifest(msgspec.structs.replace(manifest, snapshot_id=cluster_id, cluster_id=cluster_id))
+        repository.publish_manifest(
+            msgspec.structs.replace(manifest, snapshot_id=cluster_id, cluster_id=cluster_id, cluster_name=cluster_id)
+        )
     async with serving(coordinator) as client:
         with pytest.raises(errors.SeveralClusters):
             _ = [answer async for answer in client.run()]

@@ -9,7 +9,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodes.levels import LEVEL
 from quiesce.errors import (
     BatchTooLarge,
     DuplicateKey,
@@ -27,18 +26,12 @@ from quiesce.sql import changes
 from quiesce.sql.execution import run_command
 from quiesce.sql.parser import parse_statement
 from quiesce.v1.peer_pb2 import Command
-from tests.support.cluster import InProcessCluster
 from tests.support.cluster.database import SqlDatabase, run_before_next_write
 
 
 @pytest.fixture
-def level() -> int:
-    return LEVEL
-
-
-@pytest.fixture
-def memory(level: int) -> SqlDatabase:
-    found = SqlDatabase(InProcessCluster(level=level))
+def memory() -> SqlDatabase:
+    found = SqlDatabase()
     for text in (
         "create class Person extends V",
         "create property Person.age integer",
@@ -231,13 +224,12 @@ def test_create_edge_retries_if_its_vertices_have_changed(memory: SqlDatabase) -
     assert len(read_person(memory, "Ada")["in_Knows"]) == len(read_person(memory, "Ada")["out_Knows"]) == 1
 
 
-@pytest.mark.parametrize(("level", "attempts"), [(3, 2), (2, 3)])
-def test_unrelated_edges_conflict_only_below_level_3(memory: SqlDatabase, attempts: int) -> None:
+def test_unrelated_edges_do_not_conflict(memory: SqlDatabase) -> None:
     ada, bob, cy, dan = (create_person(memory, name) for name in ("Ada", "Bob", "Cy", "Dan"))
     memory.cluster.log.before_apply = proposed = Mock()
     run_before_next_write(memory, lambda: memory.run(f"create edge Knows from {cy} to {dan}"))
     [edge] = memory.run(f"create edge Knows from {ada} to {bob}")
-    assert proposed.call_count == attempts
+    assert proposed.call_count == 2
     assert read_person(memory, "Ada")["out_Knows"] == read_person(memory, "Bob")["in_Knows"] == [edge["@rid"]]
     assert memory.read_all()[edge["@rid"]]["out"] == ada
 

@@ -52,7 +52,7 @@ def test_directory_address_is_normalized(address: str) -> None:
         ("s3://bucket", "s3://bucket/"),
         ("s3://bucket/a/b", " S3://bucket//a/b/ "),
         ("s3://bucket/a?bucket-time=2026-12-20T09:00:00Z", "s3://bucket/a?bucket-time=2026-12-20T10:00%2B01:00"),
-        ("s3://bucket/a?bucket-time=2026-12-20T09:00:00Z", "s3://bucket/a?as-of=2026-12-20T09:00Z"),
+        ("s3://bucket/a?bucket-time=2026-12-20T09:00:00Z", "s3://bucket/a?bucket-time=2026-12-20T09:00Z"),
         ("s3://b-1.x/a?endpoint=https://h:9&region=eu", "s3://b-1.x/a/?region=eu&endpoint=https%3A%2F%2Fh%3A9%2F"),
     ],
 )

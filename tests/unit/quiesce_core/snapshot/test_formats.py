@@ -45,7 +45,7 @@ from quiesce_core.snapshot import (
 )
 from quiesce_core.snapshot.containers import PACK_BYTES, seal_json, unseal_json
 from quiesce_core.snapshot.pages import compute_merkle_root
-from tests.support.repository.manifests import MANIFEST
+from tests.support.repository.manifests import MANIFEST, OLD_SOURCE
 from tests.support.sampling import examples
 
 
@@ -370,3 +370,19 @@ def test_unknown_fields_are_not_silently_dropped() -> None:
     document["triggers"] = ["x"]
     with pytest.raises(MalformedObject):
         decode_database_page(json.dumps(document).encode())
+
+
+@pytest.mark.parametrize("old_keys", [{}, {"source": None, "cluster_name": ""}], ids=["missing", "empty"])
+def test_old_manifest_is_read_in_the_current_form(old_keys: dict[str, object]) -> None:
+    document = msgspec.to_builtins(MANIFEST)
+    del document["source"], document["cluster_name"]
+    manifest = decode_manifest(seal_json(document | old_keys))
+    assert (manifest.source, manifest.cluster_name) == (OLD_SOURCE, MANIFEST.cluster_id)
+    assert decode_manifest(encode_manifest(manifest)) == manifest
+
+
+@pytest.mark.parametrize(("level", "has_full_state"), [(2, False), (3, True)])
+def test_level_of_an_old_manifest_says_whether_it_has_the_full_state(level: int, has_full_state: bool) -> None:
+    source = {"level": level, "next_database": 7, "unbuilt_indexes": [], "unbuilt_index_count": 0}
+    manifest = decode_manifest(seal_json(msgspec.to_builtins(MANIFEST) | {"source": source}))
+    assert (manifest.source.has_full_state, manifest.source.next_database) == (has_full_state, 7)

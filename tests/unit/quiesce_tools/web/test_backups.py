@@ -10,7 +10,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from quiesce.errors import InvalidRequest, QuiesceError, RepositoryStalled
+from quiesce.errors import RepositoryStalled
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.health_pb2 import ArchivePeriod, ArchiveStatus, HealthCondition, HealthReport
 from quiesce.v1.node_pb2 import CheckpointPosition
@@ -33,7 +33,7 @@ def make_snapshot(index: int, cluster_id: str = "old") -> SnapshotSummary:
 
 
 async def read_overview(
-    repositories: list[RepositoryStatus] | QuiesceError,
+    repositories: list[RepositoryStatus],
     snapshots: dict[str, list[SnapshotSummary]],
     lineage: Lineage | None = None,
     archive: ArchiveStatus | None = None,
@@ -50,8 +50,6 @@ async def read_overview(
         return []
 
     async def list_repositories(**_: object) -> list[RepositoryStatus]:
-        if isinstance(repositories, QuiesceError):
-            raise repositories
         return [*repositories]
 
     async def list_snapshots(repository: str) -> list[SnapshotSummary]:
@@ -88,7 +86,7 @@ async def test_repository_that_hangs_is_not_asked_again() -> None:
 
 
 async def test_no_command_is_offered_without_the_address() -> None:
-    overview = await read_overview(InvalidRequest(detail="no such method"), {"default": [make_snapshot(5)]})
+    overview = await read_overview([RepositoryStatus(name="default")], {"default": [make_snapshot(5)]})
     assert (overview["newest"], overview["restore_commands"]) == ("s5", {"s5": ""})
 
 
