@@ -18,7 +18,6 @@ from quiesce.v1.node_pb2 import (
     RestoreProgress,
 )
 from quiesce.v1.snapshot_pb2 import RestoreSnapshotRequest
-from quiesce_core.snapshot.history import Lineage
 from quiesce_core.snapshot.manifest import Manifest
 
 STATUS_TIMEOUT_S = 5.0
@@ -77,7 +76,7 @@ def plan_restore(request: RestoreSnapshotRequest, manifest: Manifest, statuses: 
     staging = request.staging or any(status.staging for status in statuses)
     for status in statuses:
         if staging and not set(status.authority_fingerprints).isdisjoint(manifest.authority_fingerprints):
-            raise StagingSharesAuthority(node_id=status.node_id, cluster=Lineage.from_manifest(manifest).name)
+            raise StagingSharesAuthority(node_id=status.node_id, cluster=manifest.cluster_name)
     with_users = manifest.user_table is not None and not (staging or request.exclusions.users)
     return RestorePlan(with_users=with_users, staging=staging)
 

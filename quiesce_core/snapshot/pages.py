@@ -63,9 +63,6 @@ def replace_versions(raw: bytes, version: int) -> bytes:
     return b"".join((raw[:start], version.to_bytes(4) * count, raw[start + 4 * count :]))
 
 
-# From this level of the cluster on, a snapshot has the id allocation and the owners of DICTIONARY keys. Below it, all
-# replicas must compute the content id of version 0.2.0.
-FULL_STATE_LEVEL = 3
 _FORMAT = "quiesce-database/1"
 _FORMAT_WITH_ALLOCATION = "quiesce-database/2"
 # The largest `float` of protobuf, and the text that ProtoJSON writes for it. Its parser refuses this text.
@@ -249,7 +246,7 @@ class SegmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_de
     """One segment. `database` and `pack` are indexes into the table's lists.
 
     `stamp` is the log index of the last change of the page. `checksum` is the sum of the hashes of the segment's
-    records. It is empty for a database page, and in snapshots before version 0.3.0.
+    records. It is empty for a database page, and if the writer has stored none.
 
     With a `base`, the frame at `offset` is a delta. `digest` and `raw_length` are still those of the segment.
     """

@@ -73,7 +73,7 @@ def read_tree(directory: Path) -> dict[Path, tuple[int, bytes]]:
     return {path: (path.stat().st_mtime_ns, path.read_bytes() if path.is_file() else b"") for path in paths}
 
 
-def test_older_data_directory_is_refused_unchanged_and_its_data_moves_through_a_snapshot(tmp_path: Path) -> None:
+def test_older_data_directory_is_refused_unchanged_and_moves_by_snapshot(tmp_path: Path) -> None:
     shutil.unpack_archive(ARCHIVE, tmp_path)
     cluster = Cluster(tmp_path, size=1)
     old, new = (tmp_path / "node").rename(cluster.data(1)), tmp_path / "new"

@@ -365,7 +365,3 @@ class Workload:
 
 def _write(operations: list[Operation]) -> Command:
     return Command(write=WriteRequest(database=DATABASE, operations=operations))
-
-
-def _rids(outcome: Outcome) -> list[Rid]:
-    return [(one.cluster, one.position) for one in outcome.write.written]

@@ -117,19 +117,16 @@ class Clock:
         return 1
 
 
-async def test_command_above_cluster_level_is_not_proposed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(levels, "_COMMAND_LEVELS", {"hold_level": 2})
+async def test_command_above_cluster_level_is_not_proposed() -> None:
     log, level = FakeConsensus(), ClusterLevel(level=1)
     proposals = Proposer(log, Clock(), lambda: level)  # type: ignore[arg-type]
     with pytest.raises(LevelTooLow, match="has level 1, and this request needs level 2"):
-        await proposals.propose(timeout_s=1, hold_level=HoldLevelRequest(held=True))
-    with pytest.raises(LevelTooLow):
         await proposals.propose(timeout_s=1, undrain=UndrainRequest(), level=2)
     assert not log.proposed
     await proposals.propose(timeout_s=1, advance_clock=AdvanceClock())
     await proposals.propose(timeout_s=1, raise_level=ClusterLevel(level=2))
     level = ClusterLevel(level=2)
-    await proposals.propose(timeout_s=1, hold_level=HoldLevelRequest(held=True))
+    await proposals.propose(timeout_s=1, undrain=UndrainRequest(), level=2)
     assert [command.level for command in log.proposed] == [0, 2, 2]
 
 

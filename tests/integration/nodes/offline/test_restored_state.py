@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from nodes.state.pending import PendingChanges
 from nodes.store import keys
 from nodes.store.engine import INDEXES, META, RECORDS
 from nodes.worker.walk import TallyMismatch
@@ -174,7 +175,9 @@ def test_an_index_that_cannot_be_built_is_named_with_its_option(
     engine = people.state.store.engine
     batch = engine.create_batch()
     record = keys.RECORD_HEADER.pack(1, entries.DOCUMENT) + body("A", name=value)
-    engine.add_changes(batch, {RECORDS: {keys.RECORD.pack(1, 6, 5): record}})
+    key = keys.RECORD.pack(1, 6, 5)
+    checksums = PendingChanges(engine).compute_updated_checksums({key: record}, {key: engine.get(RECORDS, key)})
+    engine.add_changes(batch, {RECORDS: {key: record}, META: checksums})
     engine.write(batch)
     back_up(people, repository, "s1")
 

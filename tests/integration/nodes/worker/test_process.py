@@ -205,7 +205,7 @@ def test_verification_computes_content_id_and_writes_nothing(checkpoint: Path, r
     assert process.wait(_DEADLINE_S) == 0
     last = lines[-1]
     assert isinstance(last, ContentIdProgress)
-    assert (last.pages_done, last.pages_reused, last.records) == (4, 0, _RECORDS)
+    assert (last.pages_done, last.records) == (4, _RECORDS)
     assert tree() == before
     taken = read_messages(start(checkpoint, repository))[-1]
     assert isinstance(taken, SnapshotProgress)

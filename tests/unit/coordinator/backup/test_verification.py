@@ -40,6 +40,7 @@ from quiesce.errors import ChecksumMismatch, DamagedStore, NoCheckpoint, Replica
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce_core.repository import open_repository
+from quiesce_core.snapshot.checksums import digest_definitions, digest_tallies
 from tests.support.cluster.backups import BackupCluster
 from tests.support.cluster.faults import hang
 from tests.support.coordinator.parts import NOTHING, LeadingJobs, new_repository
@@ -292,7 +293,8 @@ async def collect_content_ids(
     assert cluster.lease is not None
     request = ComputeContentIdRequest(epoch=cluster.lease.epoch)
     verification = ReplicaVerification(cluster.async_client.admin, (1, 3), request, stall_s=stall_s)
-    results = await verification.collect_results(ReplicaContentId(2, NOTHING), within_s)
+    snapshot = ReplicaContentId(2, NOTHING, checksum=digest_tallies({}), definitions_digest=digest_definitions([]))
+    results = await verification.collect_results(snapshot, within_s)
     return {result.node_id: result for result in results}
 
 

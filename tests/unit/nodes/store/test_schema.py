@@ -7,6 +7,7 @@ import pytest
 
 from nodes.store import keys
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA
+from nodes.store.keys import FORMER_DATABASES
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import peer_pb2 as peer
 from tests.support.nodes.entries import (
@@ -239,7 +240,7 @@ def test_dropped_database_leaves_nothing(replica: Replica) -> None:
     after = dump_store(replica.state.store)
     for family in (SCHEMA, INDEXES):
         assert after[family] == before[family]
-    assert [key for key, _ in after[META]] == [key for key, _ in before[META]]
+    assert dict(after[META]).keys() == {*dict(before[META]), FORMER_DATABASES}
     assert len(after[RECORDS]) == 2
     replica.reopen()
     with replica.state.store.open_view() as view:
