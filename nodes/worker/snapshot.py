@@ -50,7 +50,6 @@ from quiesce_core.snapshot.manifest import (
     UnbuiltIndex,
     summarise_databases,
 )
-from quiesce_core.snapshot.pages import DELTAS_LEVEL
 
 # Maximum number of segments that wait for compression or packing. A segment has 4 MiB, or one record.
 _MAX_PENDING = 4
@@ -64,10 +63,7 @@ _Content = tuple[bytes, int, int, bytes]
 
 @dataclass(frozen=True, slots=True)
 class SnapshotRequest:
-    """The parameters of a snapshot. `databases` is empty for all databases.
-
-    `accepts_deltas` says whether the coordinator can read a snapshot with deltas.
-    """
+    """The parameters of a snapshot. `databases` is empty for all databases."""
 
     snapshot_id: str
     cluster_id: str
@@ -75,7 +71,6 @@ class SnapshotRequest:
     log_position: ManifestPosition
     databases: tuple[str, ...] = ()
     software: str = ""
-    accepts_deltas: bool = True
 
 
 class SnapshotBuilder:
@@ -111,19 +106,17 @@ class SnapshotBuilder:
             TallyMismatch: the records do not match their checksums or counts.
         """
         databases = self._walk.begin(request.log_position, request.databases)
-        if self._reusable.base:
-            self._reusable.base.allows_deltas = request.accepts_deltas and self._source.level >= DELTAS_LEVEL
         table = self._walk.build_checked_table(databases, partial(self._upload_pages, databases))
         table_digest, table_size = self._repository.put_table(table, self._reusable.excluded_names)
         pack_sizes = self._repository.list_pack_sizes()
         self._record_damage(table, pack_sizes, started_ms)
         manifest = self._build_manifest(
-            request, table, TableSummary(table_digest, table_size, len(table.rows)), pack_sizes, started_ms
+            request, databases, table, TableSummary(table_digest, table_size, len(table.rows)), pack_sizes, started_ms
         )
         user_table = None
         if manifest.complete:
             user_table = put_user_table(self._repository, self._source.list_accounts(), self._reusable.excluded_names)
-        return replace(manifest, source=self._build_source_state(databases), user_table=user_table)
+        return replace(manifest, user_table=user_table)
 
     def _build_source_state(self, databases: Iterable[Database]) -> SourceState:
         unbuilt = [
@@ -165,6 +158,7 @@ class SnapshotBuilder:
     def _build_manifest(
         self,
         request: SnapshotRequest,
+        databases: Iterable[Database],
         table: PageTable,
         summary: TableSummary,
         pack_sizes: Mapping[str, int],
@@ -175,6 +169,8 @@ class SnapshotBuilder:
         return Manifest(
             snapshot_id=request.snapshot_id,
             cluster_id=request.cluster_id,
+            # The coordinator sets the real name when it publishes the manifest.
+            cluster_name=request.cluster_id,
             node_id=request.node_id,
             log_position=request.log_position,
             content_id=compute_table_content_id(table),
@@ -201,6 +197,7 @@ class SnapshotBuilder:
             started_ms=started_ms,
             ended_ms=0,
             software=request.software,
+            source=self._build_source_state(databases),
             format=FORMAT_WITH_DELTAS if table.has_deltas else FORMAT_VERSION,
         )
 

@@ -73,7 +73,6 @@ SCHEMA_CHANGES = st.one_of(
 def without_log_index(database: db.Database) -> db.Database:
     database.ClearField("changed_at")
     # A restored cluster checks its `ci` indexes when its level rises. They stay in use.
-    database.ClearField("rebuilds")
     for definition in database.classes:
         # NaN has many encodings, and equals none of them.
         definition.custom_fields["oversize"] = repr(definition.oversize)
@@ -250,7 +249,6 @@ class OriginalAndRestored(RuleBasedStateMachine):
             self.restored.state.close()
             self.restored = None
         # The restore names these indexes as left out. Nothing else may differ.
-        assert manifest.source is not None
         for index in manifest.source.unbuilt_indexes:
             event("unbuilt index")
             self.original.apply_ok(alter(db.SchemaChange(drop_index=index.name), database=index.database))

@@ -263,7 +263,7 @@ def test_current_must_name_a_store(tmp_path: Path) -> None:
     (tmp_path / "CURRENT").write_text("../elsewhere")
     with pytest.raises(DamagedStore):
         Store(tmp_path)
-    (tmp_path / "CURRENT").write_text("store-7")
+    (tmp_path / "CURRENT").write_bytes(encode_current_file("store-7"))
     with pytest.raises(DamagedStore, match="store-7 is missing"):
         Store(tmp_path)
 
@@ -383,6 +383,8 @@ def test_loaded_store_equals_applied_store(people: Replica, tmp_path: Path) -> N
     assert [key for key, _ in new[PAGES]] == [key for key, _ in old[PAGES] if key[-1] != 1]
     assert {value for _, value in new.pop(PAGES)} == {keys.STAMP.pack(index)}
     old.pop(PAGES)
+    # Snapshots do not contain the highest versions.
+    old[META] = [row for row in old[META] if not row[0].startswith(keys.HIGHEST_VERSION_PREFIX)]
     assert new == old
     assert loaded.write(create("Person", name="next", city="next")).write.written[0].position == 2500
     assert loaded.apply_refused(write(create("Person", name="0", city="elsewhere", x=1)))[0] == "DUPLICATE_KEY"

@@ -16,7 +16,6 @@ from quiesce.errors import (
     FailedAfterChange,
     InvalidRequest,
     InvalidSchemaChange,
-    LevelTooLow,
     NotInSnapshot,
     PartOfOtherDatabase,
     RecordsConflict,
@@ -36,6 +35,7 @@ from quiesce_core.snapshot.pages import DATABASE_PAGE, PAGE_POSITIONS, SegmentRo
 from tests.support.core.site import ADA, ADA_KNOWS_BOB, BOB, CY, Site, limit_writes
 from tests.support.nodes import entries
 from tests.support.nodes.restored import restore_replica
+from tests.support.repository.manifests import OLD_SOURCE
 
 
 @pytest.fixture
@@ -310,15 +310,12 @@ def test_a_vertex_that_needs_its_edges_comes_back_only_in_one_write(
     assert not site.write_count
 
 
-def test_a_low_level_or_little_free_space_changes_nothing(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_little_free_space_changes_nothing(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     site.write([create({"name": "Dan", "text": "x" * 100_000}, class_name="Person")])
     point = site.back_up()
     site.sql("DROP CLASS Person UNSAFE")
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=200_000))
     with pytest.raises(RecoveryTooLarge, match="disk space"):
-        site.recover(point, "Person")
-    site.cluster.hooks["members_answer"] = lambda members: setattr(members.level, "level", 2)
-    with pytest.raises(LevelTooLow):
         site.recover(point, "Person")
     assert site.catalog.find_class("Person") is None
 
@@ -458,6 +455,6 @@ def test_a_part_comes_from_an_ancestor_only_up_to_the_restore(site: Site, tmp_pa
         site.recover(abandoned, "Person", on_conflict="overwrite")
     site.recover(earlier, ADA)
     assert site.read(ADA).version > seen_version
-    earlier.manifest = msgspec.structs.replace(earlier.manifest, source=None)
-    with pytest.raises(PartOfOtherDatabase, match="from before cluster level 3"):
+    earlier.manifest = msgspec.structs.replace(earlier.manifest, source=OLD_SOURCE)
+    with pytest.raises(PartOfOtherDatabase, match="does not record which ids were used"):
         site.recover(earlier, ADA)

@@ -40,6 +40,7 @@ from quiesce.errors import ChecksumMismatch, DamagedStore, NoCheckpoint, Replica
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce_core.repository import open_repository
+from quiesce_core.snapshot.checksums import digest_definitions, digest_tallies
 from tests.support.cluster.backups import BackupCluster
 from tests.support.cluster.faults import hang
 from tests.support.coordinator.parts import NOTHING, LeadingJobs, new_repository
@@ -120,14 +121,6 @@ def test_a_slow_replica_still_votes_with_its_checksum() -> None:
         (3,),
         (2,),
     )
-
-
-def test_old_nodes_with_one_base_do_not_outvote_a_node_that_read_all() -> None:
-    old = [ReplicaContentId(node, B, trusted_base=True) for node in (1, 3)]
-    assert outcome(compare(2, A, old)) == (False, (), ())
-    assert outcome(compare(2, B, [old[0], ReplicaContentId(3, A)], trusted_base=True)) == (False, (), ())
-    assert outcome(compare(2, A, [old[0], ReplicaContentId(3, B)])) == (False, (2,), ())
-    assert outcome(compare(2, B, old, trusted_base=True)) == (True, (), (1, 2, 3))
 
 
 def test_equal_checksums_do_not_hide_another_schema() -> None:
@@ -298,9 +291,10 @@ async def collect_content_ids(
     cluster: BackupCluster, within_s: float = 5.0, stall_s: float = 1.0
 ) -> dict[int, ReplicaContentId]:
     assert cluster.lease is not None
-    request = ComputeContentIdRequest(epoch=cluster.lease.epoch, repository="/unused")
+    request = ComputeContentIdRequest(epoch=cluster.lease.epoch)
     verification = ReplicaVerification(cluster.async_client.admin, (1, 3), request, stall_s=stall_s)
-    results = await verification.collect_results(ReplicaContentId(2, NOTHING), within_s)
+    snapshot = ReplicaContentId(2, NOTHING, checksum=digest_tallies({}), definitions_digest=digest_definitions([]))
+    results = await verification.collect_results(snapshot, within_s)
     return {result.node_id: result for result in results}
 
 
