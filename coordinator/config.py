@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from coordinator.backup.model import MAX_BUDGET_MS, MAX_LEASE_MS, MIN_LEASE_MS, JobTimeouts, is_policy_name
+from coordinator.backup.model import MAX_LEASE_MS, MIN_LEASE_MS, JobTimeouts, is_policy_name
 from quiesce.addresses import join_address, split_address
 from quiesce.errors import InvalidConfiguration, UnsupportedAddress
 from quiesce.text import DAY_MS
@@ -57,7 +57,6 @@ class CoordinatorConfig:
     heartbeats: Mapping[str, str]
     external_alarms: bool
     databases_without_backup: Sequence[str]
-    web_servers: Sequence[str]
     # The addresses of all repositories that this coordinator and its nodes use, by name. They have no profiles.
     repositories: Mapping[str, str]
     # For each of these addresses, the address with its profile.
@@ -105,12 +104,8 @@ def _parse_list(_key: str, value: object) -> tuple[str, ...]:
     return tuple(filter(None, (str(entry).strip() for entry in entries)))
 
 
-def _parse_optional_addresses(key: str, value: object) -> tuple[str, ...]:
-    return tuple(dict.fromkeys(_parse_address(key, entry) for entry in _parse_list(key, value)))
-
-
 def _parse_addresses(key: str, value: object) -> tuple[str, ...]:
-    if not (addresses := _parse_optional_addresses(key, value)):
+    if not (addresses := tuple(dict.fromkeys(_parse_address(key, entry) for entry in _parse_list(key, value)))):
         raise InvalidConfiguration(detail=f"{key}: the address is missing")
     return addresses
 
@@ -123,10 +118,6 @@ def _index_profiled_addresses(addresses: Mapping[str, str]) -> dict[str, str]:
             detail = f"repositories: {name}: {address} is the same repository as {earlier_address}. Use one profile"
             raise InvalidConfiguration(detail=detail)
     return profiled_addresses
-
-
-def _parse_latency_budget(key: str, value: object) -> int:
-    return make_duration_parser(1, MAX_BUDGET_MS)(key, value) if str(value).strip() else 0
 
 
 def parse_secret_url(key: str, value: object) -> str:
@@ -166,7 +157,6 @@ def parse_heartbeats(key: str, value: object) -> dict[str, str]:
     return urls
 
 
-_parse_timeout = make_duration_parser(1_000, DAY_MS)
 KEYS = (
     ConfigKey("listen", _parse_address, "127.0.0.1:7100", "Address to listen on.", "HOST:PORT"),
     ConfigKey(
@@ -180,8 +170,6 @@ KEYS = (
     ConfigKey("external_alarms", parse_boolean, False,
         "No webhook or heartbeat is needed, for example with Prometheus.", FLAG, rare=True),
     ConfigKey("databases_without_backup", _parse_list, "", "Databases that need no policy.", "NAME,…", rare=True),
-    ConfigKey("web_servers", _parse_optional_addresses, "",
-        "Web servers with HTTPS, whose certificates to watch.", "HOST:PORT,…", rare=True),
     ConfigKey(
         "cluster", _parse_addresses, "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103",
         "Nodes of the cluster. The coordinator finds the others.", "HOST:PORT,…",
@@ -203,21 +191,8 @@ KEYS = (
         "lease", make_duration_parser(MIN_LEASE_MS, MAX_LEASE_MS), "30s",
         "A drained replica returns to service after this time, even if the coordinator dies.", DURATION,
     ),
-    ConfigKey(
-        "latency_budget", _parse_latency_budget, "",
-        "Slow backups down if the p99 latency of client calls exceeds this (default: no limit).", DURATION,
-    ),
-    ConfigKey("drain_timeout", _parse_timeout, "60s", "Maximum time until a replica is drained.", DURATION, rare=True),
-    ConfigKey("checkpoint_timeout", _parse_timeout, "60s", "Maximum time to create a checkpoint.", DURATION, rare=True),
-    ConfigKey("stall_timeout", _parse_timeout, "2m", "Maximum time without progress of a snapshot or repository.",
-        DURATION, rare=True),
-    ConfigKey("publish_timeout", _parse_timeout, "10m", "Maximum time to lock and to publish a snapshot.",
-        DURATION, rare=True),
-    ConfigKey(
-        "recover_timeout", _parse_timeout, "20s",
-        "If a node is down, wait for this time before another replica is tried.", DURATION, rare=True,
-    ),
-    ConfigKey("attempts", make_integer_parser(1, 10), 3, "Maximum number of replicas that a backup tries.", rare=True),
+    ConfigKey("stall_timeout", make_duration_parser(1_000, DAY_MS), "2m",
+        "Maximum time without progress of a backup or repository.", DURATION, rare=True),
     ConfigKey(
         "garbage_grace", make_duration_parser(3_600_000, 365 * DAY_MS), "24h",
         "Time that unused objects stay in the repository.", DURATION, rare=True,
@@ -240,16 +215,6 @@ def parse_coordinator_config(values: Mapping[str, object]) -> CoordinatorConfig:
         InvalidConfiguration: a value is malformed. The error names its key.
     """
     parsed = parse_values(KEYS, values)
-    timeouts = JobTimeouts(
-        lease_ms=parsed["lease"],
-        latency_budget_ms=parsed["latency_budget"],
-        drain_ms=parsed["drain_timeout"],
-        checkpoint_ms=parsed["checkpoint_timeout"],
-        stall_ms=parsed["stall_timeout"],
-        publish_ms=parsed["publish_timeout"],
-        recover_ms=parsed["recover_timeout"],
-        attempts=parsed["attempts"],
-    )
     default_repository = {DEFAULT_REPOSITORY: parsed["repository"]} if parsed["repository"] else {}
     addresses = default_repository | parsed["repositories"]
     return CoordinatorConfig(
@@ -260,7 +225,6 @@ def parse_coordinator_config(values: Mapping[str, object]) -> CoordinatorConfig:
         heartbeats=parsed["heartbeats"],
         external_alarms=parsed["external_alarms"],
         databases_without_backup=parsed["databases_without_backup"],
-        web_servers=parsed["web_servers"],
         cluster=parsed["cluster"],
         repositories={name: strip_profile(address) for name, address in addresses.items()},
         profiled_addresses=_index_profiled_addresses(addresses),
@@ -268,7 +232,7 @@ def parse_coordinator_config(values: Mapping[str, object]) -> CoordinatorConfig:
         transfer_directory=parsed["transfer_directory"] or _get_default_transfer_directory(parsed["listen"]),
         transfer_limit=parsed["transfer_limit"],
         transfers=parsed["transfers"],
-        timeouts=timeouts,
+        timeouts=JobTimeouts(lease_ms=parsed["lease"], stall_ms=parsed["stall_timeout"]),
         garbage_grace_ms=parsed["garbage_grace"],
         copy_rate_limit=parsed["copy_rate_limit"],
         scrub_period_ms=parsed["scrub_period"],

@@ -386,7 +386,6 @@ async def _serve_cluster(
             read_spaces=spaces.read_free_space,
             checks=checks,
             histories=jobs.histories,
-            web_servers=config.web_servers,
             expected_policies=list(config.heartbeats),
             databases_without_backup=config.databases_without_backup,
             get_diverged_nodes=lambda: metrics.diverged_nodes,

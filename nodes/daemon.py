@@ -57,7 +57,7 @@ from nodes.service.requests import (
 )
 from nodes.service.serving import GateState, ServingGate
 from nodes.service.serving_control import ServingControl
-from nodes.service.snapshots import SnapshotRunner, VerificationWorker, WorkerRateControl
+from nodes.service.snapshots import SnapshotRunner, VerificationWorker
 from nodes.service.users import UsersService
 from nodes.service.views import READ_THREADS, ReadScheduler
 from nodes.service.watermark import Watermark
@@ -300,13 +300,12 @@ class RunningNode:
         )
         proposals.compute_work_limit = self._state.compute_work_limit
         latencies = self._latencies = ClientLatencies(server.requests)
-        worker_rate = WorkerRateControl(self._get_cluster_lease_id, self._has_clients)
         self._snapshots = SnapshotRunner(
             node_id=identity.node_id,
             cluster_id=identity.cluster_id,
             data=data,
             own_lease=self._get_own_lease_id,
-            rate=worker_rate,
+            has_clients=self._has_clients,
             on_damage=self._on_damage,
         )
         self._scrubber = Scrubber(
@@ -323,7 +322,7 @@ class RunningNode:
             cluster_id=identity.cluster_id,
             data=data,
             lease=self._get_lease_epoch_and_ownership,
-            rate=worker_rate,
+            has_clients=self._has_clients,
             is_disk_full=lambda: watermark.nearly_exhausted,
             on_damage=self._on_damage,
         )
@@ -386,7 +385,6 @@ class RunningNode:
             serving_control=self._serving_control,
             snapshots=self._snapshots,
             verification=self._verification,
-            worker_rate=worker_rate,
             latencies=latencies,
             watermark=watermark,
             compactor=self._compactor,
@@ -534,12 +532,6 @@ class RunningNode:
         # Read the applied state now. The checkpoint is removed together with the lease, before the next regular look.
         self._serving_control.refresh_lease()
         return self._serving_control.own_lease
-
-    def _get_cluster_lease_id(self) -> LeaseId | None:
-        """Return the lease on any node."""
-        self._serving_control.refresh_lease()
-        lease = self._serving_control.lease
-        return None if lease is None else LeaseId.from_lease(lease)
 
     def _get_lease_epoch_and_ownership(self) -> tuple[int | None, bool]:
         """Return the epoch of the lease on any node, and whether it is on this one. None: there is no lease."""

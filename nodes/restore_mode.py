@@ -272,7 +272,7 @@ class RestoringService(node_pb2_grpc.NodeServicer):
     refuse: Any = _refuse_call
     ListMembers = TransferLeadership = Drain = RenewDrain = Undrain = refuse
     Checkpoint = DeleteCheckpoint = TakeSnapshot = ComputeContentId = RecordVerification = ReleaseSpace = refuse
-    GetClientLatency = SetWorkerRate = CheckRepository = WatchDrain = refuse
+    GetClientLatency = CheckRepository = WatchDrain = refuse
     AddNode = PromoteNode = RemoveNode = ChangeNodeAddress = HoldLevel = refuse
 
 

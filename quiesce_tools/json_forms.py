@@ -75,7 +75,6 @@ def impact_to_json(impact: ClientImpact) -> dict[str, Any]:
     return {
         "before": _wait_to_json(impact.before) if impact.HasField("before") else None,
         "during": _wait_to_json(impact.during) if impact.HasField("during") else None,
-        **fields_to_json(impact, "budget_ms", "over_budget_ms", "min_rate", "max_rate", "last_rate"),
     }
 
 

@@ -208,19 +208,28 @@ async def await_drained(nodes: AsyncAdmin, node_id: int, epoch: int) -> NodeStat
     return await _await_status(nodes, node_id, is_drained)
 
 
-async def await_checkpoint(nodes: AsyncAdmin, node_id: int, epoch: int, index: int) -> NodeStatus:
+async def await_checkpoint(
+    nodes: AsyncAdmin, node_id: int, epoch: int, index: int, on_progress: Callable[[], None]
+) -> NodeStatus:
     """Wait until a node has the checkpoint of `epoch`, which it takes at log index `index`.
+
+    `on_progress` is called whenever the node has applied more of the log.
 
     Raises:
         NoCheckpoint: the node is past that index without a checkpoint. It was restarted, or a state transfer replaced
             its store.
     """
+    applied_index = 0
 
     def has_checkpoint(status: NodeStatus) -> bool:
+        nonlocal applied_index
         if epoch in status.checkpoints:
             return True
         if status.applied_index >= index:
             raise NoCheckpoint(node_id=node_id, epoch=epoch)
+        if status.applied_index > applied_index:
+            applied_index = status.applied_index
+            on_progress()
         return False
 
     return await _await_status(nodes, node_id, has_checkpoint)
@@ -270,7 +279,6 @@ class ReplicaVerification:
         request: what the nodes compute.
         stall_s: maximum seconds without progress. After that the node is ignored.
         on_progress: called whenever a node makes progress.
-        on_bytes_read: called with a node's id and the bytes that it has read so far.
     """
 
     def __init__(
@@ -281,14 +289,12 @@ class ReplicaVerification:
         *,
         stall_s: float,
         on_progress: Callable[[], None] = lambda: None,
-        on_bytes_read: Callable[[int, int], None] = lambda _node, _total: None,
     ) -> None:
         self._nodes = nodes
         self._request = request
         self._stall_s = stall_s
         self._node_ids = node_ids
         self._on_progress = on_progress
-        self._on_bytes_read = on_bytes_read
         self._progress: dict[int, ContentIdProgress] = {}
 
     async def collect_results(self, snapshot: ReplicaContentId, timeout_s: float) -> tuple[ReplicaContentId, ...]:
@@ -366,7 +372,6 @@ class ReplicaVerification:
         async with contextlib.aclosing(responses):  # type: ignore[type-var]
             async for progress in responses:
                 self._progress[node_id] = progress
-                self._on_bytes_read(node_id, progress.bytes_read)
                 if self._request.digests_suffice and progress.definitions_digest and not progress.diverged:
                     # A restarted node needs a worker for its digests. That worker stops now.
                     return ReplicaContentId(node_id, reason="it has only reported its digests")

@@ -86,8 +86,6 @@ class TakeSnapshot(BackupEffect):
     databases: tuple[str, ...]
     rate_limit: int
     verifying_nodes: tuple[int, ...] = ()
-    # Workers read more slowly if the p99 latency of client calls exceeds this, in milliseconds. 0: no budget.
-    latency_budget_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,7 +220,7 @@ class CheckpointReady(EffectResponse):
 
 @dataclass(frozen=True, slots=True)
 class SnapshotProgressed(EffectResponse):
-    """The snapshot worker has made progress."""
+    """A step that grows with the data has made progress, so its timeout starts again."""
 
 
 @dataclass(frozen=True, slots=True)

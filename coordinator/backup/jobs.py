@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-import itertools
-from collections import Counter
 from collections.abc import Callable, Sequence
 
 import msgspec
@@ -27,7 +25,6 @@ from coordinator.backup.model import (
     JobOutcome,
     JobTimeouts,
     build_lease_owner,
-    check_latency_budget,
     find_recently_failed_nodes,
 )
 from coordinator.backup.replicas import ReplicaCandidate, ReplicaCriteria, drain_from_message, rank_candidates
@@ -53,8 +50,6 @@ from quiesce.errors import (
 )
 from quiesce.limits import REQUEST_ID_CHARACTERS
 from quiesce.v1.backup_pb2 import CreateBackupRequest, PreviewBackupRequest
-from quiesce_core.daemon import traces
-from quiesce_core.daemon.traces import Span
 
 log = structlog.get_logger()
 
@@ -195,7 +190,7 @@ class BackupJobManager:
             DuplicateKey: a job with this id exists.
             LeaseInUse: another job runs.
             Unavailable: the coordinator is not ready, is stopping, or cannot reach the cluster.
-            InvalidRequest: the lease is too short or too long, or the latency budget or the request id is too long.
+            InvalidRequest: the lease is too short or too long, or the request id is too long.
             WrongCluster: the request names another cluster.
             UnknownDatabase: the request names a database that does not exist.
             NotLeading: another coordinator runs the jobs.
@@ -280,9 +275,7 @@ class BackupJobManager:
         if not MIN_LEASE_MS <= lease_ms <= MAX_LEASE_MS:
             detail = f"lease_ms is {lease_ms}, not between {MIN_LEASE_MS} and {MAX_LEASE_MS}"
             raise InvalidRequest(detail=detail)
-        check_latency_budget(request.latency_budget_ms)
-        budget_ms = request.latency_budget_ms or self._timeouts.latency_budget_ms
-        return msgspec.structs.replace(self._timeouts, lease_ms=lease_ms, latency_budget_ms=budget_ms)
+        return msgspec.structs.replace(self._timeouts, lease_ms=lease_ms)
 
     async def _wait_ready(self) -> None:
         """Wait a moment until jobs can run: the coordinator and the cluster may have been started together."""
@@ -369,8 +362,6 @@ class BackupJobManager:
             for callback in self.on_ended:
                 callback()
         if runner.detach_error is None:
-            # A job that chose no replica has no snapshot id.
-            traces.send_spans("quiesce-coordinator", runner.job.snapshot_id or job_id, build_job_spans(runner.job))
             # The cluster may be unreachable for a long time. The recorder writes the end as soon as the cluster
             # answers.
             await runner.recorder.wait_final_state_written()
@@ -476,23 +467,6 @@ class BackupJobManager:
             with contextlib.suppress(QuiesceError, TimeoutError):
                 async with asyncio.timeout(1.0):
                     await self._nodes.renew_drain(current_job.epoch, HAND_OVER_MS, fence=current_job.fence)
-
-
-def build_job_spans(job: BackupJob) -> list[Span]:
-    """Return the trace of a job that has ended, and of its steps."""
-    error = job.build_error()
-    attributes: dict[str, str | int] = {"quiesce.job_id": job.id, "quiesce.policy": job.request.policy}
-    message = error.message() if error else ""
-    spans = [Span(traces.ROOT_SPAN, job.started_ms, job.ended_ms, error=message, attributes=attributes)]
-    step_counts, began_ms = Counter[str](), job.started_ms
-    steps = (event for event in job.events if event.step != BackupStep.DONE)
-    for step, events in itertools.groupby(steps, lambda event: event.step):
-        step_counts[step] += 1
-        last_event = list(events)[-1]
-        name = f"coordinator: {step}" + (f" ({step_counts[step]})" if step_counts[step] > 1 else "")
-        spans.append(Span(name, began_ms, last_event.at_ms, attributes={"quiesce.event": last_event.text}))
-        began_ms = last_event.at_ms
-    return spans
 
 
 def _hash_request(request: CreateBackupRequest) -> str:

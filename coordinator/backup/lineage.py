@@ -179,10 +179,14 @@ class LineageChecker:
         """Refuse all backups until an operator has confirmed a new history."""
         await self._update_decisions(lambda decisions: replace(decisions, diverged={timeline_id: location}))
 
-    async def check_archive(self, location: str, threads: RepositoryThreads) -> str:
+    async def check_archive(
+        self, location: str, threads: RepositoryThreads, on_progress: Callable[[], None] = lambda: None
+    ) -> str:
         """Return the present timeline. Raise ArchiveDiverged if its archive has other changes than the cluster."""
         timeline_id, run = await self.fetch_timeline_id(), partial(threads.run, location)
-        archive = await threads.run_with_repository(location, lambda repository: Archive(repository, timeline_id))
+        archive = await threads.run_with_repository(
+            location, lambda repository: Archive(repository, timeline_id), on_progress=on_progress
+        )
         # An archive that cannot be read must not stop the backups, which are then the only protection.
         with contextlib.suppress(DamagedObject):
             if (end := await threads.run(location, archive.read_end)) is not None:
@@ -192,15 +196,19 @@ class LineageChecker:
                     raise ArchiveDiverged(repository=location)
         return timeline_id
 
-    async def check_history_conflicts(self, location: str, threads: RepositoryThreads | None = None) -> None:
+    async def check_history_conflicts(
+        self, location: str, threads: RepositoryThreads | None = None, on_progress: Callable[[], None] = lambda: None
+    ) -> None:
         """Check that the cluster may add snapshots to a repository. Callers other than backups bring their `threads`.
+
+        This reads all manifests. Other threads call `on_progress` whenever the repository has answered.
 
         Raises:
             HistoryConflict: it has snapshots of this name from another history.
             ArchiveDiverged: an archive has changes that the cluster lacks.
         """
-        await self.check_archive(location, threads or self._threads)
-        lineage, conflicts = await self._find_repository_conflicts(location, threads or self._threads)
+        await self.check_archive(location, threads or self._threads, on_progress)
+        lineage, conflicts = await self._find_repository_conflicts(location, threads or self._threads, on_progress)
         if not conflicts:
             return
         newest = max(conflicts, key=lambda manifest: (manifest.complete, manifest.log_position.time_ms))
@@ -324,10 +332,10 @@ class LineageChecker:
         return Lineage.from_member_list(await self._client.admin.members())
 
     async def _find_repository_conflicts(
-        self, location: str, threads: RepositoryThreads
+        self, location: str, threads: RepositoryThreads, on_progress: Callable[[], None] = lambda: None
     ) -> tuple[Lineage, list[Manifest]]:
         # Read the repository first. Then the log that is read next has the jobs and positions of all own snapshots.
-        manifests, lineage = await _read_manifests(location, threads), await self.fetch_lineage()
+        manifests, lineage = await _read_manifests(location, threads, on_progress), await self.fetch_lineage()
         decisions = await self._update_decisions(lambda stored: inherit_decisions(stored, manifests, lineage))
         return lineage, find_conflicts(manifests, lineage, await self._read_own_log(), decisions)
 
@@ -356,6 +364,10 @@ class LineageChecker:
         return after
 
 
-async def _read_manifests(location: str, threads: RepositoryThreads) -> list[Manifest]:
+async def _read_manifests(
+    location: str, threads: RepositoryThreads, on_progress: Callable[[], None] = lambda: None
+) -> list[Manifest]:
     # The cluster of a damaged manifest is unknown. Backups must continue, because they repair the repository.
-    return await threads.run_with_repository(location, lambda repository: repository.list_snapshots(lambda _: None))
+    return await threads.run_with_repository(
+        location, lambda repository: repository.list_snapshots(lambda _: None), on_progress=on_progress
+    )

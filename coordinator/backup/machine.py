@@ -191,13 +191,13 @@ def _handle_step_success(transition: Transition, response: EffectResponse) -> No
             transition.await_checkpoint(log_position)
         case BackupStep.CHECKPOINT, effects.CheckpointReady():
             transition.take_snapshot()
-        case BackupStep.SNAPSHOT, effects.SnapshotProgressed():
-            transition.extend_deadline(job.timeouts.stall_ms)
+        case _, effects.SnapshotProgressed():
+            transition.extend_deadline(transition.get_step_timeout_ms())
         case BackupStep.SNAPSHOT, effects.CheckpointRead():
             transition.extend_deadline(job.timeouts.stall_ms)
             transition.return_replica_to_service("its checkpoint is read")
         case BackupStep.SNAPSHOT, effects.ImpactReported(clients=clients):
-            transition.record_client_impact(clients)
+            transition.update_job(clients=clients)
         case BackupStep.SNAPSHOT, effects.SnapshotUploaded():
             _handle_snapshot_uploaded(transition, response)
         case BackupStep.FENCE, effects.LeaseRenewed():

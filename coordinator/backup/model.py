@@ -19,7 +19,6 @@ from quiesce.errors import (
     DamagedStore,
     DeadlineExceeded,
     DiskFailed,
-    InvalidRequest,
     NoCheckpoint,
     OutOfService,
     QuiesceError,
@@ -29,7 +28,7 @@ from quiesce.errors import (
     Unavailable,
     build_error_from_reason,
 )
-from quiesce.text import format_duration, format_exact_duration, format_size
+from quiesce.text import format_duration
 from quiesce.v1 import backup_pb2
 from quiesce.v1.latency_pb2 import ClientImpact as ImpactMessage
 from quiesce.v1.latency_pb2 import ClientWait
@@ -39,7 +38,6 @@ from quiesce_core.server.measurements import Latencies
 # A shorter lease would end in every election. A longer one could keep a replica drained for days.
 MIN_LEASE_MS = 3_000
 MAX_LEASE_MS = 24 * 3_600_000
-MAX_BUDGET_MS = 60_000
 FAILURE_PENALTY_MS = 24 * 3_600_000
 RUNNING = "running"
 
@@ -80,6 +78,11 @@ class BackupStep(StrEnum):
     @classmethod
     def _missing_(cls, _: object) -> BackupStep:
         return cls.UNKNOWN
+
+
+# These steps take longer with more data: the replica applies its backlog, the worker uploads the pages, and the
+# coordinator checks and locks each object. So they fail only for lack of progress.
+STALL_LIMITED_STEPS = frozenset({BackupStep.CHECKPOINT, BackupStep.SNAPSHOT, BackupStep.PUBLISH})
 
 
 class JobOutcome(StrEnum):
@@ -160,24 +163,20 @@ class BackupRequest(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class JobTimeouts(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The timeouts of a job in milliseconds, and the maximum number of attempts."""
+    """The timeouts of a job in milliseconds, and its attempts. Operators set only `lease_ms` and `stall_ms`."""
 
     lease_ms: int = 30_000
-    # Maximum p99 latency of client calls while pages are read; 0: no budget.
-    latency_budget_ms: int = 0
+    # Maximum time without an answer of the repository. It is short, because backups to other repositories wait.
     check_ms: int = 15_000
     choose_ms: int = 10_000
     transfer_ms: int = 15_000
     acquire_ms: int = 10_000
     drain_ms: int = 60_000
     propose_ms: int = 15_000
-    checkpoint_ms: int = 60_000
-    # Maximum time without progress. The whole snapshot may take days.
+    # Maximum time without progress in `STALL_LIMITED_STEPS`. The whole snapshot may take days.
     stall_ms: int = 120_000
     # The failed replica stays drained during this time.
     move_ms: int = 10_000
-    # This includes the locks of its objects: several minutes for a terabyte.
-    publish_ms: int = 600_000
     settle_ms: int = 30_000
     resume_ms: int = 30_000
     release_ms: int = 10_000
@@ -401,11 +400,6 @@ class ClientLatency:
     reads: CallLatency = field(default_factory=CallLatency)
     writes: CallLatency = field(default_factory=CallLatency)
 
-    @property
-    def worst_us(self) -> int:
-        """The p99 latency of reads or writes, whichever is higher."""
-        return max(self.reads.p99_us, self.writes.p99_us)
-
     def to_text(self) -> str:
         """Return the latencies as text."""
         kinds = (("reads", self.reads), ("writes", self.writes))
@@ -428,16 +422,11 @@ class LatencyPoint(msgspec.Struct, frozen=True, array_like=True):
 
 @dataclass(frozen=True, slots=True)
 class ClientImpact:
-    """What is known about the impact. Rates are read limits of workers in bytes per second; 0 without a budget."""
+    """The latencies of client calls before and during a backup."""
 
-    budget_ms: int = 0
     # None: no node reported any.
     before: ClientLatency | None = None
     during: ClientLatency | None = None
-    over_budget_ms: int = 0
-    min_rate: int = 0
-    max_rate: int = 0
-    last_rate: int = 0
     timeline: tuple[LatencyPoint, ...] = ()
 
     def to_text(self) -> str:
@@ -447,22 +436,13 @@ class ClientImpact:
         parts = [f"clients {self.during.to_text()}"]
         if self.before is not None:
             parts.append(f"before the backup they {self.before.to_text()}")
-        if self.budget_ms:
-            budget, over = (format_duration(value / 1000) for value in (self.budget_ms, self.over_budget_ms))
-            parts.append(f"over the budget of {budget} for {over}")
-            parts.append(f"read at {format_size(self.min_rate)}/s to {format_size(self.max_rate)}/s")
         return "; ".join(parts)
 
     def to_message(self) -> ImpactMessage:
         """Return the protocol message."""
         return ImpactMessage(
-            budget_ms=self.budget_ms,
             before=_latency_to_message(self.before),
             during=_latency_to_message(self.during),
-            over_budget_ms=self.over_budget_ms,
-            min_rate=self.min_rate,
-            max_rate=self.max_rate,
-            last_rate=self.last_rate,
             timeline=[
                 PointMessage(at_ms=point.at_ms, reads_p99_us=point.reads_p99_us, writes_p99_us=point.writes_p99_us)
                 for point in self.timeline
@@ -479,18 +459,6 @@ class ClientImpact:
 def is_policy_name(text: str) -> bool:
     """Return whether a policy can have this name."""
     return re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}", text) is not None
-
-
-def check_latency_budget(budget_ms: int) -> None:
-    """Check a requested latency budget; 0: none.
-
-    Raises:
-        InvalidRequest: it is longer than `MAX_BUDGET_MS`.
-    """
-    if budget_ms > MAX_BUDGET_MS:
-        budget, maximum = map(format_exact_duration, (budget_ms, MAX_BUDGET_MS))
-        detail = f"a latency budget of {budget} is longer than {maximum}"
-        raise InvalidRequest(detail=detail)
 
 
 def _latency_to_message(latency: ClientLatency | None) -> ClientWait | None:

@@ -34,7 +34,7 @@ from coordinator.backup.model import (
     is_lease_of_job,
     job_to_message,
 )
-from coordinator.backup.pacing import LatencyMonitor, Pacer
+from coordinator.backup.pacing import ImpactTracker, LatencyMonitor
 from coordinator.backup.replicas import ClusterSurvey, CurrentLease, ReplicaContentId
 from coordinator.repositories.access import Repositories, SnapshotOrigin, decode_draft
 from coordinator.state.documents import StoredDocument
@@ -277,7 +277,9 @@ class BackupRunner:
         match effect:
             case effects.CheckRepository(repository=repository, create=create, node_id=node_id):
                 await self._repositories.check_writable(repository, create=create)
-                await self._histories.check_history_conflicts(repository)
+                await self._histories.check_history_conflicts(
+                    repository, on_progress=self._make_progress_callback(effect)
+                )
                 protection = self._repositories.known_repositories.get_expected_protection(repository).to_message()
                 address = self._repositories.known_repositories.add_profile(repository)
                 refused = await cluster.find_nodes_without_access(self._nodes, address, protection, node_id)
@@ -294,7 +296,8 @@ class BackupRunner:
                 await self.recorder.wait_latest_state_written()
                 # Measure the latencies before the replica is drained.
                 self._monitor = LatencyMonitor(self._nodes, self.job.voters)
-                baseline = (await self._monitor.poll_latencies()).summary
+                observed = await self._monitor.poll_latencies()
+                baseline = observed.summary if observed is not None else None
                 return effects.LeaseAcquired(effect_id, await self._acquire_lease(effect), baseline)
             case effects.AwaitDrained(node_id=node_id):
                 await cluster.await_drained(self._nodes, node_id, epoch)
@@ -305,7 +308,7 @@ class BackupRunner:
                     effect_id, SnapshotPosition(checkpoint.term, checkpoint.index, checkpoint.time_ms)
                 )
             case effects.AwaitCheckpoint(node_id=node_id, index=index):
-                await cluster.await_checkpoint(self._nodes, node_id, epoch, index)
+                await cluster.await_checkpoint(self._nodes, node_id, epoch, index, self._make_progress_callback(effect))
                 return effects.CheckpointReady(effect_id)
             case effects.TakeSnapshot():
                 return await self._take_snapshot(effect)
@@ -348,7 +351,9 @@ class BackupRunner:
                 request, position = self.job.request, self.job.log_position
                 taken_ms, history = position.time_ms if position else 0, await self._histories.build_manifest_fields()
                 origin = SnapshotOrigin(request.policy, request.manual_run, taken_ms, history)
-                await self._repositories.publish_snapshot(repository, draft, epoch, impact, replica_content_ids, origin)
+                await self._repositories.publish_snapshot(
+                    repository, draft, epoch, impact, replica_content_ids, origin, self._make_progress_callback(effect)
+                )
                 return effects.SnapshotPublished(effect_id)
             case effects.ReleaseLease():
                 await self._release_lease(effect)
@@ -357,6 +362,19 @@ class BackupRunner:
                 await cluster.await_serving(self._nodes, node_id)
                 return effects.ReplicaServing(effect_id)
         raise TypeError(effect)
+
+    def _make_progress_callback(self, effect: BackupEffect) -> Callable[[], None]:
+        """Return a function that extends the deadline of an effect. Any thread may call it, at any rate."""
+        loop, next_report_s = asyncio.get_running_loop(), 0.0
+
+        def report_progress() -> None:
+            nonlocal next_report_s
+            if loop.time() >= next_report_s:
+                next_report_s = loop.time() + PROGRESS_INTERVAL_S
+                with contextlib.suppress(RuntimeError):  # the daemon has ended meanwhile
+                    loop.call_soon_threadsafe(self._enqueue_input, effects.SnapshotProgressed(effect.effect_id))
+
+        return report_progress
 
     def _get_fence(self, epoch: int) -> int:
         return self.job.fence if epoch == self.job.epoch else 0
@@ -408,37 +426,30 @@ class BackupRunner:
         job = self.job
         if job.attempt > 1:
             await self._check_repository_answers(effect.repository)
-        pacer = Pacer(
-            self._nodes,
-            self._monitor or LatencyMonitor(self._nodes, job.voters),
-            lambda clients: self._enqueue_input(effects.ImpactReported(effect.effect_id, clients)),
-            epoch=effect.epoch,
-            fence=self._get_fence(effect.epoch),
-            workers=(effect.node_id, *effect.verifying_nodes),
-            budget_ms=effect.latency_budget_ms,
-            rate_limit=effect.rate_limit,
-            before=job.clients.before if job.clients is not None else None,
-        )
+        monitor = self._monitor or LatencyMonitor(self._nodes, job.voters)
+        tracker = ImpactTracker(monitor, job.clients.before if job.clients is not None else None)
         started_at = time.monotonic()
-        async with pacer:
+        async with tracker.measure(
+            lambda impact: self._enqueue_input(effects.ImpactReported(effect.effect_id, impact))
+        ):
             try:
-                upload = await self._upload_pages(effect, pacer)
+                upload = await self._upload_pages(effect)
             except ChecksumMismatch as error:
                 # The other replicas show whether only this one is at fault.
                 upload = effects.SnapshotUploaded(effect.effect_id, b"", mismatch=JobFailure.from_error(error))
             self._enqueue_input(effects.CheckpointRead(effect.effect_id))
-            replica_content_ids = await self._verify_replicas(effect, pacer, upload, time.monotonic() - started_at)
-        upload = replace(upload, replica_content_ids=replica_content_ids, clients=pacer.impact)
+            replica_content_ids = await self._verify_replicas(effect, upload, time.monotonic() - started_at)
+        upload = replace(upload, replica_content_ids=replica_content_ids, clients=tracker.impact)
         return replace(upload, notes=await self._record_verification(upload, effect.node_id))
 
     async def _verify_replicas(
-        self, effect: effects.TakeSnapshot, pacer: Pacer, upload: effects.SnapshotUploaded, upload_s: float
+        self, effect: effects.TakeSnapshot, upload: effects.SnapshotUploaded, upload_s: float
     ) -> tuple[ReplicaContentId, ...]:
         request = ComputeContentIdRequest(
             epoch=effect.epoch,
             repository=self._repositories.known_repositories.add_profile(effect.repository),
             databases=effect.databases,
-            rate_limit=pacer.rate,
+            rate_limit=effect.rate_limit,
         )
         # Give up on slow nodes before the step machine, which waits for `stall_ms`, gives up the whole snapshot.
         stall_s = self.job.timeouts.stall_ms / 2000
@@ -448,7 +459,6 @@ class BackupRunner:
             request,
             stall_s=stall_s,
             on_progress=lambda: self._enqueue_input(effects.SnapshotProgressed(effect.effect_id)),
-            on_bytes_read=pacer.record_bytes_read,
         )
         # Another replica must not delay the backup for ever. It gets twice as much time as the snapshot took.
         return await verification.collect_results(upload.to_replica_result(effect.node_id), max(stall_s, 2 * upload_s))
@@ -483,14 +493,14 @@ class BackupRunner:
             *(f"node {node} serves again: all its records equal those of the majority" for node in cleared),
         )
 
-    async def _upload_pages(self, effect: effects.TakeSnapshot, pacer: Pacer) -> effects.SnapshotUploaded:
+    async def _upload_pages(self, effect: effects.TakeSnapshot) -> effects.SnapshotUploaded:
         request = TakeSnapshotRequest(
             epoch=effect.epoch,
             snapshot_id=effect.snapshot_id,
             repository=self._repositories.known_repositories.add_profile(effect.repository),
             protection=self._repositories.known_repositories.get_expected_protection(effect.repository).to_message(),
             databases=effect.databases,
-            rate_limit=pacer.rate,
+            rate_limit=effect.rate_limit,
             fence=self._get_fence(effect.epoch),
             max_response_bytes=MESSAGE_BYTES,
             full=self.job.request.full,
@@ -503,7 +513,6 @@ class BackupRunner:
                 if request.full and not progress.full:
                     raise FullBackupUnsupported(process=f"node {effect.node_id}")
                 draft, state = progress.manifest_draft, progress.SerializeToString()
-                pacer.record_bytes_read(effect.node_id, progress.bytes_read)
                 if not draft:
                     self._set_snapshot_progress(progress)
                 # A worker that repeats the same message is stuck, so only a changed message counts as progress.

@@ -20,6 +20,7 @@ import msgspec
 from coordinator.backup import effects
 from coordinator.backup.effects import BackupEffect
 from coordinator.backup.model import (
+    STALL_LIMITED_STEPS,
     BackupJob,
     BackupStep,
     ClientImpact,
@@ -46,7 +47,6 @@ from quiesce.errors import (
     QuiesceError,
     Unavailable,
 )
-from quiesce.text import format_duration
 
 # Steps in which the job holds the lease and renews it.
 LEASE_HOLDING_STEPS = frozenset(
@@ -102,7 +102,7 @@ class Transition:
     def get_step_timeout_ms(self) -> int:
         """Return the time limit of the current step."""
         timeouts = self.job.timeouts
-        name = {BackupStep.SNAPSHOT: "stall_ms"}.get(self.job.step, f"{self.job.step.value}_ms")
+        name = "stall_ms" if self.job.step in STALL_LIMITED_STEPS else f"{self.job.step.value}_ms"
         if self.job.step is BackupStep.CHOOSE and self.job.attempt > 1:
             name = "recover_ms"
         return int(getattr(timeouts, name, 0))
@@ -208,22 +208,9 @@ class Transition:
 
     def record_lease_granted(self, epoch: int, baseline: ClientLatency | None) -> None:
         """Record the lease, and the latencies of client calls before the backup."""
-        budget_ms = self.job.timeouts.latency_budget_ms
-        self.update_job(epoch=epoch, fence=0, clients=ClientImpact(budget_ms, baseline))
+        self.update_job(epoch=epoch, fence=0, clients=ClientImpact(baseline))
         self.record_renewal(self.job.requested_at)
         self.add_event(f"node {self.job.node_id} {self._describe_replica_state()}, epoch {epoch}")
-        if baseline is not None and baseline.worst_us > budget_ms * 1000 > 0:
-            # The backup cannot meet its budget, however slowly it reads.
-            budget = format_duration(budget_ms / 1000)
-            self.add_event(f"before the backup, clients already {baseline.to_text()}, more than the budget of {budget}")
-
-    def record_client_impact(self, clients: ClientImpact) -> None:
-        """Record the impact on clients. The first time that the budget is exceeded, add a line to the history."""
-        previous_impact = self.job.clients
-        self.update_job(clients=clients)
-        if clients.over_budget_ms and not (previous_impact is not None and previous_impact.over_budget_ms):
-            budget = format_duration(clients.budget_ms / 1000)
-            self.add_event(f"clients wait longer than the budget of {budget}: the backup reads more slowly")
 
     def await_drained(self) -> None:
         """Wait until the replica is drained, unless it keeps serving."""
@@ -250,7 +237,7 @@ class Transition:
         if log_position != self.job.log_position:
             self.update_job(log_position=log_position)
             self.add_event(f"the log position is term {log_position.term}, index {log_position.index}")
-        effect_id = self._enter_step(BackupStep.CHECKPOINT, self.job.timeouts.checkpoint_ms)
+        effect_id = self._enter_step(BackupStep.CHECKPOINT, self.job.timeouts.stall_ms)
         self._effects.append(effects.AwaitCheckpoint(effect_id, self.job.epoch, self.job.node_id, log_position.index))
 
     def take_snapshot(self) -> None:
@@ -270,7 +257,6 @@ class Transition:
                 request.rate_limit,
                 # A node with damaged records may have the right checksums. It must not count as a confirmation.
                 tuple(node for node in job.voters if node != job.node_id and node not in job.diverged),
-                job.timeouts.latency_budget_ms,
             )
         )
 
@@ -325,7 +311,7 @@ class Transition:
         """Write the manifest to the repository."""
         job = self.job
         self.add_event(f"the lease of epoch {job.epoch} is still valid")
-        effect_id = self._enter_step(BackupStep.PUBLISH, job.timeouts.publish_ms)
+        effect_id = self._enter_step(BackupStep.PUBLISH, job.timeouts.stall_ms)
         self._effects.append(
             effects.Publish(
                 effect_id, job.epoch, job.node_id, job.request.repository, job.draft, job.replica_content_ids

@@ -54,7 +54,6 @@ class ConditionKind(StrEnum):
     SCRUB_OVERDUE = "scrub-overdue", Topic.DISKS
     CERTIFICATE_EXPIRES = "certificate-expires", Topic.CERTIFICATES
     AUTHORITY_EXPIRES = "authority-expires", Topic.CERTIFICATES
-    CERTIFICATE_UNKNOWN = "certificate-unknown", Topic.CERTIFICATES
     DUPLICATE_KEY = "duplicate-key", Topic.INDEXES
     NO_COORDINATOR = "no-coordinator", Topic.COORDINATOR
     COORDINATOR_DOWN = "coordinator-down", Topic.COORDINATOR

@@ -28,7 +28,6 @@ from coordinator.health.state import (
     compute_clock_skews,
     fetch_node_state,
 )
-from coordinator.health.web_servers import fetch_web_certificates
 from coordinator.schedule.policies import BackupPolicy, find_continuous_policy
 from coordinator.schedule.scheduler import PolicyStore
 from coordinator.state.leadership import Leadership
@@ -85,7 +84,6 @@ class HealthMonitor(ConditionsServicer):
         read_spaces: returns the free space by the name of the repository.
         checks: has the results of the checks of repositories.
         histories: knows whether an archive has diverged.
-        web_servers: the addresses of the web servers whose certificates are watched.
         expected_policies: the names of the policies that have a heartbeat.
         databases_without_backup: the names of the databases that need no policy.
         get_diverged_nodes: returns the nodes that differed in their last verification.
@@ -110,7 +108,6 @@ class HealthMonitor(ConditionsServicer):
         read_spaces: Callable[[], Awaitable[Mapping[str, RepositorySpace]]],
         checks: RepositoryMonitor,
         histories: LineageChecker,
-        web_servers: Sequence[str],
         expected_policies: Collection[str],
         databases_without_backup: Collection[str],
         get_diverged_nodes: Callable[[], Collection[int]],
@@ -139,7 +136,6 @@ class HealthMonitor(ConditionsServicer):
             "repositories": self._read_repositories,
             "databases": client.list_databases,
             "staging": self._read_is_staging,
-            "web_certificates": lambda: fetch_web_certificates(web_servers),
         }
         # On the monotonic clock.
         self._next_full_refresh_s = self._next_bucket_probe_s = -math.inf

@@ -25,7 +25,7 @@ from quiesce.v1.health_pb2 import CoordinatorStatus
 from quiesce.v1.node_pb2 import SERVING_STATE_SERVING, NodeStatus, SpaceHolder
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.repository.recovery_kit import format_write_command
-from quiesce_core.server.expiry import EXPIRY_WARNING_MS, CertificateExpiry
+from quiesce_core.server.expiry import EXPIRY_WARNING_MS
 
 _ERROR, _WARNING = Severity.ERROR, Severity.WARNING
 _HOUR_MS = 3_600_000
@@ -270,36 +270,6 @@ def _describe_space_holder(holder: SpaceHolder) -> str:
 def _describe_expiry(expires_ms: int, now_ms: int) -> tuple[Severity, str]:
     has_expired = expires_ms <= now_ms
     return _ERROR if has_expired else _WARNING, f"expire{'d' if has_expired else 's'} at {format_time(expires_ms)}"
-
-
-def _check_web_servers(state: HealthState) -> Iterator[Condition]:
-    expiries = {}
-    for address, expiry in state.web_certificates.items():
-        if isinstance(expiry, CertificateExpiry):
-            expiries[address] = expiry
-        else:
-            yield Condition(
-                Kind.CERTIFICATE_UNKNOWN, address, _WARNING, f"The certificate of web server {address} cannot be read.",
-                "Start the server with --certificate and --key. Or correct `web_servers` in the configuration, and "
-                "restart the coordinators.",
-                detail=expiry,
-            )  # fmt: skip
-    if expiries:
-        address = min(expiries, key=lambda address: expiries[address].chain_expires_ms)
-        yield from check_web_certificate(expiries[address], state.now_ms, f"The server is at {address}")
-
-
-def check_web_certificate(expiry: CertificateExpiry, now_ms: int, detail: str = "") -> Iterator[Condition]:
-    """Yield the condition of a certificate of `quiesce web`. That server asks too, as no coordinator may know it."""
-    if 0 < expiry.chain_expires_ms < now_ms + EXPIRY_WARNING_MS:
-        severity, text = _describe_expiry(expiry.chain_expires_ms, now_ms)
-        kind, link = Kind.CERTIFICATE_EXPIRES, "certificate"
-        if expiry.authority_ends_first:
-            kind, link = Kind.AUTHORITY_EXPIRES, "certificate authority"
-        yield Condition(
-            kind, "web", severity, f"The {link} of the web server {text}.",
-            "Replace the files of its options --certificate and --key. Then restart the web server.", detail=detail,
-        )  # fmt: skip
 
 
 def _check_certificates(state: HealthState) -> Iterator[Condition]:
@@ -643,7 +613,6 @@ _RULES = (
     _check_repositories,
     check_inventories,
     _check_certificates,
-    _check_web_servers,
     _check_clocks,
     _check_change_time,
     _check_versions,

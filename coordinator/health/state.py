@@ -20,7 +20,6 @@ from quiesce.v1.health_pb2 import ArchiveStatus, CoordinatorStatus
 from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, ClusterLevel, Member, NodeStatus
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
-from quiesce_core.server.expiry import CertificateExpiry
 
 if TYPE_CHECKING:
     from coordinator.archive.repository_monitor import RepositoryInventory
@@ -98,8 +97,6 @@ class HealthState:
     windows: Mapping[str, WindowState] = field(default_factory=dict)
     # By the name of a copy: when this coordinator last saw that it had all changes.
     copies_complete_ms: Mapping[str, int] = field(default_factory=dict)
-    # By the address of the web server. A text says why the certificate cannot be read.
-    web_certificates: Mapping[str, CertificateExpiry | str] = field(default_factory=dict)
 
     @property
     def statuses(self) -> dict[int, NodeStatus]:

@@ -171,7 +171,12 @@ class RepositoryThreads:
             raise RepositoryStalled(repository=location, seconds=f"{self._stalls.timeout_s:g}")
 
     async def run_with_repository(
-        self, location: str, call: Callable[[Repository], Result], *, source: str = ""
+        self,
+        location: str,
+        call: Callable[[Repository], Result],
+        *,
+        source: str = "",
+        on_progress: Callable[[], None] = lambda: None,
     ) -> Result:
         """Call `call` with the repository at a location, and return its result.
 
@@ -182,7 +187,9 @@ class RepositoryThreads:
         await self.known_repositories.refresh()
         expected = self.known_repositories.get_expected_protection(location)
         return await self.run(
-            location, lambda: call(self.known_repositories.open_repository(location, expected)), source=source
+            location,
+            lambda: call(self.known_repositories.open_repository(location, expected, on_progress=on_progress)),
+            source=source,
         )
 
 
@@ -369,8 +376,11 @@ class Repositories:
         impact: Mapping[str, Any],
         replica_content_ids: Mapping[int, str],
         origin: SnapshotOrigin = SnapshotOrigin(),  # noqa: B008 - it is immutable
+        on_progress: Callable[[], None] = lambda: None,
     ) -> None:
         """Complete a worker's draft, and write the manifest to the repository.
+
+        Another thread calls `on_progress` whenever the repository has answered.
 
         Raises:
             LeaseLost: the draft was made under another epoch.
@@ -389,7 +399,7 @@ class Repositories:
             position = manifest.log_position
             content_ids = {str(node): content_id for node, content_id in replica_content_ids.items()}
             manifest = msgspec.structs.replace(manifest, repositories=repositories)
-            self._open_repository(location, expected).publish_manifest(
+            self._open_repository(location, expected, on_progress=on_progress).publish_manifest(
                 msgspec.structs.replace(
                     manifest,
                     log_position=msgspec.structs.replace(position, time_ms=origin.taken_ms or position.time_ms),
@@ -400,7 +410,8 @@ class Repositories:
                     manual_run=origin.manual_run,
                     policies=policies,
                     authority_fingerprints=self.list_authority_fingerprints(),
-                )
+                ),
+                on_locked=on_progress,
             )
 
         await self._backup_threads.run(location, write_manifest)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 
 import msgspec
@@ -110,15 +110,24 @@ class KnownRepositories:
         """
         return self._profiled_addresses.get(location, location)
 
-    def open_repository(self, location: str, expected: Protection, *, create: bool = False) -> Repository:
+    def open_repository(
+        self,
+        location: str,
+        expected: Protection,
+        *,
+        create: bool = False,
+        on_progress: Callable[[], None] = lambda: None,
+    ) -> Repository:
         """Open a repository with its configured profile. This blocks, so call it in a thread.
+
+        `on_progress` is called after each operation of its storage.
 
         Raises:
             UnsupportedAddress: its address has another meaning on other machines.
             QuiesceError: as in `quiesce_core.repository.open_repository`.
         """
         address = resolve_shared_repository(self.add_profile(location))
-        wrap_store = partial(TrackedStore, self.stalls, location)
+        wrap_store = partial(TrackedStore, self.stalls, location, on_progress=on_progress)
         return open_repository(address, create=create, expected=expected, wrap_store=wrap_store)
 
     def is_accepted(self, location: str) -> bool:

@@ -9,7 +9,7 @@ import contextlib
 import math
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from quiesce_core.repository.storage import ObjectInfo, ObjectStore, parse_content_digest
@@ -62,13 +62,19 @@ class StallDetector:
 class TrackedStore:
     """An `ObjectStore` that reports each operation to a detector, as one on the repository at `location`."""
 
-    def __init__(self, detector: StallDetector, location: str, inner: ObjectStore) -> None:
+    def __init__(
+        self, detector: StallDetector, location: str, inner: ObjectStore, on_progress: Callable[[], None] = lambda: None
+    ) -> None:
         self._detector = detector
         self._tracked_location = location
         self._inner = inner
+        self._on_progress = on_progress
 
-    def _track(self, extra_s: float = 0.0) -> contextlib.AbstractContextManager[None]:
-        return self._detector.track_operation(self._tracked_location, extra_s)
+    @contextlib.contextmanager
+    def _track(self, extra_s: float = 0.0) -> Iterator[None]:
+        with self._detector.track_operation(self._tracked_location, extra_s):
+            yield
+        self._on_progress()
 
     @property
     def location(self) -> str:

@@ -10,7 +10,7 @@ from enum import StrEnum
 from functools import partial
 from zoneinfo import ZoneInfo
 
-from coordinator.backup.model import check_latency_budget, is_policy_name
+from coordinator.backup.model import is_policy_name
 from coordinator.backup.replicas import DrainMode
 from coordinator.drills.assertions import DrillAssertion
 from coordinator.schedule.timetable import (
@@ -167,8 +167,6 @@ class BackupPolicySpec(ScheduleSpec):
     rate_limit: int = 0
     lease_ms: int = 0
     drill: DrillSpec | None = None
-    # 0: the coordinator's default.
-    latency_budget_ms: int = 0
     drain: DrainMode = DrainMode.AUTO
     # Its zone is always UTC. `rules` sets the zone of the policy.
     retention: RetentionSettings = field(default_factory=RetentionSettings)
@@ -194,7 +192,6 @@ class BackupPolicySpec(ScheduleSpec):
                 detail="continuous backup archives the changes of all databases, so its policy cannot select some. "
                 "Use another policy for those"
             )
-        check_latency_budget(self.latency_budget_ms)
         ScheduleSpec.__post_init__(self)
 
     @property

@@ -439,7 +439,6 @@ class Scheduler:
             databases=spec.databases,
             rate_limit=spec.rate_limit,
             lease_ms=spec.lease_ms,
-            latency_budget_ms=spec.latency_budget_ms,
             drain=drain_to_message(spec.drain),
         )
         location = self._locate(request.repository)

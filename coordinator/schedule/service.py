@@ -91,7 +91,6 @@ def spec_from_message(message: policy_pb2.PolicySpec) -> BackupPolicySpec:
         ),
         rate_limit=message.rate_limit,
         lease_ms=message.lease_ms,
-        latency_budget_ms=message.latency_budget_ms,
         drain=drain_from_message(message.drain),
         drill=DrillSpec(**_schedule_from_message(message.drill.schedule, schedule["zone"], retries=0))
         if has_drill
@@ -167,7 +166,6 @@ def _spec_to_message(spec: BackupPolicySpec) -> policy_pb2.PolicySpec:
         copy_to=[name or DEFAULT_REPOSITORY for name in spec.repository_names[1:]],
         rate_limit=spec.rate_limit,
         lease_ms=spec.lease_ms,
-        latency_budget_ms=spec.latency_budget_ms,
         drain=drain_to_message(spec.drain),
         drill=policy_pb2.Drill(schedule=_schedule_to_message(spec.drill)) if spec.drill else None,
         retention=rules_to_message(spec.retention),

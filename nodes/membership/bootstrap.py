@@ -382,4 +382,4 @@ class BootstrapNodeService(node_pb2_grpc.NodeServicer):
     ListMembers = TransferLeadership = Drain = RenewDrain = Undrain = Restore = refuse
     AddNode = PromoteNode = RemoveNode = ChangeNodeAddress = HoldLevel = refuse
     Checkpoint = DeleteCheckpoint = TakeSnapshot = ComputeContentId = RecordVerification = ReleaseSpace = refuse
-    GetClientLatency = SetWorkerRate = CheckRepository = WatchDrain = refuse
+    GetClientLatency = CheckRepository = WatchDrain = refuse

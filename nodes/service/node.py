@@ -19,7 +19,7 @@ from nodes.service.members import ClusterMembers, check_drainable
 from nodes.service.requests import ClientCalls, Proposer, get_remaining_timeout_s
 from nodes.service.serving import ServingGate, check_can_drain, check_ttl
 from nodes.service.serving_control import ServingControl
-from nodes.service.snapshots import SnapshotRunner, VerificationWorker, WorkerRateControl
+from nodes.service.snapshots import SnapshotRunner, VerificationWorker
 from nodes.service.watermark import Watermark
 from nodes.state import ReplicatedState
 from nodes.state.divergence import list_diverged_members
@@ -58,7 +58,6 @@ class NodeService(node_pb2_grpc.NodeServicer):
     serving_control: ServingControl
     snapshots: SnapshotRunner
     verification: VerificationWorker
-    worker_rate: WorkerRateControl
     latencies: ClientLatencies
     watermark: Watermark
     compactor: Compactor
@@ -292,13 +291,6 @@ class NodeService(node_pb2_grpc.NodeServicer):
         """Return the latencies of client calls on this node."""
         self.calls.check_cluster_id(context)
         return self.latencies.build_latency_response(request.since, time.monotonic())
-
-    async def SetWorkerRate(
-        self, request: latency_pb2.SetWorkerRateRequest, context: Context
-    ) -> latency_pb2.SetWorkerRateResponse:
-        """Change the read rate of the workers on this node."""
-        self.calls.check_cluster_id(context)
-        return latency_pb2.SetWorkerRateResponse(workers=self.worker_rate.set_rate(request))
 
     async def Restore(
         self, _request: node_pb2.RestoreNodeRequest, _context: Context

@@ -2,7 +2,7 @@
 
 A snapshot needs a lease on this node, and the checkpoint of that lease. A verification concerns the same log position,
 and the lease may be on any node. It usually needs only `CheckpointDigests`, and no worker. Of each kind, one worker
-runs at a time. The owner of the lease sets the read rate of the workers.
+runs at a time.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from concurrent.futures import Executor, Future
 from contextlib import aclosing
-from typing import Any, Generic
+from typing import Generic
 
 import structlog
 
@@ -48,11 +48,9 @@ from quiesce.errors import (
 )
 from quiesce.v1 import node_pb2
 from quiesce.v1.database_pb2 import Database
-from quiesce.v1.latency_pb2 import SetWorkerRateRequest
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.paths import resolve_shared_repository
-from quiesce_core.daemon.traces import trace_steps
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.protection import ANY_PROTECTION, Protection
 from quiesce_core.snapshot.checksums import digest_definitions, digest_tallies
@@ -68,7 +66,7 @@ class CheckpointWorker(Generic[Report]):
     """One worker process at a time, which reads a checkpoint of this node. A new request replaces the running one.
 
     Args:
-        rate: sets the read rate of workers.
+        has_clients: returns whether workers must pause for clients.
         on_damage: called if the checkpoint is damaged. The store uses the same table files.
     """
 
@@ -78,13 +76,13 @@ class CheckpointWorker(Generic[Report]):
         node_id: int,
         cluster_id: str,
         data: DataDirectory,
-        rate: WorkerRateControl,
+        has_clients: Callable[[], bool],
         on_damage: Callable[[QuiesceError], None],
     ) -> None:
         self._node_id = node_id
         self._cluster_id = cluster_id
         self._data = data
-        self._rate = rate
+        self._has_clients = has_clients
         self._on_damage = on_damage
         # The epoch of the checkpoint that the worker reads, and the worker.
         self._running: tuple[int, WorkerProcess[Report]] | None = None
@@ -104,7 +102,7 @@ class CheckpointWorker(Generic[Report]):
     async def _start_worker(self, arguments: list[str], report_format: ReportFormat[Report]) -> WorkerProcess[Report]:
         if self._stopping:
             raise self._build_stopping_error()
-        return await WorkerProcess.start(self._node_id, arguments, report_format, self._rate.has_clients)
+        return await WorkerProcess.start(self._node_id, arguments, report_format, self._has_clients)
 
     async def remove_checkpoint(self, epoch: int) -> None:
         """Remove a checkpoint, and stop the worker that reads it."""
@@ -147,10 +145,12 @@ class SnapshotRunner(CheckpointWorker[node_pb2.SnapshotProgress]):
         cluster_id: str,
         data: DataDirectory,
         own_lease: Callable[[], LeaseId | None],
-        rate: WorkerRateControl,
+        has_clients: Callable[[], bool],
         on_damage: Callable[[QuiesceError], None],
     ) -> None:
-        super().__init__(node_id=node_id, cluster_id=cluster_id, data=data, rate=rate, on_damage=on_damage)
+        super().__init__(
+            node_id=node_id, cluster_id=cluster_id, data=data, has_clients=has_clients, on_damage=on_damage
+        )
         self._own_lease = own_lease
         # The lease of the running worker.
         self._worker_lease: LeaseId | None = None
@@ -213,20 +213,12 @@ class SnapshotRunner(CheckpointWorker[node_pb2.SnapshotProgress]):
             lease_id = self._check_lease_owner(request)
             worker = await self._start_worker(arguments, SNAPSHOT)
             self._running, self._worker_lease = (request.epoch, worker), lease_id
-        trace = trace_steps("quiesce-node", request.snapshot_id, f"node {self._node_id}: snapshot")
         try:
-            with trace as steps:
-                steps.begin_step("starting")
-                async with (
-                    self._rate.register_worker(request.epoch, worker),
-                    aclosing(worker.iter_reports()) as reports,
-                ):
-                    async for progress in reports:
-                        phase = node_pb2.SnapshotProgress.Phase.Name(progress.phase).lower()
-                        hit_failpoint(f"node.snapshot.{phase}")
-                        steps.begin_step(phase.removeprefix("phase_"))
-                        progress.full = request.full
-                        yield progress
+            async with aclosing(worker.iter_reports()) as reports:
+                async for progress in reports:
+                    hit_failpoint(f"node.snapshot.{node_pb2.SnapshotProgress.Phase.Name(progress.phase).lower()}")
+                    progress.full = request.full
+                    yield progress
         except QuiesceError as error:
             # The checkpoint is removed when the lease ends, and the worker may notice that first.
             if self._own_lease() != lease_id:
@@ -299,10 +291,12 @@ class VerificationWorker(CheckpointWorker[ContentIdProgress]):
         data: DataDirectory,
         lease: Callable[[], tuple[int | None, bool]],
         is_disk_full: Callable[[], bool],
-        rate: WorkerRateControl,
+        has_clients: Callable[[], bool],
         on_damage: Callable[[QuiesceError], None],
     ) -> None:
-        super().__init__(node_id=node_id, cluster_id=cluster_id, data=data, rate=rate, on_damage=on_damage)
+        super().__init__(
+            node_id=node_id, cluster_id=cluster_id, data=data, has_clients=has_clients, on_damage=on_damage
+        )
         self._lease = lease
         self._is_disk_full = is_disk_full
         # The epoch of the latest checkpoint, and its digests. After a restart, a worker reads them from the checkpoint.
@@ -357,7 +351,7 @@ class VerificationWorker(CheckpointWorker[ContentIdProgress]):
             self._running = request.epoch, worker
         watch = asyncio.create_task(self._kill_when_lease_ends(request.epoch, worker))
         try:
-            async with self._rate.register_worker(request.epoch, worker), aclosing(worker.iter_reports()) as reports:
+            async with aclosing(worker.iter_reports()) as reports:
                 async for progress in reports:
                     yield progress
         except QuiesceError as error:
@@ -380,52 +374,6 @@ class VerificationWorker(CheckpointWorker[ContentIdProgress]):
         while self._lease()[0] == epoch:  # noqa: ASYNC110 — the lease also ends by time
             await asyncio.sleep(_LEASE_POLL_INTERVAL_S)
         worker.kill(LeaseLost(epoch=epoch))
-
-
-class WorkerRateControl:
-    """Passes the rate on to running workers, and to workers that start later under the same lease.
-
-    Args:
-        lease: returns the lease in the applied state, whichever node it is on.
-        has_clients: returns whether workers must pause for clients.
-    """
-
-    def __init__(self, lease: Callable[[], LeaseId | None], has_clients: Callable[[], bool]) -> None:
-        self.has_clients = has_clients
-        self._lease = lease
-        self._last_rate: tuple[LeaseId, int] | None = None
-        self._workers: dict[WorkerProcess[Any], int] = {}
-
-    def set_rate(self, request: SetWorkerRateRequest) -> int:
-        """Set the rate, and return how many workers received it. Setting the same rate twice does no harm.
-
-        A worker that hangs does not receive the rate. It gets the next one.
-
-        Raises:
-            LeaseLost: the lease has ended, or the caller is not its owner.
-        """
-        lease_id = LeaseId(request.epoch, request.fence or request.epoch)
-        if self._lease() != lease_id:
-            raise LeaseLost(epoch=request.epoch)
-        self._last_rate = lease_id, request.rate_limit
-        return sum(
-            worker.change_rate(request.rate_limit) for worker, epoch in self._workers.items() if epoch == lease_id.epoch
-        )
-
-    @contextlib.asynccontextmanager
-    async def register_worker(self, epoch: int, worker: WorkerProcess[Any]) -> AsyncIterator[None]:
-        """Pass rates on to a worker while the block runs.
-
-        The worker was started with the rate in its request. If another rate was set since, it gets that one now. This
-        happens, for example, if a worker is requested again after a restart of its node.
-        """
-        self._workers[worker] = epoch
-        if self._last_rate is not None and self._last_rate[0].epoch == epoch and self._last_rate[0] == self._lease():
-            worker.change_rate(self._last_rate[1])
-        try:
-            yield
-        finally:
-            del self._workers[worker]
 
 
 def _try_repository_write(repository: str, expected_protection: Protection) -> QuiesceError | None:

@@ -396,23 +396,6 @@ class AsyncAdmin:
             node_id, lambda node: node.node.GetClientLatency, request, "asking for the latency", timeout_s
         )
 
-    async def set_worker_rate(
-        self, node_id: int, epoch: int, rate_limit: int, *, fence: int = 0, timeout_s: float = 2.0
-    ) -> int:
-        """Limit the bytes that each worker of a node reads per second; 0: no limit. Return the number of workers.
-
-        Raises:
-            LeaseLost: the lease of this epoch has ended, or another owner has taken it over.
-            InvalidRequest: the version of the node is too old for this call.
-        """
-        request = arguments.build_message(
-            latency_pb2.SetWorkerRateRequest, epoch=epoch, fence=fence, rate_limit=rate_limit
-        )
-        response = await self._call_node(
-            node_id, lambda node: node.node.SetWorkerRate, request, "setting the rate of workers", timeout_s
-        )
-        return response.workers
-
     async def transfer_leadership(self, to_node_id: int = 0) -> int:
         """Make another node the leader, and return its id. With 0 it is the most up-to-date follower."""
         request = arguments.build_message(node_pb2.TransferLeadershipRequest, to_node_id=to_node_id)

@@ -257,7 +257,6 @@ class Admin(Blocking[AsyncAdmin]):
     delete_checkpoint = make_blocking_method(AsyncAdmin.delete_checkpoint)
     release_space = make_blocking_method(AsyncAdmin.release_space)
     get_client_latency = make_blocking_method(AsyncAdmin.get_client_latency)
-    set_worker_rate = make_blocking_method(AsyncAdmin.set_worker_rate)
     transfer_leadership = make_blocking_method(AsyncAdmin.transfer_leadership)
     hold_level = make_blocking_method(AsyncAdmin.hold_level)
     restore_node = make_blocking_iterator(AsyncAdmin.restore_node)

@@ -298,7 +298,6 @@ class AsyncBackups(AsyncCoordinatorClient["backup_pb2_grpc.BackupsAsyncStub"]):
         node_id: int = 0,
         lease_ms: int = 0,
         rate_limit: int = 0,
-        latency_budget_ms: int = 0,
         cluster_id: str = "",
         drain: Drain.ValueType = DRAIN_AUTO,
         create_repository: bool = False,
@@ -312,8 +311,6 @@ class AsyncBackups(AsyncCoordinatorClient["backup_pb2_grpc.BackupsAsyncStub"]):
             node_id: the replica to read; 0: the coordinator chooses.
             lease_ms: how long the replica may stay drained without a renewal; 0: the coordinator's default.
             rate_limit: the maximum number of bytes read per second; 0: no limit.
-            latency_budget_ms: the maximum p99 latency of client calls. The backup reads more slowly to keep it. 0: the
-                coordinator's default.
             cluster_id: refuse the backup if the coordinator belongs to another cluster; empty: no check.
             drain: whether to drain the replica (default: only if the cluster can spare one).
             create_repository: create the repository even if it held snapshots of this cluster before.
@@ -330,7 +327,6 @@ class AsyncBackups(AsyncCoordinatorClient["backup_pb2_grpc.BackupsAsyncStub"]):
             node_id=node_id,
             lease_ms=lease_ms,
             rate_limit=rate_limit,
-            latency_budget_ms=latency_budget_ms,
             cluster_id=cluster_id,
             drain=drain,
             create_repository=create_repository,

@@ -232,7 +232,6 @@ class CreateBackupRequest(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     LEASE_MS_FIELD_NUMBER: _builtins.int
     RATE_LIMIT_FIELD_NUMBER: _builtins.int
-    LATENCY_BUDGET_MS_FIELD_NUMBER: _builtins.int
     DRAIN_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     CREATE_REPOSITORY_FIELD_NUMBER: _builtins.int
@@ -248,8 +247,6 @@ class CreateBackupRequest(_message.Message):
     """
     rate_limit: _builtins.int
     """Maximum bytes read per second. 0: no limit."""
-    latency_budget_ms: _builtins.int
-    """Maximum p99 latency of client calls. The backup reads more slowly to keep it. 0: the coordinator's default."""
     drain: Global___Drain.ValueType
     cluster_id: _builtins.str
     """The expected cluster. If the coordinator belongs to another one, the request is refused with WRONG_CLUSTER. Empty:
@@ -283,7 +280,6 @@ class CreateBackupRequest(_message.Message):
         node_id: _builtins.int = ...,
         lease_ms: _builtins.int = ...,
         rate_limit: _builtins.int = ...,
-        latency_budget_ms: _builtins.int = ...,
         drain: Global___Drain.ValueType = ...,
         cluster_id: _builtins.str = ...,
         create_repository: _builtins.bool = ...,
@@ -292,7 +288,7 @@ class CreateBackupRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "create_repository", b"create_repository", "databases", b"databases", "drain", b"drain", "full", b"full", "latency_budget_ms", b"latency_budget_ms", "lease_ms", b"lease_ms", "node_id", b"node_id", "rate_limit", b"rate_limit", "repository", b"repository", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "create_repository", b"create_repository", "databases", b"databases", "drain", b"drain", "full", b"full", "lease_ms", b"lease_ms", "node_id", b"node_id", "rate_limit", b"rate_limit", "repository", b"repository", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -20,7 +20,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class GetClientLatencyRequest(_message.Message):
-    """Latencies of client calls, and the read rate of workers that affects them: docs/decisions/0025-latency-budget.md."""
+    """Latencies of client calls, for the report of what a backup cost clients."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -113,74 +113,14 @@ class LatencyHistogram(_message.Message):
 Global___LatencyHistogram: _TypeAlias = LatencyHistogram  # noqa: Y015
 
 @_typing.final
-class SetWorkerRateRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    EPOCH_FIELD_NUMBER: _builtins.int
-    FENCE_FIELD_NUMBER: _builtins.int
-    RATE_LIMIT_FIELD_NUMBER: _builtins.int
-    epoch: _builtins.int
-    """The epoch of the lease under which the workers run. The drained node may be another one."""
-    fence: _builtins.int
-    rate_limit: _builtins.int
-    """Maximum bytes read per second; 0: no limit. Also valid for workers that this node starts later under this lease."""
-    def __init__(
-        self,
-        *,
-        epoch: _builtins.int = ...,
-        fence: _builtins.int = ...,
-        rate_limit: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "fence", b"fence", "rate_limit", b"rate_limit"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___SetWorkerRateRequest: _TypeAlias = SetWorkerRateRequest  # noqa: Y015
-
-@_typing.final
-class SetWorkerRateResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    WORKERS_FIELD_NUMBER: _builtins.int
-    workers: _builtins.int
-    """The number of running workers that received the new rate."""
-    def __init__(
-        self,
-        *,
-        workers: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["workers", b"workers"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___SetWorkerRateResponse: _TypeAlias = SetWorkerRateResponse  # noqa: Y015
-
-@_typing.final
 class ClientImpact(_message.Message):
     """The effect of a backup on client calls."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    BUDGET_MS_FIELD_NUMBER: _builtins.int
     BEFORE_FIELD_NUMBER: _builtins.int
     DURING_FIELD_NUMBER: _builtins.int
-    OVER_BUDGET_MS_FIELD_NUMBER: _builtins.int
-    MIN_RATE_FIELD_NUMBER: _builtins.int
-    MAX_RATE_FIELD_NUMBER: _builtins.int
-    LAST_RATE_FIELD_NUMBER: _builtins.int
     TIMELINE_FIELD_NUMBER: _builtins.int
-    budget_ms: _builtins.int
-    """The latency budget. 0: none."""
-    over_budget_ms: _builtins.int
-    """How long the latencies were above the budget."""
-    min_rate: _builtins.int
-    """Only with a budget: the lowest, highest and last limit for the read rate of workers, in bytes per second."""
-    max_rate: _builtins.int
-    last_rate: _builtins.int
     @_builtins.property
     def before(self) -> Global___ClientWait:
         """Latencies before the replica was drained, and after that."""
@@ -196,18 +136,13 @@ class ClientImpact(_message.Message):
     def __init__(
         self,
         *,
-        budget_ms: _builtins.int = ...,
         before: Global___ClientWait | None = ...,
         during: Global___ClientWait | None = ...,
-        over_budget_ms: _builtins.int = ...,
-        min_rate: _builtins.int = ...,
-        max_rate: _builtins.int = ...,
-        last_rate: _builtins.int = ...,
         timeline: _abc.Iterable[Global___LatencyPoint] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "during", b"during"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "budget_ms", b"budget_ms", "during", b"during", "last_rate", b"last_rate", "max_rate", b"max_rate", "min_rate", b"min_rate", "over_budget_ms", b"over_budget_ms", "timeline", b"timeline"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "during", b"during", "timeline", b"timeline"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

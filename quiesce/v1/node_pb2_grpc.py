@@ -142,11 +142,6 @@ class NodeStub:
                 request_serializer=quiesce_dot_v1_dot_latency__pb2.GetClientLatencyRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_latency__pb2.GetClientLatencyResponse.FromString,
                 _registered_method=True)
-        self.SetWorkerRate = channel.unary_unary(
-                '/quiesce.v1.Node/SetWorkerRate',
-                request_serializer=quiesce_dot_v1_dot_latency__pb2.SetWorkerRateRequest.SerializeToString,
-                response_deserializer=quiesce_dot_v1_dot_latency__pb2.SetWorkerRateResponse.FromString,
-                _registered_method=True)
         self.Restore = channel.unary_stream(
                 '/quiesce.v1.Node/Restore',
                 request_serializer=quiesce_dot_v1_dot_node__pb2.RestoreNodeRequest.SerializeToString,
@@ -311,14 +306,6 @@ class NodeServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def SetWorkerRate(self, request, context):
-        """Changes the maximum read rate of the workers on this node. Refused with LEASE_LOST if the caller does not own the
-        lease.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def Restore(self, request, context):
         """Only on a node that waits for a restore. Loads a snapshot. Then the node starts as a member of the new cluster.
         """
@@ -428,11 +415,6 @@ def add_NodeServicer_to_server(servicer, server):
                     servicer.GetClientLatency,
                     request_deserializer=quiesce_dot_v1_dot_latency__pb2.GetClientLatencyRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_latency__pb2.GetClientLatencyResponse.SerializeToString,
-            ),
-            'SetWorkerRate': grpc.unary_unary_rpc_method_handler(
-                    servicer.SetWorkerRate,
-                    request_deserializer=quiesce_dot_v1_dot_latency__pb2.SetWorkerRateRequest.FromString,
-                    response_serializer=quiesce_dot_v1_dot_latency__pb2.SetWorkerRateResponse.SerializeToString,
             ),
             'Restore': grpc.unary_stream_rpc_method_handler(
                     servicer.Restore,
@@ -986,33 +968,6 @@ class Node:
             '/quiesce.v1.Node/GetClientLatency',
             quiesce_dot_v1_dot_latency__pb2.GetClientLatencyRequest.SerializeToString,
             quiesce_dot_v1_dot_latency__pb2.GetClientLatencyResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def SetWorkerRate(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/quiesce.v1.Node/SetWorkerRate',
-            quiesce_dot_v1_dot_latency__pb2.SetWorkerRateRequest.SerializeToString,
-            quiesce_dot_v1_dot_latency__pb2.SetWorkerRateResponse.FromString,
             options,
             channel_credentials,
             insecure,

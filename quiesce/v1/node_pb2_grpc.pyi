@@ -97,10 +97,6 @@ class NodeStub:
     """
     GetClientLatency: _grpc.UnaryUnaryMultiCallable[_latency_pb2.GetClientLatencyRequest, _latency_pb2.GetClientLatencyResponse]
     """Returns the latencies of client calls on this node in the last seconds."""
-    SetWorkerRate: _grpc.UnaryUnaryMultiCallable[_latency_pb2.SetWorkerRateRequest, _latency_pb2.SetWorkerRateResponse]
-    """Changes the maximum read rate of the workers on this node. Refused with LEASE_LOST if the caller does not own the
-    lease.
-    """
     Restore: _grpc.UnaryStreamMultiCallable[_node_pb2.RestoreNodeRequest, _node_pb2.RestoreProgress]
     """Only on a node that waits for a restore. Loads a snapshot. Then the node starts as a member of the new cluster."""
 
@@ -171,10 +167,6 @@ class NodeAsyncStub(NodeStub):
     """
     GetClientLatency: _aio.UnaryUnaryMultiCallable[_latency_pb2.GetClientLatencyRequest, _latency_pb2.GetClientLatencyResponse]  # type: ignore[assignment]
     """Returns the latencies of client calls on this node in the last seconds."""
-    SetWorkerRate: _aio.UnaryUnaryMultiCallable[_latency_pb2.SetWorkerRateRequest, _latency_pb2.SetWorkerRateResponse]  # type: ignore[assignment]
-    """Changes the maximum read rate of the workers on this node. Refused with LEASE_LOST if the caller does not own the
-    lease.
-    """
     Restore: _aio.UnaryStreamMultiCallable[_node_pb2.RestoreNodeRequest, _node_pb2.RestoreProgress]  # type: ignore[assignment]
     """Only on a node that waits for a restore. Loads a snapshot. Then the node starts as a member of the new cluster."""
 
@@ -362,16 +354,6 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_latency_pb2.GetClientLatencyResponse, _abc.Awaitable[_latency_pb2.GetClientLatencyResponse]]:
         """Returns the latencies of client calls on this node in the last seconds."""
-
-    @_abc_1.abstractmethod
-    def SetWorkerRate(
-        self,
-        request: _latency_pb2.SetWorkerRateRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_latency_pb2.SetWorkerRateResponse, _abc.Awaitable[_latency_pb2.SetWorkerRateResponse]]:
-        """Changes the maximum read rate of the workers on this node. Refused with LEASE_LOST if the caller does not own the
-        lease.
-        """
 
     @_abc_1.abstractmethod
     def Restore(

@@ -28,7 +28,7 @@ from quiesce.v1 import backup_pb2 as quiesce_dot_v1_dot_backup__pb2
 from quiesce.v1 import drill_pb2 as quiesce_dot_v1_dot_drill__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quiesce/v1/policy.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a google/protobuf/field_mask.proto\x1a\x17quiesce/v1/backup.proto\x1a\x16quiesce/v1/drill.proto\"\xdd\x01\n\x08Schedule\x12\x0e\n\x04\x63ron\x18\x01 \x01(\tH\x00\x12\x12\n\x08\x65very_ms\x18\x02 \x01(\x04H\x00\x12\x0c\n\x04zone\x18\x03 \x01(\t\x12\x11\n\tjitter_ms\x18\x04 \x01(\x04\x12$\n\x07overlap\x18\x05 \x01(\x0e\x32\x13.quiesce.v1.Overlap\x12\"\n\x06missed\x18\x06 \x01(\x0e\x32\x12.quiesce.v1.Missed\x12\x14\n\x07retries\x18\x07 \x01(\rH\x01\x88\x01\x01\x12\x16\n\x0eretry_pause_ms\x18\x08 \x01(\x04\x42\x08\n\x06timingB\n\n\x08_retries\"\xf2\x02\n\nPolicySpec\x12\x0c\n\x04name\x18\x01 \x01(\t\x12&\n\x08schedule\x18\x02 \x01(\x0b\x32\x14.quiesce.v1.Schedule\x12\x11\n\tdatabases\x18\x03 \x03(\t\x12\x12\n\nrepository\x18\x04 \x01(\t\x12\x12\n\nrate_limit\x18\x05 \x01(\x04\x12\x10\n\x08lease_ms\x18\x06 \x01(\x04\x12-\n\tretention\x18\x07 \x01(\x0b\x32\x1a.quiesce.v1.RetentionRules\x12 \n\x05\x64rill\x18\x08 \x01(\x0b\x32\x11.quiesce.v1.Drill\x12\x19\n\x11latency_budget_ms\x18\x32 \x01(\x04\x12 \n\x05\x64rain\x18\x33 \x01(\x0e\x32\x11.quiesce.v1.Drain\x12\x0f\n\x07\x63opy_to\x18\x34 \x03(\t\x12*\n\nassertions\x18\xb4\x01 \x03(\x0b\x32\x15.quiesce.v1.Assertion\x12\x16\n\rcontinuous_ms\x18\xd7\x01 \x01(\x04\"/\n\x05\x44rill\x12&\n\x08schedule\x18\x01 \x01(\x0b\x32\x14.quiesce.v1.Schedule\"\x97\x01\n\x0eRetentionRules\x12\x11\n\tkeep_last\x18\x01 \x01(\r\x12\x0e\n\x06hourly\x18\x02 \x01(\r\x12\r\n\x05\x64\x61ily\x18\x03 \x01(\r\x12\x0e\n\x06weekly\x18\x04 \x01(\r\x12\x0f\n\x07monthly\x18\x05 \x01(\r\x12\x0e\n\x06yearly\x18\x06 \x01(\r\x12\x11\n\twithin_ms\x18\x07 \x01(\x04\x12\x0f\n\x07minimum\x18\x08 \x01(\r\"\x97\x03\n\x06Policy\x12$\n\x04spec\x18\x01 \x01(\x0b\x32\x16.quiesce.v1.PolicySpec\x12\x0e\n\x06paused\x18\x02 \x01(\x08\x12\x0f\n\x07running\x18\x03 \x01(\x08\x12\x0e\n\x06job_id\x18\x04 \x01(\t\x12\x0f\n\x07next_ms\x18\x05 \x01(\x04\x12\x17\n\x0flast_success_ms\x18\x06 \x01(\x04\x12\x10\n\x08\x66\x61ilures\x18\x07 \x01(\r\x12\r\n\x05\x61larm\x18\x08 \x01(\x08\x12\x12\n\nlast_error\x18\t \x01(\t\x12\'\n\x06\x65vents\x18\n \x03(\x0b\x32\x17.quiesce.v1.PolicyEvent\x12\x18\n\x10last_verified_ms\x18\x0c \x01(\x04\x12&\n\x05\x64rill\x18\r \x01(\x0b\x32\x17.quiesce.v1.PolicyDrill\x12\x1c\n\x0fverified_age_ms\x18\x0e \x01(\x04H\x00\x88\x01\x01\x12(\n\x06\x63opies\x18\x0f \x03(\x0b\x32\x18.quiesce.v1.PolicyCopies\x12\x10\n\x08warnings\x18\x10 \x03(\tB\x12\n\x10_verified_age_ms\"q\n\x0cPolicyCopies\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x0e\n\x06\x62\x65hind\x18\x02 \x01(\x08\x12\x17\n\x0flast_success_ms\x18\x03 \x01(\x04\x12\x10\n\x08\x66\x61ilures\x18\x04 \x01(\r\x12\x12\n\nlast_error\x18\x05 \x01(\t\"g\n\x0bPolicyDrill\x12\x0f\n\x07running\x18\x01 \x01(\x08\x12\x10\n\x08\x64rill_id\x18\x02 \x01(\t\x12\x0f\n\x07next_ms\x18\x03 \x01(\x04\x12\x10\n\x08\x66\x61ilures\x18\x04 \x01(\r\x12\x12\n\nlast_error\x18\x05 \x01(\t\"*\n\x0bPolicyEvent\x12\r\n\x05\x61t_ms\x18\x01 \x01(\x04\x12\x0c\n\x04text\x18\x02 \x01(\t\";\n\x13\x43reatePolicyRequest\x12$\n\x04spec\x18\x01 \x01(\x0b\x32\x16.quiesce.v1.PolicySpec\"u\n\x13UpdatePolicyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12$\n\x04spec\x18\x02 \x01(\x0b\x32\x16.quiesce.v1.PolicySpec\x12*\n\x06\x66ields\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.FieldMask\"E\n\x13ListPoliciesRequest\x12\x1a\n\x12max_response_bytes\x18\x01 \x01(\r\x12\x12\n\npage_token\x18\x02 \x01(\t\"U\n\x14ListPoliciesResponse\x12$\n\x08policies\x18\x01 \x03(\x0b\x32\x12.quiesce.v1.Policy\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\" \n\x10GetPolicyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\"\n\x12PausePolicyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"#\n\x13ResumePolicyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\" \n\x10RunPolicyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"#\n\x13\x44\x65letePolicyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x16\n\x14\x44\x65letePolicyResponse\"D\n\x13ListNextRunsRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05\x63ount\x18\x02 \x01(\r\x12\x10\n\x08since_ms\x18\x03 \x01(\x04\"9\n\x14ListNextRunsResponse\x12!\n\x04runs\x18\x01 \x03(\x0b\x32\x13.quiesce.v1.NextRun\"(\n\x07NextRun\x12\x0e\n\x06policy\x18\x01 \x01(\t\x12\r\n\x05\x61t_ms\x18\x02 \x01(\x04*Z\n\x07Overlap\x12\x17\n\x13OVERLAP_UNSPECIFIED\x10\x00\x12\x10\n\x0cOVERLAP_SKIP\x10\x01\x12\x10\n\x0cOVERLAP_WAIT\x10\x02\x12\x12\n\x0eOVERLAP_CANCEL\x10\x03*F\n\x06Missed\x12\x16\n\x12MISSED_UNSPECIFIED\x10\x00\x12\x13\n\x0fMISSED_RUN_ONCE\x10\x01\x12\x0f\n\x0bMISSED_SKIP\x10\x02\x32\x97\x05\n\x08Policies\x12\x43\n\x06\x43reate\x12\x1f.quiesce.v1.CreatePolicyRequest\x1a\x12.quiesce.v1.Policy\"\x04\xc8\xa5\x19\t\x12\x43\n\x06Update\x12\x1f.quiesce.v1.UpdatePolicyRequest\x1a\x12.quiesce.v1.Policy\"\x04\xc8\xa5\x19\t\x12O\n\x04List\x12\x1f.quiesce.v1.ListPoliciesRequest\x1a .quiesce.v1.ListPoliciesResponse\"\x04\xc8\xa5\x19\x06\x12=\n\x03Get\x12\x1c.quiesce.v1.GetPolicyRequest\x1a\x12.quiesce.v1.Policy\"\x04\xc8\xa5\x19\x06\x12\x41\n\x05Pause\x12\x1e.quiesce.v1.PausePolicyRequest\x1a\x12.quiesce.v1.Policy\"\x04\xc8\xa5\x19\t\x12\x43\n\x06Resume\x12\x1f.quiesce.v1.ResumePolicyRequest\x1a\x12.quiesce.v1.Policy\"\x04\xc8\xa5\x19\t\x12=\n\x03Run\x12\x1c.quiesce.v1.RunPolicyRequest\x1a\x12.quiesce.v1.Policy\"\x04\xc8\xa5\x19\x07\x12Q\n\x06\x44\x65lete\x12\x1f.quiesce.v1.DeletePolicyRequest\x1a .quiesce.v1.DeletePolicyResponse\"\x04\xc8\xa5\x19\t\x12W\n\x0cListNextRuns\x12\x1f.quiesce.v1.ListNextRunsRequest\x1a .quiesce.v1.ListNextRunsResponse\"\x04\xc8\xa5\x19\x06\x42\x31\n\nquiesce.v1B\x0bPolicyProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quiesce/v1/policy.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a google/protobuf/field_mask.proto\x1a\x17quiesce/v1/backup.proto\x1a\x16quiesce/v1/drill.proto\"\xdd\x01\n\x08Schedule\x12\x0e\n\x04\x63ron\x18\x01 \x01(\tH\x00\x12\x12\n\x08\x65very_ms\x18\x02 \x01(\x04H\x00\x12\x0c\n\x04zone\x18\x03 \x01(\t\x12\x11\n\tjitter_ms\x18\x04 \x01(\x04\x12$\n\x07overlap\x18\x05 \x01(\x0e\x32\x13.quiesce.v1.Overlap\x12\"\n\x06missed\x18\x06 \x01(\x0e\x32\x12.quiesce.v1.Missed\x12\x14\n\x07retries\x18\x07 \x01(\rH\x01\x88\x01\x01\x12\x16\n\x0eretry_pause_ms\x18\x08 \x01(\x04\x42\x08\n\x06timingB\n\n\x08_retries\"\xd7\x02\n\nPolicySpec\x12\x0c\n\x04name\x18\x01 \x01(\t\x12&\n\x08schedule\x18\x02 \x01(\x0b\x32\x14.quiesce.v1.Schedule\x12\x11\n\tdatabases\x18\x03 \x03(\t\x12\x12\n\nrepository\x18\x04 \x01(\t\x12\x12\n\nrate_limit\x18\x05 \x01(\x04\x12\x10\n\x08lease_ms\x18\x06 \x01(\x04\x12-\n\tretention\x18\x07 \x01(\x0b\x32\x1a.quiesce.v1.RetentionRules\x12 \n\x05\x64rill\x18\x08 \x01(\x0b\x32\x11.quiesce.v1.Drill\x12 \n\x05\x64rain\x18\x33 \x01(\x0e\x32\x11.quiesce.v1.Drain\x12\x0f\n\x07\x63opy_to\x18\x34 \x03(\t\x12*\n\nassertions\x18\xb4\x01 \x03(\x0b\x32\x15.quiesce.v1.Assertion\x12\x16\n\rcontinuous_ms\x18\xd7\x01 \x01(\x04\"/\n\x05\x44rill\x12&\n\x08schedule\x18\x01 \x01(\x0b\x32\x14.quiesce.v1.Schedule\"\x97\x01\n\x0eRetentionRules\x12\x11\n\tkeep_last\x18\x01 \x01(\r\x12\x0e\n\x06hourly\x18\x02 \x01(\r\x12\r\n\x05\x64\x61ily\x18\x03 \x01(\r\x12\x0e\n\x06weekly\x18\x04 \x01(\r\x12\x0f\n\x07monthly\x18\x05 \x01(\r\x12\x0e\n\x06yearly\x18\x06 \x01(\r\x12\x11\n\twithin_ms\x18\x07 \x01(\x04\x12\x0f\n\x07minimum\x18\x08 \x01(\r\"\x97\x03\n\x06Policy\x12$\n\x04spec\x18\x01 \x01(\x0b\x32\x16.quiesce.v1.PolicySpec\x12\x0e\n\x06paused\x18\x02 \x01(\x08\x12\x0f\n\x07running\x18\x03 \x01(\x08\x12\x0e\n\x06job_id\x18\x04 \x01(\t\x12\x0f\n\x07next_ms\x18\x05 \x01(\x04\x12\x17\n\x0flast_success_ms\x18\x06 \x01(\x04\x12\x10\n\x08\x66\x61ilures\x18\x07 \x01(\r\x12\r\n\x05\x61larm\x18\x08 \x01(\x08\x12\x12\n\nlast_error\x18\t \x01(\t\x12\'\n\x06\x65vents\x18\n \x03(\x0b\x32\x17.quiesce.v1.PolicyEvent\x12\x18\n\x10last_verified_ms\x18\x0c \x01(\x04\x12&\n\x05\x64rill\x18\r \x01(\x0b\x32\x17.quiesce.v1.PolicyDrill\x12\x1c\n\x0fverified_age_ms\x18\x0e \x01(\x04H\x00\x88\x01\x01\x12(\n\x06\x63opies\x18\x0f \x03(\x0b\x32\x18.quiesce.v1.PolicyCopies\x12\x10\n\x08warnings\x18\x10 \x03(\tB\x12\n\x10_verified_age_ms\"q\n\x0cPolicyCopies\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x0e\n\x06\x62\x65hind\x18\x02 \x01(\x08\x12\x17\n\x0flast_success_ms\x18\x03 \x01(\x04\x12\x10\n\x08\x66\x61ilures\x18\x04 \x01(\r\x12\x12\n\nlast_error\x18\x05 \x01(\t\"g\n\x0bPolicyDrill\x12\x0f\n\x07running\x18\x01 \x01(\x08\x12\x10\n\x08\x64rill_id\x18\x02 \x01(\t\x12\x0f\n\x07next_ms\x18\x03 \x01(\x04\x12\x10\n\x08\x66\x61ilures\x18\x04 \x01(\r\x12\x12\n\nlast_error\x18\x05 \x01(\t\"*\n\x0bPolicyEvent\x12\r\n\x05\x61t_ms\x18\x01 \x01(\x04\x12\x0c\n\x04text\x18\x02 \x01(\t\";\n\x13\x43reatePolicyRequest\x12$\n\x04spec\x18\x01 \x01(\x0b\x32\x16.quiesce.v1.PolicySpec\"u\n\x13UpdatePolicyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12$\n\x04spec\x18\x02 \x01(\x0b\x32\x16.quiesce.v1.PolicySpec\x12*\n\x06\x66ields\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.FieldMask\"E\n\x13ListPoliciesRequest\x12\x1a\n\x12max_response_bytes\x18\x01 \x01(\r\x12\x12\n\npage_token\x18\x02 \x01(\t\"U\n\x14ListPoliciesResponse\x12$\n\x08policies\x18\x01 \x03(\x0b\x32\x12.quiesce.v1.Policy\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\" \n\x10GetPolicyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\"\n\x12PausePolicyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"#\n\x13ResumePolicyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\" \n\x10RunPolicyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"#\n\x13\x44\x65letePolicyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x16\n\x14\x44\x65letePolicyResponse\"D\n\x13ListNextRunsRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05\x63ount\x18\x02 \x01(\r\x12\x10\n\x08since_ms\x18\x03 \x01(\x04\"9\n\x14ListNextRunsResponse\x12!\n\x04runs\x18\x01 \x03(\x0b\x32\x13.quiesce.v1.NextRun\"(\n\x07NextRun\x12\x0e\n\x06policy\x18\x01 \x01(\t\x12\r\n\x05\x61t_ms\x18\x02 \x01(\x04*Z\n\x07Overlap\x12\x17\n\x13OVERLAP_UNSPECIFIED\x10\x00\x12\x10\n\x0cOVERLAP_SKIP\x10\x01\x12\x10\n\x0cOVERLAP_WAIT\x10\x02\x12\x12\n\x0eOVERLAP_CANCEL\x10\x03*F\n\x06Missed\x12\x16\n\x12MISSED_UNSPECIFIED\x10\x00\x12\x13\n\x0fMISSED_RUN_ONCE\x10\x01\x12\x0f\n\x0bMISSED_SKIP\x10\x02\x32\x97\x05\n\x08Policies\x12\x43\n\x06\x43reate\x12\x1f.quiesce.v1.CreatePolicyRequest\x1a\x12.quiesce.v1.Policy\"\x04\xc8\xa5\x19\t\x12\x43\n\x06Update\x12\x1f.quiesce.v1.UpdatePolicyRequest\x1a\x12.quiesce.v1.Policy\"\x04\xc8\xa5\x19\t\x12O\n\x04List\x12\x1f.quiesce.v1.ListPoliciesRequest\x1a .quiesce.v1.ListPoliciesResponse\"\x04\xc8\xa5\x19\x06\x12=\n\x03Get\x12\x1c.quiesce.v1.GetPolicyRequest\x1a\x12.quiesce.v1.Policy\"\x04\xc8\xa5\x19\x06\x12\x41\n\x05Pause\x12\x1e.quiesce.v1.PausePolicyRequest\x1a\x12.quiesce.v1.Policy\"\x04\xc8\xa5\x19\t\x12\x43\n\x06Resume\x12\x1f.quiesce.v1.ResumePolicyRequest\x1a\x12.quiesce.v1.Policy\"\x04\xc8\xa5\x19\t\x12=\n\x03Run\x12\x1c.quiesce.v1.RunPolicyRequest\x1a\x12.quiesce.v1.Policy\"\x04\xc8\xa5\x19\x07\x12Q\n\x06\x44\x65lete\x12\x1f.quiesce.v1.DeletePolicyRequest\x1a .quiesce.v1.DeletePolicyResponse\"\x04\xc8\xa5\x19\t\x12W\n\x0cListNextRuns\x12\x1f.quiesce.v1.ListNextRunsRequest\x1a .quiesce.v1.ListNextRunsResponse\"\x04\xc8\xa5\x19\x06\x42\x31\n\nquiesce.v1B\x0bPolicyProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -54,52 +54,52 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_POLICIES'].methods_by_name['Delete']._serialized_options = b'\310\245\031\t'
   _globals['_POLICIES'].methods_by_name['ListNextRuns']._loaded_options = None
   _globals['_POLICIES'].methods_by_name['ListNextRuns']._serialized_options = b'\310\245\031\006'
-  _globals['_OVERLAP']._serialized_start=2332
-  _globals['_OVERLAP']._serialized_end=2422
-  _globals['_MISSED']._serialized_start=2424
-  _globals['_MISSED']._serialized_end=2494
+  _globals['_OVERLAP']._serialized_start=2305
+  _globals['_OVERLAP']._serialized_end=2395
+  _globals['_MISSED']._serialized_start=2397
+  _globals['_MISSED']._serialized_end=2467
   _globals['_SCHEDULE']._serialized_start=148
   _globals['_SCHEDULE']._serialized_end=369
   _globals['_POLICYSPEC']._serialized_start=372
-  _globals['_POLICYSPEC']._serialized_end=742
-  _globals['_DRILL']._serialized_start=744
-  _globals['_DRILL']._serialized_end=791
-  _globals['_RETENTIONRULES']._serialized_start=794
-  _globals['_RETENTIONRULES']._serialized_end=945
-  _globals['_POLICY']._serialized_start=948
-  _globals['_POLICY']._serialized_end=1355
-  _globals['_POLICYCOPIES']._serialized_start=1357
-  _globals['_POLICYCOPIES']._serialized_end=1470
-  _globals['_POLICYDRILL']._serialized_start=1472
-  _globals['_POLICYDRILL']._serialized_end=1575
-  _globals['_POLICYEVENT']._serialized_start=1577
-  _globals['_POLICYEVENT']._serialized_end=1619
-  _globals['_CREATEPOLICYREQUEST']._serialized_start=1621
-  _globals['_CREATEPOLICYREQUEST']._serialized_end=1680
-  _globals['_UPDATEPOLICYREQUEST']._serialized_start=1682
-  _globals['_UPDATEPOLICYREQUEST']._serialized_end=1799
-  _globals['_LISTPOLICIESREQUEST']._serialized_start=1801
-  _globals['_LISTPOLICIESREQUEST']._serialized_end=1870
-  _globals['_LISTPOLICIESRESPONSE']._serialized_start=1872
-  _globals['_LISTPOLICIESRESPONSE']._serialized_end=1957
-  _globals['_GETPOLICYREQUEST']._serialized_start=1959
-  _globals['_GETPOLICYREQUEST']._serialized_end=1991
-  _globals['_PAUSEPOLICYREQUEST']._serialized_start=1993
-  _globals['_PAUSEPOLICYREQUEST']._serialized_end=2027
-  _globals['_RESUMEPOLICYREQUEST']._serialized_start=2029
-  _globals['_RESUMEPOLICYREQUEST']._serialized_end=2064
-  _globals['_RUNPOLICYREQUEST']._serialized_start=2066
-  _globals['_RUNPOLICYREQUEST']._serialized_end=2098
-  _globals['_DELETEPOLICYREQUEST']._serialized_start=2100
-  _globals['_DELETEPOLICYREQUEST']._serialized_end=2135
-  _globals['_DELETEPOLICYRESPONSE']._serialized_start=2137
-  _globals['_DELETEPOLICYRESPONSE']._serialized_end=2159
-  _globals['_LISTNEXTRUNSREQUEST']._serialized_start=2161
-  _globals['_LISTNEXTRUNSREQUEST']._serialized_end=2229
-  _globals['_LISTNEXTRUNSRESPONSE']._serialized_start=2231
-  _globals['_LISTNEXTRUNSRESPONSE']._serialized_end=2288
-  _globals['_NEXTRUN']._serialized_start=2290
-  _globals['_NEXTRUN']._serialized_end=2330
-  _globals['_POLICIES']._serialized_start=2497
-  _globals['_POLICIES']._serialized_end=3160
+  _globals['_POLICYSPEC']._serialized_end=715
+  _globals['_DRILL']._serialized_start=717
+  _globals['_DRILL']._serialized_end=764
+  _globals['_RETENTIONRULES']._serialized_start=767
+  _globals['_RETENTIONRULES']._serialized_end=918
+  _globals['_POLICY']._serialized_start=921
+  _globals['_POLICY']._serialized_end=1328
+  _globals['_POLICYCOPIES']._serialized_start=1330
+  _globals['_POLICYCOPIES']._serialized_end=1443
+  _globals['_POLICYDRILL']._serialized_start=1445
+  _globals['_POLICYDRILL']._serialized_end=1548
+  _globals['_POLICYEVENT']._serialized_start=1550
+  _globals['_POLICYEVENT']._serialized_end=1592
+  _globals['_CREATEPOLICYREQUEST']._serialized_start=1594
+  _globals['_CREATEPOLICYREQUEST']._serialized_end=1653
+  _globals['_UPDATEPOLICYREQUEST']._serialized_start=1655
+  _globals['_UPDATEPOLICYREQUEST']._serialized_end=1772
+  _globals['_LISTPOLICIESREQUEST']._serialized_start=1774
+  _globals['_LISTPOLICIESREQUEST']._serialized_end=1843
+  _globals['_LISTPOLICIESRESPONSE']._serialized_start=1845
+  _globals['_LISTPOLICIESRESPONSE']._serialized_end=1930
+  _globals['_GETPOLICYREQUEST']._serialized_start=1932
+  _globals['_GETPOLICYREQUEST']._serialized_end=1964
+  _globals['_PAUSEPOLICYREQUEST']._serialized_start=1966
+  _globals['_PAUSEPOLICYREQUEST']._serialized_end=2000
+  _globals['_RESUMEPOLICYREQUEST']._serialized_start=2002
+  _globals['_RESUMEPOLICYREQUEST']._serialized_end=2037
+  _globals['_RUNPOLICYREQUEST']._serialized_start=2039
+  _globals['_RUNPOLICYREQUEST']._serialized_end=2071
+  _globals['_DELETEPOLICYREQUEST']._serialized_start=2073
+  _globals['_DELETEPOLICYREQUEST']._serialized_end=2108
+  _globals['_DELETEPOLICYRESPONSE']._serialized_start=2110
+  _globals['_DELETEPOLICYRESPONSE']._serialized_end=2132
+  _globals['_LISTNEXTRUNSREQUEST']._serialized_start=2134
+  _globals['_LISTNEXTRUNSREQUEST']._serialized_end=2202
+  _globals['_LISTNEXTRUNSRESPONSE']._serialized_start=2204
+  _globals['_LISTNEXTRUNSRESPONSE']._serialized_end=2261
+  _globals['_NEXTRUN']._serialized_start=2263
+  _globals['_NEXTRUN']._serialized_end=2303
+  _globals['_POLICIES']._serialized_start=2470
+  _globals['_POLICIES']._serialized_end=3133
 # @@protoc_insertion_point(module_scope)

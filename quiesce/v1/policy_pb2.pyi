@@ -138,7 +138,6 @@ class PolicySpec(_message.Message):
     LEASE_MS_FIELD_NUMBER: _builtins.int
     RETENTION_FIELD_NUMBER: _builtins.int
     DRILL_FIELD_NUMBER: _builtins.int
-    LATENCY_BUDGET_MS_FIELD_NUMBER: _builtins.int
     DRAIN_FIELD_NUMBER: _builtins.int
     COPY_TO_FIELD_NUMBER: _builtins.int
     ASSERTIONS_FIELD_NUMBER: _builtins.int
@@ -147,9 +146,8 @@ class PolicySpec(_message.Message):
     repository: _builtins.str
     """A name from the coordinator's configuration. Empty: the default repository."""
     rate_limit: _builtins.int
-    """`rate_limit`, `lease_ms`, `latency_budget_ms` and `drain` are as in CreateBackupRequest."""
+    """`rate_limit`, `lease_ms` and `drain` are as in CreateBackupRequest."""
     lease_ms: _builtins.int
-    latency_budget_ms: _builtins.int
     drain: _backup_pb2.Drain.ValueType
     continuous_ms: _builtins.int
     """Continuous backup: all changes go to the repository within seconds, and each time of this period stays restorable.
@@ -190,7 +188,6 @@ class PolicySpec(_message.Message):
         lease_ms: _builtins.int = ...,
         retention: Global___RetentionRules | None = ...,
         drill: Global___Drill | None = ...,
-        latency_budget_ms: _builtins.int = ...,
         drain: _backup_pb2.Drain.ValueType = ...,
         copy_to: _abc.Iterable[_builtins.str] | None = ...,
         assertions: _abc.Iterable[_drill_pb2.Assertion] | None = ...,
@@ -198,7 +195,7 @@ class PolicySpec(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["drill", b"drill", "retention", b"retention", "schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assertions", b"assertions", "continuous_ms", b"continuous_ms", "copy_to", b"copy_to", "databases", b"databases", "drain", b"drain", "drill", b"drill", "latency_budget_ms", b"latency_budget_ms", "lease_ms", b"lease_ms", "name", b"name", "rate_limit", b"rate_limit", "repository", b"repository", "retention", b"retention", "schedule", b"schedule"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assertions", b"assertions", "continuous_ms", b"continuous_ms", "copy_to", b"copy_to", "databases", b"databases", "drain", b"drain", "drill", b"drill", "lease_ms", b"lease_ms", "name", b"name", "rate_limit", b"rate_limit", "repository", b"repository", "retention", b"retention", "schedule", b"schedule"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

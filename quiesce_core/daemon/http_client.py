@@ -1,4 +1,4 @@
-"""Requests to the HTTP servers of others: a webhook, a receiver of heartbeats, or a collector of traces."""
+"""Requests to the HTTP servers of others: a webhook, or a receiver of heartbeats."""
 
 from __future__ import annotations
 
@@ -17,20 +17,18 @@ class _NoRedirect(urllib.request.HTTPRedirectHandler):
         return None
 
 
-def post_json(url: str, body: bytes, *, timeout_s: float, headers: Mapping[str, str] | None = None) -> None:
+def post_json(url: str, body: bytes, *, timeout_s: float) -> None:
     """Send a request, directly or through the proxy that the environment names. This blocks, so call it in a thread.
 
     Args:
         url: an address with http or https.
         body: the JSON.
         timeout_s: seconds without any data after which the request fails.
-        headers: further headers.
 
     Raises:
-        OSError: it was not accepted. The text contains neither the path of the address nor a header, which may be
-            secret.
+        OSError: it was not accepted. The text does not contain the path of the address, which may be secret.
     """
-    _send_request(url, body, {"Content-Type": "application/json", **(headers or {})}, timeout_s)
+    _send_request(url, body, {"Content-Type": "application/json"}, timeout_s)
 
 
 def send_get(url: str, *, timeout_s: float) -> None:

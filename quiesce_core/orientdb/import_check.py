@@ -19,6 +19,7 @@ from quiesce.limits import GET_IDS, RECORD_BYTES
 from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import ClassDefinition, IndexDefinition
 from quiesce.v1.record_pb2 import RecordKind
+from quiesce_core.orientdb.fragile_values import find_fragile_values
 from quiesce_core.orientdb.import_plan import ImportClient, ImportPlan, RecordConverter
 from quiesce_core.orientdb.record_ids import format_rid
 from quiesce_core.orientdb.record_text import ExportedRecord, RecordParseError
@@ -249,6 +250,8 @@ class ImportFaults:
     # Records that the nodes would refuse: the first LISTED of them, and their number.
     invalid_records: list[SkippedRecord] = field(default_factory=list)
     invalid_count: int = 0
+    # Values that only OrientDB's import has problems with, by description. They never cause an error.
+    fragile_values: Counter[str] = field(default_factory=Counter)
 
     def build_error(self, file: Path) -> UnfitRecordInExport | DuplicateKeyInExport | None:
         """Return the error that stops the import, unless these records are skipped."""
@@ -301,6 +304,8 @@ class ImportCheck:
         rejected_rids: set[tuple[int, int]] = set()
         lookups: list[KeyLookup] = []
         async for records in self._read_converted_records(converter):
+            if self.plan.options.dry_run:
+                self.faults.fragile_values.update(find_fragile_values(records))
             for record in records:
                 try:
                     if self.check_record:

@@ -80,6 +80,8 @@ class ImportReport:
     # unclear or they cannot be read.
     dates_turned: int = 0
     dates_kept: int = 0
+    # Only in a dry run: the number of values that OrientDB's own import changes or stops at, by description.
+    fragile_values: dict[str, int] = field(default_factory=dict)
 
 
 def build_import_report(database: str, converter: RecordConverter, faults: ImportFaults) -> ImportReport:
@@ -117,6 +119,7 @@ def build_import_report(database: str, converter: RecordConverter, faults: Impor
         shared_keys_listed=faults.conflicts,
         dates_turned=dates.converted_count,
         dates_kept=dates.unconverted_count,
+        fragile_values=dict(faults.fragile_values),
     )
 
 

@@ -23,7 +23,6 @@ from quiesce_core.orientdb.record_ids import TemporaryRidAllocator
 from quiesce_core.orientdb.record_text import (
     DOCUMENT,
     ExportedRecord,
-    Irregularities,
     RecordParseError,
     has_lone_surrogate,
     parse_record,
@@ -169,7 +168,7 @@ class ExportScanner:
     ) -> None:
         self.section = "(start)"
         self._new_ids = new_ids
-        self.irregularities = Irregularities()
+        self.lost_blob_keys = 0
         self._source = source
         self._value_bytes = value_bytes
         self._data = b""
@@ -236,6 +235,9 @@ class ExportScanner:
         self._text = self._data.decode("latin-1")
         self._cursor = 0
         return True
+
+    def _count_lost_blob_keys(self, count: int) -> None:
+        self.lost_blob_keys += count
 
     def peek(self, *, skip_commas: bool = False) -> str:
         """Skip white space (and commas). Return the next character without consuming it, or "" at the end."""
@@ -323,19 +325,15 @@ class ExportScanner:
         while True:
             # The fast way, for nearly all records. It stops before a record that is unusual, damaged, or incomplete in
             # the buffer.
-            rows, self._cursor, separated, extra_commas, repeated_field_types = cut_records(
+            rows, self._cursor, separated, *_ = cut_records(
                 self._data, self._cursor, self._buffer_offset, separated, batch_size, DOCUMENT
             )
-            self.irregularities.add("extra commas between records", extra_commas)
-            self.irregularities.add("@fieldTypes twice in a document", repeated_field_types)
             if rows:
                 yield list(map(_make_record, rows))
                 continue
             # The cursor is before such a record, before the end of the array, or at the end of the buffer.
             while (character := self.peek()) == ",":
                 self._cursor += 1
-                if separated:
-                    self.irregularities.add("extra commas between records")
                 separated = True
             if not character:
                 self.raise_truncated()
@@ -349,7 +347,7 @@ class ExportScanner:
             offset, text = self.read_json_value()
             separated = False
             try:
-                record = parse_record(text, offset, self.irregularities, self._new_ids)
+                record = parse_record(text, offset, self._new_ids, self._count_lost_blob_keys)
             except RecordParseError as error:
                 record_end, self._cursor = self._cursor, offset - self._buffer_offset
                 if on_malformed is None:
@@ -416,19 +414,9 @@ class ExportReader:
         self._source.close()
 
     @property
-    def irregularities(self) -> Irregularities:
-        """The irregularities in the records so far."""
-        return self._scanner.irregularities
-
-    @property
-    def offset(self) -> int:
-        """The current position in bytes of the unpacked text."""
-        return self._scanner.offset
-
-    @property
-    def has_byte_order_mark(self) -> bool:
-        """Whether the text starts with a byte order mark."""
-        return self._source.bom_bytes > 0
+    def lost_blob_keys(self) -> int:
+        """The number of keys that were left out of blobs so far."""
+        return self._scanner.lost_blob_keys
 
     @property
     def progress(self) -> float:

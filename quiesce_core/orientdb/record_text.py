@@ -5,6 +5,7 @@ from __future__ import annotations
 import binascii
 import json
 import re
+from collections.abc import Callable
 from typing import Any, NamedTuple, NoReturn
 
 import msgspec
@@ -23,28 +24,12 @@ from quiesce_core.orientdb.json_text import (
 )
 from quiesce_core.orientdb.record_ids import TemporaryRidAllocator, format_rid
 
-
-class Irregularities:
-    """Counts irregularities by their description."""
-
-    def __init__(self) -> None:
-        self.counts: dict[str, int] = {}
-
-    def add(self, description: str, count: int = 1) -> None:
-        """Add `count` to the irregularity `description`."""
-        if count:
-            self.counts[description] = self.counts.get(description, 0) + count
-
-
 MAX_VERSION = (1 << 31) - 1
 
 DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
 _BLOB = RecordKind.RECORD_KIND_BLOB
 _BLOB_KEYS = frozenset({"@type", "@rid", "@version", "@class", "@fieldTypes", "value"})
-# The name of this irregularity.
-LOST_BLOB_KEYS = "keys of blobs that are left out"
 _SURROGATE = re.compile(rb"\\u[dD][89a-fA-F]")
-_CONSTANT = re.compile(rb"[:\[, \t\r\n](-?Infinity|NaN)[,\]} \t\r\n]")
 
 _CLASS = re.compile(rb'\{"@class":("(?:[^"\\]|\\.)*+")')
 
@@ -112,11 +97,15 @@ def _find_json_error(body: bytes) -> Exception | None:
 
 
 def parse_record(
-    text: bytes, offset: int, irregularities: Irregularities, new_ids: TemporaryRidAllocator | None = None
+    text: bytes,
+    offset: int,
+    new_ids: TemporaryRidAllocator | None = None,
+    on_lost_keys: Callable[[int], None] = lambda _: None,
 ) -> ExportedRecord:
     """Parse the text of one record completely, and write its body again in the stored format.
 
     `text` must be exactly one JSON object. `new_ids` gives ids to records that have none. Without it, they are refused.
+    `on_lost_keys` gets the number of keys that are left out of a blob, which has nothing but its value.
 
     Raises:
         RecordParseError: the text is not a record.
@@ -133,7 +122,6 @@ def parse_record(
     version = _parse_version(values_by_name.get("@version", JsonNumber("1")))
     if has_lone_surrogate(text):
         raise RecordParseError(f"record #{cluster}:{position}: half of a surrogate pair, which is no character")
-    irregularities.add("bare NaN and infinities", len(_CONSTANT.findall(text)))
     if cluster > MAX_CLUSTER_ID or position > MAX_POSITION or not 0 <= version <= MAX_VERSION:
         _raise_out_of_range(cluster, position, version)
     match values_by_name.get("@type", "d"):
@@ -149,7 +137,7 @@ def parse_record(
                 cluster, position = allocator.allocate_rid(values_by_name.get("@class") or "")
             return ExportedRecord(cluster, position, version, DOCUMENT, unmask_unsafe_byte_fields(body), offset)
         case "b" | "f" as kind:
-            irregularities.add(LOST_BLOB_KEYS, len(values_by_name.keys() - _BLOB_KEYS))
+            on_lost_keys(len(values_by_name.keys() - _BLOB_KEYS))
             value = values_by_name.get("value")
             blob = _decode_blob_base64(value) if kind == "b" else _encode_flat_record(value)
             if allocator:

@@ -28,7 +28,7 @@ from quiesce_core.orientdb.json_text import (
 from quiesce_core.orientdb.options import ImportOptions
 from quiesce_core.orientdb.reader import ExportReader, ExportSection
 from quiesce_core.orientdb.record_ids import FIRST_NEW_CLUSTER, DuplicateRecord, RidSet, TemporaryRidAllocator
-from quiesce_core.orientdb.record_text import LOST_BLOB_KEYS, ExportedRecord, RecordParseError
+from quiesce_core.orientdb.record_text import ExportedRecord, RecordParseError
 from quiesce_core.orientdb.sections import (
     ExportedIndex,
     ExportInfo,
@@ -139,20 +139,15 @@ class ExportSurvey:
         self.counts[rid[0]] -= 1
 
 
-def survey_export(path: Path, *, progress: Callable[[float], None] | None = None) -> ExportSurvey:
+def survey_export(path: Path) -> ExportSurvey:
     """Read a whole export, check its form, and return its content without the records.
-
-    Args:
-        path: the file.
-        progress: called with the part of the file that has been read, 0 to 1.
 
     Raises:
         MalformedExport, TruncatedExport, FileUnusable: the file cannot be read.
     """
     survey = ExportSurvey(path)
-    for fraction in survey_export_incrementally(survey):
-        if progress:
-            progress(fraction)
+    for _ in survey_export_incrementally(survey):
+        pass
     return survey
 
 
@@ -189,7 +184,7 @@ def survey_export_incrementally(
             except (SectionParseError, DuplicateRecord) as error:
                 raise _build_malformed_error(survey.path, error, offset, section) from error
             yield reader.progress
-        lost_key_count = reader.irregularities.counts.get(LOST_BLOB_KEYS, 0)
+        lost_key_count = reader.lost_blob_keys
         if lost_key_count:
             survey.notes.append(
                 f"{format_amount(lost_key_count, 'keys')} of blobs left out: a blob has nothing but its value"

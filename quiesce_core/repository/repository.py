@@ -89,12 +89,12 @@ class ObjectLockSettings(NamedTuple):
     bucket: Bucket
     days: int
 
-    def lock(self, stored_names: Iterable[str], until_ms: int) -> None:
+    def lock(self, stored_names: Iterable[str], until_ms: int, on_locked: Callable[[], None] = lambda: None) -> None:
         """Lock objects, given their names in the bucket. Raises RepositoryUnusable if that fails."""
         # Imported here, because the library takes time to load.
         from quiesce_core.repository.versions import BucketVersions
 
-        BucketVersions(self.bucket).lock(stored_names, until_ms)
+        BucketVersions(self.bucket).lock(stored_names, until_ms, on_locked)
 
 
 def open_repository(
@@ -341,10 +341,11 @@ class Repository:
         """
         return manifest if self.encrypted else replace(manifest, user_table=None)
 
-    def publish_manifest(self, manifest: Manifest) -> None:
+    def publish_manifest(self, manifest: Manifest, on_locked: Callable[[], None] = lambda: None) -> None:
         """Publish a snapshot atomically. The repository must already contain all objects that the manifest names.
 
         It is no error to publish the same manifest twice, because the answer to the first call may have been lost.
+        `on_locked` is called after the lock of each object. All locks take several minutes for a terabyte.
 
         Raises:
             SnapshotExists: another snapshot has this id.
@@ -353,7 +354,7 @@ class Repository:
             RepositoryFull: there is not enough free space.
             RepositoryUnusable: the manifest could not be written.
         """
-        publish_snapshot(self, manifest, clock_ms())
+        publish_snapshot(self, manifest, clock_ms(), on_locked)
 
     def withdraw_snapshot(self, snapshot_id: str, reason: str) -> bool:
         """Ensure that this snapshot can never be published. Return False if it is already published.
@@ -517,7 +518,9 @@ def list_snapshot_tables(manifest: Manifest) -> dict[str, TableSummary | UserTab
     return tables
 
 
-def publish_snapshot(repository: Repository, manifest: Manifest, now_ms: int) -> None:
+def publish_snapshot(
+    repository: Repository, manifest: Manifest, now_ms: int, on_locked: Callable[[], None] = lambda: None
+) -> None:
     """Publish a snapshot atomically. `Repository.publish_manifest` describes the errors."""
     objects, object_names = repository.objects, list(list_snapshot_objects(manifest))
     name, data = storage.format_manifest_name(manifest.snapshot_id), encode_manifest(manifest)
@@ -530,7 +533,7 @@ def publish_snapshot(repository: Repository, manifest: Manifest, now_ms: int) ->
         unusable_name = find_unusable_object(repository, manifest)
         if unusable_name is None:
             if repository.locking is not None:
-                _lock_snapshot_objects(repository, repository.locking, manifest, now_ms)
+                _lock_snapshot_objects(repository, repository.locking, manifest, now_ms, on_locked)
             if not objects.put_if_absent(name, data) and (existing_data := objects.get(name)) != data:
                 if is_withdrawal(existing_data):
                     raise LeaseLost(epoch=manifest.log_position.epoch)
@@ -587,7 +590,7 @@ def compute_lock_end_ms(snapshot_ms: int, days: int) -> int:
 
 
 def _lock_snapshot_objects(
-    repository: Repository, locking: ObjectLockSettings, manifest: Manifest, now_ms: int
+    repository: Repository, locking: ObjectLockSettings, manifest: Manifest, now_ms: int, on_locked: Callable[[], None]
 ) -> None:
     """Lock all objects that a snapshot needs, except for its manifest.
 
@@ -598,7 +601,7 @@ def _lock_snapshot_objects(
     names = {*list_snapshot_objects(manifest), *list_format_and_key_objects(repository)} - _find_packs_locked_by_base(
         repository, locking, manifest, until_ms
     )
-    locking.lock(map(repository.objects.to_stored_name, sorted(names)), until_ms)
+    locking.lock(map(repository.objects.to_stored_name, sorted(names)), until_ms, on_locked)
 
 
 def list_format_and_key_objects(repository: Repository) -> Iterable[str]:

@@ -11,7 +11,7 @@ manifest. Snapshots share packs. So a later snapshot extends the locks of the pa
 from __future__ import annotations
 
 import functools
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
@@ -39,7 +39,7 @@ class BucketVersions:
         """Check that the bucket has object lock. Raises RepositoryUnusable otherwise."""
         self._connection.call_api("get_object_lock_configuration")
 
-    def lock(self, names: Iterable[str], until_ms: int) -> None:
+    def lock(self, names: Iterable[str], until_ms: int, on_locked: Callable[[], None] = lambda: None) -> None:
         """Lock the newest versions of objects until a time in Unix milliseconds. A lock never becomes shorter.
 
         Raises:
@@ -57,7 +57,8 @@ class BucketVersions:
                     raise
 
         with ThreadPoolExecutor(API_THREADS, thread_name_prefix="locks") as pool:
-            list(pool.map(put_retention, names))
+            for _ in pool.map(put_retention, names):
+                on_locked()
 
     def iter_lock_ends(self, names: Sequence[str]) -> Generator[tuple[str, int]]:
         """Yield each name with the end of the object's lock in Unix milliseconds; 0 if it has none."""

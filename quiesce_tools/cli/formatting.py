@@ -115,10 +115,6 @@ def build_impact_properties(impact: Mapping[str, Any] | None) -> dict[str, str]:
         during, before = (_format_latency(impact.get(period), kind) for period in ("during", "before"))
         if during:
             lines[kind.capitalize()] = f"{during}{f' (before: {before})' if before else ''}"
-    if impact.get("budget_ms"):
-        budget, over_budget = (format_duration(impact[name] / 1000) for name in ("budget_ms", "over_budget_ms"))
-        minimum, maximum = (f"{format_size(impact[name])}/s" for name in ("min_rate", "max_rate"))
-        lines["Budget"] = f"p99 {budget}, exceeded for {over_budget}; read rate {minimum} to {maximum}"
     return lines
 
 

@@ -34,7 +34,7 @@ _COMMANDS = {
     "watch": ("watch:watch_database", "Run SQL as in OrientDB's console, or watch changes."),
     "import": ("import_:run_import", "Copy a database from or to OrientDB, or to Parquet."),
     "export": ("export:run_export", "Copy a database from or to OrientDB, or to Parquet."),
-    "orientdb": ("orientdb:orientdb_group", "Inspect and compare files in OrientDB's format."),
+    "orientdb": ("orientdb:orientdb_group", "Compare files in OrientDB's format."),
     "backup": ("backup:run_backup", "Back up the cluster while it serves."),
     "restore": ("restore:restore_snapshot", "Restore a new cluster, or recover data into this one."),
     "recover": ("recover:recover_snapshot", "Restore a new cluster, or recover data into this one."),

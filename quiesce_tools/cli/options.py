@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -58,8 +57,6 @@ def _parse_count(text: str) -> int:
 COUNT = ParsedValue("count", _parse_count)
 # The parsed value is in milliseconds.
 DURATION = ParsedValue("duration", parse_duration_ms)
-# A maximum latency of client calls, in milliseconds. No call takes longer than a minute.
-LATENCY_BUDGET = ParsedValue("duration", partial(parse_duration_ms, minimum=1, maximum=60_000))
 # The parsed value is in bytes.
 SIZE = ParsedValue("size", parse_size_bytes)
 

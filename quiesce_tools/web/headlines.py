@@ -14,7 +14,7 @@ from enum import StrEnum
 from coordinator.health.conditions import ConditionKind as Kind
 from coordinator.health.state import NodeStatuses
 from quiesce.errors import QuiesceError
-from quiesce.text import DAY_MS, format_amount, format_duration, format_exact_duration
+from quiesce.text import DAY_MS, format_amount, format_duration
 from quiesce.v1.backup_pb2 import Job, JobState
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.health_pb2 import CONDITION_SEVERITY_ERROR, ArchivePeriod, HealthReport
@@ -341,10 +341,6 @@ def build_impact_headline(job: Job | None) -> Headline:
             (f"Measured: {format_amount(during.writes, 'writes')} and {format_amount(during.reads, 'reads')}.",)
         )
     level = Urgency.NOTE if running else Urgency.GOOD
-    if job.clients.over_budget_ms:
-        budget, over = format_exact_duration(job.clients.budget_ms), format_duration(job.clients.over_budget_ms / 1000)
-        parts.append((f"The latency was above the budget of {budget} for {over}.",))
-        level = Urgency.WARN
     if job.error_message:
         parts.insert(0, ("The backup failed.",))
         level = Urgency.WARN

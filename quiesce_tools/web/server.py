@@ -22,7 +22,6 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import Message, Receive, Scope, Send
 
-from coordinator.health.rules import check_web_certificate
 from quiesce.client import AsyncClient
 from quiesce.errors import (
     DeadlineExceeded,
@@ -33,8 +32,6 @@ from quiesce.errors import (
     wrap_errors_after_change,
 )
 from quiesce.rpc.credentials import FORWARDED_HOST, Credentials
-from quiesce.text import DAY_MS, clock_ms
-from quiesce_core.server.expiry import CertificateExpiry
 from quiesce_core.server.server import open_listening_socket, reserve_connection_limit
 from quiesce_tools.web.authentication import Authenticator, Exchange
 from quiesce_tools.web.capacity import WebCapacity, build_nesting_error
@@ -162,13 +159,12 @@ class WebServer:
         names: frozenset[str] = frozenset(),
         studio: Studio | None = None,
         coordinator: str = "",
-        expiry: CertificateExpiry = CertificateExpiry(),  # noqa: B008 - it is immutable
     ) -> None:
         self._has_users = bool(client.credentials["ca"])
         self._host_names = {"localhost", *(name.lower() for name in names)}
         self._studio = studio
         self._files = PageFiles()
-        self._status = StatusPage(cluster, coordinator, expiry)
+        self._status = StatusPage(cluster, coordinator)
         self.sessions = WebSessions()
         self.capacity = WebCapacity(address)
         # By the address and the port of the client.
@@ -445,26 +441,6 @@ def create_https_context(certificate: Path, key: Path) -> ssl.SSLContext:
     return context
 
 
-def _read_expiry(chain: bytes) -> CertificateExpiry:
-    """Return when a certificate expires, and the authorities in its file."""
-    # Imported here, because it takes 100 ms.
-    from quiesce_core.server.signed_tokens import compute_expiry
-
-    try:
-        return compute_expiry(chain, chain)
-    except ValueError:
-        # OpenSSL accepts more formats.
-        _log.warning("The end of the certificate cannot be read, so there will be no warning before it.")
-        return CertificateExpiry()
-
-
-async def _log_expiry_daily(expiry: CertificateExpiry) -> None:
-    while True:
-        for condition in check_web_certificate(expiry, clock_ms()):
-            _log.warning("%s %s", condition.summary, condition.remedy)
-        await asyncio.sleep(DAY_MS / 1000)
-
-
 async def serve_web(
     cluster: str,
     address: str,
@@ -496,14 +472,13 @@ async def serve_web(
         AddressInUse, FileUnusable: the server cannot start.
     """
     files = None if studio is None else Studio(studio)
-    expiry = CertificateExpiry() if certificate is None else _read_expiry(certificate[1])
     stop = asyncio.Event()
     for signal_number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(signal_number, stop.set)
     async with AsyncClient(cluster, name=f"web {address}", **credentials) as client:
         reserve_connection_limit()
         listener = open_listening_socket(address)
-        web = WebServer(client, cluster, address, names=names, studio=files, coordinator=coordinator, expiry=expiry)
+        web = WebServer(client, cluster, address, names=names, studio=files, coordinator=coordinator)
         grpc_server = None
         if grpc:
             grpc_server = create_query_server(
@@ -514,7 +489,7 @@ async def serve_web(
         serving = asyncio.create_task(
             server.serve([CountingListener(listener, web.capacity.connections, web.connections)])
         )
-        upkeep = asyncio.gather(web.sessions.run(), web.capacity.log_refusals(), _log_expiry_daily(expiry))
+        upkeep = asyncio.gather(web.sessions.run(), web.capacity.log_refusals())
         ready()
         stopping = asyncio.create_task(stop.wait())
         await asyncio.wait({serving, stopping}, return_when=asyncio.FIRST_COMPLETED)

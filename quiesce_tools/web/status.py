@@ -23,7 +23,6 @@ from starlette.responses import Response
 
 from coordinator.health.conditions import ConditionKind
 from coordinator.health.report import fetch_health
-from coordinator.health.rules import check_web_certificate
 from coordinator.health.state import NODE_STATUS_TIMEOUT_S
 from quiesce.client import AsyncClient, AsyncServedDatabase, AsyncSnapshotRecords
 from quiesce.errors import InvalidDocument, InvalidRequest, NotAllowed, QuiesceError, RequestTooLarge
@@ -31,11 +30,9 @@ from quiesce.limits import STATUS_REQUEST_S, STATUS_ROWS, STATUS_VERTICES
 from quiesce.records.recovery_target import point_to_json
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.rows import RecordRow
-from quiesce.text import clock_ms
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.health_pb2 import HealthReport
 from quiesce.v1.node_pb2 import Member, NodeStatus
-from quiesce_core.server.expiry import CertificateExpiry
 from quiesce_core.snapshot.history import Lineage
 from quiesce_tools.json_forms import fields_to_json, health_to_json
 from quiesce_tools.web.backups import BackupReader
@@ -109,11 +106,9 @@ class StatusPage:
     Args:
         cluster: the addresses of the nodes.
         coordinator: the addresses of the coordinators. Empty: unknown.
-        expiry: when the certificate of this server expires.
     """
 
-    def __init__(self, cluster: str, coordinator: str, expiry: CertificateExpiry) -> None:
-        self._expiry = expiry
+    def __init__(self, cluster: str, coordinator: str) -> None:
         self._cluster = cluster
         self._coordinator = coordinator
         # A user's clients end with the client for the nodes, which belongs to the log-in.
@@ -165,12 +160,7 @@ class StatusPage:
         return report
 
     async def _read_health(self, request: WebRequest) -> dict[str, Any]:
-        report = await self._fetch_report(request)
-        reported_keys = {(condition.kind, condition.subject) for condition in report.conditions}
-        for condition in check_web_certificate(self._expiry, clock_ms()):
-            if condition.key not in reported_keys:
-                report.conditions.append(condition.to_message())
-        return health_to_json(report)
+        return health_to_json(await self._fetch_report(request))
 
     async def _read_nodes(self, request: WebRequest) -> dict[str, Any]:
         client = request.session.client

@@ -249,7 +249,6 @@ def test_coordinator_command_line_is_valid(monkeypatch: pytest.MonkeyPatch) -> N
     config = parse_coordinator_config(parse_arguments(start_coordinator, command[2:], variables))
     assert (config.advertise, config.cluster) == ("10.0.0.9:7100", tuple(NODES.values()))
     assert config.repositories == {"default": "s3://near/bank", "offsite": "s3://far/bank"}
-    assert config.web_servers == ("quiesce-web.quiesce.svc:2480",)
 
 
 @pytest.mark.parametrize("owner", [NODE_SET, COORDINATORS])

@@ -27,7 +27,6 @@ from quiesce_tools.cli.options import (
     DRAIN_HELP,
     DRAIN_MODES,
     DURATION,
-    LATENCY_BUDGET,
     LEASE_HELP,
     NAMED_REPOSITORY,
     SIZE,
@@ -69,12 +68,6 @@ _BRIEF_PROPERTIES = ("Snapshot", "Content id", "Databases", "Records", "Size", "
 @click.option("--lease", "lease_ms", type=DURATION, help=LEASE_HELP)
 @click.option("--rate-limit", type=SIZE, help="Maximum bytes read per second, for example 50M.")
 @click.option(
-    "--latency-budget",
-    "latency_budget_ms",
-    type=LATENCY_BUDGET,
-    help="Slow down if the p99 latency of client calls exceeds this.",
-)
-@click.option(
     "--drain",
     type=click.Choice(DRAIN_MODES),
     default="auto",
@@ -94,7 +87,6 @@ def run_backup(
     databases: tuple[str, ...],
     lease_ms: int | None,
     rate_limit: int | None,
-    latency_budget_ms: int | None,
     drain: str,
     full: bool,
     create_repository: bool,
@@ -121,7 +113,6 @@ def run_backup(
             node_id=node_id or 0,
             lease_ms=lease_ms or 0,
             rate_limit=rate_limit or 0,
-            latency_budget_ms=latency_budget_ms or 0,
             drain=drain_mode,
             create_repository=create_repository,
             full=full,

@@ -178,6 +178,9 @@ def _format_report_lines(report: dict[str, Any]) -> list[str]:
             lines.append(f"  ... ({len(report['dangling_listed']):,} of them with --output json)")
     if report["unmaintained_indexes"]:
         lines.append(f"Indexes kept as definitions only: {', '.join(report['unmaintained_indexes'])}.")
+    if report["fragile_values"]:
+        lines.append("Values that Quiesce keeps, but OrientDB's own import does not:")
+        lines += [f"  {description}: {count:,}" for description, count in report["fragile_values"].items()]
     return lines + [f"Note: {note}." for note in report["notes"]]
 
 

@@ -35,7 +35,6 @@ from quiesce_tools.cli.options import (
     DRAIN_HELP,
     DRAIN_MODES,
     DURATION,
-    LATENCY_BUDGET,
     LEASE_HELP,
     LONG_TIMEOUT_S,
     NAMED_REPOSITORY,
@@ -197,9 +196,6 @@ def _add_policy_options(function: Callable[..., None]) -> Any:
         ),
         click.option("--continuous", type=DURATION, help="Keep each second of this period restorable."),
         click.option("--rate-limit", type=SIZE, help="Maximum bytes read per second, for example 50M."),
-        click.option(
-            "--latency-budget", type=LATENCY_BUDGET, help="Slow down if the p99 latency of client calls exceeds this."
-        ),
         click.option("--lease", type=DURATION, cls=AdvancedOption, help=LEASE_HELP),
         click.option("--drain", type=click.Choice(DRAIN_MODES), cls=AdvancedOption,
             help=f"{DRAIN_HELP}  [default: auto]"),
@@ -227,7 +223,6 @@ _FIELD_PATHS = {
     "copy_to": "copy_to",
     "continuous": "continuous_ms",
     "rate_limit": "rate_limit",
-    "latency_budget": "latency_budget_ms",
     "lease": "lease_ms",
     "drain": "drain",
     "drill_cron": "drill.schedule.cron",
@@ -393,7 +388,6 @@ def show_policy(output: Output, name: str, coordinator: str) -> None:
         "Databases": ", ".join(spec.databases) or "all",
         "Repository": spec.repository or "default of the coordinator",
         "Copies": "; ".join(map(format_copy_status, policy.copies)),
-        "Budget": f"p99 {format_exact_duration(spec.latency_budget_ms)}" if spec.latency_budget_ms else "",
         "Continuous": f"{format_exact_duration(spec.continuous_ms)}; see `quiesce status`"
         if spec.continuous_ms
         else "",
@@ -612,7 +606,6 @@ def policy_to_json(policy: Policy) -> dict[str, Any]:
         **fields_to_json(schedule, "jitter_ms", "overlap", "retries", "retry_pause_ms"),
         "missed": fields_to_json(schedule, "missed")["missed"].replace(" ", "-"),
         **fields_to_json(spec, "databases", "repository", "copy_to", "rate_limit", "lease_ms", "drain"),
-        "latency_budget_ms": spec.latency_budget_ms or None,
         "continuous_ms": spec.continuous_ms or None,
         "keep": retention_rules_to_json(spec.retention),
         **fields_to_json(policy, "paused", "running", "job_id", "next_ms", "last_success_ms", "last_verified_ms"),

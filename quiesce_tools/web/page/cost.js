@@ -44,11 +44,9 @@ function LatencyChart({ job, startMs, endMs }) {
     let chart;
     let cancelled = false;
     const getColour = (name) => getComputedStyle(document.documentElement).getPropertyValue(name);
-    const buildSeries = (label, name, dash) =>
-      ({ label, stroke: getColour(name), width: 2, dash, points: { show: !dash, size: 5 } });
+    const buildSeries = (label, name) => ({ label, stroke: getColour(name), width: 2, points: { show: true, size: 5 } });
     const times = [startMs, ...job.timeline.map(([unixMs]) => unixMs), endMs].map((ms) => ms / 1000);
     const getLatencies = (column) => [null, ...job.timeline.map((point) => point[column] / 1000 || null), null];
-    const budgetMs = job.clients?.budget_ms;
     const axis =
       { stroke: getColour("--soft"), grid: { stroke: getColour("--line"), width: 1 }, ticks: { show: false } };
     const getWidth = () => container.current.clientWidth;
@@ -66,10 +64,8 @@ function LatencyChart({ job, startMs, endMs }) {
           { ...axis, size: Y_AXIS_WIDTH, values: (_, ticks) => ticks.map((ms) => `${ms} ms`) },
         ],
         series: [{ value: "{HH}:{mm}:{ss}" },
-          buildSeries("p99 of writes, ms", "--accent"), buildSeries("p99 of reads, ms", "--warn"),
-          ...(budgetMs ? [buildSeries("budget, ms", "--bad", [6, 5])] : [])],
-      }, [times, getLatencies(2), getLatencies(1), ...(budgetMs ? [times.map(() => budgetMs)] : [])],
-        container.current);
+          buildSeries("p99 of writes, ms", "--accent"), buildSeries("p99 of reads, ms", "--warn")],
+      }, [times, getLatencies(2), getLatencies(1)], container.current);
       addEventListener("resize", resizeChart);
     });
     return () => {

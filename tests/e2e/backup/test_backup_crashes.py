@@ -19,7 +19,7 @@ BACK_S = 10.0
 # A coordinator that is stopped leaves its replica out for so long, for the next one.
 HAND_OVER_S = 10.0
 # A backup waits for the content id of a dead node for a quarter of `stall-timeout`.
-OPTIONS = {"lease": f"{LEASE_S:g}s", "recover-timeout": "12s", "stall-timeout": "20s"}
+OPTIONS = {"lease": f"{LEASE_S:g}s", "stall-timeout": "20s"}
 # Each test fills an empty one. In the usual one, most pages are there already.
 REPOSITORIES = [f"empty-{number}" for number in range(7)]
 

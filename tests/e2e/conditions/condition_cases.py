@@ -34,8 +34,6 @@ from quiesce.v1.peer_pb2 import RebuildProgress
 from quiesce.v1.record_pb2 import OpenViewRequest, ScanRequest
 from quiesce.v1.record_pb2_grpc import RecordsStub
 from quiesce_core.repository import storage
-from quiesce_core.server.certificates import issue_certificate
-from quiesce_core.server.daemon_certificate import CERTIFICATE, KEY
 from scripts.harness.archiving import find_archiver
 from scripts.harness.daemon import Daemon
 from scripts.harness.waiting import until
@@ -503,54 +501,6 @@ def shorten_certificate_of_node(site: Production) -> Case:
 @provokes(ConditionKind.CERTIFICATE_EXPIRES, "{subnet}.2:7100")
 def shorten_certificate_of_coordinator(site: Production) -> Case:
     return shorten_certificate(site, "coordinator-2")
-
-
-@contextlib.contextmanager
-def watch_web_server(site: Production) -> Iterator[Callable[[int], None]]:
-    """Name a second web server in `web_servers`. Yield a function that starts it with a certificate for some days."""
-    address, files = f"{site.subnet}.1:2481", site.operator / "web-certificate"
-    options = [f"--listen={address}", f"--certificate={files / CERTIFICATE}", f"--key={files / KEY}"]
-    web = Daemon(["web", *options], site.operator / "https.log", environment=dict(site.environment))
-    setting = f'web_servers = ["{address}"]\n'
-
-    def restart_web_server(days: int) -> None:
-        web.kill()
-        issue_certificate(site.operator / NAME / "certs", "web", files, days=days)
-        web.start()
-
-    def edit_coordinators(edit: Callable[[str], str]) -> None:
-        for coordinator in list_daemons(site, "coordinator"):
-            coordinator.stop()
-        for file in site.operator.parent.glob("*/etc/quiesce/coordinator.toml"):
-            file.write_text(edit(file.read_text()))
-        site.start(*list_daemons(site, "coordinator"))
-        site.wait_for_coordinator()
-
-    edit_coordinators(lambda text: setting + text)
-    try:
-        yield restart_web_server
-        edit_coordinators(lambda text: text.removeprefix(setting))
-    finally:
-        web.kill()
-
-
-@provokes(ConditionKind.CERTIFICATE_EXPIRES, "web")
-def shorten_certificate_of_web_server(site: Production) -> Case:
-    with watch_web_server(site) as restart_web_server:
-        restart_web_server(29)
-        condition = yield
-        assert "restart the web server" in condition.remedy
-        restart_web_server(365)
-        yield
-
-
-@provokes(ConditionKind.CERTIFICATE_UNKNOWN, "{subnet}.1:2481")
-def watch_stopped_web_server(site: Production) -> Case:
-    with watch_web_server(site) as restart_web_server:
-        condition = yield
-        assert condition.remedy.startswith("Start the server")
-        restart_web_server(365)
-        yield
 
 
 @provokes(ConditionKind.AUTHORITY_EXPIRES, runs_last=True)

@@ -48,7 +48,6 @@ KEPT = 40
 DEADLINES = JobTimeouts(
     lease_ms=30 * MINUTE,
     drain_ms=MINUTE,
-    checkpoint_ms=MINUTE,
     stall_ms=20 * MINUTE,
     recover_ms=MINUTE,
     poll_ms=500,
@@ -59,7 +58,7 @@ SPECS = [
     BackupPolicySpec("often", cron="7 */3 * * *", zone="America/New_York", retries=1),
     BackupPolicySpec("patient", every_ms=6 * HOUR, overlap=OverlapMode.WAIT),
     BackupPolicySpec("impatient", cron="40,41 */4 * * *", overlap=OverlapMode.CANCEL),
-    BackupPolicySpec("nightly", cron="30 2 * * *", zone="Europe/Berlin", latency_budget_ms=50),
+    BackupPolicySpec("nightly", cron="30 2 * * *", zone="Europe/Berlin"),
     BackupPolicySpec("at-midnight", cron="0 0 * * *", zone="America/Santiago", jitter_ms=30 * MINUTE),
     BackupPolicySpec("lord-howe", cron="15 2 * * *", zone="Australia/Lord_Howe"),
     BackupPolicySpec("workdays", cron="0 6 * * 1-5", zone="Asia/Kolkata", missed=MissedRunMode.SKIP),

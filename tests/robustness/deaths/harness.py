@@ -48,7 +48,6 @@ class CrashHarness:
             node_options={"change-log-limit": str(CHANGE_LOG_BYTES)} if small_change_log else {},
             coordinator_options={
                 "lease": f"{LEASE_S:g}s",
-                "recover-timeout": "30s",
                 "stall-timeout": "30s",
                 "drill-directory": str(directory / "drills"),
             },

@@ -15,7 +15,7 @@ from quiesce.v1.record_pb2 import Record, ScanResponse
 from quiesce_core import _native
 from quiesce_core.orientdb.export_text import ClusterIdMapper, format_record
 from quiesce_core.orientdb.json_text import parse_json
-from quiesce_core.orientdb.record_text import DOCUMENT, ExportedRecord, Irregularities, parse_record
+from quiesce_core.orientdb.record_text import DOCUMENT, ExportedRecord, parse_record
 from quiesce_core.schema.bodies import validate_and_read_class, validate_strictly_and_read_class
 from tests.robustness.simulation.engine import SimulatedIterator, Table
 from tests.support.core.reference_parser import RECORD, normalize_document
@@ -83,7 +83,7 @@ def _check_export_reader(text: bytes) -> None:
     rows, end, *_ = _native.cut_records(text, 0, 0, True, 1, DOCUMENT)
     if rows:
         record, start = ExportedRecord._make(rows[0]), text.index(b"{")
-        expected = parse_record(text[start:end], start, Irregularities())
+        expected = parse_record(text[start:end], start)
         assert record._replace(body=b"") == expected._replace(body=b"")
         assert normalize_document(parse_json(record.body)) == normalize_document(parse_json(expected.body))
 

@@ -17,8 +17,6 @@ from tests.robustness.nemesis.recorder import Recorder
 COORDINATOR = "127.0.0.1:7200"
 # The name of the bucket in the coordinator's configuration.
 ARCHIVE_REPOSITORY = "archive"
-# A backup that a fault has hit must end soon, so that the next one can begin.
-_COORDINATOR_OPTIONS = {"listen": COORDINATOR, "attempts": "1", "checkpoint-timeout": "10s"}
 # Outside of faults, too, the bucket loses, cuts or refuses this share of all requests.
 USUAL_FAILURE_SHARE = 0.02
 
@@ -42,7 +40,7 @@ def open_bucket(directory: Path, network: Network) -> Iterator[FailingBucket]:
 
 
 def build_coordinator_options(bucket: FailingBucket | None) -> dict[str, str]:
-    return _COORDINATOR_OPTIONS | ({"repositories": f"{ARCHIVE_REPOSITORY}={bucket.address}"} if bucket else {})
+    return {"listen": COORDINATOR} | ({"repositories": f"{ARCHIVE_REPOSITORY}={bucket.address}"} if bucket else {})
 
 
 class BackupSite:

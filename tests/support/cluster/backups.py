@@ -92,9 +92,6 @@ class _Worker:
     async def wait_terminated(self) -> None:
         pass
 
-    def change_rate(self, _rate_limit: int) -> bool:
-        return True
-
 
 def _run_command(arguments: Sequence[str]) -> list[bytes]:
     """Return the lines of a worker. It must not change the signals and the priority of this process, or sleep."""

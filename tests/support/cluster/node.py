@@ -21,7 +21,7 @@ from nodes.service.records import RecordsService
 from nodes.service.requests import ClientCalls, LogClock, Proposer, ViewProvider
 from nodes.service.serving import CaughtUp, GateState, ServingGate
 from nodes.service.serving_control import ServingControl
-from nodes.service.snapshots import SnapshotRunner, VerificationWorker, WorkerRateControl
+from nodes.service.snapshots import SnapshotRunner, VerificationWorker
 from nodes.service.views import ReadScheduler
 from nodes.service.watermark import Watermark
 from nodes.state.leases import LeaseId
@@ -99,8 +99,12 @@ class NodeServices(Services):
         self, lineage: Lineage, calls: ClientCalls, clock: LogClock, latencies: ClientLatencies
     ) -> NodeService:
         state, data, node_id = self._state, self._data, self._state.node_id
-        rate = WorkerRateControl(self._get_lease_id, has_clients=lambda: False)
-        workers: Any = {"node_id": node_id, "cluster_id": lineage.cluster_id, "data": data, "rate": rate}
+        workers: Any = {
+            "node_id": node_id,
+            "cluster_id": lineage.cluster_id,
+            "data": data,
+            "has_clients": lambda: False,
+        }
         snapshots = SnapshotRunner(own_lease=self._get_own_lease_id, on_damage=_raise, **workers)
         self._verification = VerificationWorker(
             lease=lambda: (getattr(self._get_lease_id(), "epoch", None), self._get_own_lease_id() is not None),
@@ -131,7 +135,6 @@ class NodeServices(Services):
             calls=calls,
             snapshots=snapshots,
             verification=self._verification,
-            worker_rate=rate,
             latencies=latencies,
             watermark=watermark,
             compactor=Compactor(state.store, data, watermark, Ballast(data.ballast, 0), calls.scans),

@@ -26,7 +26,7 @@ from coordinator.backup.replicas import ClusterSurvey, CurrentLease, ReplicaStat
 from coordinator.backup.transitions import LEASE_HOLDING_STEPS
 from quiesce import errors
 
-POLICY = JobTimeouts(lease_ms=3_000, stall_ms=5_000, drain_ms=5_000, checkpoint_ms=5_000, publish_ms=9_000)
+POLICY = JobTimeouts(lease_ms=3_000, stall_ms=5_000, drain_ms=5_000)
 REASONS: list[errors.QuiesceError] = [
     errors.Unavailable(addresses="a", seconds=1, detail="x"),
     errors.DeadlineExceeded(operation="x", seconds=1),

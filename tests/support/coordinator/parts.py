@@ -38,9 +38,7 @@ from quiesce_core.snapshot import (
 )
 from tests.support.cluster import InProcessCluster
 
-POLICY = JobTimeouts(
-    lease_ms=3_000, drain_ms=2_000, checkpoint_ms=2_000, stall_ms=2_000, recover_ms=1_500, poll_ms=50, return_ms=500
-)
+POLICY = JobTimeouts(lease_ms=3_000, drain_ms=2_000, stall_ms=2_000, recover_ms=1_500, poll_ms=50, return_ms=500)
 
 
 NOTHING = compute_table_content_id(PageTable([], [], []))

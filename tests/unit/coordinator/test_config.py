@@ -28,7 +28,7 @@ from quiesce_tools.cli.commands.coordinator import start_coordinator
         ({"listen": "7100"}, "listen: `7100`"),
         ({"cluster": ","}, "cluster"),
         ({"cluster": "a:1,b"}, "cluster: `b`"),
-        ({"attempts": 0}, "attempts"),
+        ({"transfers": 65}, "transfers"),
         ({"log_format": "xml"}, "log_format"),
         ({"repository": 5}, "repository"),
         ({"repositories": {"off site": "/a"}}, "`off site`"),
@@ -87,7 +87,7 @@ def test_flags_override_environment_which_overrides_file(tmp_path: Path, monkeyp
 
     monkeypatch.setattr(daemon, "serve", serve)
     file = tmp_path / "coordinator.toml"
-    text = 'lease = "10s"\ncluster = ["a:1", "b:2"]\nattempts = 2\nrepository = "/file"\n'
+    text = 'lease = "10s"\ncluster = ["a:1", "b:2"]\nstall_timeout = "2s"\nrepository = "/file"\n'
     file.write_text(text + '[repositories]\noffsite = "s3://bucket/shop/"\n')
     answer = CliRunner().invoke(
         start_coordinator,
@@ -97,7 +97,7 @@ def test_flags_override_environment_which_overrides_file(tmp_path: Path, monkeyp
     assert answer.exit_code == 0, answer.output
     (config,) = started
     assert config.timeouts.lease_ms == 3_000
-    assert config.timeouts.attempts == 2
+    assert config.timeouts.stall_ms == 2_000
     assert config.cluster == ("a:1", "b:2")
     assert config.repositories == {"default": "/environment", "offsite": "s3://bucket/shop"}
     assert parse_coordinator_config({"repositories": "a=/1, b=/2/"}).repositories == {"a": "/1", "b": "/2"}
@@ -113,14 +113,6 @@ def test_unknown_key_in_file_is_rejected(tmp_path: Path) -> None:
         read_toml(tmp_path / "nothing.toml", KEYS)
     with pytest.raises(InvalidConfiguration, match="longer than"):
         read_toml(Path("/dev/zero"), KEYS)
-
-
-@pytest.mark.parametrize("text", ["50", "0ms", "-5ms", "61s", "soon", 50])
-def test_invalid_latency_budget_is_rejected(text: object) -> None:
-    with pytest.raises(InvalidConfiguration, match="latency_budget"):
-        parse_coordinator_config({"latency_budget": text})
-    assert parse_coordinator_config({}).timeouts.latency_budget_ms == 0
-    assert parse_coordinator_config({"latency_budget": "50ms"}).timeouts.latency_budget_ms == 50
 
 
 def test_profile_is_no_part_of_a_repository_identity() -> None:

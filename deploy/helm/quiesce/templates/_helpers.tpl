@@ -30,9 +30,6 @@
 {{- if include "quiesce.restores" . }}
 {{- $_ := set $settings "QUIESCE_NODE_AWAIT_RESTORE" "true" }}
 {{- end }}
-{{- if and .Values.web.enabled .Values.web.tlsSecret }}
-{{- $_ := set $settings "QUIESCE_COORDINATOR_WEB_SERVERS" (printf "quiesce-web.%s.svc:2480" .Release.Namespace) }}
-{{- end }}
 {{- toYaml $settings }}
 {{- end }}
 

@@ -523,12 +523,12 @@ async def test_concurrent_updates_are_all_applied(
     await client.create(named)
     # Each has seen the policy before another one changes it.
     cluster.hooks["database"] = lambda _: asyncio.sleep(0.05)
-    spec = policy_pb2.PolicySpec(rate_limit=5, lease_ms=60_000, latency_budget_ms=50)
+    spec = policy_pb2.PolicySpec(rate_limit=5, lease_ms=60_000)
     spec.retention.daily = 4
-    paths = ["rate_limit", "lease_ms", "latency_budget_ms", "retention.daily"]
+    paths = ["rate_limit", "lease_ms", "retention.daily"]
     await asyncio.gather(*(client.update("hourly", spec, [path]) for path in paths))
     found = (await client.get("hourly")).spec
-    assert (found.rate_limit, found.lease_ms, found.latency_budget_ms, found.retention.daily) == (5, 60_000, 50, 4)
+    assert (found.rate_limit, found.lease_ms, found.retention.daily) == (5, 60_000, 4)
 
 
 async def test_schedule_change_causes_no_missed_runs(running: tuple[Coordinator, AsyncPolicies]) -> None:
@@ -611,6 +611,14 @@ async def test_the_manifest_has_the_policies(tmp_path: Path) -> None:
         snapshots = Repositories(new_threads(), ask)
         await snapshots.publish_snapshot(location, make_draft(location, snapshot_id, 2, 5), 5, {}, {})
         assert (await snapshots.find_manifest(location, snapshot_id)).policies == expected
+
+
+def test_stored_policy_with_latency_budget_is_read() -> None:
+    policy = BackupPolicy(BackupPolicySpec("hourly", every_ms=HOUR), PolicyRuns(Timetable(decided_ms=START)))
+    document = POLICIES.encode(policy)
+    stored = {key: text.replace('"spec":{', '"spec":{"latency_budget_ms":50,') for key, text in document.items()}
+    assert stored != document
+    assert POLICIES.decode(stored) == policy
 
 
 def test_policy_round_trips_through_document_and_message() -> None:

@@ -17,8 +17,7 @@ from typing import Any
 
 import pytest
 
-from nodes.service.snapshots import CheckpointDigests, WorkerRateControl
-from nodes.state.leases import LeaseId
+from nodes.service.snapshots import CheckpointDigests
 from nodes.store import Store
 from nodes.worker.messages import OrderReader, encode_order, parse_content_id_line, parse_snapshot_line
 from nodes.worker.priority import ProcessorShare, YieldingThrottle
@@ -33,7 +32,6 @@ from quiesce.errors import (
     SnapshotWorkerFailed,
     UnknownDatabase,
 )
-from quiesce.v1.latency_pb2 import SetWorkerRateRequest
 from quiesce.v1.node_pb2 import SnapshotProgress
 from quiesce.v1.verify_pb2 import ContentIdProgress
 from quiesce_core.base.throttle import Throttle
@@ -289,62 +287,6 @@ def test_order_reader_joins_partial_lines_and_skips_invalid_ones(monkeypatch: py
     orders.feed(b" " * 10**6 + b'{"rate_limit": 1}')
     orders.feed(b"\n" + encode_order(rate_limit=2))
     assert heard[3:] == [2], "an endless line must not stay in memory"
-
-
-class FakeWorker:
-    def __init__(self, *, deaf: bool = False) -> None:
-        self.rates: list[int] = []
-        self.deaf = deaf
-
-    def change_rate(self, rate: int) -> bool:
-        if not self.deaf:
-            self.rates.append(rate)
-        return not self.deaf
-
-
-def request(epoch: int, rate: int, fence: int = 0) -> SetWorkerRateRequest:
-    return SetWorkerRateRequest(epoch=epoch, fence=fence, rate_limit=rate)
-
-
-async def test_only_lease_owner_sets_rate_also_for_later_workers() -> None:
-    lease: list[LeaseId | None] = [LeaseId(7, 7)]
-    rate = WorkerRateControl(lambda: lease[0], lambda: True)
-    first: Any = FakeWorker()
-    async with rate.register_worker(7, first):
-        assert first.rates == []
-        assert [rate.set_rate(request(7, 100)), rate.set_rate(request(7, 100, fence=7))] == [1, 1]
-        for wrong in (request(6, 5), request(7, 5, fence=8)):
-            with pytest.raises(LeaseLost):
-                rate.set_rate(wrong)
-    assert first.rates == [100, 100]
-    # It has gone: that is no error.
-    assert rate.set_rate(request(7, 200)) == 0
-    second: Any = FakeWorker()
-    async with rate.register_worker(7, second):
-        assert second.rates == [200]
-        # Another coordinator takes over the lease.
-        lease[0] = LeaseId(7, 9)
-        with pytest.raises(LeaseLost):
-            rate.set_rate(request(7, 1))
-        assert rate.set_rate(request(7, 300, fence=9)) == 1
-    lease[0] = LeaseId(8, 8)
-    third: Any = FakeWorker()
-    async with rate.register_worker(8, third):
-        pass
-    assert third.rates == [], "what was said under another lease is not for this one"
-    lease[0] = None
-    with pytest.raises(LeaseLost):
-        rate.set_rate(request(8, 1))
-
-
-async def test_rate_of_previous_coordinator_is_not_inherited() -> None:
-    lease = [LeaseId(7, 7)]
-    rate = WorkerRateControl(lambda: lease[0], lambda: True)
-    rate.set_rate(request(7, 100))
-    lease[0] = LeaseId(7, 9)
-    worker: Any = FakeWorker()
-    async with rate.register_worker(7, worker):
-        assert worker.rates == []
 
 
 def replace_worker(directory: Path, monkeypatch: pytest.MonkeyPatch, script: str) -> None:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -188,10 +189,10 @@ def test_lock_is_extended_once_per_quarter_period(address: str, monkeypatch: pyt
     locked: list[str] = []
     real = BucketVersions.lock
 
-    def lock(self: BucketVersions, names: Iterable[str], until_ms: int) -> None:
+    def lock(self: BucketVersions, names: Iterable[str], until_ms: int, on_locked: Callable[[], None]) -> None:
         names = list(names)
         locked.extend(names)
-        real(self, names, until_ms)
+        real(self, names, until_ms, on_locked)
 
     monkeypatch.setattr(BucketVersions, "lock", lock)
     store, repository = build_sample_store(pages=1), open_repository(address)
@@ -214,6 +215,13 @@ def test_lock_is_extended_once_per_quarter_period(address: str, monkeypatch: pyt
 def test_a_lock_lasts_up_to_a_quarter_longer(at_ms: int, days: int) -> None:
     assert days * DAY_MS <= compute_lock_end_ms(at_ms, days) - at_ms < days * DAY_MS * 5 // 4
     assert compute_lock_end_ms(at_ms, days) <= compute_lock_end_ms(at_ms + 1, days)
+
+
+def test_each_lock_counts_as_progress(address: str) -> None:
+    repository, on_locked = open_repository(address), Mock()
+    draft, _ = take_snapshot(build_sample_store(pages=1), repository, "s1", publish=False)
+    repository.publish_manifest(draft, on_locked)
+    assert on_locked.call_count >= len(list_snapshot_objects(draft))
 
 
 def test_manifest_is_locked_after_publisher_crash(address: str, monkeypatch: pytest.MonkeyPatch) -> None:

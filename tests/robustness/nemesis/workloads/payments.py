@@ -26,6 +26,7 @@ from tests.robustness.nemesis.workloads.ledger import ACCOUNTS, BALANCE, Ledger,
 # After this many payments, another ledger is opened, because an audit reads all records of a ledger.
 _MAX_PAYMENTS = 200
 _PAUSE_S, _AUDIT_PAUSE_S, _BACKUP_PAUSE_S = 0.15, 0.5, 4.0
+_CHECKPOINT_TIMEOUT_S = 10.0
 _LEASE_MS = 10_000
 _SCHEMA = ("CREATE CLASS Account EXTENDS V", "CREATE CLASS Payment EXTENDS E")
 _SCRIPT = """
@@ -149,11 +150,7 @@ class PaymentWorkload:
         recorder, acknowledged, job = self._world.recorder, ledger.list_acknowledged(), Job()
         try:
             async with AsyncBackups(COORDINATOR) as backups:
-                # A drain would move the leadership, and disturb the faults that aim at the leader.
-                async for progress in backups.create(
-                    databases=[ledger.database], lease_ms=_LEASE_MS, drain=DRAIN_NEVER
-                ):
-                    job = progress.job
+                job = await _run_backup(backups, ledger.database)
         except QuiesceError as error:
             recorder.note(f"backup: {error.message()}")
         if job.state != JOB_STATE_SUCCEEDED:
@@ -172,6 +169,20 @@ class PaymentWorkload:
             batches = [batch for cluster in clusters for batch in view.scan_cluster(database, cluster)]
         shutil.rmtree(directory)
         return {record.rid: record for batch in batches for record in map(Record.from_proto, batch)}
+
+
+async def _run_backup(backups: AsyncBackups, database: str) -> Job:
+    """Return the ended job. Cancel it if its replica is cut off from the log, so that the next backup can begin."""
+    job, loop = Job(), asyncio.get_running_loop()
+    try:
+        async with asyncio.timeout(None) as timeout:
+            # A drain would move the leadership, and disturb the faults that aim at the leader.
+            async for progress in backups.create(databases=[database], lease_ms=_LEASE_MS, drain=DRAIN_NEVER):
+                job = progress.job
+                timeout.reschedule(loop.time() + _CHECKPOINT_TIMEOUT_S if job.step == "checkpoint" else None)
+    except TimeoutError:
+        return await backups.cancel(job.id)
+    return job
 
 
 async def _pay_by_script(client: AsyncClient, database: str, **parameters: int) -> None:

@@ -19,7 +19,9 @@ from quiesce_core.repository.keys import create_repository, generate_key
 
 def runner() -> SnapshotRunner:
     unused: Any = None
-    return SnapshotRunner(node_id=7, cluster_id="c", data=unused, own_lease=unused, rate=unused, on_damage=unused)
+    return SnapshotRunner(
+        node_id=7, cluster_id="c", data=unused, own_lease=unused, has_clients=unused, on_damage=unused
+    )
 
 
 async def test_repository_error_names_the_remedy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -36,7 +36,7 @@ from quiesce_core.orientdb import (
 )
 from quiesce_core.orientdb.export_text import format_record
 from quiesce_core.orientdb.json_text import mask_unsafe_byte_fields, unmask_unsafe_byte_fields
-from quiesce_core.orientdb.record_text import Irregularities, parse_record
+from quiesce_core.orientdb.record_text import parse_record
 from quiesce_tools.cli.main import run
 from scripts.harness.paths import ROOT
 from tests.support.client.strategies import documents, typed
@@ -348,7 +348,7 @@ DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
 def round_trip_body(body: bytes) -> bytes:
     record = Record(cluster=14, position=3, version=7, kind=DOCUMENT, body=body)
     text = format_record(record)
-    back = parse_record(text, 0, Irregularities())
+    back = parse_record(text, 0)
     assert back[:4] == (14, 3, 7, DOCUMENT)
     # The fast way takes it alike, or leaves it to the slow one.
     rows, *_ = cut_records(text + b"]", 0, 0, True, 1, DOCUMENT)

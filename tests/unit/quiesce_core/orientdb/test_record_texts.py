@@ -23,7 +23,7 @@ from quiesce_core.orientdb import ImportOptions, ImportReport, import_database
 from quiesce_core.orientdb.dates import parse_date_ms
 from quiesce_core.orientdb.export_text import ENGINE_RECORD_STUBS, ClusterIdMapper, format_record
 from quiesce_core.orientdb.json_text import parse_json
-from quiesce_core.orientdb.record_text import DOCUMENT, ExportedRecord, Irregularities, RecordParseError, parse_record
+from quiesce_core.orientdb.record_text import DOCUMENT, ExportedRecord, RecordParseError, parse_record
 from scripts.harness.paths import EXAMPLES
 from tests.support.client.strategies import documents
 from tests.support.cluster import InProcessCluster
@@ -141,7 +141,7 @@ def test_native_and_python_parsers_agree(seed: int) -> None:
         return
     begin = text.index(b"{")
     try:
-        slow = parse_record(text[begin:at], 1_000 + begin, Irregularities())
+        slow = parse_record(text[begin:at], 1_000 + begin)
     except RecordParseError as error:
         raise AssertionError(text[begin:at]) from error
     assert records[0]._replace(body=b"") == slow._replace(body=b"")

@@ -24,7 +24,6 @@ from quiesce.v1.database_pb2 import PreserveSection, RecordCluster, SchemaChange
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce_core._native import remove_invalid_keys, reserved_key_error
 from quiesce_core.orientdb import ExportReport, ImportOptions, export_database, import_database, import_plan, importer
-from quiesce_core.orientdb.inspection import inspect_export
 from quiesce_core.orientdb.options import ExportOptions, parse_engine_version
 from quiesce_core.schema.bodies import MAX_NESTING, validate_strictly_and_read_class
 from quiesce_tools.web.record_json import row_to_json
@@ -207,7 +206,7 @@ async def run_readers(body: bytes, folder: Path) -> bytes:
     with SqlDatabase(InProcessCluster(level=RESERVED_KEYS_LEVEL - 1)) as memory:
         run_statements(memory, record)
     copied, _ = await copy_by_export(cluster, folder / "export.json")
-    inspect_export(folder / "export.json")
+    await import_database(None, folder / "export.json", "copy", ImportOptions(dry_run=True))
     # Record cluster 4 gets another id in both of these, so all links are rewritten.
     await import_database(cluster.async_client, folder / "export.json", "copy", ImportOptions(merge=True))
     await export_database(cluster.async_client, "source", folder / "old.json", options=OLD_ENGINE)

@@ -16,8 +16,8 @@ from quiesce_tools.cli.output import Output, StagedProgress
 from quiesce_tools.json_forms import TIMESTAMP_FIELDS, fields_to_json, job_to_json
 
 DURATIONS = {
-    "age_ms", "budget_ms", "clock_ahead_ms", "clock_error_ms", "every_ms", "expires_after_ms", "grace_ms", "jitter_ms",
-    "latency_budget_ms", "lease_ms", "over_budget_ms", "retry_pause_ms", "took_ms", "ttl_ms", "verified_age_ms",
+    "age_ms", "clock_ahead_ms", "clock_error_ms", "every_ms", "expires_after_ms", "grace_ms", "jitter_ms",
+    "lease_ms", "retry_pause_ms", "took_ms", "ttl_ms", "verified_age_ms",
     "wait_ms", "within_ms", "clock_lead_ms", "continuous_ms", "lag_ms", "step_ms", "period_ms",
 }  # fmt: skip
 LISTS_OF_TIMES = {"snapshots_ms"}

@@ -269,13 +269,8 @@ def test_commands_print_through_output_only() -> None:
 
 
 IMPACT = ClientImpact(
-    50,
     ClientLatency(10, CallLatency(900, 1_000, 4_500), CallLatency()),
     ClientLatency(32, CallLatency(3_000, 1_100, 5_000), CallLatency(80, 9_000, 61_234)),
-    over_budget_ms=3_000,
-    min_rate=1 << 20,
-    max_rate=64 << 20,
-    last_rate=8 << 20,
 )
 
 
@@ -289,9 +284,8 @@ def test_impact_is_formatted_as_properties() -> None:
     assert build_impact_properties(IMPACT.to_json()) == {
         "Reads": "p50 1.1 ms, p99 5 ms in 3,000 calls (before: p50 1 ms, p99 4.5 ms in 900 calls)",
         "Writes": "p50 9 ms, p99 61.2 ms in 80 calls",
-        "Budget": "p99 50 ms, exceeded for 3 s; read rate 1.0 MiB/s to 64.0 MiB/s",
     }
-    nobody = ClientImpact(0, ClientLatency(10), ClientLatency(2))
+    nobody = ClientImpact(ClientLatency(10), ClientLatency(2))
     assert (
         build_impact_properties(nobody.to_json())
         == build_impact_properties(ClientImpact().to_json())
@@ -300,14 +294,18 @@ def test_impact_is_formatted_as_properties() -> None:
     )
 
 
+def test_latency_budget_in_stored_manifest_is_ignored() -> None:
+    stored = IMPACT.to_json() | {"budget_ms": 50, "over_budget_ms": 3, "min_rate": 1, "max_rate": 9, "last_rate": 5}
+    assert build_impact_properties(stored) == build_impact_properties(IMPACT.to_json())
+
+
 def test_impact_is_formatted_for_job_history() -> None:
     assert IMPACT.to_text() == (
         "clients waited 5 ms for reads and 61.2 ms for writes (p99); "
-        "before the backup they waited 4.5 ms for reads (p99); over the budget of 50 ms for 3 s; "
-        "read at 1.0 MiB/s to 64.0 MiB/s"
+        "before the backup they waited 4.5 ms for reads (p99)"
     )
-    assert ClientImpact(50).to_text() == ""
-    assert ClientImpact(0, None, ClientLatency(2)).to_text() == "clients made no calls"
+    assert ClientImpact().to_text() == ""
+    assert ClientImpact(None, ClientLatency(2)).to_text() == "clients made no calls"
 
 
 def test_yaml_prints_results_to_stdout_and_messages_to_stderr(clock: Clock) -> None:

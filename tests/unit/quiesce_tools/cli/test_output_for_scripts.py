@@ -27,7 +27,7 @@ BACKUP = {
 }  # fmt: skip
 PLAN = {
     "name", "cron", "zone", "every_ms", "jitter_ms", "overlap", "retries", "retry_pause_ms", "missed", "databases",
-    "repository", "copy_to", "copies", "rate_limit", "lease_ms", "drain", "latency_budget_ms", "keep", "paused",
+    "repository", "copy_to", "copies", "rate_limit", "lease_ms", "drain", "keep", "paused",
     "running", "job_id", "next_ms", "next", "last_success_ms", "last_success", "last_verified_ms", "last_verified",
     "failures", "alarm", "last_error", "verified_age_s", "drill", "assertions", "events", "continuous_ms",
 }  # fmt: skip

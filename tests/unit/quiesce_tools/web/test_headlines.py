@@ -158,8 +158,6 @@ def test_impact_headline() -> None:
     found = build_impact_headline(make_job(NOW, clients=clients))
     assert (found.level, found.parts) == (Urgency.GOOD, ("Writes took 9 ms instead of 8 ms (p99).",))
     assert found.notes == (("Measured: 9 writes and 0 reads.",),)
-    clients.over_budget_ms, clients.budget_ms = 2_000, 5
-    assert build_impact_headline(make_job(NOW, clients=clients)).level is Urgency.WARN
     broken = build_impact_headline(make_job(NOW, JobState.JOB_STATE_FAILED, error_message="the disk is full"))
     assert (broken.level, broken.parts) == (Urgency.WARN, ("The backup failed.",))
     assert broken.detail == "the disk is full"

@@ -1,0 +1,95 @@
+"""A step of a backup that grows with the data fails only for lack of progress."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from coordinator.backup.model import BackupJob
+from quiesce.v1.backup_pb2 import CreateBackupRequest
+from quiesce.v1.node_pb2 import NodeStatus
+from quiesce_core.repository import Repository, storage
+from tests.support.cluster.backups import BackupCluster
+from tests.support.coordinator.parts import POLICY, LeadingJobs, new_repository
+from tests.support.virtual_time import ThreadGate
+
+VIRTUAL_TIME = True
+TIMEOUTS = replace(POLICY, check_ms=2_000, stall_ms=2_000, attempts=1)
+STEP_S = 8
+
+pytestmark = pytest.mark.parametrize("makes_progress", [True, False])
+
+
+async def run_backup(cluster: BackupCluster, directory: Path) -> BackupJob:
+    leading = LeadingJobs(cluster, timeouts=TIMEOUTS)
+    leading.start()
+    await leading.jobs.ready.wait()
+    runner = await leading.jobs.start_backup(CreateBackupRequest(), new_repository(directory))
+    async for _ in runner.feed.subscribe():
+        pass
+    await leading.stop()
+    return runner.job
+
+
+def check_outcome(job: BackupJob, step: str, *, makes_progress: bool) -> None:
+    assert job.state == ("succeeded" if makes_progress else "failed")
+    assert (job.ended_ms - job.started_ms >= STEP_S * 1000) is makes_progress
+    assert makes_progress or any(event.step == step and "2 s" in event.text for event in job.events), job.events
+
+
+async def test_replica_with_a_backlog(tmp_path: Path, makes_progress: bool) -> None:
+    cluster, loop = BackupCluster(tmp_path), asyncio.get_running_loop()
+    for number in range(STEP_S):
+        await cluster.async_client.create_database(f"backlog{number}")
+    started_s = loop.time()
+
+    def report_backlog(status: NodeStatus) -> None:
+        if status.checkpoints and (elapsed_s := int(loop.time() - started_s)) <= STEP_S:
+            del status.checkpoints[:]
+            status.applied_index = elapsed_s if makes_progress else 1
+
+    cluster.hooks["status_answer"] = report_backlog
+    check_outcome(await run_backup(cluster, tmp_path), "checkpoint", makes_progress=makes_progress)
+
+
+def read_object(repository: Repository, *_: object, **__: object) -> None:
+    repository.objects.get_size(storage.FORMAT)
+
+
+def lock_object(*_: object, on_locked: Callable[[], None]) -> None:
+    on_locked()
+
+
+@pytest.mark.parametrize(
+    ("step", "method", "work"),
+    [
+        ("check", "list_snapshots", read_object),
+        ("publish", "publish_manifest", read_object),
+        ("publish", "publish_manifest", lock_object),
+    ],
+)
+async def test_repository_with_many_objects(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str, method: str, work: Any, makes_progress: bool
+) -> None:
+    loop, real_method = asyncio.get_running_loop(), getattr(Repository, method)
+
+    def work_slowly(*arguments: Any, **options: Any) -> Any:
+        monkeypatch.setattr(Repository, method, real_method)
+        for _ in range(STEP_S + 1):
+            gate = ThreadGate()
+            loop.call_soon_threadsafe(loop.call_later, 1, gate.set)
+            gate.wait()
+            if makes_progress:
+                work(*arguments, **options)
+        return real_method(*arguments, **options)
+
+    monkeypatch.setattr(Repository, method, work_slowly)
+    job = await run_backup(BackupCluster(tmp_path), tmp_path)
+    # The thread of a failed step must end before the event loop does.
+    await asyncio.sleep(2 * STEP_S)
+    check_outcome(job, step, makes_progress=makes_progress)
