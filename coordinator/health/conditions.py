@@ -53,7 +53,6 @@ class ConditionKind(StrEnum):
     SCRUB_OVERDUE = "scrub-overdue", Topic.DISKS
     CERTIFICATE_EXPIRES = "certificate-expires", Topic.CERTIFICATES
     AUTHORITY_EXPIRES = "authority-expires", Topic.CERTIFICATES
-    CERTIFICATE_UNKNOWN = "certificate-unknown", Topic.CERTIFICATES
     NO_COORDINATOR = "no-coordinator", Topic.COORDINATOR
     COORDINATOR_DOWN = "coordinator-down", Topic.COORDINATOR
     WRONG_CLUSTER = "wrong-cluster", Topic.COORDINATOR
