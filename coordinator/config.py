@@ -64,10 +64,10 @@ class CoordinatorConfig:
     # The directory for the temporary nodes of drills.
     drill_directory: Path
     # The directory for files of imports and exports, the maximum of their total bytes, and the maximum number of
-    # transfers at a time.
-    transfer_directory: Path
-    transfer_limit: int
-    transfers: int
+    # imports and exports at a time.
+    spool_directory: Path
+    spool_limit: int
+    max_imports_exports: int
     timeouts: JobTimeouts
     garbage_grace_ms: int
     # The maximum bytes per second of all copies to other repositories together; 0: no limit.
@@ -180,12 +180,12 @@ KEYS = (
     ConfigKey("drill_directory", parse_optional_directory, "",
         "Directory for restore drills (default: a temporary one).", "DIR"),
     ConfigKey(
-        "transfer_directory", parse_optional_directory, "",
-        "Directory for files of imports and exports (default: a temporary one).", "DIR",
+        "spool_directory", parse_optional_directory, "",
+        "Directory for files of imports, exports and recoveries (default: a temporary one).", "DIR",
     ),
-    ConfigKey("transfer_limit", parse_size_setting, "16GiB",
+    ConfigKey("spool_limit", parse_size_setting, "16GiB",
         "Maximum total size of the files of imports and exports.", SIZE, rare=True),
-    ConfigKey("transfers", make_integer_parser(0, 64), 4, "Maximum number of imports and exports at a time.",
+    ConfigKey("max_imports_exports", make_integer_parser(0, 64), 4, "Maximum number of imports and exports at a time.",
         rare=True),
     ConfigKey(
         "lease", make_duration_parser(MIN_LEASE_MS, MAX_LEASE_MS), "30s",
@@ -229,9 +229,9 @@ def parse_coordinator_config(values: Mapping[str, object]) -> CoordinatorConfig:
         repositories={name: strip_profile(address) for name, address in addresses.items()},
         profiled_addresses=_index_profiled_addresses(addresses),
         drill_directory=parsed["drill_directory"] or get_default_drill_directory(parsed["listen"]),
-        transfer_directory=parsed["transfer_directory"] or _get_default_transfer_directory(parsed["listen"]),
-        transfer_limit=parsed["transfer_limit"],
-        transfers=parsed["transfers"],
+        spool_directory=parsed["spool_directory"] or _get_default_spool_directory(parsed["listen"]),
+        spool_limit=parsed["spool_limit"],
+        max_imports_exports=parsed["max_imports_exports"],
         timeouts=JobTimeouts(lease_ms=parsed["lease"], stall_ms=parsed["stall_timeout"]),
         garbage_grace_ms=parsed["garbage_grace"],
         copy_rate_limit=parsed["copy_rate_limit"],
@@ -251,6 +251,6 @@ def get_default_drill_directory(listen: str) -> Path:
     return Path(tempfile.gettempdir()) / f"quiesce-drills-{os.geteuid()}-{name}"
 
 
-def _get_default_transfer_directory(listen: str) -> Path:
+def _get_default_spool_directory(listen: str) -> Path:
     # No other coordinator on this machine uses it.
-    return Path(tempfile.gettempdir()) / f"quiesce-transfers-{os.geteuid()}-{listen.rpartition(':')[2]}"
+    return Path(tempfile.gettempdir()) / f"quiesce-spool-{os.geteuid()}-{listen.rpartition(':')[2]}"

@@ -37,6 +37,8 @@ from coordinator.monitoring.metrics import (
     build_condition_metrics,
 )
 from coordinator.monitoring.webhook import Webhook
+from coordinator.orientdb.process import Spool
+from coordinator.orientdb.service import ORIENTDB_FILES_SERVICE, OrientDbFilesService
 from coordinator.recovery.jobs import RecoveryJobs
 from coordinator.recovery.process import RecoveryProcesses
 from coordinator.recovery.service import RECOVERIES_SERVICE, RecoveriesService, build_audit_entry
@@ -53,20 +55,18 @@ from coordinator.snapshots.statements import StatementSearch
 from coordinator.state.change_log import fetch_change_log
 from coordinator.state.cluster_watch import watch_cluster_members
 from coordinator.state.leadership import Leadership, run_while_leading
-from coordinator.transfer.process import Spool
-from coordinator.transfer.service import TRANSFER_SERVICE, TransferService
 from quiesce.client import AsyncAdmin, AsyncClient, AsyncUsers
 from quiesce.text import clock_ms
 from quiesce.v1 import (
     backup_pb2_grpc,
     drill_pb2_grpc,
     health_pb2_grpc,
+    orientdb_pb2_grpc,
     policy_pb2_grpc,
     recovery_pb2_grpc,
     retention_pb2_grpc,
     snapshot_pb2_grpc,
     snapshot_records_pb2_grpc,
-    transfer_pb2_grpc,
 )
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.daemon.metrics import build_request_metrics, serve_metrics
@@ -81,17 +81,17 @@ log = structlog.get_logger()
 
 SERVICES = [BACKUPS_SERVICE, SNAPSHOTS_SERVICE, POLICIES_SERVICE, DRILLS_SERVICE, RETENTION_SERVICE, RECOVERIES_SERVICE]
 # These work on every coordinator, not only on the leader.
-STANDBY_SERVICES = [TRANSFER_SERVICE, CONDITIONS_SERVICE, SNAPSHOT_RECORDS_SERVICE]
+STANDBY_SERVICES = [ORIENTDB_FILES_SERVICE, CONDITIONS_SERVICE, SNAPSHOT_RECORDS_SERVICE]
 # The daemon ends about five seconds after SIGTERM at the latest, even if its cluster does not answer. The next
 # coordinator continues its jobs. `HAND_OVER_S` includes the time for the jobs, and the release of the leadership.
 STOP_JOBS_S, HAND_OVER_S = 2.0, 3.0
 STOP_DRILLS_S = 4.0
 _MIN_RELEASE_S = 0.3
 STOP_CALLS_S = 0.5
-# If a transfer cannot roll back within this time, its unfinished data stays in the cluster, hidden from clients.
-STOP_TRANSFERS_S = 2.0
+# If an import cannot roll back within this time, its unfinished data stays in the cluster, hidden from clients.
+STOP_IMPORTS_S = 2.0
 # `quiesce import` reports nothing while it puts a merged import into service. That step may take ten minutes.
-TRANSFER_IDLE_S = 660.0
+IMPORT_EXPORT_IDLE_S = 660.0
 READY_POLL_S = 0.1
 DIVERGENCE_POLL_S = 10.0
 # A service name that exists for health checks only.
@@ -129,17 +129,17 @@ def make_drills(
     )
 
 
-def make_transfers(config: CoordinatorConfig, admission: AdmissionController) -> TransferService:
+def make_orientdb_service(config: CoordinatorConfig, admission: AdmissionController) -> OrientDbFilesService:
     """Return the service for imports and exports."""
     spool = Spool(
-        config.transfer_directory,
+        config.spool_directory,
         admission,
-        "transfer",
-        max_bytes=config.transfer_limit,
-        max_transfers=config.transfers,
+        "import_export",
+        max_bytes=config.spool_limit,
+        max_directories=config.max_imports_exports,
     )
     stall_s = config.timeouts.stall_ms / 1000
-    return TransferService(spool=spool, cluster=config.cluster, stall_s=stall_s, idle_s=TRANSFER_IDLE_S)
+    return OrientDbFilesService(spool=spool, cluster=config.cluster, stall_s=stall_s, idle_s=IMPORT_EXPORT_IDLE_S)
 
 
 def serve_recoveries(
@@ -148,19 +148,19 @@ def serve_recoveries(
     client: AsyncClient,
     repositories: Repositories,
     leadership: Leadership,
-    histories: LineageChecker,
+    lineage_checker: LineageChecker,
     statements: StatementSearch,
 ) -> RecoveryJobs:
     """Add the service for recoveries to a server, and return their jobs."""
     processes = RecoveryProcesses(
         cluster=config.cluster,
         repositories=repositories,
-        histories=histories,
+        lineage_checker=lineage_checker,
         statements=statements,
         locate=lambda repository: resolve_repository(repository, config.repositories),
-        directory=config.transfer_directory / "recoveries",
+        directory=config.spool_directory / "recoveries",
         admission=server.admission,
-        max_bytes=config.transfer_limit,
+        max_bytes=config.spool_limit,
         stall_s=config.timeouts.stall_ms / 1000,
     )
     jobs = RecoveryJobs(
@@ -238,7 +238,7 @@ async def _serve_cluster(
             leadership=leadership,
         )
         # A search may take long. With threads of its own, it delays no backup.
-        statements = StatementSearch(client, RepositoryThreads(known_repositories), jobs.histories)
+        statements = StatementSearch(client, RepositoryThreads(known_repositories), jobs.lineage_checker)
         server = RpcServer(config.listen)
         if server.authorizer is not None:
             callers = CallerCache(client.users)
@@ -261,7 +261,7 @@ async def _serve_cluster(
         pruner = Pruner(
             policies=policies,
             cluster_id=lambda: client.cluster_id,
-            load_decisions=jobs.histories.load_decisions,
+            load_decisions=jobs.lineage_checker.load_decisions,
             threads=threads,
             clock=clock_ms,
             cluster_clock=lambda: read_majority_clock_ms(client.admin),
@@ -273,7 +273,7 @@ async def _serve_cluster(
             known_repositories=known_repositories,
             policies=policies,
             cluster_id=lambda: client.cluster_id,
-            histories=jobs.histories,
+            lineage_checker=jobs.lineage_checker,
             clock=clock_ms,
             locate=locate_repository,
             rate_limit=config.copy_rate_limit,
@@ -281,7 +281,7 @@ async def _serve_cluster(
         checks = RepositoryMonitor(
             client,
             known_repositories,
-            jobs.histories,
+            jobs.lineage_checker,
             clock=clock_ms,
             start_backup=scheduler.start_manual_backup,
             throttle=copier.throttle,
@@ -293,10 +293,10 @@ async def _serve_cluster(
             policies=policies,
             monitor=checks,
             repositories=repositories,
-            histories=jobs.histories,
+            lineage_checker=jobs.lineage_checker,
             locate=locate_repository,
             settings=ArchiverSettings(
-                config.cluster, config.transfer_directory / "archiver", config.timeouts.stall_ms / 1000
+                config.cluster, config.spool_directory / "archiver", config.timeouts.stall_ms / 1000
             ),
         )
         policy_pb2_grpc.add_PoliciesServicer_to_server(
@@ -313,7 +313,7 @@ async def _serve_cluster(
         change_copier = ChangeCopier(
             known_repositories=known_repositories,
             policies=policies,
-            histories=jobs.histories,
+            lineage_checker=jobs.lineage_checker,
             on_stored=checks.add_file,
             read_change_log=lambda: fetch_change_log(client),
             clock=clock_ms,
@@ -338,7 +338,7 @@ async def _serve_cluster(
             repositories=repositories,
             pruner=pruner,
             monitor=checks,
-            histories=jobs.histories,
+            lineage_checker=jobs.lineage_checker,
             locate=locate_repository,
             clock=clock_ms,
             connect=_connect_to_restore_targets,
@@ -385,15 +385,17 @@ async def _serve_cluster(
             list_repositories=lambda skipped: snapshots.list_repositories(skipped=skipped),
             read_spaces=spaces.read_free_space,
             checks=checks,
-            histories=jobs.histories,
+            lineage_checker=jobs.lineage_checker,
             expected_policies=list(config.heartbeats),
             databases_without_backup=config.databases_without_backup,
             get_diverged_nodes=lambda: metrics.diverged_nodes,
         )
         health_pb2_grpc.add_ConditionsServicer_to_server(monitor, server.grpc)
-        transfers = make_transfers(config, server.admission)
-        transfer_pb2_grpc.add_TransfersServicer_to_server(transfers, server.grpc)
-        recoveries = serve_recoveries(config, server, client, repositories, leadership, jobs.histories, statements)
+        orientdb_files = make_orientdb_service(config, server.admission)
+        orientdb_pb2_grpc.add_OrientDbFilesServicer_to_server(orientdb_files, server.grpc)
+        recoveries = serve_recoveries(
+            config, server, client, repositories, leadership, jobs.lineage_checker, statements
+        )
         await server.set_serving("", True)
         for name in (*SERVICES, *STANDBY_SERVICES):
             await server.set_serving(name, name in STANDBY_SERVICES)
@@ -442,7 +444,7 @@ async def _serve_cluster(
             for task in (leader_task, lease_task, health_task, members_task, divergence_task, drills_ready):
                 task.cancel()
             await server.stop(STOP_CALLS_S)
-            await transfers.stop(STOP_TRANSFERS_S)
+            await orientdb_files.stop(STOP_IMPORTS_S)
             if audit_task is not None:
                 audit_task.cancel()
                 await asyncio.wait([audit_task])

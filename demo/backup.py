@@ -37,7 +37,7 @@ async def take_backup(cluster: UpResult, console: Console) -> Backup:
         summary = (await snapshots.get(job.snapshot_id)).summary
     states = (
         node_pb2.ServingState.Name(change.state).removeprefix("SERVING_STATE_").lower().replace("_", " ")
-        for change in status.history
+        for change in status.state_changes
         if change.at_ms >= started * 1000
     )
     console.print(f"  node {job.node_id}: {', '.join(states) or 'serving'}")

@@ -31,7 +31,7 @@ x-node-environment: &node-environment
   QUIESCE_NODE_DATA: /var/lib/quiesce/node
   QUIESCE_NODE_LISTEN: 0.0.0.0:7101
   # The name of the cluster. Used only while the data directory is empty. It must be the same on every node.
-  QUIESCE_NODE_CLUSTER_ID: ${QUIESCE_CLUSTER_ID:-quiesce-compose}
+  QUIESCE_NODE_CLUSTER_NAME: ${QUIESCE_CLUSTER_NAME:-quiesce-compose}
   QUIESCE_NODE_MEMBERS: 1=node-1:7101,2=node-2:7101,3=node-3:7101
   # If the volumes of the nodes are lost, they wait for `quiesce restore --at end`, and start no empty cluster.
   QUIESCE_NODE_REPOSITORY: /var/lib/quiesce-repository
@@ -68,7 +68,7 @@ x-coordinator: &coordinator
     QUIESCE_COORDINATOR_REPOSITORY: /var/lib/quiesce-repository
     # /tmp is too small for these.
     QUIESCE_COORDINATOR_DRILL_DIRECTORY: /var/lib/quiesce/drills
-    QUIESCE_COORDINATOR_TRANSFER_DIRECTORY: /var/lib/quiesce/transfers
+    QUIESCE_COORDINATOR_SPOOL_DIRECTORY: /var/lib/quiesce/spool
     QUIESCE_COORDINATOR_LOG_FORMAT: json
     QUIESCE_COORDINATOR_CERTIFICATES: *certificates
     QUIESCE_CERTIFICATES: *certificates

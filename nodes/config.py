@@ -8,7 +8,7 @@ from pathlib import Path
 
 from quiesce.addresses import (
     parse_address,
-    parse_cluster_id,
+    parse_cluster_name,
     parse_members,
     parse_node_address,
     parse_node_id,
@@ -53,7 +53,6 @@ class NodeConfig:
     metrics: str
     # Empty: the values come from the data directory or from a restore.
     members: Mapping[int, str]
-    # The key is `cluster_id`, from the time when the name was the id.
     cluster_name: str
     # Addresses of members of the cluster that a new node joins; empty: it does not join a cluster.
     join: tuple[str, ...]
@@ -124,7 +123,7 @@ def _parse_join_addresses(key: str, value: object) -> tuple[str, ...]:
 
 def _parse_cluster_name(key: str, value: object) -> str:
     name = parse_text(key, value)
-    return parse_cluster_id(key, name) if name else ""
+    return parse_cluster_name(key, name) if name else ""
 
 
 def _parse_rate(key: str, value: object) -> int:
@@ -169,7 +168,7 @@ KEYS = (
         "HOST:PORT"),
     ConfigKey("metrics", _parse_optional_address, "", "Address for Prometheus metrics (default: none).", "HOST:PORT"),
     ConfigKey("members", _parse_optional_members, "", "All nodes of a new cluster, with this one.", "ID=HOST:PORT,…"),
-    ConfigKey("cluster_id", _parse_cluster_name, "", "Name of a new cluster, the same on all its nodes.", "NAME"),
+    ConfigKey("cluster_name", _parse_cluster_name, "", "Name of a new cluster, the same on all its nodes.", "NAME"),
     ConfigKey("join", _parse_join_addresses, "", "Join a cluster, after `quiesce nodes add`.", "HOST:PORT,…"),
     ConfigKey("promote", parse_boolean, False, "After joining, become a voter as soon as possible.", FLAG),
     ConfigKey("backup_priority", make_integer_parser(-1000, 1000), 0,
@@ -262,5 +261,4 @@ def parse_node_config(values: Mapping[str, object]) -> NodeConfig:
     if parsed["election_ticks"] < 10 * parsed["heartbeat_ticks"]:
         raise InvalidConfiguration(detail="election_ticks: it must be at least ten times heartbeat_ticks")
     parsed["certificates"] = resolve_certificates_directory(parsed)
-    parsed["cluster_name"] = parsed.pop("cluster_id")
     return NodeConfig(**parsed)

@@ -112,7 +112,7 @@ async def run_daemon(config: NodeConfig) -> None:
         NodeBelowLevel: the cluster needs a newer version of this program.
         WrongCertificate: it has the certificate of another node.
         DirectoryLost: the node is a member of the cluster, but its data directory is new.
-        RepositoryUnusable, RepositoryLocked, RepositoryMissing: a new node cannot look for snapshots of its cluster.
+        RepositoryUnusable, RepositoryKeyRequired, RepositoryMissing: a new node cannot look for its snapshots.
     """
     stop = asyncio.Event()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
@@ -276,7 +276,7 @@ class RunningNode:
                 heartbeat_ticks=config.heartbeat_ticks,
                 election_ticks=config.election_ticks,
                 accepts_append=watermark.admit_append,
-                get_reserve_bytes=watermark.get_transfer_threshold,
+                get_reserve_bytes=watermark.get_state_transfer_threshold,
                 checkpoint_rate=config.checkpoint_rate,
                 level=LEVEL,
                 on_fatal=partial(mark_rollback_and_exit, data.path),

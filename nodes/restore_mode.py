@@ -176,7 +176,7 @@ class RestoringService(node_pb2_grpc.NodeServicer):
 
     Args:
         load: loads a snapshot; runs in a thread.
-        started_ms: Unix milliseconds, for the history.
+        started_ms: Unix milliseconds, for the list of state changes.
         cluster_name: the configured name of the new cluster; empty: it keeps the name in the snapshot.
         staging: the node belongs to a staging cluster, and never loads users.
         authorizer: of the node's server; None: it has no certificates.
@@ -221,7 +221,7 @@ class RestoringService(node_pb2_grpc.NodeServicer):
             role=node_pb2.NODE_ROLE_FOLLOWER,
             serving=node_pb2.SERVING_STATE_AWAITING_RESTORE,
             version=self._version,
-            history=[change],
+            state_changes=[change],
             supported_level=LEVEL,
             staging=self._staging,
             authority_fingerprints=self._authorizer.list_authority_fingerprints() if self._authorizer else (),
@@ -269,7 +269,7 @@ class RestoringService(node_pb2_grpc.NodeServicer):
         raise AwaitingRestore(node_id=self._node_id)
 
     refuse: Any = _refuse_call
-    ListMembers = TransferLeadership = Drain = RenewDrain = Undrain = refuse
+    ListMembers = TransferLeadership = AcquireLease = RenewLease = ReleaseLease = refuse
     Checkpoint = DeleteCheckpoint = TakeSnapshot = ComputeContentId = RecordVerification = ReleaseSpace = refuse
     GetClientLatency = CheckRepository = WatchDrain = refuse
     AddNode = PromoteNode = RemoveNode = ChangeNodeAddress = HoldLevel = refuse

@@ -107,16 +107,16 @@ def is_loopback(address: str) -> bool:
 
 
 MAX_NODE_ID = (1 << 63) - 1
-_CLUSTER_ID = re.compile(r"[A-Za-z0-9_-]{1,64}")
+_CLUSTER_NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
 
-def parse_cluster_id(key: str, text: str) -> str:
+def parse_cluster_name(key: str, text: str) -> str:
     """Check the name of a cluster and return it.
 
     Raises:
         InvalidConfiguration: the name is malformed. The error names `key`.
     """
-    if not _CLUSTER_ID.fullmatch(text):
+    if not _CLUSTER_NAME.fullmatch(text):
         raise InvalidConfiguration(detail=f"{key}: `{text}` is invalid; use 1 to 64 letters, digits, `_` or `-`")
     return text
 

@@ -258,16 +258,16 @@ class NotLeader(NotApplied, status=Status.UNAVAILABLE, scope=Scope.CLUSTER, retr
 
 
 class OutOfService(NotApplied, status=Status.UNAVAILABLE, scope=Scope.CLUSTER, retryable=True):
-    """Node {node_id} is not serving clients ({why}). Ask {others}."""
+    """Node {node_id} is not serving clients ({detail}). Ask {others}."""
 
 
-class Overloaded(
+class NodeOverloaded(
     NotApplied, status=Status.RESOURCE_EXHAUSTED, exit_code=ExitCode.UNAVAILABLE, scope=Scope.CLUSTER, retryable=True
 ):
     """Node {node_id} is overloaded: {detail}. Try again after {retry_ms} ms."""
 
 
-class UserThrottled(Overloaded):
+class UserThrottled(NodeOverloaded):
     """Your earlier writes and schema changes have used up your share of the cluster's time. Try again after {retry_ms}
     ms, and send fewer at once.
     """
@@ -295,12 +295,12 @@ def denies_change(error: QuiesceError) -> bool:
 
 
 @contextlib.contextmanager
-def wrap_errors_after_change(change: str, *, happened: bool = True) -> Iterator[None]:
+def wrap_errors_after_change(change: str, *, has_changed: bool = True) -> Iterator[None]:
     """Run the steps that follow a change. Their errors must not tell the caller that nothing was changed.
 
     Args:
         change: a sentence that says what was, or may have been, changed.
-        happened: False: there was no such change, and errors pass.
+        has_changed: False: there was no such change, and errors pass.
 
     Raises:
         FailedAfterChange: a step raised an error that denies any change. This error is the `__cause__`.
@@ -308,7 +308,7 @@ def wrap_errors_after_change(change: str, *, happened: bool = True) -> Iterator[
     try:
         yield
     except QuiesceError as error:
-        if happened and denies_change(error):
+        if has_changed and denies_change(error):
             raise FailedAfterChange(change=change, cause=error.describe_as_cause()) from error
         raise
 
@@ -534,11 +534,11 @@ class DatabaseNotImporting(NotApplied, status=Status.FAILED_PRECONDITION):
     """Database `{database}` is not being imported. Only an import can choose the positions and versions of records."""
 
 
-class AnswerTooLarge(NotApplied, status=Status.RESOURCE_EXHAUSTED):
+class ReadTooLarge(NotApplied, status=Status.RESOURCE_EXHAUSTED):
     """The response with {records} records is larger than {limit} bytes. Request fewer records at once, or scan them."""
 
 
-class ReadTooCostly(AnswerTooLarge):
+class ReadTooCostly(ReadTooLarge):
     """Reading {count} ids or keys takes more than {seconds} s of processor time. Ask for fewer at once, or scan."""
 
 
@@ -677,7 +677,7 @@ class ArchiveAdvanced(QuiesceError, status=Status.ABORTED):
 class ArchiveDiverged(QuiesceError, status=Status.FAILED_PRECONDITION):
     """The archive in repository {repository} has changes that the cluster lacks, because the cluster was set back to an
     earlier state. Backups have stopped. To get those changes back, restore from that repository with `--at end`. To
-    continue with the present data, run `quiesce snapshots new-history`. Both histories stay restorable.
+    continue with the present data, run `quiesce snapshots new-lineage`. Both lineages stay restorable.
     """
 
 
@@ -751,7 +751,7 @@ class UnknownRepository(QuiesceError, status=Status.NOT_FOUND):
     """
 
 
-class RepositoryLocked(RepositoryUnusable, status=Status.FAILED_PRECONDITION):
+class RepositoryKeyRequired(RepositoryUnusable, status=Status.FAILED_PRECONDITION):
     """Repository {repository} is encrypted: {detail}. Set QUIESCE_KEY_FILE to a file that contains one of its keys, or
     to its recovery kit.
     """
@@ -951,12 +951,12 @@ class MergeConflict(QuiesceError, status=Status.FAILED_PRECONDITION):
     """
 
 
-class TransferRefused(QuiesceError, status=Status.RESOURCE_EXHAUSTED, exit_code=ExitCode.UNAVAILABLE):
-    """The coordinator cannot accept a transfer now: {detail}."""
+class SpoolFull(QuiesceError, status=Status.RESOURCE_EXHAUSTED, exit_code=ExitCode.UNAVAILABLE):
+    """The coordinator cannot accept another file now: {detail}."""
 
 
-class TransferFailed(QuiesceError, status=Status.INTERNAL):
-    """The transfer failed at the coordinator: {detail}."""
+class ImportExportFailed(QuiesceError, status=Status.INTERNAL):
+    """The import or export failed at the coordinator: {detail}."""
 
 
 class ServerOverloaded(
@@ -1036,7 +1036,7 @@ class DiskFull(NotApplied, status=Status.RESOURCE_EXHAUSTED, scope=Scope.NODE, r
     """
 
 
-class DiskOutOfSpace(DiskFailed, status=Status.RESOURCE_EXHAUSTED, scope=Scope.NODE):
+class NoSpaceOnDevice(DiskFailed, status=Status.RESOURCE_EXHAUSTED, scope=Scope.NODE):
     """{operation} on {path} failed: {detail}. The node stops. At its next start, it removes its ballast file and its
     checkpoints. If that is too little, it waits until there is enough free space.
     """
@@ -1057,7 +1057,7 @@ class DirectoryLost(QuiesceError, status=Status.FAILED_PRECONDITION, exit_code=E
 
 def build_disk_error(operation: str, path: object, error: OSError) -> DiskFailed:
     """Return the error for an `operation` that failed on the disk."""
-    error_class = DiskOutOfSpace if error.errno in (errno.ENOSPC, errno.EDQUOT) else DiskFailed
+    error_class = NoSpaceOnDevice if error.errno in (errno.ENOSPC, errno.EDQUOT) else DiskFailed
     return error_class(operation=operation, path=path, detail=error.strerror or error)
 
 
@@ -1265,7 +1265,7 @@ class NotServing(QuiesceError, status=Status.UNAVAILABLE, exit_code=ExitCode.REF
 # --- coordinators
 
 
-class NotLeading(QuiesceError, status=Status.UNAVAILABLE, retryable=True):
+class CoordinatorNotLeader(QuiesceError, status=Status.UNAVAILABLE, retryable=True):
     """The coordinator at {address} is not the leader. The leader is {leader_address}. Coordinators choose a leader only
     while a majority of the nodes runs: see `quiesce nodes`.
     """
@@ -1282,13 +1282,13 @@ class UnsupportedAddress(QuiesceError, status=Status.INVALID_ARGUMENT):
 
 
 class SeveralClusters(QuiesceError, status=Status.FAILED_PRECONDITION):
-    """Repository {repository} holds snapshots of several histories. Choose {clusters}."""
+    """Repository {repository} holds snapshots of several lineages. Choose {clusters}."""
 
 
-class HistoryConflict(QuiesceError, status=Status.FAILED_PRECONDITION):
+class LineageConflict(QuiesceError, status=Status.FAILED_PRECONDITION):
     """Cluster {cluster_name} does not store snapshots in {repository}, because snapshot {snapshot_id} there {detail}.
     To get that data back, restore it: `quiesce restore {snapshot_id} {option} --data restored`. To continue with the
-    present data, confirm a new beginning: `quiesce snapshots new-history {option}`.
+    present data, confirm a new beginning: `quiesce snapshots new-lineage {option}`.
     """
 
 

@@ -164,7 +164,7 @@ REQUEST_BYTES_BY_METHOD = {
     "/quiesce.v1.Databases/AlterSchema": DEFINITION_BYTES + MEBIBYTE,
     "/quiesce.v1.Databases/SetKeyOwners": DEFINITION_BYTES,
     "/quiesce.v1.Databases/PublishRecovered": DEFINITION_BYTES,
-    "/quiesce.v1.Transfers/Import": WINDOW_BYTES + MEBIBYTE,
+    "/quiesce.v1.OrientDbFiles/Import": WINDOW_BYTES + MEBIBYTE,
     "/quiesce.v1.Recoveries/Upload": WINDOW_BYTES + MEBIBYTE,
     "/quiesce.v1.Query/Select": MEBIBYTE,
     "/quiesce.v1.Query/Command": MEBIBYTE,
@@ -256,8 +256,8 @@ HTTP_STATEMENTS = 8
 HTTP_STATEMENT_S = 60
 HTTP_STATEMENT_BYTES = 256 * MEBIBYTE
 # Exports and imports that run at the same time, and seconds for each. Further ones wait.
-HTTP_TRANSFERS = 3
-HTTP_TRANSFER_S = 3_600
+HTTP_IMPORTS_EXPORTS = 3
+HTTP_IMPORT_EXPORT_S = 3_600
 # The file of an import.
 HTTP_IMPORT_BYTES = 4_096 * MEBIBYTE
 # Sessions, and the seconds until an unused one ends.

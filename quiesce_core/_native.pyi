@@ -114,12 +114,12 @@ class RecordTexts:
         cls,
         *,
         separator: bytes,
-        apart: list[tuple[int, int]],
+        special_ids: list[tuple[int, int]],
         wanted: list[int] | None,
         moved: list[tuple[int, int]],
-        careful: Callable[[int, int, int, int, bytes], bytes | None],
+        fallback: Callable[[int, int, int, int, bytes], bytes | None],
     ) -> RecordTexts: ...
-    def of(self, message: bytes) -> tuple[int, bytes, list[tuple[int, int]]]: ...
+    def format_scan(self, message: bytes) -> tuple[int, bytes, list[tuple[int, int]]]: ...
 
 @final
 class ColumnBuilder:

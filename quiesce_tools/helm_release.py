@@ -46,7 +46,7 @@ def write_release_files(directory: Path, plan: ClusterPlan, source_repository: s
     certificate_files = {name: (authority / _DAEMON_NAME / name).read_text() for name in (AUTHORITY, CERTIFICATE, KEY)}
     secrets = [_build_secret("quiesce-certificate", certificate_files)]
     other_repositories = dict(plan.repositories)
-    values: dict[str, object] = {"clusterId": plan.name, "repository": other_repositories.pop(DEFAULT_REPOSITORY)}
+    values: dict[str, object] = {"clusterName": plan.name, "repository": other_repositories.pop(DEFAULT_REPOSITORY)}
     values["repositories"] = other_repositories
     if plan.keys:
         secrets.append(_build_secret("quiesce-key", {KEY_FILE: "".join(f"{key}\n" for key in plan.keys)}))
@@ -61,7 +61,7 @@ def write_release_files(directory: Path, plan: ClusterPlan, source_repository: s
         values["settings"] = {"QUIESCE_NODE_STAGING": "true"}
     if plan.await_restore:
         # Not an id: an operator may install this file again, after newer backups.
-        recovery = {"at": END, "repository": source_repository, "clusterId": source_cluster}
+        recovery = {"at": END, "repository": source_repository, "sourceCluster": source_cluster}
         values["bootstrap"] = {"recovery": recovery}
     (directory / SECRETS_FILE).write_text(yaml.safe_dump_all(secrets, sort_keys=False))
     heading = f"# Cluster {plan.name}, from `quiesce init`. All values: deploy/helm/quiesce/values.yaml\n"

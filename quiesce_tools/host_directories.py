@@ -137,7 +137,7 @@ def write_host_directory(directory: Path, plan: ClusterPlan, host: Host) -> None
 
 def _format_node_config(plan: ClusterPlan, host: Host) -> str:
     first_start: dict[str, object] = {
-        "cluster_id": plan.name,
+        "cluster_name": plan.name,
         "members": format_members({member.node_id: member.node_address for member in plan.hosts}),
         "repository": plan.repositories[DEFAULT_REPOSITORY],
     }

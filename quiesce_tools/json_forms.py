@@ -95,14 +95,14 @@ def job_to_json(job: Job) -> dict[str, Any]:
         ),
         "events": [fields_to_json(event, "at_ms", "step", "text") for event in job.events],
     }  # fmt: skip
-    if job.drained_why:
-        json_form |= fields_to_json(job, "drained", "drained_why", "replicas", "confirmed_nodes")
+    if job.drain_reason:
+        json_form |= fields_to_json(job, "drained", "drain_reason", "replicas", "confirmed_nodes")
     if job.HasField("clients"):
         json_form["clients"] = impact_to_json(job.clients)
     if job.full:
         json_form |= fields_to_json(job, "full")
-    if job.reread_why:
-        json_form |= fields_to_json(job, "reread_why")
+    if job.reread_reason:
+        json_form |= fields_to_json(job, "reread_reason")
     if job.diverged_nodes:
         json_form |= fields_to_json(job, "diverged_nodes")
     if job.error_reason:

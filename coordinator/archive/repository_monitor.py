@@ -70,7 +70,7 @@ class RepositoryInventory(msgspec.Struct, frozen=True):
 
     location: str
     repository_id: str
-    present: list[str] = msgspec.field(name="there")
+    present: list[str]
     missing: dict[str, int]
     # The last snapshots of policies that are absent, for whatever reason. Their policies only look successful.
     lost: list[str] = []
@@ -131,7 +131,7 @@ class RepositoryMonitor:
     Args:
         client: the cluster.
         known_repositories: the repositories. The cluster learns the protection of each at the first check.
-        histories: the lineage of the cluster, and the decisions of operators.
+        lineage_checker: the lineage of the cluster, and the decisions of operators.
         clock: returns Unix milliseconds.
         start_backup: gets the name of a policy, and the reason for a backup.
         throttle: limits all copies together.
@@ -142,7 +142,7 @@ class RepositoryMonitor:
         self,
         client: AsyncClient,
         known_repositories: KnownRepositories,
-        histories: LineageChecker,
+        lineage_checker: LineageChecker,
         *,
         clock: Callable[[], int],
         start_backup: Callable[[str, str], Awaitable[object]],
@@ -155,7 +155,7 @@ class RepositoryMonitor:
         self._policies = PolicyStore(client)
         self._known_repositories = known_repositories
         self._repositories = known_repositories.configured
-        self._histories = histories
+        self._lineage_checker = lineage_checker
         self._clock = clock
         self._start_backup = start_backup
         self._throttle = throttle
@@ -235,7 +235,7 @@ class RepositoryMonitor:
         policies = [policy for policy in policies if watch.location in self._locate_all(policy)]
         active = [policy for policy in policies if not policy.paused]
         own = [policy for policy in policies if self._locate_all(policy)[0] == watch.location]
-        lineage, decisions = await self._histories.fetch_lineage(), await self._histories.load_decisions()
+        lineage, decisions = await self._lineage_checker.fetch_lineage(), await self._lineage_checker.load_decisions()
         continuous, archive = find_continuous_policy(policies), await self._archives.load_state()
         timeline_id, since_ms = decisions.get_timeline_id(lineage.cluster_id), archive.since_ms if archive else 0
         await self._known_repositories.load()

@@ -20,11 +20,11 @@ from msgspec.structs import replace
 from coordinator.archive.model import ArchiverReport, ArchiverTask, ArchiveState, ArchiveStateStore
 from coordinator.archive.repository_monitor import RepositoryMonitor
 from coordinator.backup.lineage import LineageChecker
+from coordinator.orientdb.process import Spool
 from coordinator.repositories.access import Repositories, RepositoryThreads
 from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec, find_continuous_policy
 from coordinator.schedule.scheduler import PolicyStore, run_periodically
 from coordinator.state.leadership import Leadership
-from coordinator.transfer.process import Spool
 from quiesce.client import AsyncClient
 from quiesce.errors import ArchiverFailed, ChangeLogOff, ContinuousPolicyExists, QuiesceError
 from quiesce.records.changes import ChangePosition, WatchToken
@@ -69,7 +69,7 @@ class ArchiveSupervisor:
         policies: PolicyStore,
         monitor: RepositoryMonitor,
         repositories: Repositories,
-        histories: LineageChecker,
+        lineage_checker: LineageChecker,
         locate: Callable[[str], str],
         settings: ArchiverSettings,
     ) -> None:
@@ -77,7 +77,7 @@ class ArchiveSupervisor:
         self._leadership = leadership
         self._policies = policies
         self._monitor = monitor
-        self._histories = histories
+        self._lineage_checker = lineage_checker
         self._locate = locate
         self._states = ArchiveStateStore(client)
         self._wake_event = asyncio.Event()
@@ -87,9 +87,9 @@ class ArchiveSupervisor:
             leadership=leadership,
             repositories=repositories,
             threads=RepositoryThreads(repositories.known_repositories),
-            histories=histories,
+            lineage_checker=lineage_checker,
             settings=settings,
-            spool=Spool(settings.directory, AdmissionController(""), "archiver", max_bytes=0, max_transfers=1),
+            spool=Spool(settings.directory, AdmissionController(""), "archiver", max_bytes=0, max_directories=1),
             monitor=monitor,
         )
         self._running: tuple[_ArchiverRunner, asyncio.Task[None]] | None = None
@@ -107,7 +107,7 @@ class ArchiveSupervisor:
 
         Raises:
             ContinuousPolicyExists: another policy has continuous backup.
-            NotLeading: another coordinator leads.
+            CoordinatorNotLeader: another coordinator leads.
         """
         if not spec.continuous_ms:
             yield
@@ -174,7 +174,7 @@ class ArchiveSupervisor:
             log.info("continuous backup is off")
 
     async def _load_or_begin_state(self, location: str) -> ArchiveState:
-        state, decisions = await self._states.load_state(), await self._histories.load_decisions()
+        state, decisions = await self._states.load_state(), await self._lineage_checker.load_decisions()
         timeline_id = decisions.get_timeline_id(cluster_id := self._client.cluster_id or "")
         if state is None or (state.location, state.timeline_id) != (location, timeline_id):
             # The runner would write its state again.
@@ -211,7 +211,7 @@ class _ArchiverRunner:
         leadership: Leadership,
         repositories: Repositories,
         threads: RepositoryThreads,
-        histories: LineageChecker,
+        lineage_checker: LineageChecker,
         settings: ArchiverSettings,
         spool: Spool,
         monitor: RepositoryMonitor,
@@ -222,7 +222,7 @@ class _ArchiverRunner:
         self._leadership = leadership
         self._repositories = repositories
         self._threads = threads
-        self._histories = histories
+        self._lineage_checker = lineage_checker
         self._settings = settings
         self._spool = spool
         self._monitor = monitor
@@ -251,7 +251,7 @@ class _ArchiverRunner:
         location, known_repositories = self.state.location, self._repositories.known_repositories
         # If the repository is away, the changes must already be collected.
         change_log = await self._compare_clocks(self._client.admin.set_change_log(enabled=True))
-        if await self._histories.fetch_timeline_id() != self.state.timeline_id:
+        if await self._lineage_checker.fetch_timeline_id() != self.state.timeline_id:
             return
         await known_repositories.load()
         if not self._is_repository_checked:
@@ -260,7 +260,7 @@ class _ArchiverRunner:
             # A known repository that is missing may only wait for its mount.
             is_new = not known_repositories.get_expected_protection(location).id
             await self._repositories.check_writable(location, create=is_new)
-            await self._histories.check_history_conflicts(location, self._threads)
+            await self._lineage_checker.check_lineage_conflicts(location, self._threads)
             self._is_repository_checked = True
         with self._spool.allocate_directory() as directory:
             child = await self._start_child(change_log, directory.path)
@@ -319,7 +319,7 @@ class _ArchiverRunner:
                 report, timeout_s = msgspec.json.decode(line, type=ArchiverReport), _SILENCE_S
                 self._handle_report(report)
                 if report.has_diverged:
-                    await self._histories.record_divergence(self.state.timeline_id, self.state.location)
+                    await self._lineage_checker.record_divergence(self.state.timeline_id, self.state.location)
                 if report.wants_restart or self._are_nodes_behind != were_nodes_behind:
                     return
         except TimeoutError:

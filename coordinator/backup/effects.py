@@ -253,7 +253,7 @@ class SnapshotUploaded(EffectResponse):
     definitions_digest: str = ""
     # Set if there is no draft, because the records of the replica do not match its checksums.
     mismatch: JobFailure | None = None
-    # Further lines for the job's history.
+    # Further lines for the job's event log.
     notes: tuple[str, ...] = ()
 
     def to_replica_result(self, node_id: int) -> ReplicaContentId:

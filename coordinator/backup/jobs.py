@@ -32,7 +32,7 @@ from coordinator.backup.runner import BackupRunner
 from coordinator.repositories.access import Repositories
 from coordinator.state.documents import StoredDocument, define_json_class
 from coordinator.state.leadership import Leadership
-from coordinator.state.runs import RunHistory
+from coordinator.state.runs import RunStore
 from quiesce.client import AsyncClient
 from quiesce.errors import (
     BackupFailed,
@@ -90,8 +90,8 @@ class BackupJobManager:
     ) -> None:
         self._client = client
         self._nodes = client.admin
-        self._history = RunHistory(client, JOBS, max_ended=MAX_ENDED_JOBS)
-        self.histories = LineageChecker(client, self._history, repositories.known_repositories)
+        self._run_store = RunStore(client, JOBS, max_ended=MAX_ENDED_JOBS)
+        self.lineage_checker = LineageChecker(client, self._run_store, repositories.known_repositories)
         self._repositories = repositories
         self._leadership = leadership
         self._timeouts = timeouts
@@ -101,7 +101,7 @@ class BackupJobManager:
         # Two simultaneous requests must not both start a job.
         self._start_lock = asyncio.Lock()
         self._runner: BackupRunner | None = None
-        self._unrecorded: dict[str, BackupRunner] = {}
+        self._local_runs: dict[str, BackupRunner] = {}
         self._not_ready_error: QuiesceError | None = None
         self.ready = asyncio.Event()
         # Set when another coordinator has taken over a job that ran here.
@@ -128,9 +128,9 @@ class BackupJobManager:
             try:
                 # No job, retention or copy runs before this coordinator knows which repositories to expect.
                 await self._repositories.known_repositories.load()
-                await self._history.ensure_class()
-                entries = await self._history.list_newest_first()
-                await self._history.prune(entries)
+                await self._run_store.ensure_class()
+                entries = await self._run_store.list_newest_first()
+                await self._run_store.prune(entries)
                 if await self._resume_orphaned_jobs(
                     [entry for entry in reversed(entries) if self._is_orphaned(entry.value)]
                 ):
@@ -143,7 +143,7 @@ class BackupJobManager:
 
     def _is_orphaned(self, job: BackupJob) -> bool:
         running_job_id = self._runner.job.id if self._runner is not None else ""
-        return job.running and job.id != running_job_id and job.id not in self._unrecorded
+        return job.running and job.id != running_job_id and job.id not in self._local_runs
 
     async def _resume_orphaned_jobs(self, orphaned: Sequence[StoredDocument[BackupJob]]) -> bool:
         """Continue the job that was left. At most one job can have started its work.
@@ -157,12 +157,12 @@ class BackupJobManager:
                 if self._runner is not None or job.step is BackupStep.UNKNOWN:
                     text = "the coordinator ended before the backup began; run it again"
                     failure = JobFailure.from_error(BackupFailed(step=job.step, detail=text))
-                    await self._history.compare_and_set(entry, job.mark_failed(failure, self._clock().unix_ms, text))
+                    await self._run_store.compare_and_set(entry, job.mark_failed(failure, self._clock().unix_ms, text))
                 else:
                     resumed_job, first_effects = resume_job(job, self._clock())
                     log.warning("continuing an interrupted job", job=job.id, step=job.step)
                     # After this write the previous coordinator cannot record that it publishes, so it will not publish.
-                    await self._history.compare_and_set(entry, resumed_job.to_stored_state())
+                    await self._run_store.compare_and_set(entry, resumed_job.to_stored_state())
                     self._start_runner(resumed_job, first_effects, entry)
             except (StaleVersion, UnknownRecord):
                 # The previous coordinator wrote a last change. No other coordinator leads, so this one must load the
@@ -193,7 +193,7 @@ class BackupJobManager:
             InvalidRequest: the lease is too short or too long, or the request id is too long.
             WrongCluster: the request names another cluster.
             UnknownDatabase: the request names a database that does not exist.
-            NotLeading: another coordinator runs the jobs.
+            CoordinatorNotLeader: another coordinator runs the jobs.
         """
         timeouts = self._build_timeouts(request)
         if len(request.request_id) > REQUEST_ID_CHARACTERS:
@@ -217,7 +217,7 @@ class BackupJobManager:
             )
             if failure is not None:
                 job = job.mark_failed(JobFailure.from_error(failure), self._clock().unix_ms, failure.message())
-            document = await self._leadership.create_fenced_document(self._history, job.to_stored_state())
+            document = await self._leadership.create_fenced_document(self._run_store, job.to_stored_state())
             return self._start_runner(job, first_effects, document) if job.running else job
 
     async def _find_by_request_id(self, request: CreateBackupRequest) -> BackupRunner | BackupJob | None:
@@ -235,14 +235,14 @@ class BackupJobManager:
             job,
             first_effects,
             document,
-            history=self._history,
-            histories=self.histories,
+            run_store=self._run_store,
+            lineage_checker=self.lineage_checker,
             nodes=self._nodes,
             repositories=self._repositories,
             clock=self._clock,
             new_snapshot_id=self._new_snapshot_id,
         )
-        self._runner = self._unrecorded[job.id] = runner
+        self._runner = self._local_runs[job.id] = runner
         runner.task = asyncio.create_task(self._run_job(runner))
         return runner
 
@@ -257,7 +257,7 @@ class BackupJobManager:
         self._check_no_job_running()
         for name in request.databases:
             await self._client.database(name)
-        entries = await self._history.list_newest_first()
+        entries = await self._run_store.list_newest_first()
         drain = drain_from_message(request.drain)
         criteria = ReplicaCriteria(
             request.node_id,
@@ -320,8 +320,8 @@ class BackupJobManager:
         *,
         manual_run: bool,
     ) -> tuple[BackupJob, list[BackupEffect]]:
-        entries = await self._history.list_newest_first()
-        await self._history.prune(entries)
+        entries = await self._run_store.list_newest_first()
+        await self._run_store.prune(entries)
         await self._repositories.known_repositories.load()
         was_used = bool(
             self._repositories.known_repositories.get_expected_protection(repository).id
@@ -355,7 +355,7 @@ class BackupJobManager:
         finally:
             self._runner = None
             if runner.detach_error is not None:
-                self._unrecorded.pop(job_id, None)
+                self._local_runs.pop(job_id, None)
             if isinstance(runner.detach_error, JobTakenOver):
                 self._job_taken_over.set()
             runner.close()
@@ -365,18 +365,18 @@ class BackupJobManager:
             # The cluster may be unreachable for a long time. The recorder writes the end as soon as the cluster
             # answers.
             await runner.recorder.wait_final_state_written()
-            self._unrecorded.pop(job_id, None)
+            self._local_runs.pop(job_id, None)
 
     def find_runner(self, job_id: str) -> BackupRunner | None:
         """Return a job that was started here and whose end is not recorded yet."""
-        return self._unrecorded.get(job_id) if self._leadership.is_leader else None
+        return self._local_runs.get(job_id) if self._leadership.is_leader else None
 
     async def find_runner_or_ended_job(self, job_id: str) -> BackupRunner | BackupJob:
         """Return a job that runs here or has ended.
 
         Raises:
             UnknownJob: no job has this id.
-            NotLeading: another coordinator runs the job.
+            CoordinatorNotLeader: another coordinator runs the job.
         """
         if (runner := self.find_runner(job_id)) is None:
             job = await self.find_job(job_id)
@@ -397,7 +397,7 @@ class BackupJobManager:
         runner = self.find_runner(job_id)
         if runner is not None:
             return runner.job
-        job = await self._history.find_run(job_id) if job_id else None
+        job = await self._run_store.find_run(job_id) if job_id else None
         if job is None:
             raise UnknownJob(job_id=job_id)
         return job
@@ -405,10 +405,10 @@ class BackupJobManager:
     async def list_jobs(self, limit: int) -> list[BackupJob]:
         """Return the latest jobs, newest first."""
         # A job may end while the database is read. Then its entry is older than the job here.
-        earlier_runners = dict(self._unrecorded)
-        entries = await self._history.list_newest_first()
+        earlier_runners = dict(self._local_runs)
+        entries = await self._run_store.list_newest_first()
         # A coordinator that was suspended and lost its jobs has older states than the database.
-        unrecorded = earlier_runners | self._unrecorded if self._leadership.is_leader else {}
+        unrecorded = earlier_runners | self._local_runs if self._leadership.is_leader else {}
         local_jobs = {job_id: runner.job for job_id, runner in unrecorded.items()}
         recorded = [local_jobs.pop(entry.value.id, entry.value) for entry in entries]
         return [*local_jobs.values(), *recorded][: min(limit or MAX_ENDED_JOBS, MAX_ENDED_JOBS)]
@@ -418,7 +418,7 @@ class BackupJobManager:
 
         Raises:
             UnknownJob: no job has this id.
-            NotLeading, JobTakenOver: another coordinator runs the job.
+            CoordinatorNotLeader, JobTakenOver: another coordinator runs the job.
         """
         runner = await self.find_runner_or_ended_job(job_id)
         if isinstance(runner, BackupJob):
@@ -431,19 +431,19 @@ class BackupJobManager:
         return runner.job
 
     def check_is_leader(self) -> None:
-        """Raise NotLeading if another coordinator runs the jobs."""
+        """Raise CoordinatorNotLeader if another coordinator runs the jobs."""
         self._leadership.check_is_leader()
 
     async def abandon_jobs(self) -> None:
         """Stop working on all jobs without ending them, so that another coordinator can continue them."""
-        for runner in list(self._unrecorded.values()):
+        for runner in list(self._local_runs.values()):
             runner.recorder.stop()
             if runner.task is not None:
                 runner.task.cancel()
                 with contextlib.suppress(asyncio.CancelledError):
                     await runner.task
             # Its end may be unrecorded. If this coordinator leads again, it must find the job as an orphan.
-            self._unrecorded.pop(runner.job.id, None)
+            self._local_runs.pop(runner.job.id, None)
 
     async def stop(self, timeout_s: float) -> None:
         """Leave running jobs to the next coordinator.
@@ -458,7 +458,7 @@ class BackupJobManager:
                     runner.recorder.wait_latest_state_written()
                     if runner.job.running
                     else runner.recorder.wait_final_state_written()
-                    for runner in self._unrecorded.values()
+                    for runner in self._local_runs.values()
                 )
                 # A recorder that has failed or was stopped must not prevent the rest of the shutdown.
                 await asyncio.gather(*writes, return_exceptions=True)
@@ -466,7 +466,7 @@ class BackupJobManager:
         if current_job is not None and current_job.lease is not None and current_job.timeouts.lease_ms > HAND_OVER_MS:
             with contextlib.suppress(QuiesceError, TimeoutError):
                 async with asyncio.timeout(1.0):
-                    await self._nodes.renew_drain(current_job.epoch, HAND_OVER_MS, fence=current_job.fence)
+                    await self._nodes.renew_lease(current_job.epoch, HAND_OVER_MS, fence=current_job.fence)
 
 
 def _hash_request(request: CreateBackupRequest) -> str:

@@ -1,4 +1,4 @@
-"""Keeps a cluster from adding snapshots to the history of another one, until an operator has decided.
+"""Keeps a cluster from adding snapshots to the lineage of another one, until an operator has decided.
 
 An empty cluster that was installed in the place of a lost one looks healthy, and so does one that was set back to an
 old copy of its disks. Their snapshots must not take the place of those with the data. See docs/decisions/0087.
@@ -20,14 +20,14 @@ from coordinator.repositories.access import RepositoryThreads
 from coordinator.repositories.known_repositories import KnownRepositories
 from coordinator.state.change_log import fetch_change_log, has_diverged
 from coordinator.state.documents import DocumentStore, define_json_class
-from coordinator.state.runs import RunHistory
+from coordinator.state.runs import RunStore
 from quiesce.client import AsyncClient
 from quiesce.errors import (
     ArchiveDiverged,
     DamagedObject,
     DuplicateKey,
-    HistoryConflict,
     InvalidRequest,
+    LineageConflict,
     SeveralClusters,
     StaleVersion,
     UnknownSnapshot,
@@ -36,7 +36,7 @@ from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_core.repository.archive import Archive
 from quiesce_core.repository.window import RecoveryWindow, compute_window
 from quiesce_core.snapshot import Manifest
-from quiesce_core.snapshot.history import (
+from quiesce_core.snapshot.lineage import (
     Lineage,
     build_exact_selector,
     generate_timeline_id,
@@ -52,11 +52,11 @@ class WindowMark(msgspec.Struct, frozen=True):
     time_ms: int = 0
 
 
-class HistoryDecisions(msgspec.Struct, frozen=True):
+class LineageDecisions(msgspec.Struct, frozen=True):
     """What operators have decided about snapshots that this cluster cannot account for.
 
     Args:
-        unrelated_clusters: ids of clusters that have the same name, and another history.
+        unrelated_clusters: ids of clusters that have the same name, and another lineage.
         abandoned_snapshots: ids of snapshots that this cluster made before it was set back to an earlier state.
         handed_over: by the id of another cluster, the log index up to which retention applies to its snapshots.
         timeline: the timeline that began with the last confirmation after the cluster was set back.
@@ -83,7 +83,7 @@ class HistoryDecisions(msgspec.Struct, frozen=True):
 
 
 _CONFLICT_RETRIES = 5
-_DECISIONS = define_json_class("History", HistoryDecisions, get_key=lambda _: "decisions")
+_DECISIONS = define_json_class("Lineage", LineageDecisions, get_key=lambda _: "decisions")
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +109,7 @@ class OwnLog:
 
 
 def find_conflicts(
-    manifests: Sequence[Manifest], lineage: Lineage, log: OwnLog, decisions: HistoryDecisions
+    manifests: Sequence[Manifest], lineage: Lineage, log: OwnLog, decisions: LineageDecisions
 ) -> list[Manifest]:
     """Return the snapshots about which an operator must decide before the cluster adds its own."""
     descendants = {
@@ -132,7 +132,7 @@ def find_conflicts(
     return list(filter(is_conflict, manifests))
 
 
-def inherit_decisions(decisions: HistoryDecisions, manifests: Sequence[Manifest], lineage: Lineage) -> HistoryDecisions:
+def inherit_decisions(decisions: LineageDecisions, manifests: Sequence[Manifest], lineage: Lineage) -> LineageDecisions:
     """Add what was confirmed for the ancestors, so that a restore does not ask the operator again."""
     ancestor_manifests = [
         manifest for manifest in manifests if manifest.cluster_id != lineage.cluster_id and lineage.includes(manifest)
@@ -149,20 +149,20 @@ def inherit_decisions(decisions: HistoryDecisions, manifests: Sequence[Manifest]
 
 
 class LineageChecker:
-    """Compares repositories with the history of the cluster, and stores the decisions of operators.
+    """Compares repositories with the lineage of the cluster, and stores the decisions of operators.
 
     The methods raise the errors of the cluster and of the repository.
     """
 
-    def __init__(self, client: AsyncClient, jobs: RunHistory[BackupJob], known_repositories: KnownRepositories) -> None:
+    def __init__(self, client: AsyncClient, jobs: RunStore[BackupJob], known_repositories: KnownRepositories) -> None:
         self._client = client
         self._jobs = jobs
         self._store = DocumentStore(client, _DECISIONS)
         self._threads = RepositoryThreads(known_repositories)
 
-    async def load_decisions(self) -> HistoryDecisions:
+    async def load_decisions(self) -> LineageDecisions:
         """Return what operators have decided."""
-        return next((entry.value for entry in await self._store.load_all()), HistoryDecisions())
+        return next((entry.value for entry in await self._store.load_all()), LineageDecisions())
 
     async def fetch_timeline_id(self) -> str:
         """Return the timeline to which the cluster adds snapshots and changes. Raises ArchiveDiverged."""
@@ -176,7 +176,7 @@ class LineageChecker:
         return decisions.diverged.get(decisions.get_timeline_id(self._client.cluster_id or ""), "")
 
     async def record_divergence(self, timeline_id: str, location: str) -> None:
-        """Refuse all backups until an operator has confirmed a new history."""
+        """Refuse all backups until an operator has confirmed a new lineage."""
         await self._update_decisions(lambda decisions: replace(decisions, diverged={timeline_id: location}))
 
     async def check_archive(
@@ -196,7 +196,7 @@ class LineageChecker:
                     raise ArchiveDiverged(repository=location)
         return timeline_id
 
-    async def check_history_conflicts(
+    async def check_lineage_conflicts(
         self, location: str, threads: RepositoryThreads | None = None, on_progress: Callable[[], None] = lambda: None
     ) -> None:
         """Check that the cluster may add snapshots to a repository. Callers other than backups bring their `threads`.
@@ -204,7 +204,7 @@ class LineageChecker:
         This reads all manifests. Other threads call `on_progress` whenever the repository has answered.
 
         Raises:
-            HistoryConflict: it has snapshots of this name from another history.
+            LineageConflict: it has snapshots of this name from another lineage.
             ArchiveDiverged: an archive has changes that the cluster lacks.
         """
         await self.check_archive(location, threads or self._threads, on_progress)
@@ -216,7 +216,7 @@ class LineageChecker:
             detail = "is ahead of its log: the cluster was set back to an earlier state"
         else:
             detail = f"is of another cluster with the same name, with the id {newest.cluster_id}"
-        raise HistoryConflict(
+        raise LineageConflict(
             cluster_name=lineage.name,
             repository=location,
             snapshot_id=newest.snapshot_id,
@@ -233,10 +233,10 @@ class LineageChecker:
         is_own = manifest.cluster_id == (await self.fetch_lineage()).cluster_id
         return is_own and (await self._read_own_log()).lacks_snapshot(manifest)
 
-    async def confirm_new_history(
+    async def confirm_new_lineage(
         self, location: str, threads: RepositoryThreads, *, dry_run: bool
     ) -> tuple[list[Manifest], bool]:
-        """Accept what `check_history_conflicts` refuses, and the strangers. Nothing in the repository is changed.
+        """Accept what `check_lineage_conflicts` refuses, and the strangers. Nothing in the repository is changed.
 
         Return these snapshots, and whether an archive has diverged.
         """
@@ -249,7 +249,7 @@ class LineageChecker:
         abandoned = {manifest.snapshot_id for manifest in conflicts if manifest.cluster_id == lineage.cluster_id}
         left_id = known.get_timeline_id(lineage.cluster_id)
 
-        def add_confirmation(decisions: HistoryDecisions) -> HistoryDecisions:
+        def add_confirmation(decisions: LineageDecisions) -> LineageDecisions:
             if abandoned or left_id in decisions.diverged:
                 stored_ids = (timeline.id for timeline in window.list_timelines(lineage.cluster_id))
                 timeline_id, left_ids = (
@@ -276,7 +276,7 @@ class LineageChecker:
     async def find_other_cluster_snapshots(
         self, location: str, threads: RepositoryThreads, selector: str
     ) -> tuple[list[Manifest], bool]:
-        """Return the snapshots of one other cluster, and whether all of them are in the history of this one.
+        """Return the snapshots of one other cluster, and whether all of them are in the lineage of this one.
 
         Raises:
             UnknownSnapshot: no other cluster with snapshots in the repository fits the selector.
@@ -296,7 +296,7 @@ class LineageChecker:
             raise UnknownSnapshot(snapshot_id=f"of another cluster {selector}", repository=location)
         if len(cluster_ids) > 1:
             choices = ", or ".join(
-                f"--cluster-id {build_exact_selector(manifests, cluster_id)}" for cluster_id in cluster_ids
+                f"--source-cluster {build_exact_selector(manifests, cluster_id)}" for cluster_id in cluster_ids
             )
             raise SeveralClusters(repository=location, clusters=choices)
         return others, all(map(lineage.includes, others))
@@ -305,7 +305,7 @@ class LineageChecker:
         """Let retention apply to these snapshots of one other cluster, but not to those that it makes later."""
         cluster_id, index = manifests[0].cluster_id, max(manifest.log_position.index for manifest in manifests)
 
-        def add_handover(decisions: HistoryDecisions) -> HistoryDecisions:
+        def add_handover(decisions: LineageDecisions) -> LineageDecisions:
             last_index = max(index, decisions.handed_over.get(cluster_id, 0))
             return replace(
                 decisions,
@@ -316,7 +316,7 @@ class LineageChecker:
         await self._update_decisions(add_handover)
 
     async def build_manifest_fields(self) -> dict[str, object]:
-        """Return the fields of a new manifest that say to which history it belongs."""
+        """Return the fields of a new manifest that say to which lineage it belongs."""
         lineage, decisions = await self.fetch_lineage(), await self.load_decisions()
         return {
             "cluster_name": lineage.name,
@@ -348,16 +348,16 @@ class LineageChecker:
             commit_index, frozenset(entry.value.id for entry in entries), self._jobs.find_prune_horizon_ms(entries)
         )
 
-    async def _update_decisions(self, change: Callable[[HistoryDecisions], HistoryDecisions]) -> HistoryDecisions:
+    async def _update_decisions(self, change: Callable[[LineageDecisions], LineageDecisions]) -> LineageDecisions:
         """Store a change. The archiver, a backup and a copy may all notice the same thing at the same time."""
         for _ in range(_CONFLICT_RETRIES):
             with contextlib.suppress(StaleVersion, DuplicateKey):
                 return await self._try_update_decisions(change)
         return await self._try_update_decisions(change)
 
-    async def _try_update_decisions(self, change: Callable[[HistoryDecisions], HistoryDecisions]) -> HistoryDecisions:
+    async def _try_update_decisions(self, change: Callable[[LineageDecisions], LineageDecisions]) -> LineageDecisions:
         entry = next(iter(await self._store.load_all()), None)
-        before = entry.value if entry else HistoryDecisions()
+        before = entry.value if entry else LineageDecisions()
         after = change(before)
         if after != before:
             await self._store.put(entry, after)

@@ -168,13 +168,13 @@ def _handle_step_success(transition: Transition, response: EffectResponse) -> No
             transition.survey_cluster(first=True)
         case BackupStep.CHOOSE, effects.ClusterSurveyed():
             _choose_replica_and_acquire(transition, response)
-        case BackupStep.TRANSFER, effects.LeadershipTransferred(leader_id=leader_id):
+        case BackupStep.LEADERSHIP, effects.LeadershipTransferred(leader_id=leader_id):
             if leader_id == job.node_id:
                 detail = f"node {job.node_id} leads, and no other node became the leader"
                 _handle_step_failure(transition, JobFailure.from_error(ClusterDegraded(detail=detail)))
             elif not end_job_if_pending(transition):
                 # The new leader must first hear from all nodes. Until then it refuses to have one drained.
-                transition.update_job(transferred=True)
+                transition.update_job(leadership_transferred=True)
                 transition.survey_cluster(first=True)
         case BackupStep.ACQUIRE, effects.LeaseAcquired(epoch=epoch, before=before):
             transition.record_lease_granted(epoch, before)
@@ -201,7 +201,7 @@ def _handle_step_success(transition: Transition, response: EffectResponse) -> No
         case BackupStep.SNAPSHOT, effects.SnapshotUploaded():
             _handle_snapshot_uploaded(transition, response)
         case BackupStep.FENCE, effects.LeaseRenewed():
-            transition.record_renewal(job.requested_at)
+            transition.record_renewal(job.requested_mono_ms)
             transition.publish_snapshot()
         case BackupStep.PUBLISH, effects.SnapshotPublished():
             transition.add_event(f"snapshot {job.snapshot_id} is published")
@@ -245,13 +245,13 @@ def _choose_replica_and_acquire(transition: Transition, response: effects.Cluste
     """Choose a replica, and request the lease. If the replica leads, another node must become the leader first."""
     job = transition.job
     request = job.request
-    required_node_id = job.node_id if job.transferred else request.node_id
+    required_node_id = job.node_id if job.leadership_transferred else request.node_id
     criteria = transition.build_replica_criteria(
         required_node_id, wait_for_spare=response.survey.transient or job.attempt > 1
     )
     try:
         choice = choose_replica(response.survey, criteria)
-        if choice.is_leader and choice.drain and job.transferred:
+        if choice.is_leader and choice.drain and job.leadership_transferred:
             raise ClusterDegraded(detail=f"node {choice.node_id} leads again, after another node had become the leader")
     except QuiesceError as error:
         retry = isinstance(error, ClusterDegraded) and response.survey.transient
@@ -319,9 +319,9 @@ def _handle_step_failure(transition: Transition, failure: JobFailure) -> None:
             _continue_after_release(transition)
         case BackupStep.RETURN:
             transition.finish_job(f"node {job.node_id} does not serve yet: {failure.message}")
-        case BackupStep.TRANSFER | BackupStep.ACQUIRE if job.ending is not None:
+        case BackupStep.LEADERSHIP | BackupStep.ACQUIRE if job.ending is not None:
             end_job_if_pending(transition)
-        case BackupStep.TRANSFER | BackupStep.ACQUIRE if _can_skip_drain(job, failure):
+        case BackupStep.LEADERSHIP | BackupStep.ACQUIRE if _can_skip_drain(job, failure):
             # The cluster has changed since the survey.
             transition.acquire_lease_without_drain(failure.message)
         case BackupStep.MOVE:
@@ -349,7 +349,7 @@ def _continue_after_release(transition: Transition) -> None:
 
 def _handle_renewal_response(transition: Transition, lease: HeldLease, response: EffectResponse) -> None:
     if isinstance(response, effects.LeaseRenewed):
-        transition.record_renewal(lease.requested_at)
+        transition.record_renewal(lease.requested_mono_ms)
     elif isinstance(response, effects.EffectFailed):
         if response.failure.is_instance(LeaseLost):
             _handle_lease_lost(transition)
@@ -446,7 +446,7 @@ def _handle_cancel(transition: Transition, reason: str) -> None:
                 transition.update_job(verdict=JobOutcome.CANCELLED)
                 transition.record_failure(failure)
                 transition.add_event(f"cancelled: {reason}")
-        case BackupStep.TRANSFER | BackupStep.ACQUIRE:
+        case BackupStep.LEADERSHIP | BackupStep.ACQUIRE:
             _end_after_lease_response(transition, JobOutcome.CANCELLED, failure, f"cancelled: {reason}")
         case _:
             transition.add_event(f"cancelled: {reason}")
@@ -463,7 +463,7 @@ def _handle_recording_failure(transition: Transition, failure: JobFailure) -> No
             transition.record_failure(failure)
         case BackupStep.PUBLISH | BackupStep.SETTLE | BackupStep.RELEASE | BackupStep.RETURN:
             transition.add_event_once(f"the job's state could not be recorded: {failure.message}")
-        case BackupStep.TRANSFER | BackupStep.ACQUIRE:
+        case BackupStep.LEADERSHIP | BackupStep.ACQUIRE:
             _end_after_lease_response(transition, JobOutcome.FAILED, failure, "the job's state could not be recorded")
         case _:
             transition.add_event_once("the job's state could not be recorded")

@@ -54,7 +54,7 @@ class BackupStep(StrEnum):
     CHECK = "check"
     CHOOSE = "choose"
     # Make another node the leader.
-    TRANSFER = "transfer"
+    LEADERSHIP = "leadership"
     ACQUIRE = "acquire"
     DRAIN = "drain"
     # Write the checkpoint command to the log. Its log position is that of the snapshot.
@@ -103,7 +103,7 @@ class ClockReading:
 
 @dataclass(frozen=True, slots=True)
 class JobEvent:
-    """A line of a job's history."""
+    """A line of a job's event log."""
 
     at_ms: int
     step: str
@@ -169,7 +169,7 @@ class JobTimeouts(msgspec.Struct, frozen=True, omit_defaults=True):
     # Maximum time without an answer of the repository. It is short, because backups to other repositories wait.
     check_ms: int = 15_000
     choose_ms: int = 10_000
-    transfer_ms: int = 15_000
+    leadership_transfer_ms: int = 15_000
     acquire_ms: int = 10_000
     drain_ms: int = 60_000
     propose_ms: int = 15_000
@@ -208,7 +208,7 @@ class HeldLease:
     renew_at: int
     # Effect id of the renewal that is running; 0: none.
     renewal_effect_id: int = 0
-    requested_at: int = 0
+    requested_mono_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -231,31 +231,30 @@ class BackupSize:
 class BackupJob(msgspec.Struct, frozen=True, omit_defaults=True):
     """The whole state of a backup job. The coordinator records it at each step, and another coordinator continues it.
 
-    The current step waits for the effect with `effect_id`, until `deadline` at most. New fields need a default, because
-    the records of older coordinators lack them. Stored names never change.
+    The current step waits for the effect with `effect_id`, until `deadline` at most.
     """
 
     request: BackupRequest
     timeouts: JobTimeouts
     started_ms: int
     step: BackupStep = BackupStep.CHECK
-    effect_id: int = msgspec.field(default=0, name="ticket")
+    effect_id: int = 0
     deadline: int = 0
-    last_effect_id: int = msgspec.field(default=0, name="tickets")
+    last_effect_id: int = 0
     # Set before the job ends, because the lease is released after the verdict.
     verdict: JobOutcome | None = None
     failure: JobFailure | None = None
-    failed_at: str = ""
+    failed_step: str = ""
     # How the job will end, once it is known whether its lease was granted.
     ending: tuple[JobOutcome, JobFailure] | None = None
     attempt: int = 1
     tried: frozenset[int] = frozenset()
     node_id: int = 0
     # The chosen replica was the leader, and another node has taken over.
-    transferred: bool = False
+    leadership_transferred: bool = False
     # Whether the current attempt drains the replica, and why.
     drains: bool = True
-    drain_reason: str = msgspec.field(default="", name="drain_why")
+    drain_reason: str = ""
     # Whether the replica serves clients under the lease: it was never drained, or has already returned to service.
     keep_serving: bool = False
     # Time of the last progress. A replica does not stay drained for a job without progress.
@@ -268,7 +267,7 @@ class BackupJob(msgspec.Struct, frozen=True, omit_defaults=True):
     # Whether the lease was requested, even if no answer arrived.
     lease_requested: bool = False
     # When the lease, or its renewal in FENCE, was requested.
-    requested_at: int = 0
+    requested_mono_ms: int = 0
     lease: HeldLease | None = None
     # The draft of the manifest, between SNAPSHOT and PUBLISH.
     draft: bytes = b""
@@ -287,7 +286,7 @@ class BackupJob(msgspec.Struct, frozen=True, omit_defaults=True):
     # Nodes whose content id equals that of the snapshot.
     agreeing: tuple[int, ...] = ()
     # Why the replica read all records again; empty if it did not.
-    reread_reason: str = msgspec.field(default="", name="reread_why")
+    reread_reason: str = ""
     # The impact of the current attempt on clients.
     clients: ClientImpact | None = None
     # None: not known yet.
@@ -314,7 +313,7 @@ class BackupJob(msgspec.Struct, frozen=True, omit_defaults=True):
     def failed_nodes(self) -> frozenset[int]:
         """Nodes on which the job has failed, even if it then succeeded on another node."""
         failure = self.failure if self.verdict is JobOutcome.FAILED else None
-        blamed = failure is not None and self.node_id and is_replica_fault(self.failed_at, failure)
+        blamed = failure is not None and self.node_id and is_replica_fault(self.failed_step, failure)
         return self.tried | {self.node_id} if blamed else self.tried
 
     def to_stored_state(self) -> BackupJob:
@@ -328,7 +327,7 @@ class BackupJob(msgspec.Struct, frozen=True, omit_defaults=True):
             step=BackupStep.DONE,
             verdict=JobOutcome.FAILED,
             failure=failure,
-            failed_at=self.step.value,
+            failed_step=self.step.value,
             ended_ms=at_ms,
             events=(*self.events, JobEvent(at_ms, BackupStep.DONE.value, text)),
         )
@@ -344,7 +343,7 @@ class BackupJob(msgspec.Struct, frozen=True, omit_defaults=True):
         error = self.failure.to_error()
         if error.scope is Scope.COMMAND and type(error) is not QuiesceError:
             return error
-        return BackupFailed(step=self.failed_at, detail=error.message().removesuffix("."))
+        return BackupFailed(step=self.failed_step, detail=error.message().removesuffix("."))
 
 
 _REPLICA_STEPS = frozenset({BackupStep.DRAIN, BackupStep.CHECKPOINT, BackupStep.SNAPSHOT})
@@ -430,7 +429,7 @@ class ClientImpact:
     timeline: tuple[LatencyPoint, ...] = ()
 
     def to_text(self) -> str:
-        """Return a line for the job's history; empty if nothing is known."""
+        """Return a line for the job's event log; empty if nothing is known."""
         if self.during is None:
             return ""
         parts = [f"clients {self.during.to_text()}"]
@@ -495,10 +494,10 @@ def job_to_message(job: BackupJob) -> backup_pb2.Job:
         full=job.request.full,
         diverged_nodes=sorted(job.diverged),
         drained=job.drains,
-        drained_why=job.drain_reason,
+        drain_reason=job.drain_reason,
         confirmed_nodes=job.agreeing,
         replicas=job.replicas,
-        reread_why=job.reread_reason,
+        reread_reason=job.reread_reason,
         clients=job.clients.to_message() if job.clients is not None else None,
     )
 

@@ -322,7 +322,7 @@ class ReplicaComparison:
         refusal: why the snapshot must not be published; None if it may be.
         diverged: nodes that differ from the majority or have a damaged store, ascending.
         agreeing: nodes whose content id equals that of the snapshot, ascending; empty if it is refused.
-        notes: lines for the job's history.
+        notes: lines for the job's event log.
     """
 
     refusal: ReplicaDiverged | None

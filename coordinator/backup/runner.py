@@ -38,7 +38,7 @@ from coordinator.backup.pacing import ImpactTracker, LatencyMonitor
 from coordinator.backup.replicas import ClusterSurvey, CurrentLease, ReplicaContentId
 from coordinator.repositories.access import Repositories, SnapshotOrigin, decode_draft
 from coordinator.state.documents import StoredDocument
-from coordinator.state.runs import ProgressFeed, RunHistory, RunRecorder
+from coordinator.state.runs import ProgressFeed, RunRecorder, RunStore
 from quiesce.client import AsyncAdmin
 from quiesce.errors import (
     ChecksumMismatch,
@@ -72,8 +72,8 @@ class BackupRunner:
 
     Args:
         job: a new job, or one that another coordinator has left. `first_effects` has its first effects.
-        document: the job's document in `history`.
-        histories: says whether the cluster may add a snapshot to a repository.
+        document: the job's document in `run_store`.
+        lineage_checker: says whether the cluster may add a snapshot to a repository.
         nodes: the cluster.
         repositories: the repositories.
         clock: returns the time.
@@ -86,8 +86,8 @@ class BackupRunner:
         first_effects: list[BackupEffect],
         document: StoredDocument[BackupJob],
         *,
-        history: RunHistory[BackupJob],
-        histories: LineageChecker,
+        run_store: RunStore[BackupJob],
+        lineage_checker: LineageChecker,
         nodes: AsyncAdmin,
         repositories: Repositories,
         clock: Callable[[], ClockReading],
@@ -96,7 +96,7 @@ class BackupRunner:
         self.job = job
         self.feed: ProgressFeed[JobProgress] = ProgressFeed()
         self.recorder = RunRecorder(
-            history,
+            run_store,
             document,
             build_conflict_error=lambda job, _: JobTakenOver(job_id=job.id),
             give_up_s=job.timeouts.lease_ms / 1000,
@@ -106,7 +106,7 @@ class BackupRunner:
         self.detach_error: QuiesceError | None = None
         self._first_effects = first_effects
         # From the latest survey. A survey precedes each request for a lease.
-        self._histories = histories
+        self._lineage_checker = lineage_checker
         self._nodes = nodes
         self._repositories = repositories
         self._clock = clock
@@ -275,7 +275,7 @@ class BackupRunner:
         match effect:
             case effects.CheckRepository(repository=repository, create=create, node_id=node_id):
                 await self._repositories.check_writable(repository, create=create)
-                await self._histories.check_history_conflicts(
+                await self._lineage_checker.check_lineage_conflicts(
                     repository, on_progress=self._make_progress_callback(effect)
                 )
                 protection = self._repositories.known_repositories.get_expected_protection(repository).to_message()
@@ -313,12 +313,12 @@ class BackupRunner:
             case effects.RenewLease(ttl_ms=ttl_ms, keep_serving=keep_serving):
                 await asyncio.sleep(effect.pause_ms / 1000)
                 async with asyncio.timeout(effect.timeout_ms / 1000):
-                    await self._nodes.renew_drain(
+                    await self._nodes.renew_lease(
                         epoch, ttl_ms, fence=self._get_fence(epoch), keep_serving=keep_serving
                     )
                 return effects.LeaseRenewed(effect_id)
             case effects.MoveLease(node_id=node_id, ttl_ms=ttl_ms, keep_serving=keep_serving):
-                await self._nodes.move_drain(
+                await self._nodes.move_lease(
                     epoch, node_id, ttl_ms, fence=self._get_fence(epoch), keep_serving=keep_serving
                 )
                 return effects.LeaseMoved(effect_id, node_id)
@@ -335,7 +335,7 @@ class BackupRunner:
             case effects.TakeOver(owner=owner, ttl_ms=ttl_ms, pause_ms=pause_ms):
                 await asyncio.sleep(pause_ms / 1000)
                 return effects.LeaseTakenOver(
-                    effect_id, (await self._nodes.take_over_drain(epoch, ttl_ms, owner)).fence
+                    effect_id, (await self._nodes.take_over_lease(epoch, ttl_ms, owner)).fence
                 )
             case effects.Withdraw(repository=repository, snapshot_id=snapshot_id, pause_ms=pause_ms):
                 await asyncio.sleep(pause_ms / 1000)
@@ -347,8 +347,11 @@ class BackupRunner:
                 await self.recorder.wait_latest_state_written()
                 impact, replica_content_ids = await self._build_impact_json(effect), dict(effect.replica_content_ids)
                 request, position = self.job.request, self.job.log_position
-                taken_ms, history = position.time_ms if position else 0, await self._histories.build_manifest_fields()
-                origin = SnapshotOrigin(request.policy, request.manual_run, taken_ms, history)
+                taken_ms, lineage_fields = (
+                    position.time_ms if position else 0,
+                    await self._lineage_checker.build_manifest_fields(),
+                )
+                origin = SnapshotOrigin(request.policy, request.manual_run, taken_ms, lineage_fields)
                 await self._repositories.publish_snapshot(
                     repository, draft, epoch, impact, replica_content_ids, origin, self._make_progress_callback(effect)
                 )
@@ -391,19 +394,19 @@ class BackupRunner:
 
     async def _acquire_lease(self, effect: effects.AcquireLease) -> int:
         try:
-            return await self._request_drain(effect)
+            return await self._request_lease(effect)
         except LeaseInUse:
             lease = await self._fetch_own_lease()
             if lease is None:
                 raise
         if _is_requested_lease(lease, effect):
             return lease.epoch
-        await self._nodes.undrain(lease.epoch, fence=lease.fence)
-        return await self._request_drain(effect)
+        await self._nodes.release_lease(lease.epoch, fence=lease.fence)
+        return await self._request_lease(effect)
 
-    async def _request_drain(self, effect: effects.AcquireLease) -> int:
+    async def _request_lease(self, effect: effects.AcquireLease) -> int:
         try:
-            lease = await self._nodes.drain(
+            lease = await self._nodes.acquire_lease(
                 effect.node_id,
                 effect.owner,
                 effect.reason,
@@ -533,7 +536,7 @@ class BackupRunner:
             manifest.content_id,
             size=size,
             checksum=manifest.records_checksum,
-            reread_reason=manifest.reread_why,
+            reread_reason=manifest.reread_reason,
             definitions_digest=progress.definitions_digest,
         )
 
@@ -547,7 +550,7 @@ class BackupRunner:
                     if lease is None or lease.owner != effect.owner:
                         return
                     epoch, node_id, fence = lease.epoch, lease.node_id, lease.fence
-                await self._nodes.undrain(epoch, fence=fence)
+                await self._nodes.release_lease(epoch, fence=fence)
                 break
             except QuiesceError as error:
                 if not error.retryable or time.monotonic() >= deadline:
@@ -571,7 +574,7 @@ class BackupRunner:
             "attempt": job.attempt,
             "lease_ms": job.timeouts.lease_ms,
             "drained": job.drains,
-            "drained_why": job.drain_reason,
+            "drain_reason": job.drain_reason,
             "replicas": job.replicas,
             "confirmed": len(job.agreeing),
             "started_ms": job.started_ms,
@@ -588,12 +591,12 @@ def _is_requested_lease(lease: CurrentLease, effect: effects.AcquireLease) -> bo
 
 def _list_serving_states(status: NodeStatus, since_ms: int) -> list[dict[str, Any]]:
     # Start with the state that the node was in when the job began.
-    first_index = max((i for i, change in enumerate(status.history) if change.at_ms <= since_ms), default=0)
+    first_index = max((i for i, change in enumerate(status.state_changes) if change.at_ms <= since_ms), default=0)
     return [
         {
             "state": ServingState.Name(change.state).removeprefix("SERVING_STATE_"),
             "at_ms": change.at_ms,
             "reason": change.reason,
         }
-        for change in status.history[first_index:]
+        for change in status.state_changes[first_index:]
     ]

@@ -45,9 +45,9 @@ class BackupsService(backup_pb2_grpc.BackupsServicer):
                 node_id=candidate.node_id,
                 eligible=candidate.eligible,
                 leads=candidate.is_leader,
-                why=candidate.reason,
+                reason=candidate.reason,
                 drained=candidate.drain,
-                drained_why=candidate.drain_reason,
+                drain_reason=candidate.drain_reason,
             )
             for candidate in await self._jobs.preview_candidates(request)
         ]
@@ -65,7 +65,7 @@ class BackupsService(backup_pb2_grpc.BackupsServicer):
         return job_to_message(await self._jobs.cancel_job(request.job_id, "requested by a client"))
 
     async def Get(self, request: backup_pb2.GetJobRequest, context: Context) -> backup_pb2.Job:
-        """Return a job with its history."""
+        """Return a job with its event log."""
         return job_to_message(await self._jobs.find_job(request.job_id))
 
     async def List(self, request: backup_pb2.ListJobsRequest, context: Context) -> backup_pb2.ListJobsResponse:

@@ -61,7 +61,7 @@ LEASE_HOLDING_STEPS = frozenset(
         BackupStep.SETTLE,
     }
 )
-# A job that keeps failing for days must not fill the database with its history.
+# A job that keeps failing for days must not fill the database with its event log.
 EVENT_LIMIT = 300
 
 
@@ -82,7 +82,7 @@ class Transition:
         self.job = msgspec.structs.replace(self.job, **changes)
 
     def add_event(self, text: str) -> None:
-        """Add a line to the job's history."""
+        """Add a line to the job's event log."""
         events = self.job.events
         if len(events) >= EVENT_LIMIT and self.job.step not in (BackupStep.RELEASE, BackupStep.RETURN):
             return
@@ -90,14 +90,14 @@ class Transition:
         self.update_job(events=(*events, JobEvent(at_ms, self.job.step.value, text)))
 
     def add_event_once(self, text: str) -> None:
-        """Add a line to the job's history, unless the last line is the same."""
+        """Add a line to the job's event log, unless the last line is the same."""
         if not self.job.events or self.job.events[-1].text != text:
             self.add_event(text)
 
     def record_failure(self, failure: JobFailure | None) -> None:
         """Store the failure and the current step. A later attempt may still succeed."""
         if failure is not self.job.failure:
-            self.update_job(failure=failure, failed_at=self.job.step.value if failure is not None else "")
+            self.update_job(failure=failure, failed_step=self.job.step.value if failure is not None else "")
 
     def get_step_timeout_ms(self) -> int:
         """Return the time limit of the current step."""
@@ -152,7 +152,7 @@ class Transition:
 
     def restart_attempt(self) -> None:
         """Start the attempt again. It had no results yet."""
-        self.update_job(node_id=0, transferred=False, epoch=0, fence=0, log_position=None, snapshot_id="")
+        self.update_job(node_id=0, leadership_transferred=False, epoch=0, fence=0, log_position=None, snapshot_id="")
         self.check_repository()
 
     def survey_cluster(self, *, first: bool) -> None:
@@ -188,14 +188,14 @@ class Transition:
 
     def transfer_leadership(self) -> None:
         """Make another node the leader."""
-        effect_id = self._enter_step(BackupStep.TRANSFER, self.job.timeouts.transfer_ms)
+        effect_id = self._enter_step(BackupStep.LEADERSHIP, self.job.timeouts.leadership_transfer_ms)
         self._effects.append(effects.TransferLeadership(effect_id, 0, self.job.node_id))
 
     def acquire_lease(self) -> None:
         """Request the lease."""
         job = self.job
         effect_id = self._enter_step(BackupStep.ACQUIRE, job.timeouts.acquire_ms)
-        self.update_job(lease_requested=True, requested_at=self.now.mono_ms)
+        self.update_job(lease_requested=True, requested_mono_ms=self.now.mono_ms)
         reason, ttl_ms = f"snapshot {job.snapshot_id}", job.timeouts.lease_ms
         owner, keep_serving = self._build_lease_owner(), job.keep_serving
         self._effects.append(effects.AcquireLease(effect_id, 0, job.node_id, owner, reason, ttl_ms, keep_serving))
@@ -209,7 +209,7 @@ class Transition:
     def record_lease_granted(self, epoch: int, baseline: ClientLatency | None) -> None:
         """Record the lease, and the latencies of client calls before the backup."""
         self.update_job(epoch=epoch, fence=0, clients=ClientImpact(baseline))
-        self.record_renewal(self.job.requested_at)
+        self.record_renewal(self.job.requested_mono_ms)
         self.add_event(f"node {self.job.node_id} {self._describe_replica_state()}, epoch {epoch}")
 
     def await_drained(self) -> None:
@@ -303,7 +303,7 @@ class Transition:
         job = self.job
         effect_id = self._allocate_effect_id()
         expires_at = job.lease.expires_at if job.lease is not None else self.now.mono_ms
-        self.update_job(effect_id=effect_id, requested_at=self.now.mono_ms + pause_ms, deadline=expires_at)
+        self.update_job(effect_id=effect_id, requested_mono_ms=self.now.mono_ms + pause_ms, deadline=expires_at)
         ttl_ms, timeout_ms = job.timeouts.lease_ms, job.timeouts.compute_renew_interval_ms()
         self._effects.append(effects.RenewLease(effect_id, job.epoch, ttl_ms, timeout_ms, job.keep_serving, pause_ms))
 
@@ -346,7 +346,7 @@ class Transition:
     def take_over_lease(self, *, pause_ms: int = 0) -> None:
         """Take over the lease. The previous coordinator is refused from then on."""
         effect_id, job = self._enter_or_retry_step(BackupStep.RESUME), self.job
-        self.update_job(requested_at=self.now.mono_ms + pause_ms)
+        self.update_job(requested_mono_ms=self.now.mono_ms + pause_ms)
         self._effects.append(
             effects.TakeOver(effect_id, job.epoch, self._build_lease_owner(), job.timeouts.lease_ms, pause_ms)
         )
@@ -362,7 +362,7 @@ class Transition:
     def record_takeover(self, fence: int) -> None:
         """Record that this coordinator has taken over the lease."""
         self.update_job(fence=fence)
-        self.record_renewal(self.job.requested_at)
+        self.record_renewal(self.job.requested_mono_ms)
         self.add_event(f"node {self.job.node_id} still {self._describe_replica_state()}, epoch {self.job.epoch}")
 
     def _describe_replica_state(self) -> str:
@@ -376,7 +376,7 @@ class Transition:
         if lease is None:
             return
         effect_id = self._allocate_effect_id()
-        self.update_job(lease=replace(lease, renewal_effect_id=effect_id, requested_at=self.now.mono_ms))
+        self.update_job(lease=replace(lease, renewal_effect_id=effect_id, requested_mono_ms=self.now.mono_ms))
         timeout_ms, keep_serving = timeouts.compute_renew_interval_ms(), self.job.keep_serving
         self._effects.append(effects.RenewLease(effect_id, self.job.epoch, timeouts.lease_ms, timeout_ms, keep_serving))
 
@@ -387,10 +387,13 @@ class Transition:
             self.add_event(f"node {self.job.node_id} returns to service: {reason}")
             self.renew_lease()
 
-    def record_renewal(self, requested_at: int) -> None:
-        """Record a renewal. The lease lasts for its full time from `requested_at`, the time of the request."""
+    def record_renewal(self, requested_mono_ms: int) -> None:
+        """Record a renewal. The lease lasts for its full time from `requested_mono_ms`, the time of the request."""
         timeouts = self.job.timeouts
-        expires_at, renew_at = requested_at + timeouts.lease_ms, requested_at + timeouts.compute_renew_interval_ms()
+        expires_at, renew_at = (
+            requested_mono_ms + timeouts.lease_ms,
+            requested_mono_ms + timeouts.compute_renew_interval_ms(),
+        )
         # The renewal in FENCE may finish before an older one. The answer to the older one must not shorten the lease.
         lease = self.job.lease
         self.update_job(lease=HeldLease(self.job.epoch, max(expires_at, lease.expires_at if lease else 0), renew_at))
@@ -424,7 +427,7 @@ class Transition:
         self.update_job(
             attempt=job.attempt + 1,
             node_id=0,
-            transferred=False,
+            leadership_transferred=False,
             epoch=0,
             fence=0,
             log_position=None,
@@ -567,7 +570,7 @@ def end_job_if_pending(transition: Transition) -> bool:
 
 
 # In these steps, a job without a lease has not achieved anything that could be lost.
-_BEFORE_LEASE = frozenset({BackupStep.CHECK, BackupStep.CHOOSE, BackupStep.TRANSFER, BackupStep.ACQUIRE})
+_BEFORE_LEASE = frozenset({BackupStep.CHECK, BackupStep.CHOOSE, BackupStep.LEADERSHIP, BackupStep.ACQUIRE})
 
 
 def handle_lease_found(transition: Transition, response: effects.LeaseFound) -> None:

@@ -24,7 +24,7 @@ from quiesce_core.repository.recovery_point import RecoveryPoint, read_checked_t
 from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.targets import resolve_target
 from quiesce_core.repository.window import compute_window, get_snapshot_position
-from quiesce_core.snapshot.history import build_exact_selector
+from quiesce_core.snapshot.lineage import build_exact_selector
 from quiesce_core.snapshot.manifest import Manifest
 
 # A drill may begin before the archive has reached its snapshot. It waits this long for the missing changes.
@@ -126,7 +126,7 @@ def main() -> None:
         snapshot = repository.read_manifest(task.snapshot_id)
         base_id = prove_snapshot(repository, snapshot, report_progress)
         selector = build_exact_selector(repository.list_snapshots(lambda _: None), snapshot.cluster_id)
-        end = resolve_target(repository, RecoveryTarget(end=True), cluster_id=selector)
+        end = resolve_target(repository, RecoveryTarget(end=True), source_cluster=selector)
         result = ProofResult(base_id, end.SerializeToString())
     except QuiesceError as error:
         result = ProofResult(error_reason=error.reason(), error_fields=error.fields)

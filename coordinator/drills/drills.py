@@ -14,15 +14,15 @@ from coordinator.drills.drill import Drill, DrillOutcome, DrillTimeouts, Running
 from coordinator.drills.temporary_cluster import ScratchDirectory, TemporaryCluster
 from coordinator.repositories.access import Repositories
 from coordinator.state.documents import StoredDocument, define_json_class
-from coordinator.state.runs import RunHistory, RunRecorder
+from coordinator.state.runs import RunRecorder, RunStore
 from quiesce.client import AsyncClient
 from quiesce.errors import DirectoryInUse, DrillRunning, QuiesceError, StaleVersion, Unavailable, UnknownRecord
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import LATEST
 
 log = structlog.get_logger("drill")
 
-MAX_HISTORY = 200
+MAX_ENDED_DRILLS = 200
 RETRY_DELAY_S = 1.0
 READY_TIMEOUT_S = 5.0
 # A running drill updates its document every `HEARTBEAT_INTERVAL_S` seconds. If the last update is older than
@@ -49,7 +49,7 @@ class RestoreDrills:
         clock: returns the time.
         new_id: creates an id.
         owner: the name of this coordinator. It stays the same after a restart.
-        check_is_leader: raises NotLeading if another coordinator runs jobs and drills.
+        check_is_leader: raises CoordinatorNotLeader if another coordinator runs jobs and drills.
     """
 
     def __init__(
@@ -66,7 +66,7 @@ class RestoreDrills:
         check_is_leader: Callable[[], None],
     ) -> None:
         self._client = client
-        self._history = RunHistory(client, DRILLS, max_ended=MAX_HISTORY)
+        self._run_store = RunStore(client, DRILLS, max_ended=MAX_ENDED_DRILLS)
         self._repositories = repositories
         self._scratch = scratch
         self._make_cluster = make_cluster
@@ -79,7 +79,7 @@ class RestoreDrills:
         self._starting_id = ""
         self._running: RunningDrill | None = None
         # Drills whose end is not recorded in the cluster yet.
-        self._unrecorded: dict[str, RunningDrill] = {}
+        self._local_runs: dict[str, RunningDrill] = {}
         self._stopping = False
         self.ready = asyncio.Event()
         # Called when drills have ended, also those of an earlier coordinator.
@@ -98,10 +98,10 @@ class RestoreDrills:
             log.warning("the directory for restore drills cannot be used", error=error.message())
         while True:
             try:
-                await self._history.ensure_class()
-                entries = await self._history.list_newest_first()
+                await self._run_store.ensure_class()
+                entries = await self._run_store.list_newest_first()
                 await self._end_orphaned_drills(entries, include_own=owns_scratch)
-                await self._history.prune(entries)
+                await self._run_store.prune(entries)
                 break
             except QuiesceError:
                 await asyncio.sleep(RETRY_DELAY_S)
@@ -120,14 +120,14 @@ class RestoreDrills:
     ) -> RunningDrill:
         """Start a drill. The drills of policies have an id already, `drill_id`.
 
-        `latest` means the history of this cluster, if the repository has a snapshot of it.
+        `latest` means the lineage of this cluster, if the repository has a snapshot of it.
 
         Raises:
             DuplicateKey: a drill with this id exists.
             DrillRunning: another drill runs, on this or another coordinator.
             UnknownSnapshot, SeveralClusters: `latest` does not name one snapshot.
             Unavailable: the coordinator is not ready, is stopping, or cannot reach the cluster.
-            NotLeading: another coordinator runs drills.
+            CoordinatorNotLeader: another coordinator runs drills.
         """
         self._check_is_leader()
         with contextlib.suppress(TimeoutError):
@@ -157,12 +157,12 @@ class RestoreDrills:
     async def _create_drill(
         self, drill_id: str, repository: str, snapshot_id: str, policy: str, assertions: Sequence[DrillAssertion]
     ) -> RunningDrill:
-        entries = await self._history.list_newest_first()
+        entries = await self._run_store.list_newest_first()
         await self._end_orphaned_drills(entries, include_own=False)
         for entry in entries:
-            if entry.value.running and entry.value.id not in self._unrecorded:
+            if entry.value.running and entry.value.id not in self._local_runs:
                 raise DrillRunning(drill_id=entry.value.id, snapshot_id=entry.value.snapshot_id)
-        await self._history.prune(entries)
+        await self._run_store.prune(entries)
         now_ms = self._clock().unix_ms
         drill = Drill(
             id=drill_id,
@@ -176,7 +176,7 @@ class RestoreDrills:
         # If another coordinator has changed the document, it has ended this drill because the updates stopped for too
         # long.
         recorder = RunRecorder(
-            self._history, await self._history.create(drill), build_conflict_error=lambda _, error: error
+            self._run_store, await self._run_store.create(drill), build_conflict_error=lambda _, error: error
         )
         return RunningDrill(
             drill,
@@ -189,7 +189,7 @@ class RestoreDrills:
         )
 
     async def _run_and_record_drill(self, running: RunningDrill) -> None:
-        self._unrecorded[running.drill.id] = running
+        self._local_runs[running.drill.id] = running
         running.recorder.start()
         running.recorder.lost.add_done_callback(
             lambda lost: None if lost.cancelled() else running.interrupt(lost.result())
@@ -210,11 +210,11 @@ class RestoreDrills:
                 callback()
         # The cluster may be unreachable for a long time. The recorder writes the end as soon as the cluster answers.
         await running.recorder.wait_final_state_written()
-        self._unrecorded.pop(running.drill.id, None)
+        self._local_runs.pop(running.drill.id, None)
 
     def get_running_drill(self, drill_id: str) -> RunningDrill | None:
         """Return a drill that was started here and whose end is not recorded yet."""
-        return self._unrecorded.get(drill_id)
+        return self._local_runs.get(drill_id)
 
     def interrupt(self, drill_id: str, reason: str) -> None:
         """Interrupt a drill if it runs on this coordinator."""
@@ -225,17 +225,17 @@ class RestoreDrills:
         """Return the current state of a drill, or None if the id is unknown. An orphaned drill is ended first."""
         if running := self.get_running_drill(drill_id):
             return running.drill
-        entries = [entry for entry in await self._history.load_all() if entry.value.id == drill_id]
+        entries = [entry for entry in await self._run_store.load_all() if entry.value.id == drill_id]
         await self._end_orphaned_drills(entries, include_own=False)
         return entries[0].value if entries else None
 
     async def list(self, limit: int) -> list[Drill]:
         """Return the latest drills, newest first. Drills whose coordinator is gone are ended first."""
-        entries = await self._history.list_newest_first()
+        entries = await self._run_store.list_newest_first()
         await self._end_orphaned_drills(entries, include_own=False)
-        local_drills = {drill_id: running.drill for drill_id, running in self._unrecorded.items()}
+        local_drills = {drill_id: running.drill for drill_id, running in self._local_runs.items()}
         recorded = [local_drills.pop(entry.value.id, entry.value) for entry in entries]
-        return [*local_drills.values(), *recorded][: min(limit or MAX_HISTORY, MAX_HISTORY)]
+        return [*local_drills.values(), *recorded][: min(limit or MAX_ENDED_DRILLS, MAX_ENDED_DRILLS)]
 
     async def _end_orphaned_drills(self, entries: Sequence[StoredDocument[Drill]], *, include_own: bool) -> None:
         """End drills whose coordinator is gone. With `include_own`, also this coordinator's from before its restart."""
@@ -243,11 +243,11 @@ class RestoreDrills:
         for entry in entries:
             drill = entry.value
             orphaned = (include_own and drill.owner == self._owner) or drill.seen_ms < now_ms - HEARTBEAT_TIMEOUT_MS
-            if not drill.running or not orphaned or drill.id in self._unrecorded:
+            if not drill.running or not orphaned or drill.id in self._local_runs:
                 continue
             log.warning("a restore drill was interrupted because its coordinator ended", id=drill.id, step=drill.step)
             with contextlib.suppress(StaleVersion, UnknownRecord):
-                await self._history.compare_and_set(
+                await self._run_store.compare_and_set(
                     entry,
                     drill.with_outcome(DrillOutcome.INTERRUPTED, drill.build_step_error(_ORPHANED_DETAIL), now_ms),
                 )
@@ -257,11 +257,11 @@ class RestoreDrills:
         self._stopping = True
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                for running in list(self._unrecorded.values()):
+                for running in list(self._local_runs.values()):
                     running.interrupt(running.drill.build_step_error("the coordinator was stopped"))
                     if running.task is not None:
                         await asyncio.wait([running.task])
-        for running in list(self._unrecorded.values()):
+        for running in list(self._local_runs.values()):
             running.recorder.stop()
             if running.task is not None:
                 running.task.cancel()

@@ -39,7 +39,7 @@ from quiesce_core.daemon.child_process import ChildCommand, describe_exit_code, 
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.snapshot import Manifest
-from quiesce_core.snapshot.history import generate_cluster_id
+from quiesce_core.snapshot.lineage import generate_cluster_id
 
 _LOCK_FILE = "drills.lock"
 # Remove only directories with this prefix: the user may have named a directory with other files in it.

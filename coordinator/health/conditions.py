@@ -76,7 +76,7 @@ class ConditionKind(StrEnum):
     SNAPSHOT_MISSING = "snapshot-missing", Topic.REPOSITORIES
     SNAPSHOT_DAMAGED = "snapshot-damaged", Topic.REPOSITORIES
     CHECK_FAILED = "check-failed", Topic.REPOSITORIES
-    OTHER_HISTORY = "other-history", Topic.REPOSITORIES
+    OTHER_LINEAGE = "other-lineage", Topic.REPOSITORIES
     KIT_OUTDATED = "kit-outdated", Topic.KIT
 
     topic: Topic

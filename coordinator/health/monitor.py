@@ -83,7 +83,7 @@ class HealthMonitor(ConditionsServicer):
         list_repositories: asks the repositories for their states, except those with the given names.
         read_spaces: returns the free space by the name of the repository.
         checks: has the results of the checks of repositories.
-        histories: knows whether an archive has diverged.
+        lineage_checker: knows whether an archive has diverged.
         expected_policies: the names of the policies that have a heartbeat.
         databases_without_backup: the names of the databases that need no policy.
         get_diverged_nodes: returns the nodes that differed in their last verification.
@@ -107,7 +107,7 @@ class HealthMonitor(ConditionsServicer):
         list_repositories: Callable[[Collection[str]], Awaitable[Sequence[RepositoryStatus]]],
         read_spaces: Callable[[], Awaitable[Mapping[str, RepositorySpace]]],
         checks: RepositoryMonitor,
-        histories: LineageChecker,
+        lineage_checker: LineageChecker,
         expected_policies: Collection[str],
         databases_without_backup: Collection[str],
         get_diverged_nodes: Callable[[], Collection[int]],
@@ -129,7 +129,7 @@ class HealthMonitor(ConditionsServicer):
             "archive": ArchiveStateStore(client).load_state,
             "inventories": checks.load_inventories,
             "windows": checks.load_windows,
-            "diverged_archive": histories.load_diverged_location,
+            "diverged_archive": lineage_checker.load_diverged_location,
             "spaces": read_spaces,
         }
         self._costly_readers: dict[str, Callable[[], Awaitable[Any]]] = {

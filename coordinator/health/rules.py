@@ -138,10 +138,10 @@ def _check_serving(status: NodeStatus) -> Iterator[Condition]:
                 "If its owner no longer needs it, return it to service.", f"quiesce nodes undrain {node}",
                 f"{lease.owner}: {lease.reason}",
             )  # fmt: skip
-    elif not status.history or status.clock_ms - status.history[-1].at_ms > _MAX_CATCH_UP_MS:
+    elif not status.state_changes or status.clock_ms - status.state_changes[-1].at_ms > _MAX_CATCH_UP_MS:
         yield Condition(
             Kind.NODE_NOT_SERVING, str(node), _WARNING, f"Node {node} does not serve clients.",
-            "Read the log of the node.", detail=status.history[-1].reason if status.history else "",
+            "Read the log of the node.", detail=status.state_changes[-1].reason if status.state_changes else "",
         )  # fmt: skip
 
 

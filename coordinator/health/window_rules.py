@@ -23,7 +23,7 @@ def format_run_command(policy: BackupPolicy) -> str:
 
 
 def _format_accept_command(repository: str) -> str:
-    return shlex.join(["quiesce", "snapshots", "new-history", "--repository", repository])
+    return shlex.join(["quiesce", "snapshots", "new-lineage", "--repository", repository])
 
 
 def check_windows(state: HealthState) -> Iterator[Condition]:
@@ -33,7 +33,7 @@ def check_windows(state: HealthState) -> Iterator[Condition]:
         yield Condition(
             Kind.ARCHIVE_DIVERGED, "", _ERROR, "The cluster was set back, so its backups have stopped.",
             f"To get the lost writes back, restore with `--at end --repository {repository}`: docs/guide/disaster.md. "
-            "To continue with the present data, confirm a new history. Both histories stay restorable.",
+            "To continue with the present data, confirm a new lineage. Both lineages stay restorable.",
             _format_accept_command(repository),
             f"The archive in {location} has changes that the cluster lacks",
         )  # fmt: skip
@@ -103,10 +103,10 @@ def check_inventories(state: HealthState) -> Iterator[Condition]:
             )  # fmt: skip
         if inventory.strangers:
             yield Condition(
-                Kind.OTHER_HISTORY, name, _WARNING,
+                Kind.OTHER_LINEAGE, name, _WARNING,
                 f"Repository {name} also has backups of cluster {', '.join(inventory.strangers)}, which has run beside "
                 "this one after a restore.",
                 "Stop that cluster, or give it another repository. Then accept it. As long as its backups are there, "
-                "a restore needs --cluster-id.",
+                "a restore needs --source-cluster.",
                 _format_accept_command(name),
             )  # fmt: skip

@@ -18,7 +18,7 @@ from coordinator.recovery.model import RECOVERY_JOBS, RecoveryJob, error_from_me
 from coordinator.recovery.process import RecoveryProcesses
 from coordinator.state.documents import StoredDocument
 from coordinator.state.leadership import Leadership
-from coordinator.state.runs import ProgressFeed, RunHistory, RunRecorder
+from coordinator.state.runs import ProgressFeed, RunRecorder, RunStore
 from quiesce.client import AsyncClient
 from quiesce.client.recoveries import RECOVERY_ID_PREFIX
 from quiesce.errors import (
@@ -53,7 +53,7 @@ from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.recovery.hidden import (
     drop_hidden_databases,
     format_hidden_name,
-    get_target,
+    get_target_database,
     is_whole_database,
     list_hidden_names,
     settle_attempts,
@@ -67,7 +67,7 @@ from quiesce_core.server.shares import (
     Slot,
     interleave_by_owner,
 )
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import LATEST
 
 log = structlog.get_logger("recovery")
@@ -104,7 +104,7 @@ class RecoveryJobs:
         new_id: Callable[[], str],
     ) -> None:
         self._client = client
-        self._history = RunHistory(client, RECOVERY_JOBS, max_ended=MAX_ENDED_RECOVERIES)
+        self._run_store = RunStore(client, RECOVERY_JOBS, max_ended=MAX_ENDED_RECOVERIES)
         self._processes = processes
         self._leadership = leadership
         self._clock_ms = clock_ms
@@ -150,26 +150,26 @@ class RecoveryJobs:
         """Continue each running job that has no runner here. Return all jobs. The caller holds the lock."""
         # A job that ends during the read is no orphan.
         own_ids = set(self._runners)
-        entries = await self._history.list_newest_first()
+        entries = await self._run_store.list_newest_first()
         for entry in entries:
             if entry.value.running and entry.value.id not in own_ids:
                 self._leadership.check_is_leader()
                 log.warning("continuing an interrupted recovery", job=entry.value.id)
-                await self._history.compare_and_set(
+                await self._run_store.compare_and_set(
                     entry, entry.value.with_fields(attempts=entry.value.message.attempts + 1)
                 )
                 # The job was admitted before. Its user's roles are unknown here, so it leaves the reserve free.
                 slot = Slot(self._job_slots, SOLE_USER._replace(name=entry.value.message.user or SOLE_USER.name))
                 self._job_slots.set_amount(slot, 1)
                 self._start_runner(entry, slot)
-        await self._history.prune(interleave_by_owner(entries, lambda entry: entry.value.message.user))
+        await self._run_store.prune(interleave_by_owner(entries, lambda entry: entry.value.message.user))
         return [entry.value for entry in entries]
 
     async def start(self, request: RecoverRequest, user: str) -> str:
         """Start a job and return its id. If the same request has started a job before, return the id of that one.
 
         Raises:
-            NotLeading: another coordinator runs the jobs.
+            CoordinatorNotLeader: another coordinator runs the jobs.
             RecoveryRefused: the caller has used up its share of the recoveries, or one writes the same database.
             RequestIdReused: a different request has the same id.
             QuiesceError: the errors of `RecoveryProcesses.choose_snapshot`.
@@ -180,17 +180,17 @@ class RecoveryJobs:
             return earlier.id
         resolved = await self._resolve(request, user)
         with await self._lock_starts():
-            await self._history.ensure_class()
+            await self._run_store.ensure_class()
             jobs = await self._take_over_jobs()
             if (earlier := _find_by_request_id(jobs, request, user)) is not None:
                 return earlier.id
             for job in jobs:
-                if job.running and get_target(job.message.request) == get_target(resolved):
-                    raise RecoveryRefused(detail=f"{job.id} writes database `{get_target(resolved)}`")
+                if job.running and get_target_database(job.message.request) == get_target_database(resolved):
+                    raise RecoveryRefused(detail=f"{job.id} writes database `{get_target_database(resolved)}`")
             recovery = self._build_recovery(resolved, user, jobs, id=RECOVERY_ID_PREFIX + self._new_id())
             slot = self._job_slots.acquire(PRINCIPAL.get())
             try:
-                entry = await self._leadership.create_fenced_document(self._history, RecoveryJob(recovery))
+                entry = await self._leadership.create_fenced_document(self._run_store, RecoveryJob(recovery))
             except BaseException:
                 slot.release()
                 raise
@@ -206,7 +206,7 @@ class RecoveryJobs:
             yield self._build_recovery(resolved, user, await self.list())
 
     def check_is_leader(self) -> None:
-        """Raise NotLeading if another coordinator runs the jobs."""
+        """Raise CoordinatorNotLeader if another coordinator runs the jobs."""
         self._leadership.check_is_leader()
 
     async def _resolve(self, request: RecoverRequest, user: str) -> RecoverRequest:
@@ -228,7 +228,7 @@ class RecoveryJobs:
         )
 
     def _start_runner(self, entry: StoredDocument[RecoveryJob], slot: Slot) -> None:
-        runner = RecoveryRunner(entry, self._history, self._client, self._processes, self._clock_ms)
+        runner = RecoveryRunner(entry, self._run_store, self._client, self._processes, self._clock_ms)
         self._runners[runner.job.id] = runner
         release_upload = self._processes.uploads.take_for_job(runner.job.message.request.upload_id)
 
@@ -246,7 +246,7 @@ class RecoveryJobs:
 
         Raises:
             UnknownJob: no job has this id.
-            NotLeading, JobTakenOver: another coordinator runs the job.
+            CoordinatorNotLeader, JobTakenOver: another coordinator runs the job.
         """
         if job_id not in self._runners and (await self.find(job_id)).running:
             with await self._lock_starts():
@@ -274,7 +274,7 @@ class RecoveryJobs:
 
     async def list(self) -> list[RecoveryJob]:
         """Return the jobs, newest first. Only those that run here have their progress."""
-        jobs = [entry.value for entry in await self._history.list_newest_first()]
+        jobs = [entry.value for entry in await self._run_store.list_newest_first()]
         return [self._runners[job.id].job if job.running and job.id in self._runners else job for job in jobs]
 
 
@@ -304,7 +304,7 @@ def _find_unfinished_job(jobs: list[RecoveryJob], request: RecoverRequest) -> Re
     """Return the unfinished job that a request continues. `jobs` begin with the newest."""
 
     def identify_part(request: RecoverRequest) -> tuple[object, ...]:
-        return request.snapshot_id, request.point.position, get_target(request), request.selection
+        return request.snapshot_id, request.point.position, get_target_database(request), request.selection
 
     for job in (job.message for job in jobs if identify_part(job.message.request) == identify_part(request)):
         if job.state == RECOVERY_STATE_SUCCEEDED:
@@ -322,7 +322,7 @@ class RecoveryRunner:
     def __init__(
         self,
         entry: StoredDocument[RecoveryJob],
-        history: RunHistory[RecoveryJob],
+        run_store: RunStore[RecoveryJob],
         client: AsyncClient,
         processes: RecoveryProcesses,
         clock_ms: Callable[[], int],
@@ -330,7 +330,7 @@ class RecoveryRunner:
         self.job = entry.value
         self.feed: ProgressFeed[RecoveryJob] = ProgressFeed()
         self._document = entry.rid
-        self._recorder = RunRecorder(history, entry, build_conflict_error=lambda job, _: JobTakenOver(job_id=job.id))
+        self._recorder = RunRecorder(run_store, entry, build_conflict_error=lambda job, _: JobTakenOver(job_id=job.id))
         self._client = client
         self._processes = processes
         self._clock_ms = clock_ms

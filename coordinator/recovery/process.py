@@ -14,11 +14,11 @@ import msgspec
 import structlog
 
 from coordinator.backup.lineage import LineageChecker
+from coordinator.orientdb.process import Spool
 from coordinator.recovery.model import RecoverySource, RecoveryTask
 from coordinator.recovery.uploads import SnapshotUploads
 from coordinator.repositories.access import Repositories
 from coordinator.snapshots.statements import StatementSearch
-from coordinator.transfer.process import Spool
 from quiesce.errors import PartOfOtherDatabase, RecoveryInterrupted, RecoveryTooLarge, SeveralClusters
 from quiesce.limits import RECOVERIES, RECOVERY_S
 from quiesce.records import RID
@@ -29,7 +29,7 @@ from quiesce_core.daemon.child_process import ChildCommand, describe_exit_code
 from quiesce_core.repository.protection import Protection
 from quiesce_core.server.daemon_certificate import ON_BEHALF_OF_VARIABLE
 from quiesce_core.server.shares import AdmissionController
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import LATEST, Manifest
 
 log = structlog.get_logger("recovery")
@@ -47,7 +47,7 @@ class RecoveryProcesses:
     Args:
         cluster: the addresses of the nodes.
         repositories: the repositories.
-        histories: knows which snapshots are no earlier states of the cluster.
+        lineage_checker: knows which snapshots are no earlier states of the cluster.
         statements: finds the statement of an undo.
         locate: returns the address of the repository that a request names.
         directory: gets a directory for each process, and the uploaded files.
@@ -60,7 +60,7 @@ class RecoveryProcesses:
         *,
         cluster: Sequence[str],
         repositories: Repositories,
-        histories: LineageChecker,
+        lineage_checker: LineageChecker,
         statements: StatementSearch,
         locate: Callable[[str], str],
         directory: Path,
@@ -70,12 +70,14 @@ class RecoveryProcesses:
     ) -> None:
         self._cluster = list(cluster)
         self._repositories = repositories
-        self._histories = histories
+        self._lineage_checker = lineage_checker
         self._statements = statements
         self._locate = locate
-        self._spool = Spool(directory / "processes", admission, "recovery", max_bytes=0, max_transfers=_MAX_DIRECTORIES)
+        self._spool = Spool(
+            directory / "processes", admission, "recovery", max_bytes=0, max_directories=_MAX_DIRECTORIES
+        )
         self.uploads = SnapshotUploads(
-            Spool(directory / "uploads", admission, "upload", max_bytes=max_bytes, max_transfers=_MAX_UPLOADS)
+            Spool(directory / "uploads", admission, "upload", max_bytes=max_bytes, max_directories=_MAX_UPLOADS)
         )
         self.stall_s = stall_s
 
@@ -103,19 +105,19 @@ class RecoveryProcesses:
                 location,
                 request.at,
                 snapshot_id=snapshot_id,
-                cluster_id=request.cluster_id,
+                source_cluster=request.source_cluster,
                 lineage=lineage,
                 database=request.database,
             )
             request.point.CopyFrom(point)
             manifest = await self._repositories.find_manifest(location, point.snapshot_id)
-        elif snapshot_id == LATEST and not request.cluster_id:
+        elif snapshot_id == LATEST and not request.source_cluster:
             manifest = await self._repositories.find_manifest(location, LATEST, lineage=lineage)
             if manifest.cluster_id != lineage.cluster_id and not request.HasField("selection"):
                 manifest = await self._choose_latest_of_ancestor(location, lineage, manifest)
         else:
-            manifest = await self._repositories.find_manifest(location, snapshot_id, request.cluster_id)
-        if request.HasField("selection") and await self._histories.is_abandoned(
+            manifest = await self._repositories.find_manifest(location, snapshot_id, request.source_cluster)
+        if request.HasField("selection") and await self._lineage_checker.is_abandoned(
             manifest, with_changes=request.HasField("at")
         ):
             detail = "the cluster was set back to a state before the snapshot"

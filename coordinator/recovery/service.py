@@ -10,10 +10,10 @@ import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator
 from pathlib import Path
 
+from coordinator.orientdb.streams import FileCall
 from coordinator.recovery.jobs import RecoveryJobs
 from coordinator.recovery.model import RecoveryJob, error_from_message, hide_record_values
 from coordinator.recovery.process import RecoveryProcesses
-from coordinator.transfer.streams import FileCall
 from quiesce.errors import InvalidRequest, UnknownJob
 from quiesce.limits import REQUEST_ID_CHARACTERS, REQUEST_TEXT, UNDO_STATEMENTS, UPLOAD_S
 from quiesce.records.changes import ChangePosition, format_statement_id, format_statement_ids
@@ -34,7 +34,7 @@ from quiesce.v1.recovery_pb2 import (
     UploadRequest,
     UploadResponse,
 )
-from quiesce_core.recovery.hidden import get_target, is_whole_database
+from quiesce_core.recovery.hidden import get_target_database, is_whole_database
 from quiesce_core.schema.changes import check_database_name
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, require_right
@@ -145,9 +145,9 @@ def build_audit_entry(recovery: Recovery) -> AuditEntry:
         "undo": format_statement_ids(request.undo.resolved.ids),
         "statement": format_statement_id(statement_id) if (statement_id := recovery.report.statement_id) else "",
         "database": request.database,
-        "target": get_target(request),
+        "target": get_target_database(request),
         "records": str(recovery.report.records or ""),
-        "replaced": recovery.report.whole.replaced_database,
+        "replaced": recovery.report.whole_database.replaced_database,
     }
     return AuditEntry(
         chain=AUDIT_CHAIN_CALLS,
@@ -167,12 +167,12 @@ def _validate_request(request: RecoverRequest) -> None:
     elif not request.database:
         raise InvalidRequest(detail="the database name is missing")
     else:
-        check_database_name(get_target(request))
-    if SYSTEM in (request.database, request.target):
+        check_database_name(get_target_database(request))
+    if SYSTEM in (request.database, request.target_database):
         raise InvalidRequest(detail=f"database `{SYSTEM}` belongs to the coordinators, and cannot be recovered")
     if len(request.request_id) > REQUEST_ID_CHARACTERS:
         raise InvalidRequest(detail=f"request_id is longer than {REQUEST_ID_CHARACTERS} characters")
-    if request.upload_id and (request.repository or request.cluster_id or request.HasField("at")):
+    if request.upload_id and (request.repository or request.source_cluster or request.HasField("at")):
         raise InvalidRequest(detail="a file has one snapshot, so it takes no repository, no cluster id and no target")
     if request.on_conflict not in OnConflict.values():
         raise InvalidRequest(detail=f"on_conflict has the unknown value {request.on_conflict}")
@@ -200,7 +200,15 @@ def _validate_undo(request: RecoverRequest) -> None:
         raise InvalidRequest(detail=f"the undo has {count:,} statements, and the limit is {UNDO_STATEMENTS:,}")
     undo.ClearField("resolved")
     for field, _ in request.ListFields():
-        if field.name in ("snapshot_id", "target", "replace", "selection", "cluster_id", "upload_id", "at"):
+        if field.name in (
+            "snapshot_id",
+            "target_database",
+            "replace",
+            "selection",
+            "source_cluster",
+            "upload_id",
+            "at",
+        ):
             raise InvalidRequest(detail=f"an undo takes no `{field.name}`")
 
 
@@ -216,7 +224,7 @@ def _may_read() -> bool:
 
 def _is_visible(job: RecoveryJob) -> bool:
     caller, request = CALLER.get(), job.message.request
-    return caller is None or all(map(caller.can_use_database, (request.database, get_target(request))))
+    return caller is None or all(map(caller.can_use_database, (request.database, get_target_database(request))))
 
 
 def _redact(job: RecoveryJob) -> Recovery:

@@ -8,8 +8,8 @@ import secrets
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
+from coordinator.orientdb.process import Spool, SpoolDirectory
 from coordinator.recovery.model import RecoverySource
-from coordinator.transfer.process import Spool, TransferDirectory
 from quiesce.errors import UploadGone
 
 
@@ -19,7 +19,7 @@ class SnapshotUpload:
 
     id: str
     user: str
-    directory: TransferDirectory
+    directory: SpoolDirectory
     source: RecoverySource
     resources: contextlib.ExitStack
     holder_count: int = 0

@@ -58,7 +58,7 @@ from quiesce_core.server.daemon_certificate import get_process_certificate
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController
 from quiesce_core.snapshot import Manifest, decode_manifest
 from quiesce_core.snapshot.containers import MalformedObject
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import PolicyDocument
 
 log = structlog.get_logger()
@@ -203,8 +203,8 @@ class SnapshotOrigin(NamedTuple):
     manual_run: bool = False
     # Calendar time in Unix milliseconds; 0: unknown. The draft has log time, which stays ahead after wrong clocks.
     taken_ms: int = 0
-    # The fields of the manifest that say to which history it belongs.
-    history: Mapping[str, object] = {}
+    # The fields of the manifest that say to which lineage it belongs.
+    lineage_fields: Mapping[str, object] = {}
 
 
 class _Inspection(NamedTuple):
@@ -393,7 +393,7 @@ class Repositories:
         )
 
         def write_manifest() -> None:
-            manifest = msgspec.structs.replace(decode_draft(draft), **origin.history)
+            manifest = msgspec.structs.replace(decode_draft(draft), **origin.lineage_fields)
             if manifest.log_position.epoch != epoch:
                 raise LeaseLost(epoch=manifest.log_position.epoch)
             position = manifest.log_position
@@ -448,12 +448,12 @@ class Repositories:
         )
 
     async def get_snapshot_details(
-        self, location: str, snapshot_id: str, cluster_id: str = "", *, with_window: bool = False
+        self, location: str, snapshot_id: str, source_cluster: str = "", *, with_window: bool = False
     ) -> snapshot_pb2.SnapshotDetails:
         """Return a snapshot with its manifest; see `find_snapshot`."""
 
         def read_details(repository: Repository) -> snapshot_pb2.SnapshotDetails:
-            resolved_id = find_snapshot(repository, snapshot_id, cluster_id).snapshot_id
+            resolved_id = find_snapshot(repository, snapshot_id, source_cluster).snapshot_id
             manifest, data = repository.read_manifest_bytes(resolved_id)
             [summary] = summarise_snapshots(repository, [manifest])
             end_ms = compute_window(repository).find_sole_base_end_ms(manifest) if with_window else 0
@@ -462,11 +462,11 @@ class Repositories:
         return await self._threads.run_with_repository(location, read_details)
 
     async def find_manifest(
-        self, location: str, snapshot_id: str, cluster_id: str = "", lineage: Lineage | None = None
+        self, location: str, snapshot_id: str, source_cluster: str = "", lineage: Lineage | None = None
     ) -> Manifest:
         """Return the manifest of a snapshot; see `find_snapshot`."""
         return await self._threads.run_with_repository(
-            location, lambda repository: find_snapshot(repository, snapshot_id, cluster_id, lineage)
+            location, lambda repository: find_snapshot(repository, snapshot_id, source_cluster, lineage)
         )
 
     async def has_archive(self, location: str, cluster_id: str) -> bool:

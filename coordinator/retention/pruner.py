@@ -16,7 +16,7 @@ from typing import NamedTuple, TypeVar
 
 import structlog
 
-from coordinator.backup.lineage import HistoryDecisions
+from coordinator.backup.lineage import LineageDecisions
 from coordinator.repositories.access import RepositoryThreads
 from coordinator.retention.planning import RetentionCandidate, SnapshotDecision, plan_retention
 from coordinator.schedule.policies import BackupPolicy, RetentionSettings, RunKind
@@ -62,7 +62,7 @@ class SnapshotOwner:
     cluster_id: str
     policy: str
     rules: RetentionSettings
-    decisions: HistoryDecisions = field(default_factory=HistoryDecisions)
+    decisions: LineageDecisions = field(default_factory=LineageDecisions)
     # The length of the recovery window. 0: no continuous backup.
     window_ms: int = 0
 
@@ -208,7 +208,7 @@ def remove_expired_snapshot(
 
 
 CHECK_INTERVAL_S = 60.0
-# A policy's history is short, so it lists this many removals. The log has all of them.
+# A policy's event log is short, so it lists this many removals. The log has all of them.
 _MAX_LISTED_REMOVALS = 10
 # A second site that hangs must not make `quiesce snapshots pin` fail.
 _COPY_PINS_TIMEOUT_S = 3.0
@@ -241,7 +241,7 @@ class Pruner:
     Args:
         policies: the policies of the cluster.
         cluster_id: returns the cluster's id, or None before the cluster was reached.
-        load_decisions: returns what operators have decided about snapshots of other histories.
+        load_decisions: returns what operators have decided about snapshots of other lineages.
         threads: runs calls to repositories.
         clock: returns Unix milliseconds.
         cluster_clock: returns the Unix milliseconds that the clocks of most nodes have reached; 0: unknown.
@@ -255,7 +255,7 @@ class Pruner:
         *,
         policies: PolicyStore,
         cluster_id: Callable[[], str | None],
-        load_decisions: Callable[[], Awaitable[HistoryDecisions]],
+        load_decisions: Callable[[], Awaitable[LineageDecisions]],
         threads: RepositoryThreads,
         clock: Callable[[], int],
         cluster_clock: Callable[[], Awaitable[int]],
@@ -469,7 +469,7 @@ class Pruner:
         ][:_MAX_LISTED_REMOVALS]
         if result.removed_change_files:
             lines.append(f"{format_amount(result.removed_change_files, 'change files')} deleted: no restore needs them")
-        with wrap_errors_after_change("Snapshots were deleted", happened=bool(result.removed)):
+        with wrap_errors_after_change("Snapshots were deleted", has_changed=bool(result.removed)):
             await self._add_policy_events(policy_name, lines)
             if last_error is None:
                 await self._policies.update_policy(policy_name, self._mark_retained)
@@ -500,7 +500,7 @@ class Pruner:
         # Remove the oldest snapshots first. After an interruption, the newer ones are still there.
         for decision in reversed(decisions):
             action = "keep" if decision.keep else "remove"
-            log.info(action, policy=policy.spec.name, snapshot=decision.snapshot_id, why="; ".join(decision.reasons))
+            log.info(action, policy=policy.spec.name, snapshot=decision.snapshot_id, reason="; ".join(decision.reasons))
             if not decision.keep:
                 await self._prune_snapshot(location, policy, decision.snapshot_id, kept_ids, now_ms, result)
         owner = await self._build_owner(policy)
@@ -537,7 +537,7 @@ class Pruner:
         except QuiesceError as error:
             result.refused[snapshot_id] = error.message()
         if snapshot_id in result.refused:
-            log.warning("snapshot not deleted", snapshot=snapshot_id, why=result.refused[snapshot_id])
+            log.warning("snapshot not deleted", snapshot=snapshot_id, reason=result.refused[snapshot_id])
 
     async def collect_garbage(
         self, location: str, *, grace_ms: int | None = None, dry_run: bool = False

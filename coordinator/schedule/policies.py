@@ -262,7 +262,7 @@ class CopyState:
 
 @dataclass(frozen=True, slots=True)
 class PolicyEvent:
-    """A line of a policy's history."""
+    """A line of a policy's event log."""
 
     at_ms: int
     text: str
@@ -379,7 +379,7 @@ class BackupPolicy:
         return self.retained_ms < self.backups.last_success_ms or not 0 <= now_ms - self.retained_ms < DAY_MS
 
     def with_spec(self, spec: BackupPolicySpec, now_ms: int, changed_fields: str) -> BackupPolicy:
-        """Return the policy with other settings. Its history and a running job stay.
+        """Return the policy with other settings. Its event log and a running job stay.
 
         Times before the change do not count as missed under the new schedule.
         """
@@ -417,7 +417,7 @@ class BackupPolicy:
         )
 
     def with_event(self, now_ms: int, text: str) -> BackupPolicy:
-        """Return the policy with another line in its history, unless the last line is the same."""
+        """Return the policy with another line in its event log, unless the last line is the same."""
         if self.events and self.events[-1].text == text:
             return self
         return replace(self, events=(*self.events, PolicyEvent(now_ms, text))[-EVENT_LIMIT:])

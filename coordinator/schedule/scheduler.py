@@ -247,11 +247,11 @@ class Scheduler:
     async def start_manual_backup(self, policy_name: str, reason: str = "") -> BackupPolicy:
         """Start a manual backup. If a backup of the policy is running, the new one waits for its end.
 
-        `reason` goes into the history of the policy.
+        `reason` goes into the event log of the policy.
 
         Raises:
             UnknownPolicy: no policy has this name.
-            NotLeading: another coordinator runs the jobs.
+            CoordinatorNotLeader: another coordinator runs the jobs.
         """
         self._jobs.check_is_leader()
         now_ms = self._clock()
@@ -271,7 +271,7 @@ class Scheduler:
             UnknownPolicy: no policy has this name.
             UnknownSnapshot: the policy has no snapshot yet.
             DrillRunning: a drill of the policy is already running.
-            NotLeading: another coordinator runs the drills.
+            CoordinatorNotLeader: another coordinator runs the drills.
         """
         self._jobs.check_is_leader()
         now_ms = self._clock()

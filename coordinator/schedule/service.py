@@ -324,7 +324,7 @@ class PoliciesService(PoliciesServicer):
         request: policy_pb2.ListPoliciesRequest,
         context: Context,  # noqa: ARG002
     ) -> policy_pb2.ListPoliciesResponse:
-        """List the policies by name, without their histories."""
+        """List the policies by name, without their event logs."""
         policies = [self._to_message(replace(entry.value, events=())) for entry in await self._policies.list_policies()]
         page_items, token = paginate(request, policies, lambda policy: policy.spec.name)
         return policy_pb2.ListPoliciesResponse(policies=page_items, next_page_token=token)

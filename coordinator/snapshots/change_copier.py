@@ -53,7 +53,7 @@ class ChangeCopier:
     Args:
         known_repositories: what the cluster remembers about its repositories.
         policies: the policies of the cluster.
-        histories: knows the present timeline of the cluster.
+        lineage_checker: knows the present timeline of the cluster.
         on_stored: gets the address of a repository, and the header of each file that was copied to it.
         read_change_log: returns the state of the cluster's change log.
         clock: returns Unix milliseconds.
@@ -66,7 +66,7 @@ class ChangeCopier:
         *,
         known_repositories: KnownRepositories,
         policies: PolicyStore,
-        histories: LineageChecker,
+        lineage_checker: LineageChecker,
         on_stored: Callable[[str, ChangeFileHeader], None],
         read_change_log: Callable[[], Awaitable[ChangeLogStatus]],
         clock: Callable[[], int],
@@ -74,7 +74,7 @@ class ChangeCopier:
         throttle: Throttle,
     ) -> None:
         self._policies = policies
-        self._histories = histories
+        self._lineage_checker = lineage_checker
         self._on_stored = on_stored
         self._read_change_log = read_change_log
         self._clock = clock
@@ -89,7 +89,7 @@ class ChangeCopier:
     def reset_backoff(self) -> None:
         """Copy now, also after failures: their cause may be gone."""
         for progress in self._progress.values():
-            # After a new history, the positions begin lower.
+            # After a new lineage, the positions begin lower.
             progress.due_ms, progress.position = 0, ChangePosition(0)
         self._wake_event.set()
 
@@ -120,7 +120,7 @@ class ChangeCopier:
             return _POLICY_CHECK_INTERVAL_S
         change_log = await self._read_change_log()
         archived, last_change = map(ChangePosition.from_message, (change_log.archived, change_log.last))
-        # The first copy of a snapshot creates the target, and checks its protection and its history.
+        # The first copy of a snapshot creates the target, and checks its protection and its lineage.
         for repository in policy.retention_repositories[1:]:
             state = policy.get_copy_state(repository)
             progress = self._progress.setdefault((repository, state.repository_id), _CopyProgress())
@@ -158,7 +158,7 @@ class ChangeCopier:
     async def _copy_files(self, policy: BackupPolicy, repository: str) -> ChangePosition | None:
         """Copy all missing files, and return the position that the target has reached."""
         source, target = self._locate(policy.spec.repository_names[0]), self._locate(repository)
-        timeline_id, loop = await self._histories.fetch_timeline_id(), asyncio.get_running_loop()
+        timeline_id, loop = await self._lineage_checker.fetch_timeline_id(), asyncio.get_running_loop()
         original = await self._threads.run_with_repository(source, lambda opened: Archive(opened, timeline_id))
 
         def copy_new_files(opened: Repository) -> ChangePosition | None:
@@ -171,7 +171,7 @@ class ChangeCopier:
                 return await self._threads.run_with_repository(target, copy_new_files, source=source)
             except ArchiveDiverged:
                 # The first repository was set back with the nodes, so only the copy has the lost writes.
-                await self._histories.record_divergence(timeline_id, target)
+                await self._lineage_checker.record_divergence(timeline_id, target)
                 raise
 
 

@@ -79,7 +79,7 @@ class Copier:
         known_repositories: what the cluster remembers about its repositories.
         policies: the policies of the cluster.
         cluster_id: returns the cluster's id, or None before the cluster was reached.
-        histories: says whether the cluster may add snapshots to a repository.
+        lineage_checker: says whether the cluster may add snapshots to a repository.
         clock: returns Unix milliseconds.
         locate: returns the address of a repository that a policy names.
         rate_limit: the maximum bytes per second of all copies together; 0: no limit.
@@ -91,7 +91,7 @@ class Copier:
         known_repositories: KnownRepositories,
         policies: PolicyStore,
         cluster_id: Callable[[], str | None],
-        histories: LineageChecker,
+        lineage_checker: LineageChecker,
         clock: Callable[[], int],
         locate: Callable[[str], str],
         rate_limit: int = 0,
@@ -99,7 +99,7 @@ class Copier:
         self._known_repositories = known_repositories
         self._policies = policies
         self._cluster_id = cluster_id
-        self._histories = histories
+        self._lineage_checker = lineage_checker
         self._clock = clock
         self._locate = locate
         self.throttle = Throttle(rate_limit)
@@ -232,7 +232,7 @@ class Copier:
 
         Raises:
             DamagedObject, SnapshotExists: a snapshot cannot be copied. All others are.
-            HistoryConflict: the target has snapshots of this name from another history.
+            LineageConflict: the target has snapshots of this name from another lineage.
             QuiesceError: a repository cannot be used.
         """
         state = policy.get_copy_state(repository)
@@ -242,9 +242,9 @@ class Copier:
         )
         if state.is_for_other_repository(target_protection.id):
             state = CopyState(repository)
-        await self._histories.check_history_conflicts(target, self._threads)
+        await self._lineage_checker.check_lineage_conflicts(target, self._threads)
         # Snapshots that were handed over are not copied: their log indexes are those of another log.
-        decisions = msgspec.structs.replace(await self._histories.load_decisions(), handed_over={})
+        decisions = msgspec.structs.replace(await self._lineage_checker.load_decisions(), handed_over={})
         owner = SnapshotOwner(self._cluster_id() or "", policy.spec.name, policy.spec.rules, decisions)
         errors, log_indexes, count = dict[str, QuiesceError](), dict[str, int](), 0
 

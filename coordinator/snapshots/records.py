@@ -26,11 +26,11 @@ from coordinator.repositories.access import Repositories, RepositoryThreads, req
 from coordinator.repositories.known_repositories import KnownRepositories
 from coordinator.snapshots.statements import StatementSearch
 from quiesce.errors import (
-    AnswerTooLarge,
     DamagedObject,
     InvalidRequest,
     NotAllowed,
     QuiesceError,
+    ReadTooLarge,
     RepositoryUnusable,
     ServerOverloaded,
     SnapshotDeleted,
@@ -60,7 +60,7 @@ from quiesce_core.server.admission import get_max_response_bytes, paginate
 from quiesce_core.server.calls import Context
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool, Principal, interleave_by_owner
 from quiesce_core.snapshot import Manifest
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import LATEST, encode_manifest, reduce_manifest
 from quiesce_core.snapshot.pages import PAGE_POSITIONS, SegmentRow
 
@@ -171,13 +171,15 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
                 location,
                 request.at,
                 snapshot_id=snapshot_id,
-                cluster_id=request.cluster_id,
+                source_cluster=request.source_cluster,
                 lineage=lineage,
                 database=request.database,
             )
             point = await self._run_for_caller(location, resolve)
             snapshot_id = point.snapshot_id
-        find_manifest = partial(self._repositories.find_manifest, location, snapshot_id, request.cluster_id, lineage)
+        find_manifest = partial(
+            self._repositories.find_manifest, location, snapshot_id, request.source_cluster, lineage
+        )
         request.snapshot_id, caller = (await self._run_for_caller(location, find_manifest)).snapshot_id, CALLER.get()
         return await self._read(
             request,
@@ -234,7 +236,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
                 response = messages.SnapshotRecordList(records=opened.database.get_records(ids))
                 if response.ByteSize() <= READ_RESPONSE_BYTES:
                     return response
-            raise AnswerTooLarge(records=len(ids), limit=READ_RESPONSE_BYTES)
+            raise ReadTooLarge(records=len(ids), limit=READ_RESPONSE_BYTES)
 
         return await self._read(request, get_records, ChangePosition.from_until(request))
 

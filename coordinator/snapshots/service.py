@@ -51,7 +51,7 @@ from quiesce_core.server.access import CALLER, require_right
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context
 from quiesce_core.snapshot import Manifest
-from quiesce_core.snapshot.history import generate_cluster_id
+from quiesce_core.snapshot.lineage import generate_cluster_id
 from quiesce_core.snapshot.manifest import LATEST, PolicyDocument, decode_manifest, encode_manifest
 
 SNAPSHOTS_SERVICE = snapshot_pb2.DESCRIPTOR.services_by_name["Snapshots"].full_name
@@ -68,7 +68,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         repositories: the repositories.
         pruner: the retention of snapshots.
         monitor: knows the snapshots that have disappeared, and the recovery windows.
-        histories: the decisions about snapshots of other histories.
+        lineage_checker: the decisions about snapshots of other lineages.
         locate: returns the path of the repository that a request names.
         clock: returns Unix milliseconds.
         connect: opens a client to new nodes, for a restore.
@@ -81,7 +81,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         repositories: Repositories,
         pruner: Pruner,
         monitor: RepositoryMonitor,
-        histories: LineageChecker,
+        lineage_checker: LineageChecker,
         locate: Callable[[str], str],
         clock: Callable[[], int],
         connect: Callable[[list[str]], contextlib.AbstractAsyncContextManager[AsyncAdmin]],
@@ -90,7 +90,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         self._repositories = repositories
         self._pruner = pruner
         self._monitor = monitor
-        self._histories = histories
+        self._lineage_checker = lineage_checker
         # The number of restores that run.
         self.running_restores = 0
         self._threads = pruner.threads
@@ -114,11 +114,11 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         location, snapshot_id = self._locate(request.repository), require_snapshot_id(request.snapshot_id)
         if not request.HasField("at"):
             details = await self._repositories.get_snapshot_details(
-                location, snapshot_id, request.cluster_id, with_window=request.with_window
+                location, snapshot_id, request.source_cluster, with_window=request.with_window
             )
         else:
             point = await self._repositories.resolve_target(
-                location, request.at, snapshot_id=snapshot_id, cluster_id=request.cluster_id
+                location, request.at, snapshot_id=snapshot_id, source_cluster=request.source_cluster
             )
             details = await self._repositories.get_snapshot_details(location, point.snapshot_id)
             details.point.CopyFrom(point)
@@ -219,12 +219,12 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             statuses = await check_awaiting_restore(nodes, request.members)
         return location, manifest, plan_restore(request, manifest, statuses)
 
-    async def ConfirmNewHistory(
-        self, request: snapshot_pb2.ConfirmNewHistoryRequest, context: Context
+    async def ConfirmNewLineage(
+        self, request: snapshot_pb2.ConfirmNewLineageRequest, context: Context
     ) -> snapshot_pb2.OtherSnapshots:
-        """Let the cluster back up although the repository has snapshots of its name from another history."""
+        """Let the cluster back up although the repository has snapshots of its name from another lineage."""
         location = self._locate(request.repository)
-        manifests, has_diverged = await self._histories.confirm_new_history(
+        manifests, has_diverged = await self._lineage_checker.confirm_new_lineage(
             location, self._threads, dry_run=request.dry_run
         )
         response = _build_other_snapshots_message(manifests)
@@ -232,7 +232,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         window = (await self._monitor.load_windows()).get(location)
         response.window_short = bool(window and (window.gap or window.loss))
         if response.window_short and not request.dry_run:
-            await self._histories.accept_window_loss(location)
+            await self._lineage_checker.accept_window_loss(location)
         self._monitor.wake()
         return response
 
@@ -241,14 +241,14 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
     ) -> snapshot_pb2.OtherSnapshots:
         """Let the policies of this cluster apply their rules to the snapshots of another one."""
         location = self._locate(request.repository)
-        manifests, is_own_history = await self._histories.find_other_cluster_snapshots(
-            location, self._threads, request.cluster_id
+        manifests, is_own_lineage = await self._lineage_checker.find_other_cluster_snapshots(
+            location, self._threads, request.source_cluster
         )
-        if not is_own_history:
+        if not is_own_lineage:
             # This cluster never had their data, so the data can be lost completely.
             require_right(RIGHT_PURGE)
         if not request.dry_run:
-            await self._histories.adopt_snapshots(manifests)
+            await self._lineage_checker.adopt_snapshots(manifests)
             self._monitor.wake()
         return _build_other_snapshots_message(manifests)
 
@@ -269,7 +269,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
                     f"its policy {manifest.policy} belongs to another cluster, {manifest.cluster_id}: "
                     "see `quiesce snapshots hand-over --help`"
                 )
-                if await self._histories.is_abandoned(manifest, with_changes=True):
+                if await self._lineage_checker.is_abandoned(manifest, with_changes=True):
                     fallback_reason = "its cluster was set back after it: only an operator deletes it"
         else:
             fallback_reason = "no policy created it: only an operator deletes it"
@@ -435,7 +435,7 @@ class RetentionService(RetentionServicer):
             removed=result.removed,
             removed_change_files=result.removed_change_files,
             refused=[
-                retention_pb2.RefusedRemoval(snapshot_id=snapshot_id, why=reason)
+                retention_pb2.RefusedRemoval(snapshot_id=snapshot_id, reason=reason)
                 for snapshot_id, reason in result.refused.items()
             ],
         )

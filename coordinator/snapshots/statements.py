@@ -54,10 +54,10 @@ _HISTORY_S = SNAPSHOT_READ_S - ARCHIVE_WAIT_S - 5
 class StatementSearch:
     """Finds statements and times in the archive of the running cluster. Searches raise ChangeLogOff and NoArchive."""
 
-    def __init__(self, client: AsyncClient, threads: RepositoryThreads, histories: LineageChecker) -> None:
+    def __init__(self, client: AsyncClient, threads: RepositoryThreads, lineage_checker: LineageChecker) -> None:
         self._client = client
         self._threads = threads
-        self._histories = histories
+        self._lineage_checker = lineage_checker
 
     async def resolve_target(self, location: str, target: RecoveryTarget, **options: Any) -> ResolvedTarget:
         """Return what `targets.resolve_target` does, also for a target that the archive has not reached yet."""
@@ -72,7 +72,7 @@ class StatementSearch:
         except OutsideRecoveryWindow:
             if target.before_statement or 0 < target.time_ms <= clock_ms() + CLOCK_TOLERANCE_MS:
                 with contextlib.suppress(ChangeLogOff, NoArchive, ArchiveBehind, ArchiveDiverged):
-                    timeline_id = await self._histories.check_archive(location, self._threads)
+                    timeline_id = await self._lineage_checker.check_archive(location, self._threads)
                     await self._wait_for_log_time(target.time_ms)
                     return await resolve(
                         (timeline_id, await self._wait_for_archive(location, timeline_id, target.time_ms))
@@ -87,7 +87,7 @@ class StatementSearch:
 
     async def read_history(self, location: str, request: GetHistoryRequest) -> GetHistoryResponse:
         """Answer a request. If the archive stays behind, the answer has a warning. Raises HistoryTimeout."""
-        warnings, timeline_id = [], await self._histories.fetch_timeline_id()
+        warnings, timeline_id = [], await self._lineage_checker.fetch_timeline_id()
         try:
             await self._wait_for_archive(location, timeline_id, request.until_ms)
         except ArchiveBehind as error:
@@ -107,7 +107,7 @@ class StatementSearch:
             StatementRunning: a statement still writes.
             QuiesceError: the errors of `resolve_undo`. Statements in databases of other users are unknown.
         """
-        timeline_id = await self._histories.check_archive(location, self._threads)
+        timeline_id = await self._lineage_checker.check_archive(location, self._threads)
         now_ms = (await self._wait_for_archive(location, timeline_id)).time_ms
         total = await self._find_statements(location, timeline_id, request)
         if now_ms - total.last_ms < _QUIET_S * 1000:
@@ -119,7 +119,9 @@ class StatementSearch:
 
     async def wait_after_takeover(self, location: str) -> None:
         """Wait until the archive has all writes so far, although its archiver starts again. Raises ArchiveBehind."""
-        await self._wait_for_archive(location, await self._histories.fetch_timeline_id(), extra_s=_ARCHIVER_START_S)
+        await self._wait_for_archive(
+            location, await self._lineage_checker.fetch_timeline_id(), extra_s=_ARCHIVER_START_S
+        )
 
     async def _find_statements(self, location: str, timeline_id: str, request: RecoverRequest) -> StatementSummary:
         caller = CALLER.get()

@@ -1,7 +1,7 @@
 """Reads the change log of the cluster, and compares it with an archive.
 
 A cluster that starts from old copies of its disks keeps its id, and uses the same positions for other changes. The
-archived position that it remembers goes back with it, so the two histories are equal up to there.
+archived position that it remembers goes back with it, so the two timelines are equal up to there.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ import structlog
 from quiesce.client import AsyncClient
 from quiesce.errors import QuiesceError, WrongCluster
 from quiesce.v1.node_pb2 import NodeStatus
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 
 log = structlog.get_logger()
 

@@ -140,7 +140,7 @@ class DocumentStore(Generic[Value]):
             unconfirmed_value = entry.unconfirmed_value
             if isinstance(error, OutcomeUnknown):
                 entry.unconfirmed_value = value
-            with wrap_errors_after_change(_LOST_WRITE, happened=isinstance(error, OutcomeUnknown)):
+            with wrap_errors_after_change(_LOST_WRITE, has_changed=isinstance(error, OutcomeUnknown)):
                 record = (await self._client.get(SYSTEM, [entry.rid])).get(entry.rid)
             if record is None or (stored_value := self._class.decode(record.document())) not in (
                 value,

@@ -18,7 +18,7 @@ import structlog
 
 from coordinator.state.documents import DocumentClass, DocumentStore, StoredDocument
 from quiesce.client import AsyncClient
-from quiesce.errors import DuplicateKey, NotLeading, QuiesceError, StaleVersion, UnknownRecord, WrongCluster
+from quiesce.errors import CoordinatorNotLeader, DuplicateKey, QuiesceError, StaleVersion, UnknownRecord, WrongCluster
 
 log = structlog.get_logger("leadership")
 
@@ -112,7 +112,7 @@ class Leadership:
         """Check that this coordinator is the leader.
 
         Raises:
-            NotLeading: another coordinator is the leader, or there is none yet.
+            CoordinatorNotLeader: another coordinator is the leader, or there is none yet.
             WrongCluster: another cluster answers at the addresses, so this coordinator cannot lead.
         """
         if isinstance(self.error, WrongCluster) and not self.is_leader:
@@ -125,10 +125,10 @@ class Leadership:
         """Whether another coordinator is the leader, as far as this one knows."""
         return not self.is_leader and self._leader is not None and self._leader.holder not in ("", self._holder)
 
-    def build_not_leading_error(self) -> NotLeading:
+    def build_not_leading_error(self) -> CoordinatorNotLeader:
         """Return the error that names the leader, if it is known."""
         leader = self._leader.address if self._leader is not None and self.is_follower else None
-        return NotLeading(address=self._address, leader_address=leader)
+        return CoordinatorNotLeader(address=self._address, leader_address=leader)
 
     async def run(self) -> None:
         """Acquire the lease whenever it is free, and renew it. Runs until cancelled."""
@@ -143,7 +143,7 @@ class Leadership:
         """Write a new document and renew the lease in one transaction. The write fails if another coordinator leads.
 
         Raises:
-            NotLeading: another coordinator is the leader.
+            CoordinatorNotLeader: another coordinator is the leader.
             DuplicateKey: a document with this key exists.
         """
         async with self._write_lock:

@@ -1,6 +1,6 @@
 """What backups and restore drills have in common: a document for each run, and its progress for watchers.
 
-`RunHistory` keeps the documents of the latest runs, `RunRecorder` updates the document of a run in the background, and
+`RunStore` keeps the documents of the latest runs, `RunRecorder` updates the document of a run in the background, and
 `ProgressFeed` sends progress to all watchers.
 """
 
@@ -41,7 +41,7 @@ class RecordedRun(Protocol):
 Value = TypeVar("Value", bound=RecordedRun)
 
 
-class RunHistory(DocumentStore[Value]):
+class RunStore(DocumentStore[Value]):
     """Reads and writes the documents of one kind of run. `max_ended` is how many ended runs are kept."""
 
     def __init__(self, client: AsyncClient, document_class: DocumentClass[Value], *, max_ended: int) -> None:
@@ -73,7 +73,7 @@ class RunRecorder(Generic[Value]):
     """Keeps the document of one run up to date in the background, so that changes of the run never wait.
 
     Args:
-        history: the documents of this kind of run.
+        run_store: the documents of this kind of run.
         entry: the run's document.
         build_conflict_error: returns the error for `lost` if another process has changed the document.
         give_up_s: how long writes may fail before `lost` is set. The recorder continues to try even then.
@@ -83,13 +83,13 @@ class RunRecorder(Generic[Value]):
 
     def __init__(
         self,
-        history: RunHistory[Value],
+        run_store: RunStore[Value],
         entry: StoredDocument[Value],
         *,
         build_conflict_error: Callable[[Value, QuiesceError], QuiesceError],
         give_up_s: float = math.inf,
     ) -> None:
-        self._history = history
+        self._run_store = run_store
         self._entry = entry
         self._build_conflict_error = build_conflict_error
         self._give_up_s = give_up_s
@@ -146,7 +146,7 @@ class RunRecorder(Generic[Value]):
                 await self._wake_event.wait()
                 continue
             try:
-                await self._history.compare_and_set(self._entry, self._latest_state)
+                await self._run_store.compare_and_set(self._entry, self._latest_state)
                 failing_since = None
                 self._progress.set()
             except (StaleVersion, UnknownRecord) as error:

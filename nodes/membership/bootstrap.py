@@ -56,7 +56,7 @@ from quiesce.v1.peer_pb2 import MeetRequest, MeetResponse, PeerHello
 from quiesce_core.base.durable_files import sync_directory
 from quiesce_core.server.calls import Context
 from quiesce_core.server.server import RpcServer
-from quiesce_core.snapshot.history import Lineage, generate_cluster_id
+from quiesce_core.snapshot.lineage import Lineage, generate_cluster_id
 
 _log = structlog.get_logger("new cluster")
 _REQUEST_TIMEOUT_S = 2.0
@@ -70,9 +70,9 @@ def check_bootstrap_config(config: NodeConfig) -> None:
     """Check that the configuration has all values that a new node needs.
 
     Raises:
-        InvalidConfiguration: `members` or `cluster_id` is missing, or there are too many members.
+        InvalidConfiguration: `members` or `cluster_name` is missing, or there are too many members.
     """
-    for key, value in (("members", config.members), ("cluster_id", config.cluster_name)):
+    for key, value in (("members", config.members), ("cluster_name", config.cluster_name)):
         if not value:
             raise InvalidConfiguration(detail=f"{key}: it is missing, and {config.data} has no data of a node")
     if len(config.members) > MAX_VOTERS:
@@ -85,7 +85,7 @@ def create_initial_member(config: NodeConfig, data: DataDirectory) -> NodeIdenti
     """Create a node of a new cluster in an empty data directory. After a crash, the next start begins again.
 
     Raises:
-        InvalidConfiguration: `members` or `cluster_id` is missing.
+        InvalidConfiguration: `members` or `cluster_name` is missing.
         DirectoryNotEmpty: the directory has other files.
         DiskFailed: the disk reported an error.
     """
@@ -130,11 +130,11 @@ def _check_cluster_name(config: NodeConfig, identity: NodeIdentity) -> None:
     name = identity.lineage.name
     if config.cluster_name in ("", name, identity.cluster_id):
         return
-    detail = f"cluster_id: it is {config.cluster_name}, but {config.data} belongs to cluster {name}"
+    detail = f"cluster_name: it is {config.cluster_name}, but {config.data} belongs to cluster {name}"
     known_addresses = identity.configured or identity.members
     if any(known_addresses.get(node, address) != address for node, address in config.members.items()):
         # Probably the wrong directory. The node would move the members of its cluster to the configured addresses.
-        raise InvalidConfiguration(detail=f"{detail}, whose members have other addresses. Correct data or cluster_id")
+        raise InvalidConfiguration(detail=f"{detail}, whose members have other addresses. Correct data or cluster_name")
     if not identity.cluster_id:
         # The other initial members would wait for this node under the configured name.
         raise InvalidConfiguration(detail=f"{detail}, which has not started yet. To change the name, empty it")
@@ -378,7 +378,7 @@ class BootstrapNodeService(node_pb2_grpc.NodeServicer):
         raise NoLeader
 
     refuse: Any = _refuse_call
-    ListMembers = TransferLeadership = Drain = RenewDrain = Undrain = Restore = refuse
+    ListMembers = TransferLeadership = AcquireLease = RenewLease = ReleaseLease = Restore = refuse
     AddNode = PromoteNode = RemoveNode = ChangeNodeAddress = HoldLevel = refuse
     Checkpoint = DeleteCheckpoint = TakeSnapshot = ComputeContentId = RecordVerification = ReleaseSpace = refuse
     GetClientLatency = CheckRepository = WatchDrain = refuse

@@ -30,7 +30,7 @@ from quiesce.errors import (
 )
 from quiesce.v1 import node_pb2
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 
 _REQUEST_TIMEOUT_S = 2.0
 _RETRY_INTERVAL_S = 0.5

@@ -24,7 +24,7 @@ from nodes.offline.check_files import (
     report_damaged_tables,
 )
 from nodes.raft.disk import check_not_rolled_back
-from nodes.raft.recovery import RecoveredLog, align_log_with_store
+from nodes.raft.startup import RecoveredLog, align_log_with_store
 from nodes.store import SnapshotReader, keys
 from nodes.store.engine import CHANGES, INDEXES, META, PAGES, RECORDS, SCHEMA, Engine
 from nodes.store.metadata import StoreState, load_state

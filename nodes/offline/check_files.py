@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError
 from nodes.raft import CommittedEntry
 from nodes.raft.disk import Disk
 from nodes.raft.log import APPEND_RECORD, STATE_RECORD, LogState, decode_append
-from nodes.raft.recovery import ParsedSegment, RecoveredLog, SegmentCorruption, parse_segment, recover_log
+from nodes.raft.startup import ParsedSegment, RecoveredLog, SegmentCorruption, parse_segment, recover_log
 from nodes.store.engine import Engine
 from nodes.store.rocksdb_files import check_manifest, validate_log
 from quiesce.errors import DamagedLog, DamagedStore, DiskFailed, QuiesceError, build_disk_error

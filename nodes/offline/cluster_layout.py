@@ -27,7 +27,7 @@ RESTORE_MARKER = "restore.unfinished"
 _LEFTOVER_FILES = frozenset((LOCK_FILE, f"{CLUSTER_FILE}.part"))
 
 
-class ClusterLayout(msgspec.Struct, frozen=True, omit_defaults=True, rename={"cluster_name": "cluster_id"}):
+class ClusterLayout(msgspec.Struct, frozen=True, omit_defaults=True):
     """The contents of `cluster.json`. The id of the cluster is in the directories of the nodes."""
 
     cluster_name: str

@@ -81,7 +81,7 @@ from quiesce_core.snapshot import (
     encode_database_segments,
 )
 from quiesce_core.snapshot.checksums import sum_checksums
-from quiesce_core.snapshot.history import Lineage, generate_cluster_id
+from quiesce_core.snapshot.lineage import Lineage, generate_cluster_id
 from quiesce_core.snapshot.manifest import encode_manifest
 from quiesce_core.snapshot.pages import OWNER_PAGE_BITS, PAGE_POSITIONS, SEGMENT_BYTES, KeyOwner, get_position_range
 
@@ -146,7 +146,7 @@ def restore_node(
     opened_repository = repository if isinstance(repository, Repository) else open_repository(repository)
     manifest = find_snapshot(opened_repository, snapshot_id)
     position = until or ChangePosition(manifest.log_position.index)
-    # The history has only whole entries. Otherwise a snapshot with more commands of the last one would belong to it.
+    # The lineage has only whole entries. Otherwise a snapshot with more commands of the last one would belong to it.
     last_index = position.log_index - (position.number != END_OF_ENTRY)
     timelines = compute_window(opened_repository).list_timelines(manifest.cluster_id)
     end_index = timelines[0].end.log_index if timelines else 0

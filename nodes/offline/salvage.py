@@ -19,7 +19,7 @@ from nodes.data_directory import DataDirectory, NodeIdentity, require_identity, 
 from nodes.offline.check_files import ReadOnlyDisk, read_entries_after
 from nodes.raft import INDEX_STEP, CommittedEntry, initialise_log
 from nodes.raft.log import LogPosition
-from nodes.raft.recovery import RecoveredLog, align_log_with_store, recover_log
+from nodes.raft.startup import RecoveredLog, align_log_with_store, recover_log
 from nodes.state import ReplicatedState
 from nodes.store import CheckpointReader
 from nodes.store.engine import FAMILIES
@@ -35,7 +35,7 @@ from quiesce.v1.node_pb2_grpc import NodeStub
 from quiesce.v1.peer_pb2 import LogEntry, Membership
 from quiesce_core.base import durable_files
 from quiesce_core.server.daemon_certificate import find_command_credentials
-from quiesce_core.snapshot.history import generate_cluster_id
+from quiesce_core.snapshot.lineage import generate_cluster_id
 
 _TABLE_SUFFIX = ".sst"
 # RocksDB's lock and its text log.

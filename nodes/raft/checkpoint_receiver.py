@@ -22,7 +22,7 @@ import structlog
 from nodes.raft.checkpoint_sender import compute_file_crc, list_files, sum_file_sizes
 from nodes.raft.disk import Disk, call_with_disk_errors
 from nodes.raft.options import ConsensusOptions
-from quiesce.errors import DiskFailed, DiskFull, DiskOutOfSpace, InvalidRequest, NotLeader, Overloaded
+from quiesce.errors import DiskFailed, DiskFull, InvalidRequest, NodeOverloaded, NoSpaceOnDevice, NotLeader
 from quiesce.v1.peer_pb2 import ReceivedState, StateChunk, StateOffer
 from quiesce_core._native import describe_snapshot
 
@@ -89,7 +89,7 @@ class CheckpointReceiver:
 
         Raises:
             NotLeader: another node is the leader.
-            Overloaded: another checkpoint is being installed.
+            NodeOverloaded: another checkpoint is being installed.
             DiskFull: there is not enough free space for it.
             InvalidRequest, DiskFailed: it cannot be received.
         """
@@ -111,7 +111,7 @@ class CheckpointReceiver:
 
         Raises:
             NotLeader: another node is the leader.
-            Overloaded: another checkpoint is being installed, or the sender has started a new attempt.
+            NodeOverloaded: another checkpoint is being installed, or the sender has started a new attempt.
             DiskFull: there is not enough free space for it.
             InvalidRequest, DiskFailed: it cannot be received.
         """
@@ -132,13 +132,13 @@ class CheckpointReceiver:
                 self._receiving = None
             self._schedule_expiry()
         if receiving.cancelled():
-            raise Overloaded(node_id=self._node_id, detail=_BUSY, retry_ms=_RETRY_MS)
+            raise NodeOverloaded(node_id=self._node_id, detail=_BUSY, retry_ms=_RETRY_MS)
         receiving.result()
         _log.info("checkpoint received", sender=sender, index=index, bytes=header.total_bytes)
         # The installation continues even if this call is cancelled.
         self._installing = asyncio.create_task(self._install_and_clean_up(header, index))
         if not await asyncio.shield(self._installing):
-            raise Overloaded(node_id=self._node_id, detail=_BUSY, retry_ms=_RETRY_MS)
+            raise NodeOverloaded(node_id=self._node_id, detail=_BUSY, retry_ms=_RETRY_MS)
 
     async def _receive_chunks(self, header: StateChunk.Header, chunks: AsyncIterator[StateChunk]) -> None:
         writer: CheckpointWriter | None = None
@@ -167,7 +167,7 @@ class CheckpointReceiver:
         if leader not in (0, sender):
             raise NotLeader(node_id=sender, leader_address=f"node {leader}")
         if self._installing is not None:
-            raise Overloaded(node_id=self._node_id, detail=_BUSY, retry_ms=_RETRY_MS)
+            raise NodeOverloaded(node_id=self._node_id, detail=_BUSY, retry_ms=_RETRY_MS)
         if self._receiving is not None:
             self._receiving.cancel()
             self._receiving = None
@@ -186,7 +186,7 @@ class CheckpointReceiver:
             except DiskFailed as error:
                 # Files that the disk failed to write cannot be trusted, and the log needs the free space.
                 self._staging.clear()
-                if not isinstance(error, DiskOutOfSpace):
+                if not isinstance(error, NoSpaceOnDevice):
                     # The log is on the same disk.
                     self._options.on_fatal(error)
                 raise

@@ -19,7 +19,7 @@ import structlog
 
 from nodes.raft.applier import CheckpointMetadata, StateMachine
 from nodes.raft.options import ConsensusOptions
-from nodes.raft.transfer_pacing import TransferPacer
+from nodes.raft.transfer_pacing import StateTransferPacer
 from nodes.raft.transport import call_peer, open_peer_call
 from quiesce.errors import DamagedStore, DiskFull, QuiesceError
 from quiesce.v1.peer_pb2 import PeerHello, ReceivedState, StateChunk, StateInstalled, StateOffer
@@ -76,12 +76,12 @@ class CheckpointSender:
         self._on_removed = on_removed
         self._on_delivered = on_delivered
         self._on_sent = on_sent
-        self.pacer = TransferPacer(options, get_match_index)
+        self.pacer = StateTransferPacer(options, get_match_index)
         self._directory = directory
         self._state = state
         # Shared by all transfers.
         self._throttle = Throttle(options.checkpoint_rate, options.monotonic)
-        self._slots = asyncio.Semaphore(options.checkpoint_transfers)
+        self._slots = asyncio.Semaphore(options.max_state_transfers)
         self._checkpoints: dict[int, OutgoingCheckpoint] = {}
         # The newest checkpoint that the log no longer reaches back to. It is kept until the next one is made, to find
         # the files that both share.

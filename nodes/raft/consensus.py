@@ -29,16 +29,16 @@ from nodes.raft.membership import RemovalWatcher, parse_membership_change
 from nodes.raft.node import ConsensusStatus, PeerProgress, Proposal, RaftEffects, RaftNode, RaftThread, WaitingReader
 from nodes.raft.options import ConsensusOptions
 from nodes.raft.peers import DiskState, Peers, PeerService
-from nodes.raft.recovery import recover_raft_state
+from nodes.raft.startup import recover_raft_state
 from nodes.raft.transport import PeerHandlers
 from quiesce.errors import (
     BatchTooLarge,
     ClusterDegraded,
     DeadlineExceeded,
+    NodeOverloaded,
     NoLeader,
     NotLeader,
     OutcomeUnknown,
-    Overloaded,
     QuiesceError,
     Unavailable,
     UnknownNode,
@@ -107,7 +107,7 @@ class Consensus:
         self.proposal_bytes = Pool(
             "proposal_bytes",
             self._options.waiting_bytes,
-            lambda _, detail: Overloaded(node_id=node_id, detail=detail, retry_ms=_RETRY_MS),
+            lambda _, detail: NodeOverloaded(node_id=node_id, detail=detail, retry_ms=_RETRY_MS),
         )
         self._min_command_bytes = self._options.waiting_bytes // self._options.waiting_proposals
         # The slots of callers who have left, each with the value of `_enqueued_commands` at that time.
@@ -263,7 +263,7 @@ class Consensus:
         Sets the command's `proposal_id`, and its `time_ms` if that is 0.
 
         Raises:
-            NotLeader, NoLeader, Overloaded: the command was not applied and never will be.
+            NotLeader, NoLeader, NodeOverloaded: the command was not applied and never will be.
             MembershipChanging: it changes the members, and another change is in progress. Nothing has changed.
             BatchTooLarge: the command does not fit into a message.
             OutcomeUnknown, DeadlineExceeded: the command may have been applied, or may still be applied.
@@ -357,7 +357,7 @@ class Consensus:
         """Check that this node would accept a small write of the current caller now.
 
         Raises:
-            NotLeader, NoLeader, Overloaded: it would not.
+            NotLeader, NoLeader, NodeOverloaded: it would not.
         """
         if not self._running or self._node.status.role != NODE_ROLE_LEADER:
             raise self._build_not_leader_error()
@@ -412,12 +412,12 @@ class Consensus:
         Raises:
             NoLeader: there was no leader until the timeout.
             DeadlineExceeded: there is a leader, but no majority confirmed it in time, or this node lags.
-            Overloaded: too many readers are waiting.
+            NodeOverloaded: too many readers are waiting.
         """
         if not self._running:
             raise NoLeader
         if len(self._readers) >= self._options.waiting_readers:
-            raise Overloaded(
+            raise NodeOverloaded(
                 node_id=self._node_id, detail=f"{len(self._readers)} reads are waiting", retry_ms=_RETRY_MS
             )
         reader: asyncio.Future[int] = self._loop.create_future()

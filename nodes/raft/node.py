@@ -19,7 +19,7 @@ from nodes.raft.log import DurableLog, HardState, LogPosition, LogRetention, Log
 from nodes.raft.membership import CoreMembership
 from nodes.raft.options import ConsensusOptions
 from nodes.raft.read_barriers import ReadBarriers
-from quiesce.errors import LogRolledBack, MembershipChanging, OutcomeUnknown, Overloaded, QuiesceError
+from quiesce.errors import LogRolledBack, MembershipChanging, NodeOverloaded, OutcomeUnknown, QuiesceError
 from quiesce.limits import MEBIBYTE
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, NODE_ROLE_UNSPECIFIED, NodeRole
 from quiesce.v1.peer_pb2 import Membership
@@ -236,7 +236,7 @@ class RaftNode:
         """Append the waiting proposals to the log of the core, or refuse them. `_handle_ready` writes them to disk."""
         proposals = self._waiting
         if self.log.size > self._options.memory_bytes:
-            error = Overloaded(node_id=self.node_id, detail="its log is full", retry_ms=500)
+            error = NodeOverloaded(node_id=self.node_id, detail="its log is full", retry_ms=500)
             self._fail_proposals([proposal.proposal_id for proposal in proposals], error)
         else:
             packed = pack_proposals(

@@ -62,7 +62,7 @@ class ConsensusOptions:
     # Bytes per second for all checkpoint transfers together. 0: no limit.
     checkpoint_rate: int = DEFAULT_CHECKPOINT_RATE
     # Number of concurrent checkpoint transfers. Other followers wait.
-    checkpoint_transfers: int = 2
+    max_state_transfers: int = 2
     # Returns the free space that an incoming checkpoint must leave, in bytes.
     get_reserve_bytes: Callable[[], int] = lambda: 0
     # A checkpoint is deleted if no follower has used it for this long.

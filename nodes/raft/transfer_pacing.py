@@ -67,7 +67,7 @@ class _Transfer:
         return self.write_limit if now_s < self.credit_ends_at_s and not self.fault else math.inf
 
 
-class TransferPacer:
+class StateTransferPacer:
     """Follows the state transfers of a leader. Used on the event loop.
 
     Args:

@@ -20,11 +20,11 @@ from nodes.service.writes import WriteHandler, has_put, is_control_write, may_us
 from nodes.store import StoreView
 from nodes.store.view import LOOKUP_LIMIT
 from quiesce.errors import (
-    AnswerTooLarge,
     DeadlineExceeded,
     InvalidRequest,
     MaxResponseBytesExceeded,
     QuiesceError,
+    ReadTooLarge,
     Scope,
     build_error_from_reason,
 )
@@ -91,7 +91,7 @@ class BatchExecutor:
 
         Raises:
             InvalidRequest: there is no request, or there are too many.
-            Overloaded: the open calls of this caller carry too many.
+            NodeOverloaded: the open calls of this caller carry too many.
         """
         count = len(request.parts)
         if not 0 < count <= BATCHED_REQUESTS:
@@ -281,7 +281,7 @@ def _read_records(view: StoreView, request: GetRequest, limit_bytes: int) -> Get
     limit_bytes = min(limit_bytes, get_max_response_bytes(request))
     try:
         records, missing = view.get(request.database, request.ids, limit_bytes)
-    except AnswerTooLarge:
+    except ReadTooLarge:
         raise MaxResponseBytesExceeded(limit=limit_bytes) from None
     response = GetResponse(index=view.index, records=records, missing=missing)
     if response.ByteSize() > limit_bytes + _PART_BYTES:

@@ -154,7 +154,9 @@ class Compactor:
         """Return the checkpoints that keep dropped data on the disk, or any old tables on a full disk."""
         return {
             path: SpaceHolder(
-                kind=SpaceHolder.KIND_BACKUP if path.parent == self._data.checkpoints else SpaceHolder.KIND_TRANSFER,
+                kind=SpaceHolder.KIND_BACKUP
+                if path.parent == self._data.checkpoints
+                else SpaceHolder.KIND_STATE_TRANSFER,
                 name=path.name,
                 bytes=obsolete_bytes + self.dropped_bytes,
             )
@@ -163,7 +165,7 @@ class Compactor:
             and (self.dropped_bytes or path in self._checkpoints_at_reclaim or self._watermark.full)
         }
 
-    def list_blocking_transfers(self) -> list[str]:
+    def list_blocking_state_transfers(self) -> list[str]:
         """Return the ids of the outgoing checkpoints, if the disk is full only because of their old tables."""
         watermark = self._watermark
         sizes = {

@@ -76,7 +76,8 @@ class FreeSpaceMonitor:
         """Count a command against the free space while the block proposes it.
 
         Raises:
-            NotLeader, NoLeader, Overloaded: this node accepts no proposals anyway. Another leader may have free space.
+            NotLeader, NoLeader, NodeOverloaded: this node accepts no proposals anyway. Another leader may have free
+                space.
             DiskFull: the disk of this node is full, or so many others are that the command cannot be committed.
         """
         watermark = self._watermark
@@ -130,18 +131,18 @@ class FreeSpaceMonitor:
 
     async def _step_back_while_full(self) -> None:
         while True:
-            if self._watermark.full and not await self._release_transfers():
+            if self._watermark.full and not await self._release_state_transfers():
                 await self._transfer_leadership()
                 await self._stop_serving_if_behind()
             await asyncio.sleep(_SLOW_INTERVAL_S)
 
-    async def _release_transfers(self) -> bool:
+    async def _release_state_transfers(self) -> bool:
         """Free the old tables of state transfers, if that ends a full disk. Return whether there were any.
 
         A new leader would begin the transfer again, until its own disk is full.
         """
         released = False
-        for checkpoint_id in self._compactor.list_blocking_transfers():
+        for checkpoint_id in self._compactor.list_blocking_state_transfers():
             released |= await self._consensus.release_outgoing_checkpoint(checkpoint_id)
         return released
 

@@ -26,7 +26,7 @@ from quiesce.errors import (
 )
 from quiesce.v1 import node_pb2
 from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange, Outcome
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 
 _TIMEOUT_S = 1.0
 _POLL_INTERVAL_S = 0.05

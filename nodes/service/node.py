@@ -90,9 +90,9 @@ class NodeService(node_pb2_grpc.NodeServicer):
             members=self.members.build_member_list().members,
             version=self.version,
             checkpoints=self.data.list_checkpoint_epochs(),
-            history=[
+            state_changes=[
                 node_pb2.StateChange(state=int(change.state), at_ms=change.at_ms, reason=change.reason)  # type: ignore[arg-type]
-                for change in self.gate.history
+                for change in self.gate.state_changes
             ],
             disk=node_pb2.DiskSpace(
                 free_bytes=self.watermark.free,
@@ -172,7 +172,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
         """Hold the level of the cluster, or let it rise again."""
         return await self.members.hold_level(request, self.calls.admit_change(context, request))
 
-    async def Drain(self, request: node_pb2.DrainRequest, context: Context) -> node_pb2.ReplicaLease:
+    async def AcquireLease(self, request: node_pb2.AcquireLeaseRequest, context: Context) -> node_pb2.ReplicaLease:
         """Grant the lease on a node. The node is drained only if the cluster can do without it."""
         timeout_s = self.calls.admit_change(context, request)
         check_ttl(request.ttl_ms)
@@ -180,9 +180,9 @@ class NodeService(node_pb2_grpc.NodeServicer):
         await self._wait_until_drainable(
             request.node_id, min(timeout_s / 2, _DRAIN_CHECK_TIMEOUT_S), keep_serving=request.keep_serving
         )
-        return (await self.proposals.propose(timeout_s=timeout_s, drain=request)).lease
+        return (await self.proposals.propose(timeout_s=timeout_s, acquire_lease=request)).lease
 
-    async def RenewDrain(self, request: node_pb2.RenewDrainRequest, context: Context) -> node_pb2.ReplicaLease:
+    async def RenewLease(self, request: node_pb2.RenewLeaseRequest, context: Context) -> node_pb2.ReplicaLease:
         """Extend a valid lease, or move it to another node."""
         timeout_s = self.calls.admit_change(context, request)
         check_ttl(request.ttl_ms)
@@ -192,13 +192,15 @@ class NodeService(node_pb2_grpc.NodeServicer):
             await self._wait_until_drainable(
                 request.move_to, check_timeout_s, moving_epoch=request.epoch, keep_serving=keep_serving
             )
-        return (await self.proposals.propose(timeout_s=timeout_s, renew_drain=request)).lease
+        return (await self.proposals.propose(timeout_s=timeout_s, renew_lease=request)).lease
 
-    async def Undrain(self, request: node_pb2.UndrainRequest, context: Context) -> node_pb2.UndrainResponse:
+    async def ReleaseLease(
+        self, request: node_pb2.ReleaseLeaseRequest, context: Context
+    ) -> node_pb2.ReleaseLeaseResponse:
         """Release a lease."""
         timeout_s = self.calls.admit_change(context, request)
-        await self.proposals.propose(timeout_s=timeout_s, undrain=request)
-        return node_pb2.UndrainResponse()
+        await self.proposals.propose(timeout_s=timeout_s, release_lease=request)
+        return node_pb2.ReleaseLeaseResponse()
 
     async def Checkpoint(self, request: node_pb2.CheckpointRequest, context: Context) -> node_pb2.CheckpointPosition:
         """Write a checkpoint command to the log, and return its log position with the calendar time."""
@@ -361,7 +363,7 @@ def build_node_metrics(status: NodeStatus) -> list[Metric]:
             "node_checkpoints", "Checkpoints that the node keeps for backups.", len(status.checkpoints)
         ),
         build_unlabeled_gauge(
-            "transfer_write_limit_bytes",
+            "state_transfer_write_limit_bytes",
             "Bytes of writes that the leader accepts in a second, so that a state transfer ends. 0: no limit.",
             min((transfer.write_limit for transfer in status.state_transfers if transfer.write_limit), default=0),
         ),

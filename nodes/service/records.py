@@ -32,10 +32,10 @@ from nodes.store import StoreView
 from nodes.store.engine import close_on_error
 from nodes.store.view import PackedRecords
 from quiesce.errors import (
-    AnswerTooLarge,
     InvalidRequest,
     MaxResponseBytesExceeded,
     ReadTooCostly,
+    ReadTooLarge,
 )
 from quiesce.limits import LARGE_RESPONSES, READ_PROCESSOR_S, READ_RESPONSE_BYTES
 from quiesce.v1 import database_pb2, record_pb2, record_pb2_grpc
@@ -195,14 +195,14 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
                         response = read(view, request, min(_INLINE_BYTES, limit))
                     if not view.is_out_of_time():
                         return response
-                except AnswerTooLarge:
+                except ReadTooLarge:
                     if limit <= _INLINE_BYTES and not view.is_out_of_time():
                         raise
             if limit > _INLINE_BYTES:
                 slot = await self._large_slots.wait_and_acquire(PRINCIPAL.get(), SLOT_TIMEOUT_S)
             future = await self._scheduler.submit(read_in_thread)
             return await asyncio.wrap_future(future)
-        except AnswerTooLarge as error:
+        except ReadTooLarge as error:
             if limit == READ_RESPONSE_BYTES or isinstance(error, ReadTooCostly):
                 raise
             raise MaxResponseBytesExceeded(limit=limit) from None
@@ -231,7 +231,7 @@ def _look_up_keys(view: StoreView, request: record_pb2.LookupRequest, max_bytes:
         return record_pb2.LookupResponse(index=view.index)
     matches = view.lookup(request.database, request.index_name, request.keys, request.limit, max_bytes)
     if max_bytes < _get_response_limit(request) and is_truncated_by_size(request, matches):
-        raise AnswerTooLarge(records=len(matches), limit=max_bytes)
+        raise ReadTooLarge(records=len(matches), limit=max_bytes)
     return record_pb2.LookupResponse(
         index=view.index, matches=matches, has_same_definition=bool(request.definition_digest)
     )

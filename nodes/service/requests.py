@@ -41,10 +41,10 @@ from quiesce.errors import (
     DeadlineExceeded,
     DiskFailed,
     LevelTooLow,
+    NodeOverloaded,
     NoLeader,
     NotAuthenticated,
     OutOfService,
-    Overloaded,
     QuiesceError,
     SessionExpired,
     WrongCluster,
@@ -92,7 +92,7 @@ _PACED_COMMANDS = frozenset(
 # About what the log needs for a write, beside the request. For a small write, this is most of it.
 _COMMAND_HEADER_BYTES = 64
 # What a backup needs. These commands may use the reserve.
-_BACKUP_COMMANDS = frozenset({"open_session", "drain", "checkpoint"})
+_BACKUP_COMMANDS = frozenset({"open_session", "acquire_lease", "checkpoint"})
 
 
 def get_remaining_timeout_s(context: Context) -> float:
@@ -191,12 +191,12 @@ class ClientCalls:
     def report_damage(self, error: QuiesceError) -> QuiesceError:
         """Record disk damage found by a read, and return the error that sends the client to another node."""
         self._on_damage(error)
-        return OutOfService(node_id=self._node_id, why=f"disk error: {error}", others=self._other_addresses())
+        return OutOfService(node_id=self._node_id, detail=f"disk error: {error}", others=self._other_addresses())
 
     def create_pool(self, name: str, capacity: int) -> Pool:
-        """Return a new pool of this node, which refuses with Overloaded."""
+        """Return a new pool of this node, which refuses with NodeOverloaded."""
         return self.admission.create_pool(
-            name, capacity, lambda _, detail: Overloaded(node_id=self._node_id, detail=detail, retry_ms=_RETRY_MS)
+            name, capacity, lambda _, detail: NodeOverloaded(node_id=self._node_id, detail=detail, retry_ms=_RETRY_MS)
         )
 
     def build_not_serving_error(self, reason: str = "") -> QuiesceError:
@@ -206,14 +206,14 @@ class ClientCalls:
         reason = reason or self.gate.reason
         if self.gate.state is GateState.CATCHING_UP:
             reason = f"it is catching up: {reason}"
-        return OutOfService(node_id=self._node_id, why=reason, others=self._other_addresses())
+        return OutOfService(node_id=self._node_id, detail=reason, others=self._other_addresses())
 
 
 class ReadCall:
     """Context manager for a read. Its value is the number of seconds that the read may wait.
 
     The read ends with OutOfService if the gate cuts it off, or if it finds damage on this node's disk. The caller then
-    reads from another node, and after damage this node stops. A scan ends with Overloaded if its slot is evicted.
+    reads from another node, and after damage this node stops. A scan ends with NodeOverloaded if its slot is evicted.
     """
 
     __slots__ = ("_calls", "_cancel_reason", "_context", "_gated", "_scan", "_scope", "_slot")
@@ -305,7 +305,7 @@ class ViewProvider:
         """Wait until this node knows the owner of each session up to this id that was opened before the call.
 
         Raises:
-            NoLeader, DeadlineExceeded, Overloaded: this node could not catch up.
+            NoLeader, DeadlineExceeded, NodeOverloaded: this node could not catch up.
         """
         if CALLER.get() is not None and self._state.is_future_session(session_id):
             await self._consensus.await_read_barrier(timeout_s=get_remaining_timeout_s(context))
@@ -510,7 +510,7 @@ class Proposer:
         """Check that this node leads and is not overloaded. What a full disk refuses depends on the command.
 
         Raises:
-            NotLeader, NoLeader, Overloaded: a write would be refused.
+            NotLeader, NoLeader, NodeOverloaded: a write would be refused.
         """
         self._consensus.check_can_propose()
 
@@ -519,7 +519,7 @@ class Proposer:
 
         Raises:
             LevelTooLow: a member may be unable to apply the command.
-            NotLeader, NoLeader, Overloaded: the level is too low here, but this node cannot propose anyway.
+            NotLeader, NoLeader, NodeOverloaded: the level is too low here, but this node cannot propose anyway.
         """
         try:
             set_and_check_level(command, self._level())
@@ -532,7 +532,7 @@ class Proposer:
         """Propose one command, named as in `Command`, and return its outcome. `frees_space`: it may use the reserve.
 
         Raises:
-            NotLeader, NoLeader, Overloaded, DiskFull: the command was not proposed.
+            NotLeader, NoLeader, NodeOverloaded, DiskFull: the command was not proposed.
             LevelTooLow: it was not proposed, because a member may be unable to apply it.
             DeadlineExceeded, OutcomeUnknown: the command may take effect.
             QuiesceError: the state machine refused the command for this reason.
@@ -566,7 +566,7 @@ class Proposer:
         `may_use_reserve`: a full disk accepts them. `is_control`: the cluster needs them, so they count for no user.
 
         Raises:
-            NotLeader, NoLeader, Overloaded, DiskFull: nothing was proposed.
+            NotLeader, NoLeader, NodeOverloaded, DiskFull: nothing was proposed.
             DeadlineExceeded, OutcomeUnknown: the writes may take effect.
         """
         header, size = self._build_command(), sum(map(len, writes))

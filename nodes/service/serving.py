@@ -30,7 +30,7 @@ from quiesce.errors import (
 from quiesce.limits import APPLY_STALL_S
 from quiesce.v1 import node_pb2
 
-_HISTORY_LENGTH = 64
+_MAX_STATE_CHANGES = 64
 
 
 class GateState(enum.IntEnum):
@@ -97,7 +97,7 @@ class ServingEffect(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class GateTransition:
-    """A change of state, for the history. `at_ms` is Unix milliseconds."""
+    """A change of state, for the list of state changes. `at_ms` is Unix milliseconds."""
 
     state: GateState
     at_ms: int
@@ -108,7 +108,7 @@ class ServingGate:
     """Counts running reads, and decides whether another read may begin.
 
     Args:
-        clock_ms: returns Unix milliseconds, for the history.
+        clock_ms: returns Unix milliseconds, for the list of state changes.
         monotonic: returns seconds, for the grace period of running reads.
         grace_s: how long running reads may continue when the node is stopped, or drained but not softly.
         state: the initial state. CATCHING_UP starts catch-up number 1.
@@ -132,7 +132,7 @@ class ServingGate:
         # Whether a read may begin. Only a successful catch-up sets it.
         self.admits_reads = state is GateState.SERVING
         self._soft = False
-        self.history: deque[GateTransition] = deque(maxlen=_HISTORY_LENGTH)
+        self.state_changes: deque[GateTransition] = deque(maxlen=_MAX_STATE_CHANGES)
         self._clock_ms = clock_ms
         self._monotonic = monotonic
         self._grace_s = grace_s
@@ -253,7 +253,7 @@ class ServingGate:
 
     def _enter_state(self, state: GateState, reason: str) -> None:
         self.state, self.reason = state, reason
-        self.history.append(GateTransition(state, self._clock_ms(), reason))
+        self.state_changes.append(GateTransition(state, self._clock_ms(), reason))
 
 
 class ApplyStallDetector:

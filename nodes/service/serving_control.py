@@ -42,7 +42,7 @@ _POLL_INTERVAL_S = 0.1
 _CATCH_UP_PAUSE_S = 0.02
 _ADVANCE_S = 1.0
 _MIN_ADVANCE_S = 0.02
-_TRANSFER_INTERVAL_S = 0.5
+_LEADERSHIP_TRANSFER_INTERVAL_S = 0.5
 _CONSENSUS_TIMEOUT_S = 2.0
 # Stands for the epoch of a lease while this node is drained because it has diverged.
 _DIVERGED_EPOCH = -1
@@ -249,7 +249,7 @@ class ServingControl:
         self._epoch = epoch
         if epoch == _DIVERGED_EPOCH:
             self._update_election_priority()
-            _log.error("this node serves no reads", why=_DIVERGED_REASON)
+            _log.error("this node serves no reads", reason=_DIVERGED_REASON)
             self._step_gate(LeaseGranted(_DIVERGED_EPOCH, _DIVERGED_REASON))
         elif own_lease is None:
             self._update_election_priority()
@@ -269,7 +269,7 @@ class ServingControl:
         effects = self._gate.step(event)
         if self._gate.state is not old_state:
             hit_failpoint(f"node.serving.{self._gate.state.name.lower()}")
-            _log.info("serving state", state=self._gate.state.name.lower(), why=self._gate.reason)
+            _log.info("serving state", state=self._gate.state.name.lower(), reason=self._gate.reason)
         self._execute_effects(effects)
 
     def _execute_effects(self, effects: list[ServingEffect]) -> None:
@@ -320,4 +320,4 @@ class ServingControl:
         while True:
             if self._epoch is not None and self.get_voter_progress():
                 await self.try_transfer_leadership(_CONSENSUS_TIMEOUT_S)
-            await asyncio.sleep(_TRANSFER_INTERVAL_S)
+            await asyncio.sleep(_LEADERSHIP_TRANSFER_INTERVAL_S)

@@ -69,7 +69,7 @@ class ReadScheduler:
         """Wait for a thread, and start `work` in it. The slot stays taken until the work ends.
 
         Raises:
-            Overloaded: the principal got no thread.
+            NodeOverloaded: the principal got no thread.
         """
         slot = await self._thread_slots.wait_and_acquire(PRINCIPAL.get(), _THREAD_TIMEOUT_S)
         loop, future = asyncio.get_running_loop(), self._threads.submit(work)

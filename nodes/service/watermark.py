@@ -130,7 +130,7 @@ class Watermark:
             self.count_written_bytes(size_bytes)
         return accepted
 
-    def get_transfer_threshold(self) -> int:
+    def get_state_transfer_threshold(self) -> int:
         """Return the free bytes that a state transfer to this node must leave. It frees the old store at its end."""
         return self.floor if self.may_use_reserve else self.reserve
 

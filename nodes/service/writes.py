@@ -50,7 +50,7 @@ class WriteHandler:
         """Check a call with writes. This does not need its message, which may be large.
 
         Raises:
-            WrongCluster, NotLeader, NoLeader, Overloaded: it would be refused.
+            WrongCluster, NotLeader, NoLeader, NodeOverloaded: it would be refused.
         """
         self._calls.check_cluster_id(context)
         self._proposals.check_accepts_writes()

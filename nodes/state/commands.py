@@ -224,7 +224,7 @@ def _dispatch_command(working: WorkingState, command: Command, kind: str | None,
     if kind == "publish_recovered":
         recovery.publish_recovered(working, command.publish_recovered, index)
         return Outcome(done=Done())
-    if kind in ("drain", "renew_drain", "undrain", "checkpoint"):
+    if kind in ("acquire_lease", "renew_lease", "release_lease", "checkpoint"):
         return _apply_lease_command(working, command, kind, position)
     if kind in ("set_change_log", "record_archived", "trim_changes"):
         change_log.apply_change_log_command(working, command, position.to_change_position())
@@ -289,27 +289,27 @@ def _apply_index_build_step(working: WorkingState, request: BuildIndex, position
 def _apply_lease_command(working: WorkingState, command: Command, kind: str, position: CommandPosition) -> Outcome:
     state, index = working.state, position.index
     now_ms = state.log_time_ms
-    if kind == "drain":
+    if kind == "acquire_lease":
         if position.after_drain:
             # The epoch of a lease is the index of its entry. A second lease in the same entry would have the epoch of
             # the first one, which may be released already.
-            drain = command.drain
+            drain = command.acquire_lease
             raise LeaseInUse(
                 node_id=drain.node_id, owner="another request", reason="received earlier", expires="its lease ends"
             )
-        _check_is_voter(state.membership, command.drain.node_id)
-        lease = leases.grant_lease(state.lease, command.drain, epoch=index, now_ms=now_ms)
+        _check_is_voter(state.membership, command.acquire_lease.node_id)
+        lease = leases.grant_lease(state.lease, command.acquire_lease, epoch=index, now_ms=now_ms)
         working.set_lease(lease)
         return Outcome(lease=lease)
-    if kind == "renew_drain":
-        if command.renew_drain.move_to:
-            _check_is_voter(state.membership, command.renew_drain.move_to)
-        lease = leases.renew_lease(state.lease, command.renew_drain, log_index=index, now_ms=now_ms)
+    if kind == "renew_lease":
+        if command.renew_lease.move_to:
+            _check_is_voter(state.membership, command.renew_lease.move_to)
+        lease = leases.renew_lease(state.lease, command.renew_lease, log_index=index, now_ms=now_ms)
         working.set_lease(lease)
         return Outcome(lease=lease)
-    if kind == "undrain":
-        if state.lease is not None and state.lease.epoch == command.undrain.epoch:
-            leases.check_fence(state.lease, command.undrain.fence)
+    if kind == "release_lease":
+        if state.lease is not None and state.lease.epoch == command.release_lease.epoch:
+            leases.check_fence(state.lease, command.release_lease.fence)
             working.set_lease(None)
         return Outcome(done=Done())
     lease = leases.require_lease_epoch(state.lease, command.checkpoint.epoch)

@@ -7,12 +7,14 @@ from typing import NamedTuple
 
 from quiesce.errors import InvalidRequest, LeaseInUse, LeaseLost
 from quiesce.text import format_exact_duration, format_time
-from quiesce.v1.node_pb2 import DrainRequest, RenewDrainRequest, ReplicaLease
+from quiesce.v1.node_pb2 import AcquireLeaseRequest, RenewLeaseRequest, ReplicaLease
 
 MAX_TTL_MS = 24 * 3_600_000
 
 
-def grant_lease(current_lease: ReplicaLease | None, request: DrainRequest, *, epoch: int, now_ms: int) -> ReplicaLease:
+def grant_lease(
+    current_lease: ReplicaLease | None, request: AcquireLeaseRequest, *, epoch: int, now_ms: int
+) -> ReplicaLease:
     """Return the lease for a request.
 
     Raises:
@@ -40,7 +42,7 @@ def grant_lease(current_lease: ReplicaLease | None, request: DrainRequest, *, ep
 
 
 def renew_lease(
-    current_lease: ReplicaLease | None, request: RenewDrainRequest, *, log_index: int, now_ms: int
+    current_lease: ReplicaLease | None, request: RenewLeaseRequest, *, log_index: int, now_ms: int
 ) -> ReplicaLease:
     """Return the lease with its new expiry. On a takeover, it gets a new owner and a new fence.
 

@@ -215,7 +215,7 @@ class ReplicatedState:
         after_drain = False
         for number, command in enumerate(commands):
             position = CommandPosition(entry.index, entry.term, number, after_drain)
-            after_drain = after_drain or command.HasField("drain")
+            after_drain = after_drain or command.HasField("acquire_lease")
             # If a crash interrupted the entry, the store has the effects of its first commands already.
             if number < commands_done:
                 continue

@@ -35,7 +35,7 @@ from rocksdict import (
 )
 
 from nodes.store.rocksdb_files import check_manifest, find_manifest
-from quiesce.errors import DamagedStore, DirectoryInUse, DiskFailed, DiskOutOfSpace, build_disk_error
+from quiesce.errors import DamagedStore, DirectoryInUse, DiskFailed, NoSpaceOnDevice, build_disk_error
 from quiesce.limits import CONNECTIONS, MEBIBYTE, RESERVED_FILES
 from quiesce_core.base.durable_files import remove_tree, sync_directory
 
@@ -600,7 +600,7 @@ def translate_rocksdb_error(error: Exception, operation: str, path: Path) -> Exc
         return DirectoryInUse(path=path, lock=path / "LOCK")
     # RocksDB reports some failures of the system as "Corruption: … IO error: …".
     if "IO error" in text and "No such file" not in text:
-        error_type = DiskOutOfSpace if _NO_SPACE.search(text) else DiskFailed
+        error_type = NoSpaceOnDevice if _NO_SPACE.search(text) else DiskFailed
         return error_type(operation=operation, path=path, detail=text)
     return DamagedStore(path=path, detail=text or type(error).__name__)
 

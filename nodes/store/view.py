@@ -27,10 +27,10 @@ from nodes.store.engine import (
 )
 from nodes.store.metadata import StoreState
 from quiesce.errors import (
-    AnswerTooLarge,
     DamagedStore,
     DatabaseImporting,
     ReadTooCostly,
+    ReadTooLarge,
     StoreClosed,
     UnknownDatabase,
     UnknownRecordCluster,
@@ -218,7 +218,7 @@ class StoreView:
         """Return the records that exist, in the order of `ids`, and the ids without a record.
 
         Raises:
-            AnswerTooLarge: the records exceed `max_bytes`. The default is the limit of one message.
+            ReadTooLarge: the records exceed `max_bytes`. The default is the limit of one message.
             ReadTooCostly: the time has ended.
         """
         schema = self._get_readable_schema(database)
@@ -239,7 +239,7 @@ class StoreView:
                 records.append(_decode_record(rid.cluster, rid.position, value))
                 remaining_bytes -= len(value)
                 if remaining_bytes < 0:
-                    raise AnswerTooLarge(records=len(ids), limit=limit_bytes)
+                    raise ReadTooLarge(records=len(ids), limit=limit_bytes)
         return records, missing
 
     def scan_cluster(self, database: str, cluster: int, after: int | None = None) -> Iterator[list[Record]]:
@@ -334,7 +334,7 @@ class StoreView:
 
         Raises:
             UnknownIndex, IndexNotBuilt, IndexNotMaintained: the index cannot be queried.
-            AnswerTooLarge: the first entry and its record exceed `max_bytes`.
+            ReadTooLarge: the first entry and its record exceed `max_bytes`.
         """
         schema = self._get_readable_schema(request.database)
         plan = plan_index(schema.id, schema.get_queryable_index(request.index_name))
@@ -353,7 +353,7 @@ class StoreView:
                     response.continue_after = last_key
                     break
                 if size > max_bytes:
-                    raise AnswerTooLarge(records=1, limit=max_bytes)
+                    raise ReadTooLarge(records=1, limit=max_bytes)
                 last_key = key
                 if is_visible:
                     entry = response.entries.add(key=key if plan.unique else key[:-rid_bytes])

@@ -48,7 +48,7 @@ class SnapshotCounts:
     records: int = 0
     checksum: str = ""
     definitions_digest: str = ""
-    reread_why: str = ""
+    reread_reason: str = ""
     diverged: bool = False
 
     def reset_pages(self) -> None:

@@ -57,7 +57,7 @@ def find_reusable_content(
     )
     referenced_packs = {pack.digest for manifest in manifests for pack in manifest.packs}
     since_ms = 0
-    if base is not None and base.same_history:
+    if base is not None and base.same_timeline:
         # Older packs belong to snapshots whose manifests were not read.
         since_ms = max(
             (packs[summary.digest].modified_ms for summary in base.manifest.packs if summary.digest in packs), default=0
@@ -119,8 +119,8 @@ def _select_best_base(
         if manifest.complete:
             # The snapshot of a single database uses little of the packs that it shares with the others.
             usable_packs -= _find_sparse_packs(table, pack_sizes)
-        same_history = _is_earlier_in_cluster(manifest, cluster_id, log_position)
-        return BaseSnapshot(repository, manifest, table, usable_packs, same_history=same_history)
+        same_timeline = _is_earlier_in_cluster(manifest, cluster_id, log_position)
+        return BaseSnapshot(repository, manifest, table, usable_packs, same_timeline=same_timeline)
     return None
 
 
@@ -241,13 +241,13 @@ class BaseSnapshot:
         table: PageTable,
         usable_packs: set[bytes],
         *,
-        same_history: bool,
+        same_timeline: bool,
     ) -> None:
         self.manifest = manifest
         self.table = table
         self.fetcher = PackFetcher(repository, manifest, table)
         self.usable_packs = usable_packs
-        self.same_history = same_history
+        self.same_timeline = same_timeline
         self._databases = {(database.name, database.id) for database in table.databases}
         self._rows_by_digest = {row.digest: row for row in table.rows}
         self._pages: dict[tuple[str, int, int], list[SegmentRow]] = {}
@@ -280,7 +280,7 @@ class BaseSnapshot:
         """
         # A database that is not in the base has no rows there, but it need not be empty.
         is_covered = (
-            self.same_history
+            self.same_timeline
             and (database_name, database_id) in self._databases
             and stamp <= self.manifest.log_position.index
         )

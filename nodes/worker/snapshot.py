@@ -175,7 +175,7 @@ class SnapshotBuilder:
             log_position=request.log_position,
             content_id=compute_table_content_id(table),
             records_checksum=digest_tallies(tally_table(table)),
-            reread_why=counts.reread_why,
+            reread_reason=counts.reread_reason,
             complete=not request.databases,
             databases=summarise_databases(table),
             table=summary,

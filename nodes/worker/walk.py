@@ -107,7 +107,7 @@ class CheckpointWalk:
             if not self.trusts_stamps:
                 raise TallyMismatch(difference)
             self.trusts_stamps = False
-            self.counts.reread_why = difference
+            self.counts.reread_reason = difference
             self.restart(databases)
 
     def restart(self, databases: Sequence[Database]) -> None:

@@ -13,22 +13,22 @@ from quiesce.client.blocking import (
     Backups,
     Client,
     Drills,
+    OrientDbFiles,
     Policies,
     Recoveries,
     Retention,
     SnapshotRecords,
     Snapshots,
-    Transfers,
     Users,
 )
 from quiesce.client.client import AsyncClient
 from quiesce.client.coordinator import (
     AsyncBackups,
     AsyncDrills,
+    AsyncOrientDbFiles,
     AsyncPolicies,
     AsyncRetention,
     AsyncSnapshots,
-    AsyncTransfers,
 )
 from quiesce.client.recoveries import AsyncRecoveries
 from quiesce.client.results import AsyncScan, GetResult, LookupResult, Matches, Scan, WriteResult, WrittenRecord
@@ -42,6 +42,7 @@ __all__ = [
     "AsyncBackups",
     "AsyncClient",
     "AsyncDrills",
+    "AsyncOrientDbFiles",
     "AsyncPolicies",
     "AsyncRecoveries",
     "AsyncRetention",
@@ -49,7 +50,6 @@ __all__ = [
     "AsyncServedDatabase",
     "AsyncSnapshotRecords",
     "AsyncSnapshots",
-    "AsyncTransfers",
     "AsyncUsers",
     "AuditLog",
     "Backups",
@@ -58,6 +58,7 @@ __all__ = [
     "GetResult",
     "LookupResult",
     "Matches",
+    "OrientDbFiles",
     "Policies",
     "Recoveries",
     "Retention",
@@ -65,7 +66,6 @@ __all__ = [
     "ServedDatabase",
     "SnapshotRecords",
     "Snapshots",
-    "Transfers",
     "Users",
     "WatchEvent",
     "WatchedRecord",

@@ -165,10 +165,10 @@ class AsyncAdmin:
 
         return list(zip(members, await asyncio.gather(*map(fetch_status, members)), strict=True))
 
-    async def drain(
+    async def acquire_lease(
         self, node_id: int, owner: str, reason: str, ttl_ms: int, *, keep_serving: bool = False, soft: bool = False
     ) -> ReplicaLease:
-        """Drain a node for at most `ttl_ms` milliseconds.
+        """Lease a node for at most `ttl_ms` milliseconds. It is drained, unless `keep_serving` is set.
 
         With `keep_serving` the node is not drained. The lease then only lets its owner use the node's checkpoint.
         With `soft` clients avoid the node, but it ends no read and answers new calls, as during a backup.
@@ -178,7 +178,7 @@ class AsyncAdmin:
             OutcomeUnknown: the answer was lost. A lease that was granted expires by itself.
         """
         request = arguments.build_message(
-            node_pb2.DrainRequest,
+            node_pb2.AcquireLeaseRequest,
             node_id=node_id,
             owner=owner,
             reason=reason,
@@ -187,26 +187,26 @@ class AsyncAdmin:
             soft=soft,
         )
         return await self._calls.call_leader(
-            lambda node: node.node.Drain, request, "the drain", Idempotency.NOT_IDEMPOTENT
+            lambda node: node.node.AcquireLease, request, "acquiring the lease", Idempotency.NOT_IDEMPOTENT
         )
 
-    async def renew_drain(self, epoch: int, ttl_ms: int, *, fence: int = 0, keep_serving: bool = False) -> ReplicaLease:
+    async def renew_lease(self, epoch: int, ttl_ms: int, *, fence: int = 0, keep_serving: bool = False) -> ReplicaLease:
         """Extend a lease to `ttl_ms` milliseconds from now. With `keep_serving` the node returns to service now.
 
         `fence` identifies the owner of the lease, here and in the methods below. It is `fence` of the answer to `drain`
-        or `take_over_drain`; 0 is the first owner.
+        or `take_over_lease`; 0 is the first owner.
 
         Raises:
             LeaseLost: the lease has ended, or another owner has taken it over.
         """
         request = arguments.build_message(
-            node_pb2.RenewDrainRequest, epoch=epoch, ttl_ms=ttl_ms, fence=fence, keep_serving=keep_serving
+            node_pb2.RenewLeaseRequest, epoch=epoch, ttl_ms=ttl_ms, fence=fence, keep_serving=keep_serving
         )
         return await self._calls.call_leader(
-            lambda node: node.node.RenewDrain, request, "renewing the lease", Idempotency.IDEMPOTENT
+            lambda node: node.node.RenewLease, request, "renewing the lease", Idempotency.IDEMPOTENT
         )
 
-    async def move_drain(
+    async def move_lease(
         self, epoch: int, node_id: int, ttl_ms: int, *, fence: int = 0, keep_serving: bool = False
     ) -> ReplicaLease:
         """Return the node of a lease to service, and drain another node under the same lease.
@@ -218,7 +218,7 @@ class AsyncAdmin:
             ClusterDegraded, UnknownNode: the cluster cannot spare the other node.
         """
         request = arguments.build_message(
-            node_pb2.RenewDrainRequest,
+            node_pb2.RenewLeaseRequest,
             epoch=epoch,
             ttl_ms=ttl_ms,
             fence=fence,
@@ -226,21 +226,21 @@ class AsyncAdmin:
             keep_serving=keep_serving,
         )
         return await self._calls.call_leader(
-            lambda node: node.node.RenewDrain, request, "moving the lease", Idempotency.IDEMPOTENT
+            lambda node: node.node.RenewLease, request, "moving the lease", Idempotency.IDEMPOTENT
         )
 
-    async def take_over_drain(self, epoch: int, ttl_ms: int, owner: str) -> ReplicaLease:
+    async def take_over_lease(self, epoch: int, ttl_ms: int, owner: str) -> ReplicaLease:
         """Become the owner of a lease. The former owner is refused from now on. LeaseLost if the lease has ended."""
-        request = arguments.build_message(node_pb2.RenewDrainRequest, epoch=epoch, ttl_ms=ttl_ms, take_over_as=owner)
+        request = arguments.build_message(node_pb2.RenewLeaseRequest, epoch=epoch, ttl_ms=ttl_ms, take_over_as=owner)
         return await self._calls.call_leader(
-            lambda node: node.node.RenewDrain, request, "taking over the lease", Idempotency.IDEMPOTENT
+            lambda node: node.node.RenewLease, request, "taking over the lease", Idempotency.IDEMPOTENT
         )
 
-    async def undrain(self, epoch: int, *, fence: int = 0) -> None:
+    async def release_lease(self, epoch: int, *, fence: int = 0) -> None:
         """Release a lease. This is no error if the lease has ended. LeaseLost if another owner has taken it over."""
-        request = arguments.build_message(node_pb2.UndrainRequest, epoch=epoch, fence=fence)
+        request = arguments.build_message(node_pb2.ReleaseLeaseRequest, epoch=epoch, fence=fence)
         await self._calls.call_leader(
-            lambda node: node.node.Undrain, request, "releasing the lease", Idempotency.IDEMPOTENT
+            lambda node: node.node.ReleaseLease, request, "releasing the lease", Idempotency.IDEMPOTENT
         )
 
     async def checkpoint(self, epoch: int, *, fence: int = 0, verify: bool = False) -> CheckpointPosition:
@@ -248,7 +248,7 @@ class AsyncAdmin:
 
         Args:
             epoch: the epoch of the lease.
-            fence: as in `renew_drain`.
+            fence: as in `renew_lease`.
             verify: the other voters keep a checkpoint as well, so that `compute_content_id` can compare them.
 
         Raises:

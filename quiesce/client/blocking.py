@@ -19,10 +19,10 @@ from quiesce.client.coordinator import (
     AsyncBackups,
     AsyncCoordinatorClient,
     AsyncDrills,
+    AsyncOrientDbFiles,
     AsyncPolicies,
     AsyncRetention,
     AsyncSnapshots,
-    AsyncTransfers,
 )
 from quiesce.client.record_change import ChangeFunction, RecordChange
 from quiesce.client.recoveries import AsyncRecoveries
@@ -240,11 +240,11 @@ class Admin(Blocking[AsyncAdmin]):
     promote_node = make_blocking_method(AsyncAdmin.promote_node)
     remove_node = make_blocking_method(AsyncAdmin.remove_node)
     change_node_address = make_blocking_method(AsyncAdmin.change_node_address)
-    drain = make_blocking_method(AsyncAdmin.drain)
-    renew_drain = make_blocking_method(AsyncAdmin.renew_drain)
-    move_drain = make_blocking_method(AsyncAdmin.move_drain)
-    take_over_drain = make_blocking_method(AsyncAdmin.take_over_drain)
-    undrain = make_blocking_method(AsyncAdmin.undrain)
+    acquire_lease = make_blocking_method(AsyncAdmin.acquire_lease)
+    renew_lease = make_blocking_method(AsyncAdmin.renew_lease)
+    move_lease = make_blocking_method(AsyncAdmin.move_lease)
+    take_over_lease = make_blocking_method(AsyncAdmin.take_over_lease)
+    release_lease = make_blocking_method(AsyncAdmin.release_lease)
     checkpoint = make_blocking_method(AsyncAdmin.checkpoint)
     take_snapshot = make_blocking_iterator(AsyncAdmin.take_snapshot)
     compute_content_id = make_blocking_iterator(AsyncAdmin.compute_content_id)
@@ -445,7 +445,7 @@ class Snapshots(CoordinatorClient[AsyncSnapshots]):
     pin = make_blocking_method(AsyncSnapshots.pin)
     unpin = make_blocking_method(AsyncSnapshots.unpin)
     explain = make_blocking_method(AsyncSnapshots.explain)
-    confirm_new_history = make_blocking_method(AsyncSnapshots.confirm_new_history)
+    confirm_new_lineage = make_blocking_method(AsyncSnapshots.confirm_new_lineage)
     hand_over = make_blocking_method(AsyncSnapshots.hand_over)
 
 
@@ -464,11 +464,13 @@ class SnapshotRecords(CoordinatorClient[AsyncSnapshotRecords]):
         database: str,
         *,
         repository: str = "",
-        cluster_id: str = "",
+        source_cluster: str = "",
         at: RecoveryTarget | str | None = None,
     ) -> ServedDatabase:
         """Return a database as it was in a snapshot. AsyncSnapshotRecords.open describes the arguments and errors."""
-        opening = self._async_client.open(snapshot_id, database, repository=repository, cluster_id=cluster_id, at=at)
+        opening = self._async_client.open(
+            snapshot_id, database, repository=repository, source_cluster=source_cluster, at=at
+        )
         return ServedDatabase(self._thread.run(opening), self._thread)
 
 
@@ -521,13 +523,13 @@ class Retention(CoordinatorClient[AsyncRetention]):
     collect = make_blocking_method(AsyncRetention.collect)
 
 
-class Transfers(CoordinatorClient[AsyncTransfers]):
-    """The blocking form of AsyncTransfers."""
+class OrientDbFiles(CoordinatorClient[AsyncOrientDbFiles]):
+    """The blocking form of AsyncOrientDbFiles."""
 
-    _async_class = AsyncTransfers
+    _async_class = AsyncOrientDbFiles
 
-    import_file = make_blocking_iterator(AsyncTransfers.import_file)
-    export = make_blocking_iterator(AsyncTransfers.export)
+    import_file = make_blocking_iterator(AsyncOrientDbFiles.import_file)
+    export = make_blocking_iterator(AsyncOrientDbFiles.export)
 
 
 async def _create_in_loop(create_client: Callable[[], Result]) -> Result:

@@ -218,7 +218,7 @@ class CallDispatcher:
             self.discovery.refresh_members_if_stale()
         if final or not can_retry:
             with wrap_errors_after_change(
-                LOST_ATTEMPT, happened=attempts.maybe_applied and attempts.idempotency is not Idempotency.READ_ONLY
+                LOST_ATTEMPT, has_changed=attempts.maybe_applied and attempts.idempotency is not Idempotency.READ_ONLY
             ):
                 raise attempts.choose_final_error(error, now_s)
 

@@ -658,7 +658,9 @@ class AsyncClient:
             Idempotency.NOT_IDEMPOTENT,
             timeout_s,
         )
-        with wrap_errors_after_change("The schema was changed, except for an index", happened=len(request.changes) > 1):
+        with wrap_errors_after_change(
+            "The schema was changed, except for an index", has_changed=len(request.changes) > 1
+        ):
             return await self._wait_for_index_builds(database, changes, timeout_s)
 
     async def publish_database(self, name: str, *, replaces: str = "") -> Database:
@@ -699,7 +701,7 @@ class AsyncClient:
             retried = isinstance(error, FailedAfterChange)
             if retried and not isinstance(error.__cause__, InvalidSchemaChange):
                 raise
-            with wrap_errors_after_change(LOST_ATTEMPT, happened=retried):
+            with wrap_errors_after_change(LOST_ATTEMPT, has_changed=retried):
                 definition = await self.database(database)
             if not schema.is_applied(change, definition):
                 raise

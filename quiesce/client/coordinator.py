@@ -1,4 +1,4 @@
-"""The clients for a coordinator's services: backups, snapshots, policies, retention, restore drills and transfers.
+"""The clients for a coordinator's services: backups, snapshots, policies, retention, drills, imports and exports.
 
 Several coordinators may run, of which one leads. `AsyncCoordinatorClient` finds the one that leads.
 """
@@ -19,12 +19,12 @@ from google.protobuf.field_mask_pb2 import FieldMask
 from quiesce.client.calls import LOST_ATTEMPT, Idempotency, is_outcome_ambiguous
 from quiesce.client.connections import ConnectionPool, Request, Response, split_addresses
 from quiesce.errors import (
+    CoordinatorNotLeader,
     DeadlineExceeded,
     FileUnusable,
     JobTakenOver,
     NotAllowed,
     NotAuthenticated,
-    NotLeading,
     QuiesceError,
     ServerOverloaded,
     Unavailable,
@@ -40,13 +40,13 @@ from quiesce.v1 import (
     backup_pb2_grpc,
     drill_pb2,
     drill_pb2_grpc,
+    orientdb_pb2_grpc,
     policy_pb2,
     policy_pb2_grpc,
     retention_pb2,
     retention_pb2_grpc,
     snapshot_pb2,
     snapshot_pb2_grpc,
-    transfer_pb2_grpc,
 )
 from quiesce.v1.backup_pb2 import (
     DRAIN_AUTO,
@@ -57,6 +57,14 @@ from quiesce.v1.backup_pb2 import (
 )
 from quiesce.v1.drill_pb2 import DrillProgress, DrillReport
 from quiesce.v1.node_pb2 import Member, RepositoryProtection, RestoreExclusions, RestorePlan, RestoreProgress
+from quiesce.v1.orientdb_pb2 import (
+    ExportRequest,
+    ExportResponse,
+    ImportHeader,
+    ImportRequest,
+    ImportResponse,
+    ImportSettings,
+)
 from quiesce.v1.policy_pb2 import NextRun, Policy, PolicySpec
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce.v1.retention_pb2 import (
@@ -65,14 +73,6 @@ from quiesce.v1.retention_pb2 import (
     RetentionDecision,
 )
 from quiesce.v1.snapshot_pb2 import SnapshotDetails, SnapshotExplanation, SnapshotSummary, VerifyProgress
-from quiesce.v1.transfer_pb2 import (
-    ExportRequest,
-    ExportResponse,
-    ImportHeader,
-    ImportRequest,
-    ImportResponse,
-    ImportSettings,
-)
 
 if TYPE_CHECKING:
     import grpc.aio
@@ -116,7 +116,7 @@ class AsyncCoordinatorClient(Generic[Stub]):
             token: the token of a user, or a function that returns the current one.
             insecure: without `ca`, use plain text, also to other machines, and take no defaults.
             timeout_s: seconds for a call (default: 10; 60 for Snapshots and Retention).
-            idle_s: the maximum number of seconds between two answers of a stream (default: 180; 700 for Transfers).
+            idle_s: the maximum number of seconds between two answers of a stream (default: 180; 700 for OrientDbFiles).
 
         Raises:
             SecretWithoutTls, PlainTextRefused, FileUnusable: as for AsyncClient.
@@ -150,7 +150,7 @@ class AsyncCoordinatorClient(Generic[Stub]):
         """Call until a coordinator answers, unless a second attempt could make a change twice."""
         deadline, maybe_applied = time.monotonic() + FAILOVER_S, False
         while True:
-            with wrap_errors_after_change(LOST_ATTEMPT, happened=maybe_applied):
+            with wrap_errors_after_change(LOST_ATTEMPT, has_changed=maybe_applied):
                 try:
                     return await self._connections.call_unary(
                         self._address, select_method, request, operation, self._timeout_s
@@ -159,7 +159,7 @@ class AsyncCoordinatorClient(Generic[Stub]):
                     if time.monotonic() >= deadline:
                         raise
                     await asyncio.sleep(_RETRY_PAUSE_S)
-                except (NotLeading, Unavailable, DeadlineExceeded) as error:
+                except (CoordinatorNotLeader, Unavailable, DeadlineExceeded) as error:
                     await self._fail_over_or_raise(error, deadline, idempotency)
                     maybe_applied |= idempotency is not Idempotency.READ_ONLY and is_outcome_ambiguous(error)
 
@@ -204,14 +204,14 @@ class AsyncCoordinatorClient(Generic[Stub]):
                 async for response in responses:
                     has_response = True
                     yield response
-            except (NotLeading, Unavailable, DeadlineExceeded) as error:
+            except (CoordinatorNotLeader, Unavailable, DeadlineExceeded) as error:
                 if has_response:
                     self.switch_coordinator(error)
                     raise
                 await self._fail_over_or_raise(error, deadline, idempotency)
                 maybe_applied |= idempotency is not Idempotency.READ_ONLY and is_outcome_ambiguous(error)
             except QuiesceError:
-                with wrap_errors_after_change(LOST_ATTEMPT, happened=maybe_applied and not has_response):
+                with wrap_errors_after_change(LOST_ATTEMPT, has_changed=maybe_applied and not has_response):
                     raise
             else:
                 return
@@ -238,7 +238,7 @@ class AsyncCoordinatorClient(Generic[Stub]):
                         job_id, disconnected_s = get_job_id(progress), 0.0
                         yield progress
                 return
-            except (NotLeading, JobTakenOver, Unavailable, DeadlineExceeded) as error:
+            except (CoordinatorNotLeader, JobTakenOver, Unavailable, DeadlineExceeded) as error:
                 now = time.monotonic()
                 disconnected_s = disconnected_s or now
                 if not job_id or now - disconnected_s >= FAILOVER_S:
@@ -248,7 +248,7 @@ class AsyncCoordinatorClient(Generic[Stub]):
                 await asyncio.sleep(_REWATCH_PAUSE_S)
                 stream = watch(job_id)
             except (NotAuthenticated, NotAllowed, ServerOverloaded):
-                with wrap_errors_after_change(f"Job {job_id} has begun, and continues", happened=bool(job_id)):
+                with wrap_errors_after_change(f"Job {job_id} has begun, and continues", has_changed=bool(job_id)):
                     raise
 
     def _open_stream(
@@ -264,7 +264,7 @@ class AsyncCoordinatorClient(Generic[Stub]):
         )
 
     async def _fail_over_or_raise(
-        self, error: NotLeading | Unavailable | DeadlineExceeded, deadline: float, idempotency: Idempotency
+        self, error: CoordinatorNotLeader | Unavailable | DeadlineExceeded, deadline: float, idempotency: Idempotency
     ) -> None:
         """Switch to another coordinator. Raise `error` instead if a further attempt is impossible or unsafe."""
         # Another coordinator has named this address. If all have restarted with new addresses, that leader is gone.
@@ -272,7 +272,7 @@ class AsyncCoordinatorClient(Generic[Stub]):
         # Switch even if the error is raised. Otherwise the next call would wait for the same silent process.
         self.switch_coordinator(error)
         safe = idempotency is not Idempotency.NOT_IDEMPOTENT or (isinstance(error, Unavailable) and error.never_sent)
-        can_retry = isinstance(error, NotLeading) or (safe and (was_redirected or len(self._addresses) > 1))
+        can_retry = isinstance(error, CoordinatorNotLeader) or (safe and (was_redirected or len(self._addresses) > 1))
         if not can_retry or time.monotonic() >= deadline:
             raise error
         await asyncio.sleep(_RETRY_PAUSE_S)
@@ -404,7 +404,7 @@ class AsyncSnapshots(AsyncCoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStu
         snapshot_id: str,
         *,
         repository: str = "",
-        cluster_id: str = "",
+        source_cluster: str = "",
         at: RecoveryTarget | str | None = None,
         with_window: bool = False,
     ) -> SnapshotDetails:
@@ -413,19 +413,19 @@ class AsyncSnapshots(AsyncCoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStu
         Args:
             snapshot_id: its id, or `latest` for the newest snapshot that contains all databases of a cluster.
             repository: the repository; empty: the coordinator's default.
-            cluster_id: the name of the snapshot's cluster, its id, or the beginning of that id; empty: any cluster.
+            source_cluster: the name of the snapshot's cluster, its id, or the beginning of that id; empty: any cluster.
             at: return the snapshot from which this target is restored, with `point`. A text is as for `--at`.
             with_window: also return `sole_base_end_ms`, which says what the recovery window loses with the snapshot.
 
         Raises:
             UnknownSnapshot, OutsideRecoveryWindow: there is no such snapshot, or no such target.
-            SeveralClusters: `latest` is ambiguous, because the repository has snapshots of several histories.
+            SeveralClusters: `latest` is ambiguous, because the repository has snapshots of several lineages.
         """
         request = arguments.build_message(
             snapshot_pb2.GetSnapshotRequest,
             repository=repository,
             snapshot_id=snapshot_id,
-            cluster_id=cluster_id,
+            source_cluster=source_cluster,
             max_response_bytes=MESSAGE_BYTES,
             at=to_target(at),
             with_window=with_window,
@@ -476,27 +476,27 @@ class AsyncSnapshots(AsyncCoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStu
             lambda stub: stub.PlanRestore, request, "planning the restore", idempotency=Idempotency.IDEMPOTENT
         )
 
-    async def confirm_new_history(self, *, repository: str = "", dry_run: bool = False) -> snapshot_pb2.OtherSnapshots:
-        """Let the cluster back up after HistoryConflict. Return the snapshots of the other histories, which stay."""
-        request = arguments.build_message(snapshot_pb2.ConfirmNewHistoryRequest, repository=repository, dry_run=dry_run)
+    async def confirm_new_lineage(self, *, repository: str = "", dry_run: bool = False) -> snapshot_pb2.OtherSnapshots:
+        """Let the cluster back up after LineageConflict. Return the snapshots of the other lineages, which stay."""
+        request = arguments.build_message(snapshot_pb2.ConfirmNewLineageRequest, repository=repository, dry_run=dry_run)
         return await self._call_with_failover(
-            lambda stub: stub.ConfirmNewHistory,
+            lambda stub: stub.ConfirmNewLineage,
             request,
-            "confirming the new history",
+            "confirming the new lineage",
             idempotency=Idempotency.NOT_IDEMPOTENT,
         )
 
     async def hand_over(
-        self, cluster_id: str, *, repository: str = "", dry_run: bool = False
+        self, source_cluster: str, *, repository: str = "", dry_run: bool = False
     ) -> snapshot_pb2.OtherSnapshots:
         """Let the policies of the cluster apply their rules to the snapshots of another cluster, and return these.
 
         Raises:
-            UnknownSnapshot, SeveralClusters: `cluster_id` does not mean exactly one other cluster with snapshots.
-            NotAllowed: a snapshot is outside the history of this cluster, and the caller lacks the right `purge`.
+            UnknownSnapshot, SeveralClusters: `source_cluster` does not mean exactly one other cluster with snapshots.
+            NotAllowed: a snapshot is outside the lineage of this cluster, and the caller lacks the right `purge`.
         """
         request = arguments.build_message(
-            snapshot_pb2.HandOverSnapshotsRequest, repository=repository, cluster_id=cluster_id, dry_run=dry_run
+            snapshot_pb2.HandOverSnapshotsRequest, repository=repository, source_cluster=source_cluster, dry_run=dry_run
         )
         return await self._call_with_failover(
             lambda stub: stub.HandOver, request, "handing over the snapshots", idempotency=Idempotency.NOT_IDEMPOTENT
@@ -601,7 +601,7 @@ class AsyncPolicies(AsyncCoordinatorClient["policy_pb2_grpc.PoliciesAsyncStub"])
         )
 
     async def update(self, name: str, spec: PolicySpec, fields: Sequence[str]) -> Policy:
-        """Change some settings of a policy. The other settings and the history stay.
+        """Change some settings of a policy. The other settings and the event log stay.
 
         Args:
             name: the name of the policy.
@@ -623,7 +623,7 @@ class AsyncPolicies(AsyncCoordinatorClient["policy_pb2_grpc.PoliciesAsyncStub"])
         )
 
     async def list(self) -> builtins.list[Policy]:
-        """Return all policies, ordered by name, without their histories."""
+        """Return all policies, ordered by name, without their event logs."""
         pages = await self._fetch_all_pages(
             lambda stub: stub.List, policy_pb2.ListPoliciesRequest(), "listing policies"
         )
@@ -811,10 +811,10 @@ def open_for_upload(path: Path) -> BinaryIO:
         raise FileUnusable(file=path, detail=error.strerror or error) from error
 
 
-class AsyncTransfers(AsyncCoordinatorClient["transfer_pb2_grpc.TransfersAsyncStub"]):
+class AsyncOrientDbFiles(AsyncCoordinatorClient["orientdb_pb2_grpc.OrientDbFilesAsyncStub"]):
     """A client for imports and exports through a coordinator. If there are several, it uses the first one."""
 
-    _make_stub = transfer_pb2_grpc.TransfersStub
+    _make_stub = orientdb_pb2_grpc.OrientDbFilesStub
     _idle_s = 700.0
 
     async def import_file(
@@ -826,7 +826,7 @@ class AsyncTransfers(AsyncCoordinatorClient["transfer_pb2_grpc.TransfersAsyncStu
 
         Raises:
             FileUnusable: the file cannot be read.
-            TransferRefused: the coordinator runs too many transfers, or the file is too large for it.
+            SpoolFull: the coordinator runs too many imports and exports, or the file is too large for it.
             QuiesceError: the errors of `quiesce_core.orientdb.import_database`.
         """
         with open_for_upload(path) as file:
@@ -846,7 +846,7 @@ class AsyncTransfers(AsyncCoordinatorClient["transfer_pb2_grpc.TransfersAsyncStu
         """Yield the progress of an export, then the bytes of the file, then the report.
 
         Raises:
-            QuiesceError: the errors of `quiesce_core.orientdb.export_database`, and TransferRefused.
+            QuiesceError: the errors of `quiesce_core.orientdb.export_database`, and SpoolFull.
         """
         request = ExportRequest(database=database, plain=plain)
         return self._open_stream(lambda stub: stub.Export, request, "the export")

@@ -45,11 +45,11 @@ class AsyncRecoveries(AsyncCoordinatorClient["recovery_pb2_grpc.RecoveriesAsyncS
         database: str,
         *,
         repository: str = "",
-        cluster_id: str = "",
+        source_cluster: str = "",
         at: RecoveryTarget | str | None = None,
         upload_id: str = "",
         expected_cluster_id: str = "",
-        target: str = "",
+        target_database: str = "",
         replace: bool = False,
         classes: Sequence[str] | None = None,
         records: Iterable[RID] | None = None,
@@ -68,11 +68,11 @@ class AsyncRecoveries(AsyncCoordinatorClient["recovery_pb2_grpc.RecoveriesAsyncS
             snapshot_id: the snapshot, or `latest`.
             database: the name of the database in the snapshot.
             repository: the repository of the snapshot; empty: the coordinator's default.
-            cluster_id: the name or id of the cluster that `latest` means; empty: this one, if it has snapshots there.
+            source_cluster: name or id of the cluster that `latest` means; empty: this one, if it has snapshots there.
             at: recover the state at this target, with archived changes. A text is as for `--at`.
             upload_id: read a file from `upload` in place of a repository. It also needs the right `write`.
             expected_cluster_id: refuse the recovery if the coordinator belongs to another cluster; empty: no check.
-            target: the name of the database in the cluster; empty: the same name.
+            target_database: the name of the database in the cluster; empty: the same name.
             replace: if a whole database finds its name taken, the database that has it gets another name.
             classes: recover only the records of these classes. Without `classes`, `records` and `where`, the whole
                 database is recovered.
@@ -95,11 +95,11 @@ class AsyncRecoveries(AsyncCoordinatorClient["recovery_pb2_grpc.RecoveriesAsyncS
             snapshot_id=snapshot_id,
             database=database,
             repository=repository,
-            cluster_id=cluster_id,
+            source_cluster=source_cluster,
             at=to_target(at),
             upload_id=upload_id,
             expected_cluster_id=expected_cluster_id,
-            target=target,
+            target_database=target_database,
             replace=replace,
             on_conflict=on_conflict,
             allow_steps=allow_steps,
@@ -188,7 +188,7 @@ class AsyncRecoveries(AsyncCoordinatorClient["recovery_pb2_grpc.RecoveriesAsyncS
 
         Raises:
             FileUnusable: the file cannot be read.
-            TransferRefused: the coordinator has too many files, or this one is too large for it.
+            SpoolFull: the coordinator has too many files, or this one is too large for it.
         """
         header = arguments.build_message(UploadRequest.Header, file_name=str(path), passphrase=passphrase)
         with open_for_upload(path) as file:

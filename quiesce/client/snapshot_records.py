@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from quiesce.client.connections import Request, Response
 from quiesce.client.coordinator import AsyncCoordinatorClient
-from quiesce.errors import AnswerTooLarge, DeadlineExceeded, InvalidRequest, NoAnswer, QuiesceError
+from quiesce.errors import DeadlineExceeded, InvalidRequest, NoAnswer, QuiesceError, ReadTooLarge
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import RID, arguments
 from quiesce.records.point_database import PageSummary
@@ -62,7 +62,7 @@ class AsyncSnapshotRecords(AsyncCoordinatorClient["snapshot_records_pb2_grpc.Sna
         database: str,
         *,
         repository: str = "",
-        cluster_id: str = "",
+        source_cluster: str = "",
         at: RecoveryTarget | str | None = None,
     ) -> AsyncServedDatabase:
         """Return a database as it was in a snapshot. It can be used until this client is closed.
@@ -71,7 +71,7 @@ class AsyncSnapshotRecords(AsyncCoordinatorClient["snapshot_records_pb2_grpc.Sna
             snapshot_id: the id, or `latest` for the newest snapshot of all databases. Later backups change nothing.
             database: the name of the database in the snapshot.
             repository: the name of the repository in the coordinator's configuration.
-            cluster_id: the name or the id of the snapshot's cluster; empty: this cluster, if `latest` is given.
+            source_cluster: the name or the id of the snapshot's cluster; empty: this cluster, if `latest` is given.
             at: with `latest`, the database as it was at this target. A text is as for `--at`: "10 minutes ago".
 
         Raises:
@@ -84,7 +84,7 @@ class AsyncSnapshotRecords(AsyncCoordinatorClient["snapshot_records_pb2_grpc.Sna
             repository=repository,
             snapshot_id=snapshot_id,
             database=arguments.check_database_name(database),
-            cluster_id=cluster_id,
+            source_cluster=source_cluster,
             max_response_bytes=MESSAGE_BYTES,
             at=to_target(at),
         )
@@ -273,7 +273,7 @@ class ServedDatabase:
         record_ids = [record_pb2.RecordId(cluster=cluster, position=position) for cluster, position in ids]
         try:
             return self._call(lambda stub: stub.Get, messages.GetSnapshotRecordsRequest(ids=record_ids)).records
-        except AnswerTooLarge:
+        except ReadTooLarge:
             if len(ids) == 1:
                 raise
         return [*self._fetch_records(ids[: len(ids) // 2]), *self._fetch_records(ids[len(ids) // 2 :])]

@@ -24,7 +24,7 @@ from quiesce.client.results import WriteResult
 from quiesce.client.single_reads import KnownDefinition, SingleRead, ViewNeeded, may_need_one_read
 from quiesce.errors import (
     DatabaseReplaced,
-    Overloaded,
+    NodeOverloaded,
     QuiesceError,
     ServerOverloaded,
     ViewClosed,
@@ -472,7 +472,7 @@ class NodeView:
                 return await self._calls.connections.call_unary(
                     self._address, select_method, request, _OPERATION, timeout_s
                 )
-            except (Overloaded, ServerOverloaded) as error:
+            except (NodeOverloaded, ServerOverloaded) as error:
                 attempts.last_error = error
                 await attempts.back_off()
             except QuiesceError as error:

@@ -38,10 +38,10 @@ from quiesce.errors import (
     InvalidDocument,
     InvalidRequest,
     NoAnswer,
+    NodeOverloaded,
     NotAuthenticated,
     OutcomeForgotten,
     OutcomeUnknown,
-    Overloaded,
     PositionTaken,
     QuiesceError,
     RecordTooLarge,
@@ -343,7 +343,7 @@ class SessionWriter:
                     self._woken_waiters -= 1
                     self._wake_waiting_writes()
                 if isinstance(error, TimeoutError):
-                    raise Overloaded(
+                    raise NodeOverloaded(
                         node_id="(this client)", detail=f"{SESSION_WINDOW} writes are open", retry_ms=100
                     ) from None
                 raise

@@ -169,7 +169,7 @@ class DisplayRecord:
 
 
 @dataclass(frozen=True, slots=True)
-class TransferStatement:
+class UtilityStatement:
     """EXPORT, IMPORT, BACKUP, RESTORE or CHECK DATABASE, and EXPORT SCHEMA or RECORD.
 
     Each command parses its arguments.
@@ -217,7 +217,7 @@ ConsoleStatement: TypeAlias = (
     | Browse
     | LoadRecord
     | DisplayRecord
-    | TransferStatement
+    | UtilityStatement
     | SetSetting
     | ShowSetting
     | Help

@@ -60,7 +60,7 @@ class DatabaseView(Protocol):
         the first page has about so many, and later pages have more.
 
         Raises:
-            IndexNotBuilt, AnswerTooLarge: the node cannot read these entries, but a scan finds their records.
+            IndexNotBuilt, ReadTooLarge: the node cannot read these entries, but a scan finds their records.
         """
 
     def scan_index(self, index: str) -> Iterator[list[tuple[bytes, RID]]]:

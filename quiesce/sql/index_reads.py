@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import TypeAlias
 
-from quiesce.errors import AnswerTooLarge, IndexNotBuilt
+from quiesce.errors import IndexNotBuilt, ReadTooLarge
 from quiesce.indexing import AFTER_PREFIX, KeyField, KeyInterval, decode_key, encode_key
 from quiesce.limits import INDEX_CANDIDATES
 from quiesce.records import RID, Record
@@ -121,7 +121,7 @@ class ClassReader:
                 if max_entries < 0:
                     raise _IndexUnsuitable
                 yield page
-        except (AnswerTooLarge, IndexNotBuilt):
+        except (ReadTooLarge, IndexNotBuilt):
             raise _IndexUnsuitable from None
 
     def _count_affordable_entries(self) -> int:
@@ -136,7 +136,7 @@ class ClassReader:
         size_bytes = 0
         for source in filters:
             records = None
-            with suppress(_IndexUnsuitable, AnswerTooLarge):
+            with suppress(_IndexUnsuitable, ReadTooLarge):
                 records = self._look_up_keys(source) if source.has_whole_keys else self._read_only_page(source)
             size_bytes += sum(len(record.body) for record in records or ())
             if records is None or size_bytes > _MAX_BUFFERED_BYTES:

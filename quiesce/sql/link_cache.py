@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import TypeVar
 
-from quiesce.errors import AnswerTooLarge
+from quiesce.errors import ReadTooLarge
 from quiesce.limits import GET_IDS, READ_RESPONSE_BYTES
 from quiesce.records import RID, Record
 from quiesce.sql.catalog import Catalog
@@ -155,7 +155,7 @@ def fetch_batches(fetch: Fetch, rids: Sequence[RID]) -> Iterator[list[Record | N
     while batch := rids[start : start + count]:
         try:
             records = {record.rid: record for record in fetch(list(dict.fromkeys(batch)))}
-        except AnswerTooLarge:
+        except ReadTooLarge:
             if len(batch) == 1:
                 raise
             count = max(1, len(batch) // 4)

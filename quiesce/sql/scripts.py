@@ -164,7 +164,7 @@ def _run_steps(database: DatabaseAccess, steps: Sequence[ScriptStep]) -> Command
     result = CommandResult()
     with contextlib.closing(ScriptSession(database, interactive=False)) as session:
         for step in steps:
-            with wrap_errors_after_change("The database was changed", happened=bool(committed)):
+            with wrap_errors_after_change("The database was changed", has_changed=bool(committed)):
                 result = session.execute(step)
             if result.has_changed:
                 committed.append(replace(result, rows=()))
@@ -371,7 +371,7 @@ class ScriptSession:
         match statement := step(database) if callable(step) else step:
             case Let(name, source):
                 variable, result = self._evaluate_source(source)
-                with wrap_errors_after_change("The database was changed", happened=result.has_changed):
+                with wrap_errors_after_change("The database was changed", has_changed=result.has_changed):
                     self._variables.store(name, variable)
                 return replace(result, rows=())
             case Return(source):

@@ -29,7 +29,7 @@ from quiesce.sql.console_statements import (
     SetSetting,
     ShowInfo,
     ShowSetting,
-    TransferStatement,
+    UtilityStatement,
     parse_database_address,
 )
 from quiesce.sql.conversion import RoundedDouble, parse_double
@@ -174,8 +174,8 @@ def _make_named_target_rule(target_type: Callable[..., Node]) -> Callable[..., N
     return lambda _, token: target_type(token.partition(":")[2])
 
 
-def _make_transfer_rule(verb: str) -> Callable[..., TransferStatement]:
-    return lambda _, subject, arguments="": TransferStatement(verb, subject.upper(), str(arguments))
+def _make_utility_rule(verb: str) -> Callable[..., UtilityStatement]:
+    return lambda _, subject, arguments="": UtilityStatement(verb, subject.upper(), str(arguments))
 
 
 def _make_info_rule(subject: str) -> Callable[..., ShowInfo]:
@@ -560,11 +560,11 @@ class SyntaxBuilder:
     info_property = _make_info_rule("PROPERTY")
     info_cluster = _make_info_rule("CLUSTER")
     info_index = _make_info_rule("INDEX")
-    export = _make_transfer_rule("EXPORT")
-    import_ = _make_transfer_rule("IMPORT")
-    backup = _make_transfer_rule("BACKUP")
-    restore = _make_transfer_rule("RESTORE")
-    check = _make_transfer_rule("CHECK")
+    export = _make_utility_rule("EXPORT")
+    import_ = _make_utility_rule("IMPORT")
+    backup = _make_utility_rule("BACKUP")
+    restore = _make_utility_rule("RESTORE")
+    check = _make_utility_rule("CHECK")
     exit = Exit
 
     def connect(self, arguments: Token) -> Connect:

@@ -97,10 +97,10 @@ class Job(_message.Message):
     POLICY_FIELD_NUMBER: _builtins.int
     DIVERGED_NODES_FIELD_NUMBER: _builtins.int
     DRAINED_FIELD_NUMBER: _builtins.int
-    DRAINED_WHY_FIELD_NUMBER: _builtins.int
+    DRAIN_REASON_FIELD_NUMBER: _builtins.int
     CONFIRMED_NODES_FIELD_NUMBER: _builtins.int
     REPLICAS_FIELD_NUMBER: _builtins.int
-    REREAD_WHY_FIELD_NUMBER: _builtins.int
+    REREAD_REASON_FIELD_NUMBER: _builtins.int
     CLIENTS_FIELD_NUMBER: _builtins.int
     FULL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -109,7 +109,7 @@ class Job(_message.Message):
     """What the job waits for. In the usual order:
       check       the repository takes writes
       choose      a replica can be backed up
-      transfer    another node leads; only if the chosen replica leads and is to be drained
+      leadership  another node leads; only if the chosen replica leads and is to be drained
       acquire     the lease on the replica
       drain       the replica reports that it is drained; only if it is to be drained
       propose     the checkpoint command is in the log: its log position is that of the snapshot
@@ -142,10 +142,10 @@ class Job(_message.Message):
     """The policy that started the job. Empty: a manual backup."""
     drained: _builtins.bool
     """Whether the replica was drained, and why, as text for people."""
-    drained_why: _builtins.str
+    drain_reason: _builtins.str
     replicas: _builtins.int
     """Number of voters in the cluster, healthy or not."""
-    reread_why: _builtins.str
+    reread_reason: _builtins.str
     """Not empty: the pages did not match the rolling checksums in this way, so the replica read all records again."""
     full: _builtins.bool
     """See `CreateBackupRequest.full`."""
@@ -181,16 +181,16 @@ class Job(_message.Message):
         policy: _builtins.str = ...,
         diverged_nodes: _abc.Iterable[_builtins.int] | None = ...,
         drained: _builtins.bool = ...,
-        drained_why: _builtins.str = ...,
+        drain_reason: _builtins.str = ...,
         confirmed_nodes: _abc.Iterable[_builtins.int] | None = ...,
         replicas: _builtins.int = ...,
-        reread_why: _builtins.str = ...,
+        reread_reason: _builtins.str = ...,
         clients: _latency_pb2.ClientImpact | None = ...,
         full: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "confirmed_nodes", b"confirmed_nodes", "diverged_nodes", b"diverged_nodes", "drained", b"drained", "drained_why", b"drained_why", "ended_ms", b"ended_ms", "epoch", b"epoch", "error_message", b"error_message", "error_reason", b"error_reason", "events", b"events", "full", b"full", "id", b"id", "node_id", b"node_id", "policy", b"policy", "replicas", b"replicas", "repository", b"repository", "reread_why", b"reread_why", "snapshot_id", b"snapshot_id", "started_ms", b"started_ms", "state", b"state", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "confirmed_nodes", b"confirmed_nodes", "diverged_nodes", b"diverged_nodes", "drain_reason", b"drain_reason", "drained", b"drained", "ended_ms", b"ended_ms", "epoch", b"epoch", "error_message", b"error_message", "error_reason", b"error_reason", "events", b"events", "full", b"full", "id", b"id", "node_id", b"node_id", "policy", b"policy", "replicas", b"replicas", "repository", b"repository", "reread_reason", b"reread_reason", "snapshot_id", b"snapshot_id", "started_ms", b"started_ms", "state", b"state", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -350,31 +350,31 @@ class BackupCandidate(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     ELIGIBLE_FIELD_NUMBER: _builtins.int
     LEADS_FIELD_NUMBER: _builtins.int
-    WHY_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
     DRAINED_FIELD_NUMBER: _builtins.int
-    DRAINED_WHY_FIELD_NUMBER: _builtins.int
+    DRAIN_REASON_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     eligible: _builtins.bool
     leads: _builtins.bool
     """It is the leader. If it is to be drained, another node must become the leader first."""
-    why: _builtins.str
+    reason: _builtins.str
     """The reasons for and against this replica, as text for people."""
     drained: _builtins.bool
     """Whether the replica would be drained, and why, as text for people. The same for all candidates."""
-    drained_why: _builtins.str
+    drain_reason: _builtins.str
     def __init__(
         self,
         *,
         node_id: _builtins.int = ...,
         eligible: _builtins.bool = ...,
         leads: _builtins.bool = ...,
-        why: _builtins.str = ...,
+        reason: _builtins.str = ...,
         drained: _builtins.bool = ...,
-        drained_why: _builtins.str = ...,
+        drain_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["drained", b"drained", "drained_why", b"drained_why", "eligible", b"eligible", "leads", b"leads", "node_id", b"node_id", "why", b"why"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["drain_reason", b"drain_reason", "drained", b"drained", "eligible", b"eligible", "leads", b"leads", "node_id", b"node_id", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class BackupsStub:
-    """Backup jobs. Offered by the coordinator that leads. Other coordinators refuse calls with NOT_LEADING, which has the
+    """Backup jobs. Offered by the coordinator that leads. Other coordinators refuse calls with COORDINATOR_NOT_LEADER, which has the
     address of the leading one as `leader_address`. A message to the client has at most 4 MiB, which gRPC clients accept
     by default.
 
@@ -73,7 +73,7 @@ class BackupsStub:
 
 
 class BackupsServicer:
-    """Backup jobs. Offered by the coordinator that leads. Other coordinators refuse calls with NOT_LEADING, which has the
+    """Backup jobs. Offered by the coordinator that leads. Other coordinators refuse calls with COORDINATOR_NOT_LEADER, which has the
     address of the leading one as `leader_address`. A message to the client has at most 4 MiB, which gRPC clients accept
     by default.
 
@@ -87,7 +87,7 @@ class BackupsServicer:
         The stream has one message for each change of the job, and more while pages are read. The last message has a final
         state. After SUCCEEDED the stream ends with status OK. After FAILED or CANCELLED it ends with the job's error.
 
-        If the coordinator stops leading, the stream ends earlier, with JOB_TAKEN_OVER, NOT_LEADING or UNAVAILABLE. The job
+        If the coordinator stops leading, the stream ends earlier, with JOB_TAKEN_OVER, COORDINATOR_NOT_LEADER or UNAVAILABLE. The job
         still runs. Follow it with Watch at the coordinator that leads.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -118,7 +118,7 @@ class BackupsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Get(self, request, context):
-        """Returns a job with its history.
+        """Returns a job with its event log.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -173,7 +173,7 @@ def add_BackupsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Backups:
-    """Backup jobs. Offered by the coordinator that leads. Other coordinators refuse calls with NOT_LEADING, which has the
+    """Backup jobs. Offered by the coordinator that leads. Other coordinators refuse calls with COORDINATOR_NOT_LEADER, which has the
     address of the leading one as `leader_address`. A message to the client has at most 4 MiB, which gRPC clients accept
     by default.
 

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class BackupsStub:
-    """Backup jobs. Offered by the coordinator that leads. Other coordinators refuse calls with NOT_LEADING, which has the
+    """Backup jobs. Offered by the coordinator that leads. Other coordinators refuse calls with COORDINATOR_NOT_LEADER, which has the
     address of the leading one as `leader_address`. A message to the client has at most 4 MiB, which gRPC clients accept
     by default.
 
@@ -45,7 +45,7 @@ class BackupsStub:
     The stream has one message for each change of the job, and more while pages are read. The last message has a final
     state. After SUCCEEDED the stream ends with status OK. After FAILED or CANCELLED it ends with the job's error.
 
-    If the coordinator stops leading, the stream ends earlier, with JOB_TAKEN_OVER, NOT_LEADING or UNAVAILABLE. The job
+    If the coordinator stops leading, the stream ends earlier, with JOB_TAKEN_OVER, COORDINATOR_NOT_LEADER or UNAVAILABLE. The job
     still runs. Follow it with Watch at the coordinator that leads.
     """
     Preview: _grpc.UnaryUnaryMultiCallable[_backup_pb2.PreviewBackupRequest, _backup_pb2.BackupPreview]
@@ -59,13 +59,13 @@ class BackupsStub:
     being written.
     """
     Get: _grpc.UnaryUnaryMultiCallable[_backup_pb2.GetJobRequest, _backup_pb2.Job]
-    """Returns a job with its history."""
+    """Returns a job with its event log."""
     List: _grpc.UnaryUnaryMultiCallable[_backup_pb2.ListJobsRequest, _backup_pb2.ListJobsResponse]
     """Returns the jobs, newest first."""
 
 @_typing.type_check_only
 class BackupsAsyncStub(BackupsStub):
-    """Backup jobs. Offered by the coordinator that leads. Other coordinators refuse calls with NOT_LEADING, which has the
+    """Backup jobs. Offered by the coordinator that leads. Other coordinators refuse calls with COORDINATOR_NOT_LEADER, which has the
     address of the leading one as `leader_address`. A message to the client has at most 4 MiB, which gRPC clients accept
     by default.
 
@@ -80,7 +80,7 @@ class BackupsAsyncStub(BackupsStub):
     The stream has one message for each change of the job, and more while pages are read. The last message has a final
     state. After SUCCEEDED the stream ends with status OK. After FAILED or CANCELLED it ends with the job's error.
 
-    If the coordinator stops leading, the stream ends earlier, with JOB_TAKEN_OVER, NOT_LEADING or UNAVAILABLE. The job
+    If the coordinator stops leading, the stream ends earlier, with JOB_TAKEN_OVER, COORDINATOR_NOT_LEADER or UNAVAILABLE. The job
     still runs. Follow it with Watch at the coordinator that leads.
     """
     Preview: _aio.UnaryUnaryMultiCallable[_backup_pb2.PreviewBackupRequest, _backup_pb2.BackupPreview]  # type: ignore[assignment]
@@ -94,12 +94,12 @@ class BackupsAsyncStub(BackupsStub):
     being written.
     """
     Get: _aio.UnaryUnaryMultiCallable[_backup_pb2.GetJobRequest, _backup_pb2.Job]  # type: ignore[assignment]
-    """Returns a job with its history."""
+    """Returns a job with its event log."""
     List: _aio.UnaryUnaryMultiCallable[_backup_pb2.ListJobsRequest, _backup_pb2.ListJobsResponse]  # type: ignore[assignment]
     """Returns the jobs, newest first."""
 
 class BackupsServicer(metaclass=_abc_1.ABCMeta):
-    """Backup jobs. Offered by the coordinator that leads. Other coordinators refuse calls with NOT_LEADING, which has the
+    """Backup jobs. Offered by the coordinator that leads. Other coordinators refuse calls with COORDINATOR_NOT_LEADER, which has the
     address of the leading one as `leader_address`. A message to the client has at most 4 MiB, which gRPC clients accept
     by default.
 
@@ -118,7 +118,7 @@ class BackupsServicer(metaclass=_abc_1.ABCMeta):
         The stream has one message for each change of the job, and more while pages are read. The last message has a final
         state. After SUCCEEDED the stream ends with status OK. After FAILED or CANCELLED it ends with the job's error.
 
-        If the coordinator stops leading, the stream ends earlier, with JOB_TAKEN_OVER, NOT_LEADING or UNAVAILABLE. The job
+        If the coordinator stops leading, the stream ends earlier, with JOB_TAKEN_OVER, COORDINATOR_NOT_LEADER or UNAVAILABLE. The job
         still runs. Follow it with Watch at the coordinator that leads.
         """
 
@@ -156,7 +156,7 @@ class BackupsServicer(metaclass=_abc_1.ABCMeta):
         request: _backup_pb2.GetJobRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_backup_pb2.Job, _abc.Awaitable[_backup_pb2.Job]]:
-        """Returns a job with its history."""
+        """Returns a job with its event log."""
 
     @_abc_1.abstractmethod
     def List(

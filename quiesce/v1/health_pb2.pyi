@@ -149,7 +149,7 @@ class ArchiveStatus(_message.Message):
     """The time since the archive last had all changes. 0: it has them now."""
     cluster_id: _builtins.str
     snapshot_id: _builtins.str
-    """The snapshot from which the end of the window is restored. It selects this history if there are several."""
+    """The snapshot from which the end of the window is restored. It selects this timeline if there are several."""
     @_builtins.property
     def archived(self) -> _change_pb2.ChangePosition:
         """The repository has all changes up to this position, except those of gaps. Not set: it has no change file yet."""
@@ -176,7 +176,7 @@ class ArchiveStatus(_message.Message):
 
     @_builtins.property
     def earlier(self) -> _containers.RepeatedCompositeFieldContainer[Global___ArchiveStatus]:
-        """The windows from before a restore or a new history, in the same repository. The newest first, and 3 at most."""
+        """The windows from before a restore or a new lineage, in the same repository. The newest first, and 3 at most."""
 
     def __init__(
         self,

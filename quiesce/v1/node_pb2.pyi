@@ -137,7 +137,7 @@ class NodeStatus(_message.Message):
     MEMBERS_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     CHECKPOINTS_FIELD_NUMBER: _builtins.int
-    HISTORY_FIELD_NUMBER: _builtins.int
+    STATE_CHANGES_FIELD_NUMBER: _builtins.int
     DISK_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_MS_FIELD_NUMBER: _builtins.int
     AUTHORITY_EXPIRES_MS_FIELD_NUMBER: _builtins.int
@@ -194,7 +194,7 @@ class NodeStatus(_message.Message):
         """Epochs whose checkpoints are on this node."""
 
     @_builtins.property
-    def history(self) -> _containers.RepeatedCompositeFieldContainer[Global___StateChange]: ...
+    def state_changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___StateChange]: ...
     @_builtins.property
     def disk(self) -> Global___DiskSpace: ...
     @_builtins.property
@@ -236,7 +236,7 @@ class NodeStatus(_message.Message):
         members: _abc.Iterable[Global___Member] | None = ...,
         version: _builtins.str = ...,
         checkpoints: _abc.Iterable[_builtins.int] | None = ...,
-        history: _abc.Iterable[Global___StateChange] | None = ...,
+        state_changes: _abc.Iterable[Global___StateChange] | None = ...,
         disk: Global___DiskSpace | None = ...,
         certificate_expires_ms: _builtins.int = ...,
         authority_expires_ms: _builtins.int = ...,
@@ -255,7 +255,7 @@ class NodeStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["change_log", b"change_log", "cluster_level", b"cluster_level", "disk", b"disk", "lease", b"lease", "scrub", b"scrub"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "history", b"history", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "role", b"role", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "role", b"role", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "state_changes", b"state_changes", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -445,7 +445,7 @@ class SpaceHolder(_message.Message):
         """A scan, a query or an export."""
         KIND_BACKUP: SpaceHolder._Kind.ValueType  # 2
         """The checkpoint of a backup."""
-        KIND_TRANSFER: SpaceHolder._Kind.ValueType  # 3
+        KIND_STATE_TRANSFER: SpaceHolder._Kind.ValueType  # 3
         """The checkpoint of a state transfer to another node."""
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
@@ -454,7 +454,7 @@ class SpaceHolder(_message.Message):
     """A scan, a query or an export."""
     KIND_BACKUP: SpaceHolder.Kind.ValueType  # 2
     """The checkpoint of a backup."""
-    KIND_TRANSFER: SpaceHolder.Kind.ValueType  # 3
+    KIND_STATE_TRANSFER: SpaceHolder.Kind.ValueType  # 3
     """The checkpoint of a state transfer to another node."""
 
     KIND_FIELD_NUMBER: _builtins.int
@@ -884,7 +884,7 @@ class ReplicaLease(_message.Message):
     keep_serving: _builtins.bool
     """The node is not drained. The lease only determines whose checkpoint may be used, and by which job."""
     soft: _builtins.bool
-    """As in DrainRequest. It stays the same if the lease moves."""
+    """As in AcquireLeaseRequest. It stays the same if the lease moves."""
     def __init__(
         self,
         *,
@@ -907,7 +907,7 @@ class ReplicaLease(_message.Message):
 Global___ReplicaLease: _TypeAlias = ReplicaLease  # noqa: Y015
 
 @_typing.final
-class DrainRequest(_message.Message):
+class AcquireLeaseRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NODE_ID_FIELD_NUMBER: _builtins.int
@@ -944,10 +944,10 @@ class DrainRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___DrainRequest: _TypeAlias = DrainRequest  # noqa: Y015
+Global___AcquireLeaseRequest: _TypeAlias = AcquireLeaseRequest  # noqa: Y015
 
 @_typing.final
-class RenewDrainRequest(_message.Message):
+class RenewLeaseRequest(_message.Message):
     """In this and the following requests, `fence` 0 is the fence of the first owner."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -983,10 +983,10 @@ class RenewDrainRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RenewDrainRequest: _TypeAlias = RenewDrainRequest  # noqa: Y015
+Global___RenewLeaseRequest: _TypeAlias = RenewLeaseRequest  # noqa: Y015
 
 @_typing.final
-class UndrainRequest(_message.Message):
+class ReleaseLeaseRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     EPOCH_FIELD_NUMBER: _builtins.int
@@ -1005,10 +1005,10 @@ class UndrainRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___UndrainRequest: _TypeAlias = UndrainRequest  # noqa: Y015
+Global___ReleaseLeaseRequest: _TypeAlias = ReleaseLeaseRequest  # noqa: Y015
 
 @_typing.final
-class UndrainResponse(_message.Message):
+class ReleaseLeaseResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
@@ -1020,7 +1020,7 @@ class UndrainResponse(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___UndrainResponse: _TypeAlias = UndrainResponse  # noqa: Y015
+Global___ReleaseLeaseResponse: _TypeAlias = ReleaseLeaseResponse  # noqa: Y015
 
 @_typing.final
 class CheckpointRequest(_message.Message):

@@ -87,20 +87,20 @@ class NodeStub:
                 request_serializer=quiesce_dot_v1_dot_node__pb2.HoldLevelRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_node__pb2.ClusterLevel.FromString,
                 _registered_method=True)
-        self.Drain = channel.unary_unary(
-                '/quiesce.v1.Node/Drain',
-                request_serializer=quiesce_dot_v1_dot_node__pb2.DrainRequest.SerializeToString,
+        self.AcquireLease = channel.unary_unary(
+                '/quiesce.v1.Node/AcquireLease',
+                request_serializer=quiesce_dot_v1_dot_node__pb2.AcquireLeaseRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_node__pb2.ReplicaLease.FromString,
                 _registered_method=True)
-        self.RenewDrain = channel.unary_unary(
-                '/quiesce.v1.Node/RenewDrain',
-                request_serializer=quiesce_dot_v1_dot_node__pb2.RenewDrainRequest.SerializeToString,
+        self.RenewLease = channel.unary_unary(
+                '/quiesce.v1.Node/RenewLease',
+                request_serializer=quiesce_dot_v1_dot_node__pb2.RenewLeaseRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_node__pb2.ReplicaLease.FromString,
                 _registered_method=True)
-        self.Undrain = channel.unary_unary(
-                '/quiesce.v1.Node/Undrain',
-                request_serializer=quiesce_dot_v1_dot_node__pb2.UndrainRequest.SerializeToString,
-                response_deserializer=quiesce_dot_v1_dot_node__pb2.UndrainResponse.FromString,
+        self.ReleaseLease = channel.unary_unary(
+                '/quiesce.v1.Node/ReleaseLease',
+                request_serializer=quiesce_dot_v1_dot_node__pb2.ReleaseLeaseRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_node__pb2.ReleaseLeaseResponse.FromString,
                 _registered_method=True)
         self.Checkpoint = channel.unary_unary(
                 '/quiesce.v1.Node/Checkpoint',
@@ -174,7 +174,7 @@ class NodeServicer:
 
     def WatchDrain(self, request, context):
         """Like ListMembers, but answers when another node is drained than the caller knows, or after `wait_ms`. A client that
-        repeats this call learns of a drain at once. Refused with OVERLOADED if too many of these calls wait.
+        repeats this call learns of a drain at once. Refused with NODE_OVERLOADED if too many of these calls wait.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -224,7 +224,7 @@ class NodeServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Drain(self, request, context):
+    def AcquireLease(self, request, context):
         """Only on the leader. Grants a lease on one node, for a backup. The node is drained until the lease ends, unless
         `keep_serving` is set.
         """
@@ -232,14 +232,14 @@ class NodeServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def RenewDrain(self, request, context):
+    def RenewLease(self, request, context):
         """Only on the leader. Refused with LEASE_LOST if the lease with this epoch has ended.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Undrain(self, request, context):
+    def ReleaseLease(self, request, context):
         """Only on the leader. Releases a lease. It is no error if the lease has already ended.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -361,20 +361,20 @@ def add_NodeServicer_to_server(servicer, server):
                     request_deserializer=quiesce_dot_v1_dot_node__pb2.HoldLevelRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_node__pb2.ClusterLevel.SerializeToString,
             ),
-            'Drain': grpc.unary_unary_rpc_method_handler(
-                    servicer.Drain,
-                    request_deserializer=quiesce_dot_v1_dot_node__pb2.DrainRequest.FromString,
+            'AcquireLease': grpc.unary_unary_rpc_method_handler(
+                    servicer.AcquireLease,
+                    request_deserializer=quiesce_dot_v1_dot_node__pb2.AcquireLeaseRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_node__pb2.ReplicaLease.SerializeToString,
             ),
-            'RenewDrain': grpc.unary_unary_rpc_method_handler(
-                    servicer.RenewDrain,
-                    request_deserializer=quiesce_dot_v1_dot_node__pb2.RenewDrainRequest.FromString,
+            'RenewLease': grpc.unary_unary_rpc_method_handler(
+                    servicer.RenewLease,
+                    request_deserializer=quiesce_dot_v1_dot_node__pb2.RenewLeaseRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_node__pb2.ReplicaLease.SerializeToString,
             ),
-            'Undrain': grpc.unary_unary_rpc_method_handler(
-                    servicer.Undrain,
-                    request_deserializer=quiesce_dot_v1_dot_node__pb2.UndrainRequest.FromString,
-                    response_serializer=quiesce_dot_v1_dot_node__pb2.UndrainResponse.SerializeToString,
+            'ReleaseLease': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReleaseLease,
+                    request_deserializer=quiesce_dot_v1_dot_node__pb2.ReleaseLeaseRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_node__pb2.ReleaseLeaseResponse.SerializeToString,
             ),
             'Checkpoint': grpc.unary_unary_rpc_method_handler(
                     servicer.Checkpoint,
@@ -682,7 +682,7 @@ class Node:
             _registered_method=True)
 
     @staticmethod
-    def Drain(request,
+    def AcquireLease(request,
             target,
             options=(),
             channel_credentials=None,
@@ -695,8 +695,8 @@ class Node:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/quiesce.v1.Node/Drain',
-            quiesce_dot_v1_dot_node__pb2.DrainRequest.SerializeToString,
+            '/quiesce.v1.Node/AcquireLease',
+            quiesce_dot_v1_dot_node__pb2.AcquireLeaseRequest.SerializeToString,
             quiesce_dot_v1_dot_node__pb2.ReplicaLease.FromString,
             options,
             channel_credentials,
@@ -709,7 +709,7 @@ class Node:
             _registered_method=True)
 
     @staticmethod
-    def RenewDrain(request,
+    def RenewLease(request,
             target,
             options=(),
             channel_credentials=None,
@@ -722,8 +722,8 @@ class Node:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/quiesce.v1.Node/RenewDrain',
-            quiesce_dot_v1_dot_node__pb2.RenewDrainRequest.SerializeToString,
+            '/quiesce.v1.Node/RenewLease',
+            quiesce_dot_v1_dot_node__pb2.RenewLeaseRequest.SerializeToString,
             quiesce_dot_v1_dot_node__pb2.ReplicaLease.FromString,
             options,
             channel_credentials,
@@ -736,7 +736,7 @@ class Node:
             _registered_method=True)
 
     @staticmethod
-    def Undrain(request,
+    def ReleaseLease(request,
             target,
             options=(),
             channel_credentials=None,
@@ -749,9 +749,9 @@ class Node:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/quiesce.v1.Node/Undrain',
-            quiesce_dot_v1_dot_node__pb2.UndrainRequest.SerializeToString,
-            quiesce_dot_v1_dot_node__pb2.UndrainResponse.FromString,
+            '/quiesce.v1.Node/ReleaseLease',
+            quiesce_dot_v1_dot_node__pb2.ReleaseLeaseRequest.SerializeToString,
+            quiesce_dot_v1_dot_node__pb2.ReleaseLeaseResponse.FromString,
             options,
             channel_credentials,
             insecure,

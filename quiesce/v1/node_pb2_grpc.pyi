@@ -47,7 +47,7 @@ class NodeStub:
     """Returns the members, and the id of the leader. Any node answers, so a client finds the leader with this call."""
     WatchDrain: _grpc.UnaryUnaryMultiCallable[_node_pb2.WatchDrainRequest, _node_pb2.MemberList]
     """Like ListMembers, but answers when another node is drained than the caller knows, or after `wait_ms`. A client that
-    repeats this call learns of a drain at once. Refused with OVERLOADED if too many of these calls wait.
+    repeats this call learns of a drain at once. Refused with NODE_OVERLOADED if too many of these calls wait.
     """
     TransferLeadership: _grpc.UnaryUnaryMultiCallable[_node_pb2.TransferLeadershipRequest, _node_pb2.TransferLeadershipResponse]
     """Only on the leader. Makes another node the leader, and answers when it leads."""
@@ -65,13 +65,13 @@ class NodeStub:
     """Changes the address of a node."""
     HoldLevel: _grpc.UnaryUnaryMultiCallable[_node_pb2.HoldLevelRequest, _node_pb2.ClusterLevel]
     """Only on the leader. Holds the level of the cluster, or lets it rise again. See docs/guide/upgrades.md."""
-    Drain: _grpc.UnaryUnaryMultiCallable[_node_pb2.DrainRequest, _node_pb2.ReplicaLease]
+    AcquireLease: _grpc.UnaryUnaryMultiCallable[_node_pb2.AcquireLeaseRequest, _node_pb2.ReplicaLease]
     """Only on the leader. Grants a lease on one node, for a backup. The node is drained until the lease ends, unless
     `keep_serving` is set.
     """
-    RenewDrain: _grpc.UnaryUnaryMultiCallable[_node_pb2.RenewDrainRequest, _node_pb2.ReplicaLease]
+    RenewLease: _grpc.UnaryUnaryMultiCallable[_node_pb2.RenewLeaseRequest, _node_pb2.ReplicaLease]
     """Only on the leader. Refused with LEASE_LOST if the lease with this epoch has ended."""
-    Undrain: _grpc.UnaryUnaryMultiCallable[_node_pb2.UndrainRequest, _node_pb2.UndrainResponse]
+    ReleaseLease: _grpc.UnaryUnaryMultiCallable[_node_pb2.ReleaseLeaseRequest, _node_pb2.ReleaseLeaseResponse]
     """Only on the leader. Releases a lease. It is no error if the lease has already ended."""
     Checkpoint: _grpc.UnaryUnaryMultiCallable[_node_pb2.CheckpointRequest, _node_pb2.CheckpointPosition]
     """Only on the leader. Writes a checkpoint command to the log. The node with the lease takes a checkpoint of its store
@@ -117,7 +117,7 @@ class NodeAsyncStub(NodeStub):
     """Returns the members, and the id of the leader. Any node answers, so a client finds the leader with this call."""
     WatchDrain: _aio.UnaryUnaryMultiCallable[_node_pb2.WatchDrainRequest, _node_pb2.MemberList]  # type: ignore[assignment]
     """Like ListMembers, but answers when another node is drained than the caller knows, or after `wait_ms`. A client that
-    repeats this call learns of a drain at once. Refused with OVERLOADED if too many of these calls wait.
+    repeats this call learns of a drain at once. Refused with NODE_OVERLOADED if too many of these calls wait.
     """
     TransferLeadership: _aio.UnaryUnaryMultiCallable[_node_pb2.TransferLeadershipRequest, _node_pb2.TransferLeadershipResponse]  # type: ignore[assignment]
     """Only on the leader. Makes another node the leader, and answers when it leads."""
@@ -135,13 +135,13 @@ class NodeAsyncStub(NodeStub):
     """Changes the address of a node."""
     HoldLevel: _aio.UnaryUnaryMultiCallable[_node_pb2.HoldLevelRequest, _node_pb2.ClusterLevel]  # type: ignore[assignment]
     """Only on the leader. Holds the level of the cluster, or lets it rise again. See docs/guide/upgrades.md."""
-    Drain: _aio.UnaryUnaryMultiCallable[_node_pb2.DrainRequest, _node_pb2.ReplicaLease]  # type: ignore[assignment]
+    AcquireLease: _aio.UnaryUnaryMultiCallable[_node_pb2.AcquireLeaseRequest, _node_pb2.ReplicaLease]  # type: ignore[assignment]
     """Only on the leader. Grants a lease on one node, for a backup. The node is drained until the lease ends, unless
     `keep_serving` is set.
     """
-    RenewDrain: _aio.UnaryUnaryMultiCallable[_node_pb2.RenewDrainRequest, _node_pb2.ReplicaLease]  # type: ignore[assignment]
+    RenewLease: _aio.UnaryUnaryMultiCallable[_node_pb2.RenewLeaseRequest, _node_pb2.ReplicaLease]  # type: ignore[assignment]
     """Only on the leader. Refused with LEASE_LOST if the lease with this epoch has ended."""
-    Undrain: _aio.UnaryUnaryMultiCallable[_node_pb2.UndrainRequest, _node_pb2.UndrainResponse]  # type: ignore[assignment]
+    ReleaseLease: _aio.UnaryUnaryMultiCallable[_node_pb2.ReleaseLeaseRequest, _node_pb2.ReleaseLeaseResponse]  # type: ignore[assignment]
     """Only on the leader. Releases a lease. It is no error if the lease has already ended."""
     Checkpoint: _aio.UnaryUnaryMultiCallable[_node_pb2.CheckpointRequest, _node_pb2.CheckpointPosition]  # type: ignore[assignment]
     """Only on the leader. Writes a checkpoint command to the log. The node with the lease takes a checkpoint of its store
@@ -202,7 +202,7 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.MemberList, _abc.Awaitable[_node_pb2.MemberList]]:
         """Like ListMembers, but answers when another node is drained than the caller knows, or after `wait_ms`. A client that
-        repeats this call learns of a drain at once. Refused with OVERLOADED if too many of these calls wait.
+        repeats this call learns of a drain at once. Refused with NODE_OVERLOADED if too many of these calls wait.
         """
 
     @_abc_1.abstractmethod
@@ -258,9 +258,9 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         """Only on the leader. Holds the level of the cluster, or lets it rise again. See docs/guide/upgrades.md."""
 
     @_abc_1.abstractmethod
-    def Drain(
+    def AcquireLease(
         self,
-        request: _node_pb2.DrainRequest,
+        request: _node_pb2.AcquireLeaseRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.ReplicaLease, _abc.Awaitable[_node_pb2.ReplicaLease]]:
         """Only on the leader. Grants a lease on one node, for a backup. The node is drained until the lease ends, unless
@@ -268,19 +268,19 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         """
 
     @_abc_1.abstractmethod
-    def RenewDrain(
+    def RenewLease(
         self,
-        request: _node_pb2.RenewDrainRequest,
+        request: _node_pb2.RenewLeaseRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.ReplicaLease, _abc.Awaitable[_node_pb2.ReplicaLease]]:
         """Only on the leader. Refused with LEASE_LOST if the lease with this epoch has ended."""
 
     @_abc_1.abstractmethod
-    def Undrain(
+    def ReleaseLease(
         self,
-        request: _node_pb2.UndrainRequest,
+        request: _node_pb2.ReleaseLeaseRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_node_pb2.UndrainResponse, _abc.Awaitable[_node_pb2.UndrainResponse]]:
+    ) -> _typing.Union[_node_pb2.ReleaseLeaseResponse, _abc.Awaitable[_node_pb2.ReleaseLeaseResponse]]:
         """Only on the leader. Releases a lease. It is no error if the lease has already ended."""
 
     @_abc_1.abstractmethod

@@ -96,7 +96,7 @@ class PoliciesServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Update(self, request, context):
-        """Changes some settings. The other settings and the history stay. Two concurrent updates are both applied.
+        """Changes some settings. The other settings and the event log stay. Two concurrent updates are both applied.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -38,7 +38,7 @@ class PoliciesStub:
     Create: _grpc.UnaryUnaryMultiCallable[_policy_pb2.CreatePolicyRequest, _policy_pb2.Policy]
     """Refused if a database or repository of the policy does not exist or cannot be used."""
     Update: _grpc.UnaryUnaryMultiCallable[_policy_pb2.UpdatePolicyRequest, _policy_pb2.Policy]
-    """Changes some settings. The other settings and the history stay. Two concurrent updates are both applied."""
+    """Changes some settings. The other settings and the event log stay. Two concurrent updates are both applied."""
     List: _grpc.UnaryUnaryMultiCallable[_policy_pb2.ListPoliciesRequest, _policy_pb2.ListPoliciesResponse]
     """Returns the policies in the order of their names, without `events`."""
     Get: _grpc.UnaryUnaryMultiCallable[_policy_pb2.GetPolicyRequest, _policy_pb2.Policy]
@@ -64,7 +64,7 @@ class PoliciesAsyncStub(PoliciesStub):
     Create: _aio.UnaryUnaryMultiCallable[_policy_pb2.CreatePolicyRequest, _policy_pb2.Policy]  # type: ignore[assignment]
     """Refused if a database or repository of the policy does not exist or cannot be used."""
     Update: _aio.UnaryUnaryMultiCallable[_policy_pb2.UpdatePolicyRequest, _policy_pb2.Policy]  # type: ignore[assignment]
-    """Changes some settings. The other settings and the history stay. Two concurrent updates are both applied."""
+    """Changes some settings. The other settings and the event log stay. Two concurrent updates are both applied."""
     List: _aio.UnaryUnaryMultiCallable[_policy_pb2.ListPoliciesRequest, _policy_pb2.ListPoliciesResponse]  # type: ignore[assignment]
     """Returns the policies in the order of their names, without `events`."""
     Get: _aio.UnaryUnaryMultiCallable[_policy_pb2.GetPolicyRequest, _policy_pb2.Policy]  # type: ignore[assignment]
@@ -99,7 +99,7 @@ class PoliciesServicer(metaclass=_abc_1.ABCMeta):
         request: _policy_pb2.UpdatePolicyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_policy_pb2.Policy, _abc.Awaitable[_policy_pb2.Policy]]:
-        """Changes some settings. The other settings and the history stay. Two concurrent updates are both applied."""
+        """Changes some settings. The other settings and the event log stay. Two concurrent updates are both applied."""
 
     @_abc_1.abstractmethod
     def List(

@@ -129,7 +129,7 @@ class RecoverRequest(_message.Message):
     REPOSITORY_FIELD_NUMBER: _builtins.int
     SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     DATABASE_FIELD_NUMBER: _builtins.int
-    TARGET_FIELD_NUMBER: _builtins.int
+    TARGET_DATABASE_FIELD_NUMBER: _builtins.int
     REPLACE_FIELD_NUMBER: _builtins.int
     SELECTION_FIELD_NUMBER: _builtins.int
     UNDO_FIELD_NUMBER: _builtins.int
@@ -137,7 +137,7 @@ class RecoverRequest(_message.Message):
     ALLOW_STEPS_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
-    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    SOURCE_CLUSTER_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     UPLOAD_ID_FIELD_NUMBER: _builtins.int
     EXPECTED_CLUSTER_ID_FIELD_NUMBER: _builtins.int
@@ -150,7 +150,7 @@ class RecoverRequest(_message.Message):
     """Empty: the newest snapshot of this cluster."""
     database: _builtins.str
     """The name of the database in the snapshot."""
-    target: _builtins.str
+    target_database: _builtins.str
     """The name of the database in the cluster. Empty: the same name."""
     replace: _builtins.bool
     """Only for a whole database: if the name is taken, the database that has it gets another name."""
@@ -162,7 +162,7 @@ class RecoverRequest(_message.Message):
     """Check everything and report each change, but change nothing."""
     max_response_bytes: _builtins.int
     """The largest message that the caller accepts, in bytes. 0: 4 MiB."""
-    cluster_id: _builtins.str
+    source_cluster: _builtins.str
     """The name or id of the cluster that `latest` means. Empty: this cluster, if the repository has its snapshots."""
     request_id: _builtins.str
     """An id that the caller chooses, at most 100 characters. A repeated request with the same id follows the same job."""
@@ -194,7 +194,7 @@ class RecoverRequest(_message.Message):
         repository: _builtins.str = ...,
         snapshot_id: _builtins.str = ...,
         database: _builtins.str = ...,
-        target: _builtins.str = ...,
+        target_database: _builtins.str = ...,
         replace: _builtins.bool = ...,
         selection: Global___RecoverySelection | None = ...,
         undo: Global___UndoSelection | None = ...,
@@ -202,7 +202,7 @@ class RecoverRequest(_message.Message):
         allow_steps: _builtins.bool = ...,
         dry_run: _builtins.bool = ...,
         max_response_bytes: _builtins.int = ...,
-        cluster_id: _builtins.str = ...,
+        source_cluster: _builtins.str = ...,
         request_id: _builtins.str = ...,
         upload_id: _builtins.str = ...,
         expected_cluster_id: _builtins.str = ...,
@@ -212,7 +212,7 @@ class RecoverRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "point", b"point", "selection", b"selection", "undo", b"undo"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_steps", b"allow_steps", "at", b"at", "change_limit", b"change_limit", "cluster_id", b"cluster_id", "database", b"database", "dry_run", b"dry_run", "expected_cluster_id", b"expected_cluster_id", "max_response_bytes", b"max_response_bytes", "on_conflict", b"on_conflict", "point", b"point", "replace", b"replace", "repository", b"repository", "request_id", b"request_id", "selection", b"selection", "snapshot_id", b"snapshot_id", "target", b"target", "undo", b"undo", "upload_id", b"upload_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_steps", b"allow_steps", "at", b"at", "change_limit", b"change_limit", "database", b"database", "dry_run", b"dry_run", "expected_cluster_id", b"expected_cluster_id", "max_response_bytes", b"max_response_bytes", "on_conflict", b"on_conflict", "point", b"point", "replace", b"replace", "repository", b"repository", "request_id", b"request_id", "selection", b"selection", "snapshot_id", b"snapshot_id", "source_cluster", b"source_cluster", "target_database", b"target_database", "undo", b"undo", "upload_id", b"upload_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -680,7 +680,7 @@ class RecoveryReport(_message.Message):
 
     DATABASE_FIELD_NUMBER: _builtins.int
     RECORDS_FIELD_NUMBER: _builtins.int
-    WHOLE_FIELD_NUMBER: _builtins.int
+    WHOLE_DATABASE_FIELD_NUMBER: _builtins.int
     PART_FIELD_NUMBER: _builtins.int
     STATEMENT_ID_FIELD_NUMBER: _builtins.int
     database: _builtins.str
@@ -690,7 +690,7 @@ class RecoveryReport(_message.Message):
     statement_id: _builtins.int
     """For a part: the id of its writes in the history, with which they can be undone. 0: nothing was written."""
     @_builtins.property
-    def whole(self) -> Global___WholeDatabaseReport: ...
+    def whole_database(self) -> Global___WholeDatabaseReport: ...
     @_builtins.property
     def part(self) -> Global___PartReport: ...
     def __init__(
@@ -698,15 +698,15 @@ class RecoveryReport(_message.Message):
         *,
         database: _builtins.str = ...,
         records: _builtins.int = ...,
-        whole: Global___WholeDatabaseReport | None = ...,
+        whole_database: Global___WholeDatabaseReport | None = ...,
         part: Global___PartReport | None = ...,
         statement_id: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["part", b"part", "scope", b"scope", "whole", b"whole"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["part", b"part", "scope", b"scope", "whole_database", b"whole_database"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "part", b"part", "records", b"records", "scope", b"scope", "statement_id", b"statement_id", "whole", b"whole"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "part", b"part", "records", b"records", "scope", b"scope", "statement_id", b"statement_id", "whole_database", b"whole_database"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_scope: _TypeAlias = _typing.Literal["whole", "part"]  # noqa: Y015
+    _WhichOneofReturnType_scope: _TypeAlias = _typing.Literal["whole_database", "part"]  # noqa: Y015
     _WhichOneofArgType_scope: _TypeAlias = _typing.Literal["scope", b"scope"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_scope) -> _WhichOneofReturnType_scope | None: ...
 

@@ -87,7 +87,7 @@ class RecoveriesServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Upload(self, request_iterator, context):
-        """Receives a snapshot file for `upload_id` in Run. Header, data and flow control are as in Transfers.Import. After the
+        """Receives a snapshot file for `upload_id` in Run. Header, data and flow control are as in OrientDbFiles.Import. After the
         caller has closed its side, the last answer has the id.
 
         The file stays while this call is open, for an hour at most. A job that starts with the file takes it over, and then
@@ -100,7 +100,7 @@ class RecoveriesServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Watch(self, request, context):
-        """Follows a recovery from its current state to its end. If the stream ends with JOB_TAKEN_OVER, NOT_LEADING or
+        """Follows a recovery from its current state to its end. If the stream ends with JOB_TAKEN_OVER, COORDINATOR_NOT_LEADER or
         UNAVAILABLE before a final state, the job still runs. Follow it at the coordinator that leads.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

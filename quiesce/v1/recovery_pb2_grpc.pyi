@@ -45,7 +45,7 @@ class RecoveriesStub:
     RIGHT_READ.
     """
     Upload: _grpc.StreamStreamMultiCallable[_recovery_pb2.UploadRequest, _recovery_pb2.UploadResponse]
-    """Receives a snapshot file for `upload_id` in Run. Header, data and flow control are as in Transfers.Import. After the
+    """Receives a snapshot file for `upload_id` in Run. Header, data and flow control are as in OrientDbFiles.Import. After the
     caller has closed its side, the last answer has the id.
 
     The file stays while this call is open, for an hour at most. A job that starts with the file takes it over, and then
@@ -54,7 +54,7 @@ class RecoveriesStub:
     The caller chooses what the file contains, and so also needs RIGHT_WRITE.
     """
     Watch: _grpc.UnaryStreamMultiCallable[_recovery_pb2.RecoveryRequest, _recovery_pb2.RecoveryEvent]
-    """Follows a recovery from its current state to its end. If the stream ends with JOB_TAKEN_OVER, NOT_LEADING or
+    """Follows a recovery from its current state to its end. If the stream ends with JOB_TAKEN_OVER, COORDINATOR_NOT_LEADER or
     UNAVAILABLE before a final state, the job still runs. Follow it at the coordinator that leads.
     """
     Cancel: _grpc.UnaryUnaryMultiCallable[_recovery_pb2.RecoveryRequest, _recovery_pb2.Recovery]
@@ -83,7 +83,7 @@ class RecoveriesAsyncStub(RecoveriesStub):
     RIGHT_READ.
     """
     Upload: _aio.StreamStreamMultiCallable[_recovery_pb2.UploadRequest, _recovery_pb2.UploadResponse]  # type: ignore[assignment]
-    """Receives a snapshot file for `upload_id` in Run. Header, data and flow control are as in Transfers.Import. After the
+    """Receives a snapshot file for `upload_id` in Run. Header, data and flow control are as in OrientDbFiles.Import. After the
     caller has closed its side, the last answer has the id.
 
     The file stays while this call is open, for an hour at most. A job that starts with the file takes it over, and then
@@ -92,7 +92,7 @@ class RecoveriesAsyncStub(RecoveriesStub):
     The caller chooses what the file contains, and so also needs RIGHT_WRITE.
     """
     Watch: _aio.UnaryStreamMultiCallable[_recovery_pb2.RecoveryRequest, _recovery_pb2.RecoveryEvent]  # type: ignore[assignment]
-    """Follows a recovery from its current state to its end. If the stream ends with JOB_TAKEN_OVER, NOT_LEADING or
+    """Follows a recovery from its current state to its end. If the stream ends with JOB_TAKEN_OVER, COORDINATOR_NOT_LEADER or
     UNAVAILABLE before a final state, the job still runs. Follow it at the coordinator that leads.
     """
     Cancel: _aio.UnaryUnaryMultiCallable[_recovery_pb2.RecoveryRequest, _recovery_pb2.Recovery]  # type: ignore[assignment]
@@ -130,7 +130,7 @@ class RecoveriesServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_recovery_pb2.UploadRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_recovery_pb2.UploadResponse], _abc.AsyncIterator[_recovery_pb2.UploadResponse]]:
-        """Receives a snapshot file for `upload_id` in Run. Header, data and flow control are as in Transfers.Import. After the
+        """Receives a snapshot file for `upload_id` in Run. Header, data and flow control are as in OrientDbFiles.Import. After the
         caller has closed its side, the last answer has the id.
 
         The file stays while this call is open, for an hour at most. A job that starts with the file takes it over, and then
@@ -145,7 +145,7 @@ class RecoveriesServicer(metaclass=_abc_1.ABCMeta):
         request: _recovery_pb2.RecoveryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_recovery_pb2.RecoveryEvent], _abc.AsyncIterator[_recovery_pb2.RecoveryEvent]]:
-        """Follows a recovery from its current state to its end. If the stream ends with JOB_TAKEN_OVER, NOT_LEADING or
+        """Follows a recovery from its current state to its end. If the stream ends with JOB_TAKEN_OVER, COORDINATOR_NOT_LEADER or
         UNAVAILABLE before a final state, the job still runs. Follow it at the coordinator that leads.
         """
 

@@ -402,16 +402,16 @@ class GetSnapshotRequest(_message.Message):
 
     REPOSITORY_FIELD_NUMBER: _builtins.int
     SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
-    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    SOURCE_CLUSTER_FIELD_NUMBER: _builtins.int
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     AT_FIELD_NUMBER: _builtins.int
     WITH_WINDOW_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     snapshot_id: _builtins.str
     """`latest`: the newest snapshot that contains all databases of a cluster."""
-    cluster_id: _builtins.str
+    source_cluster: _builtins.str
     """The name of the snapshot's cluster, its id, or the start of its id. Required with `latest` if the repository has
-    snapshots of several histories. For other requests, use the id in the answer.
+    snapshots of several lineages. For other requests, use the id in the answer.
     """
     max_response_bytes: _builtins.int
     """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
@@ -426,14 +426,14 @@ class GetSnapshotRequest(_message.Message):
         *,
         repository: _builtins.str = ...,
         snapshot_id: _builtins.str = ...,
-        cluster_id: _builtins.str = ...,
+        source_cluster: _builtins.str = ...,
         max_response_bytes: _builtins.int = ...,
         at: _recovery_target_pb2.RecoveryTarget | None = ...,
         with_window: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "cluster_id", b"cluster_id", "max_response_bytes", b"max_response_bytes", "repository", b"repository", "snapshot_id", b"snapshot_id", "with_window", b"with_window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "max_response_bytes", b"max_response_bytes", "repository", b"repository", "snapshot_id", b"snapshot_id", "source_cluster", b"source_cluster", "with_window", b"with_window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -570,7 +570,7 @@ class RestoreSnapshotRequest(_message.Message):
 Global___RestoreSnapshotRequest: _TypeAlias = RestoreSnapshotRequest  # noqa: Y015
 
 @_typing.final
-class ConfirmNewHistoryRequest(_message.Message):
+class ConfirmNewLineageRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REPOSITORY_FIELD_NUMBER: _builtins.int
@@ -590,17 +590,17 @@ class ConfirmNewHistoryRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ConfirmNewHistoryRequest: _TypeAlias = ConfirmNewHistoryRequest  # noqa: Y015
+Global___ConfirmNewLineageRequest: _TypeAlias = ConfirmNewLineageRequest  # noqa: Y015
 
 @_typing.final
 class HandOverSnapshotsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REPOSITORY_FIELD_NUMBER: _builtins.int
-    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    SOURCE_CLUSTER_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
-    cluster_id: _builtins.str
+    source_cluster: _builtins.str
     """The other cluster, as in GetSnapshotRequest."""
     dry_run: _builtins.bool
     """Only return the snapshots."""
@@ -608,12 +608,12 @@ class HandOverSnapshotsRequest(_message.Message):
         self,
         *,
         repository: _builtins.str = ...,
-        cluster_id: _builtins.str = ...,
+        source_cluster: _builtins.str = ...,
         dry_run: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "dry_run", b"dry_run", "repository", b"repository"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "repository", b"repository", "source_cluster", b"source_cluster"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -621,7 +621,7 @@ Global___HandOverSnapshotsRequest: _TypeAlias = HandOverSnapshotsRequest  # noqa
 
 @_typing.final
 class OtherSnapshots(_message.Message):
-    """The snapshots of other histories that a request is about."""
+    """The snapshots of other lineages that a request is about."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -634,9 +634,9 @@ class OtherSnapshots(_message.Message):
     count: _builtins.int
     newest_snapshot_id: _builtins.str
     archive_diverged: _builtins.bool
-    """ConfirmNewHistory: the archive has changes that the cluster lacks, so the cluster begins a new timeline."""
+    """ConfirmNewLineage: the archive has changes that the cluster lacks, so the cluster begins a new timeline."""
     window_short: _builtins.bool
-    """ConfirmNewHistory: the recovery window is shorter than the policy says, and the request accepts that loss."""
+    """ConfirmNewLineage: the recovery window is shorter than the policy says, and the request accepts that loss."""
     @_builtins.property
     def cluster_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """At most 100."""

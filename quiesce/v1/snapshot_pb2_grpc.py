@@ -67,9 +67,9 @@ class SnapshotsStub:
                 request_serializer=quiesce_dot_v1_dot_snapshot__pb2.RestoreSnapshotRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_node__pb2.RestorePlan.FromString,
                 _registered_method=True)
-        self.ConfirmNewHistory = channel.unary_unary(
-                '/quiesce.v1.Snapshots/ConfirmNewHistory',
-                request_serializer=quiesce_dot_v1_dot_snapshot__pb2.ConfirmNewHistoryRequest.SerializeToString,
+        self.ConfirmNewLineage = channel.unary_unary(
+                '/quiesce.v1.Snapshots/ConfirmNewLineage',
+                request_serializer=quiesce_dot_v1_dot_snapshot__pb2.ConfirmNewLineageRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_snapshot__pb2.OtherSnapshots.FromString,
                 _registered_method=True)
         self.HandOver = channel.unary_unary(
@@ -154,9 +154,9 @@ class SnapshotsServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ConfirmNewHistory(self, request, context):
-        """Confirms that the cluster is a new beginning. Its backups are refused with HISTORY_CONFLICT as long as the
-        repository has snapshots of its name from another history, and this is not confirmed. No snapshot is changed.
+    def ConfirmNewLineage(self, request, context):
+        """Confirms that the cluster is a new beginning. Its backups are refused with LINEAGE_CONFLICT as long as the
+        repository has snapshots of its name from another lineage, and this is not confirmed. No snapshot is changed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -164,7 +164,7 @@ class SnapshotsServicer:
 
     def HandOver(self, request, context):
         """Lets each policy of this cluster apply its rules to the snapshots that a policy with the same name has made in
-        another cluster until now. If one of them is outside this cluster's history, the caller also needs RIGHT_PURGE.
+        another cluster until now. If one of them is outside this cluster's lineage, the caller also needs RIGHT_PURGE.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -241,9 +241,9 @@ def add_SnapshotsServicer_to_server(servicer, server):
                     request_deserializer=quiesce_dot_v1_dot_snapshot__pb2.RestoreSnapshotRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_node__pb2.RestorePlan.SerializeToString,
             ),
-            'ConfirmNewHistory': grpc.unary_unary_rpc_method_handler(
-                    servicer.ConfirmNewHistory,
-                    request_deserializer=quiesce_dot_v1_dot_snapshot__pb2.ConfirmNewHistoryRequest.FromString,
+            'ConfirmNewLineage': grpc.unary_unary_rpc_method_handler(
+                    servicer.ConfirmNewLineage,
+                    request_deserializer=quiesce_dot_v1_dot_snapshot__pb2.ConfirmNewLineageRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_snapshot__pb2.OtherSnapshots.SerializeToString,
             ),
             'HandOver': grpc.unary_unary_rpc_method_handler(
@@ -435,7 +435,7 @@ class Snapshots:
             _registered_method=True)
 
     @staticmethod
-    def ConfirmNewHistory(request,
+    def ConfirmNewLineage(request,
             target,
             options=(),
             channel_credentials=None,
@@ -448,8 +448,8 @@ class Snapshots:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/quiesce.v1.Snapshots/ConfirmNewHistory',
-            quiesce_dot_v1_dot_snapshot__pb2.ConfirmNewHistoryRequest.SerializeToString,
+            '/quiesce.v1.Snapshots/ConfirmNewLineage',
+            quiesce_dot_v1_dot_snapshot__pb2.ConfirmNewLineageRequest.SerializeToString,
             quiesce_dot_v1_dot_snapshot__pb2.OtherSnapshots.FromString,
             options,
             channel_credentials,

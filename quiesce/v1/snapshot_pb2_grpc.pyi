@@ -51,13 +51,13 @@ class SnapshotsStub:
     """Restores a snapshot into nodes that wait for a restore. They form a new cluster."""
     PlanRestore: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.RestoreSnapshotRequest, _node_pb2.RestorePlan]
     """The dry run of Restore: checks the nodes and the snapshot, without its records, and changes nothing."""
-    ConfirmNewHistory: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.ConfirmNewHistoryRequest, _snapshot_pb2.OtherSnapshots]
-    """Confirms that the cluster is a new beginning. Its backups are refused with HISTORY_CONFLICT as long as the
-    repository has snapshots of its name from another history, and this is not confirmed. No snapshot is changed.
+    ConfirmNewLineage: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.ConfirmNewLineageRequest, _snapshot_pb2.OtherSnapshots]
+    """Confirms that the cluster is a new beginning. Its backups are refused with LINEAGE_CONFLICT as long as the
+    repository has snapshots of its name from another lineage, and this is not confirmed. No snapshot is changed.
     """
     HandOver: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.HandOverSnapshotsRequest, _snapshot_pb2.OtherSnapshots]
     """Lets each policy of this cluster apply its rules to the snapshots that a policy with the same name has made in
-    another cluster until now. If one of them is outside this cluster's history, the caller also needs RIGHT_PURGE.
+    another cluster until now. If one of them is outside this cluster's lineage, the caller also needs RIGHT_PURGE.
     """
     Delete: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.DeleteSnapshotRequest, _snapshot_pb2.DeleteSnapshotResponse]
     """Deletes one snapshot. A pinned snapshot is refused. The last complete snapshot of a cluster or of a policy needs
@@ -96,13 +96,13 @@ class SnapshotsAsyncStub(SnapshotsStub):
     """Restores a snapshot into nodes that wait for a restore. They form a new cluster."""
     PlanRestore: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.RestoreSnapshotRequest, _node_pb2.RestorePlan]  # type: ignore[assignment]
     """The dry run of Restore: checks the nodes and the snapshot, without its records, and changes nothing."""
-    ConfirmNewHistory: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.ConfirmNewHistoryRequest, _snapshot_pb2.OtherSnapshots]  # type: ignore[assignment]
-    """Confirms that the cluster is a new beginning. Its backups are refused with HISTORY_CONFLICT as long as the
-    repository has snapshots of its name from another history, and this is not confirmed. No snapshot is changed.
+    ConfirmNewLineage: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.ConfirmNewLineageRequest, _snapshot_pb2.OtherSnapshots]  # type: ignore[assignment]
+    """Confirms that the cluster is a new beginning. Its backups are refused with LINEAGE_CONFLICT as long as the
+    repository has snapshots of its name from another lineage, and this is not confirmed. No snapshot is changed.
     """
     HandOver: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.HandOverSnapshotsRequest, _snapshot_pb2.OtherSnapshots]  # type: ignore[assignment]
     """Lets each policy of this cluster apply its rules to the snapshots that a policy with the same name has made in
-    another cluster until now. If one of them is outside this cluster's history, the caller also needs RIGHT_PURGE.
+    another cluster until now. If one of them is outside this cluster's lineage, the caller also needs RIGHT_PURGE.
     """
     Delete: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.DeleteSnapshotRequest, _snapshot_pb2.DeleteSnapshotResponse]  # type: ignore[assignment]
     """Deletes one snapshot. A pinned snapshot is refused. The last complete snapshot of a cluster or of a policy needs
@@ -170,13 +170,13 @@ class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
         """The dry run of Restore: checks the nodes and the snapshot, without its records, and changes nothing."""
 
     @_abc_1.abstractmethod
-    def ConfirmNewHistory(
+    def ConfirmNewLineage(
         self,
-        request: _snapshot_pb2.ConfirmNewHistoryRequest,
+        request: _snapshot_pb2.ConfirmNewLineageRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_snapshot_pb2.OtherSnapshots, _abc.Awaitable[_snapshot_pb2.OtherSnapshots]]:
-        """Confirms that the cluster is a new beginning. Its backups are refused with HISTORY_CONFLICT as long as the
-        repository has snapshots of its name from another history, and this is not confirmed. No snapshot is changed.
+        """Confirms that the cluster is a new beginning. Its backups are refused with LINEAGE_CONFLICT as long as the
+        repository has snapshots of its name from another lineage, and this is not confirmed. No snapshot is changed.
         """
 
     @_abc_1.abstractmethod
@@ -186,7 +186,7 @@ class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_snapshot_pb2.OtherSnapshots, _abc.Awaitable[_snapshot_pb2.OtherSnapshots]]:
         """Lets each policy of this cluster apply its rules to the snapshots that a policy with the same name has made in
-        another cluster until now. If one of them is outside this cluster's history, the caller also needs RIGHT_PURGE.
+        another cluster until now. If one of them is outside this cluster's lineage, the caller also needs RIGHT_PURGE.
         """
 
     @_abc_1.abstractmethod

@@ -163,15 +163,15 @@ class OpenSnapshotDatabaseRequest(_message.Message):
     SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     DATABASE_FIELD_NUMBER: _builtins.int
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
-    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    SOURCE_CLUSTER_FIELD_NUMBER: _builtins.int
     AT_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     snapshot_id: _builtins.str
-    """`latest`: the newest snapshot that contains all databases of this cluster, or of the cluster `cluster_id`."""
+    """`latest`: the newest snapshot that contains all databases of this cluster, or of the cluster `source_cluster`."""
     database: _builtins.str
     max_response_bytes: _builtins.int
     """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
-    cluster_id: _builtins.str
+    source_cluster: _builtins.str
     """As in GetSnapshotRequest."""
     @_builtins.property
     def at(self) -> _recovery_target_pb2.RecoveryTarget:
@@ -186,12 +186,12 @@ class OpenSnapshotDatabaseRequest(_message.Message):
         snapshot_id: _builtins.str = ...,
         database: _builtins.str = ...,
         max_response_bytes: _builtins.int = ...,
-        cluster_id: _builtins.str = ...,
+        source_cluster: _builtins.str = ...,
         at: _recovery_target_pb2.RecoveryTarget | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "cluster_id", b"cluster_id", "database", b"database", "max_response_bytes", b"max_response_bytes", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "database", b"database", "max_response_bytes", b"max_response_bytes", "repository", b"repository", "snapshot_id", b"snapshot_id", "source_cluster", b"source_cluster"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

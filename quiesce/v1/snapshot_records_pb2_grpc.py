@@ -140,7 +140,7 @@ class SnapshotRecordsServicer:
 
     def Get(self, request, context):
         """Returns records by their ids, each once. Missing ones are left out. If they have over 16 MiB, or their pages
-        over 32 MiB, the call fails with ANSWER_TOO_LARGE: ask for fewer at a time.
+        over 32 MiB, the call fails with READ_TOO_LARGE: ask for fewer at a time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -59,7 +59,7 @@ class SnapshotRecordsStub:
     """
     Get: _grpc.UnaryUnaryMultiCallable[_snapshot_records_pb2.GetSnapshotRecordsRequest, _snapshot_records_pb2.SnapshotRecordList]
     """Returns records by their ids, each once. Missing ones are left out. If they have over 16 MiB, or their pages
-    over 32 MiB, the call fails with ANSWER_TOO_LARGE: ask for fewer at a time.
+    over 32 MiB, the call fails with READ_TOO_LARGE: ask for fewer at a time.
     """
     ReadSegments: _grpc.UnaryUnaryMultiCallable[_snapshot_records_pb2.ReadSnapshotSegmentsRequest, _snapshot_records_pb2.ReadSnapshotSegmentsResponse]
     """Returns everything that the snapshot has of a database, as it is stored: the page of its definition, the owners of
@@ -100,7 +100,7 @@ class SnapshotRecordsAsyncStub(SnapshotRecordsStub):
     """
     Get: _aio.UnaryUnaryMultiCallable[_snapshot_records_pb2.GetSnapshotRecordsRequest, _snapshot_records_pb2.SnapshotRecordList]  # type: ignore[assignment]
     """Returns records by their ids, each once. Missing ones are left out. If they have over 16 MiB, or their pages
-    over 32 MiB, the call fails with ANSWER_TOO_LARGE: ask for fewer at a time.
+    over 32 MiB, the call fails with READ_TOO_LARGE: ask for fewer at a time.
     """
     ReadSegments: _aio.UnaryUnaryMultiCallable[_snapshot_records_pb2.ReadSnapshotSegmentsRequest, _snapshot_records_pb2.ReadSnapshotSegmentsResponse]  # type: ignore[assignment]
     """Returns everything that the snapshot has of a database, as it is stored: the page of its definition, the owners of
@@ -174,7 +174,7 @@ class SnapshotRecordsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_snapshot_records_pb2.SnapshotRecordList, _abc.Awaitable[_snapshot_records_pb2.SnapshotRecordList]]:
         """Returns records by their ids, each once. Missing ones are left out. If they have over 16 MiB, or their pages
-        over 32 MiB, the call fails with ANSWER_TOO_LARGE: ask for fewer at a time.
+        over 32 MiB, the call fails with READ_TOO_LARGE: ask for fewer at a time.
         """
 
     @_abc_1.abstractmethod

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quiesce/v1/verify.proto\x12\nquiesce.v1\"i\n\x17\x43omputeContentIdRequest\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x11\n\tdatabases\x18\x03 \x03(\t\x12\x12\n\nrate_limit\x18\x04 \x01(\x04\x12\x18\n\x0f\x64igests_suffice\x18\xc0\x02 \x01(\x08\"\xca\x01\n\x11\x43ontentIdProgress\x12\x13\n\x0bpages_total\x18\x01 \x01(\x04\x12\x12\n\npages_done\x18\x02 \x01(\x04\x12\x12\n\nbytes_read\x18\x04 \x01(\x04\x12\x0f\n\x07records\x18\x05 \x01(\x04\x12\x12\n\ncontent_id\x18\x06 \x01(\t\x12\x10\n\x08\x63hecksum\x18\x1e \x01(\t\x12\x12\n\nreread_why\x18\x1f \x01(\t\x12\x10\n\x08\x64iverged\x18  \x01(\x08\x12\x1b\n\x12\x64\x65\x66initions_digest\x18\xc0\x02 \x01(\t\"n\n\x19RecordVerificationRequest\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x16\n\x0e\x64iverged_nodes\x18\x02 \x03(\x04\x12\x15\n\rcleared_nodes\x18\x03 \x03(\x04\x12\x13\n\nonly_first\x18\xc0\x02 \x01(\x08\"\x1c\n\x1aRecordVerificationResponseB1\n\nquiesce.v1B\x0bVerifyProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quiesce/v1/verify.proto\x12\nquiesce.v1\"i\n\x17\x43omputeContentIdRequest\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x11\n\tdatabases\x18\x03 \x03(\t\x12\x12\n\nrate_limit\x18\x04 \x01(\x04\x12\x18\n\x0f\x64igests_suffice\x18\xc0\x02 \x01(\x08\"\xcd\x01\n\x11\x43ontentIdProgress\x12\x13\n\x0bpages_total\x18\x01 \x01(\x04\x12\x12\n\npages_done\x18\x02 \x01(\x04\x12\x12\n\nbytes_read\x18\x04 \x01(\x04\x12\x0f\n\x07records\x18\x05 \x01(\x04\x12\x12\n\ncontent_id\x18\x06 \x01(\t\x12\x10\n\x08\x63hecksum\x18\x1e \x01(\t\x12\x15\n\rreread_reason\x18\x1f \x01(\t\x12\x10\n\x08\x64iverged\x18  \x01(\x08\x12\x1b\n\x12\x64\x65\x66initions_digest\x18\xc0\x02 \x01(\t\"n\n\x19RecordVerificationRequest\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x16\n\x0e\x64iverged_nodes\x18\x02 \x03(\x04\x12\x15\n\rcleared_nodes\x18\x03 \x03(\x04\x12\x13\n\nonly_first\x18\xc0\x02 \x01(\x08\"\x1c\n\x1aRecordVerificationResponseB1\n\nquiesce.v1B\x0bVerifyProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,9 +35,9 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_COMPUTECONTENTIDREQUEST']._serialized_start=39
   _globals['_COMPUTECONTENTIDREQUEST']._serialized_end=144
   _globals['_CONTENTIDPROGRESS']._serialized_start=147
-  _globals['_CONTENTIDPROGRESS']._serialized_end=349
-  _globals['_RECORDVERIFICATIONREQUEST']._serialized_start=351
-  _globals['_RECORDVERIFICATIONREQUEST']._serialized_end=461
-  _globals['_RECORDVERIFICATIONRESPONSE']._serialized_start=463
-  _globals['_RECORDVERIFICATIONRESPONSE']._serialized_end=491
+  _globals['_CONTENTIDPROGRESS']._serialized_end=352
+  _globals['_RECORDVERIFICATIONREQUEST']._serialized_start=354
+  _globals['_RECORDVERIFICATIONREQUEST']._serialized_end=464
+  _globals['_RECORDVERIFICATIONRESPONSE']._serialized_start=466
+  _globals['_RECORDVERIFICATIONRESPONSE']._serialized_end=494
 # @@protoc_insertion_point(module_scope)

@@ -65,7 +65,7 @@ class ContentIdProgress(_message.Message):
     RECORDS_FIELD_NUMBER: _builtins.int
     CONTENT_ID_FIELD_NUMBER: _builtins.int
     CHECKSUM_FIELD_NUMBER: _builtins.int
-    REREAD_WHY_FIELD_NUMBER: _builtins.int
+    REREAD_REASON_FIELD_NUMBER: _builtins.int
     DIVERGED_FIELD_NUMBER: _builtins.int
     DEFINITIONS_DIGEST_FIELD_NUMBER: _builtins.int
     pages_total: _builtins.int
@@ -76,7 +76,7 @@ class ContentIdProgress(_message.Message):
     """Only in the last message: the content id that a snapshot of this node's state would have."""
     checksum: _builtins.str
     """The digest of this node's rolling checksums and counts."""
-    reread_why: _builtins.str
+    reread_reason: _builtins.str
     """Not empty: the pages did not match the checksums in this way, so the node reads all records again."""
     diverged: _builtins.bool
     """The node counted as diverged at the log position, so it reads all records."""
@@ -91,13 +91,13 @@ class ContentIdProgress(_message.Message):
         records: _builtins.int = ...,
         content_id: _builtins.str = ...,
         checksum: _builtins.str = ...,
-        reread_why: _builtins.str = ...,
+        reread_reason: _builtins.str = ...,
         diverged: _builtins.bool = ...,
         definitions_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_read", b"bytes_read", "checksum", b"checksum", "content_id", b"content_id", "definitions_digest", b"definitions_digest", "diverged", b"diverged", "pages_done", b"pages_done", "pages_total", b"pages_total", "records", b"records", "reread_why", b"reread_why"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_read", b"bytes_read", "checksum", b"checksum", "content_id", b"content_id", "definitions_digest", b"definitions_digest", "diverged", b"diverged", "pages_done", b"pages_done", "pages_total", b"pages_total", "records", b"records", "reread_reason", b"reread_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

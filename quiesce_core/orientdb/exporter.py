@@ -185,7 +185,7 @@ class _ScanWriter:
     def write_scan_message(self, message: bytes) -> None:
         formatter = self._formatter or self._write_header(ScanResponse.FromString(message))
         try:
-            index, text, counts = formatter.of(message)
+            index, text, counts = formatter.format_scan(message)
         except ValueError as error:
             raise QuiesceError(detail=f"an answer of the scan cannot be read: {error}") from error
         if index != self._log_index:
@@ -213,10 +213,10 @@ class _ScanWriter:
         self._formatter = RecordTexts(
             # Each record gets a separator before it, because the stubs come first.
             separator=self._separator,
-            apart=list(ENGINE_RECORD_STUBS) if with_records else [],
+            special_ids=list(ENGINE_RECORD_STUBS) if with_records else [],
             wanted=selected_clusters if with_records else [],
             moved=list(layout.id_mapper.ids.items()),
-            careful=partial(self._format_special_record, layout),
+            fallback=partial(self._format_special_record, layout),
         )
         return self._formatter
 

@@ -72,13 +72,13 @@ class ImportReport:
     # The error that the import would end with. Only a dry run sets it, and the next two.
     error: QuiesceError | None = None
     # Duplicate keys in unique indexes: their number, and the first of them.
-    shared_keys: int = 0
-    shared_keys_listed: list[KeyConflict] = field(default_factory=list)
+    duplicate_keys: int = 0
+    duplicate_keys_listed: list[KeyConflict] = field(default_factory=list)
     skipped: int = 0
     skipped_listed: list[SkippedRecord] = field(default_factory=list)
     # Dates that the file contains as text: those that were converted, and those that stay text because their type is
     # unclear or they cannot be read.
-    dates_turned: int = 0
+    dates_converted: int = 0
     dates_kept: int = 0
     # Only in a dry run: the number of values that OrientDB's own import changes or stops at, by description.
     fragile_values: dict[str, int] = field(default_factory=dict)
@@ -115,9 +115,9 @@ def build_import_report(database: str, converter: RecordConverter, faults: Impor
             old: new for old, new in plan.rid_map.clusters.items() if old != new and old < FIRST_NEW_CLUSTER
         },
         error=faults.build_error(survey.path) if options.dry_run and not plan.skips_invalid_records else None,
-        shared_keys=faults.conflict_count,
-        shared_keys_listed=faults.conflicts,
-        dates_turned=dates.converted_count,
+        duplicate_keys=faults.conflict_count,
+        duplicate_keys_listed=faults.conflicts,
+        dates_converted=dates.converted_count,
         dates_kept=dates.unconverted_count,
         fragile_values=dict(faults.fragile_values),
     )

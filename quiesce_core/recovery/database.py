@@ -51,12 +51,12 @@ from quiesce_core.recovery.hidden import (
     count_records,
     format_hidden_name,
     format_replaced_name,
-    get_target,
+    get_target_database,
 )
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.schema.changes import check_database_name
 from quiesce_core.snapshot.checksums import RecordTally, add_to_checksum
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.pages import STORED_HEADER, KeyOwner, replace_versions
 
 # After `replace`, all records get one random version from this range: see docs/decisions/0115.
@@ -74,7 +74,7 @@ async def recover_database(
         DamagedObject, RecoveredDatabaseDiffers, and the errors of writes: the database stays hidden.
         OutcomeUnknown: the database may be published.
     """
-    target = get_target(request)
+    target = get_target_database(request)
     check_database_name(target)
     members = await client.admin.members()
     existing = await _find_database(client, target)
@@ -85,11 +85,13 @@ async def recover_database(
     copy = await asyncio.to_thread(_DatabaseCopy, client, point, request, attempt)
     if not request.dry_run:
         await copy.fill_hidden_database()
-        await copy.publish(is_own_history=Lineage.from_member_list(members).includes(point.manifest))
+        await copy.publish(is_own_lineage=Lineage.from_member_list(members).includes(point.manifest))
         existing = await _find_database(client, format_replaced_name(target, attempt.job_id))
     report = build_report(target, copy.record_count, existing)
     unbuilt_indexes = point.manifest.source.unbuilt_indexes
-    report.whole.missing_indexes.extend(index.name for index in unbuilt_indexes if index.database == request.database)
+    report.whole_database.missing_indexes.extend(
+        index.name for index in unbuilt_indexes if index.database == request.database
+    )
     return report
 
 
@@ -141,12 +143,12 @@ class _DatabaseCopy:
             await self._set_key_owners(index)
         hit_failpoint("recovery.loaded")
 
-    async def publish(self, *, is_own_history: bool) -> None:
+    async def publish(self, *, is_own_lineage: bool) -> None:
         """Let the nodes check the hidden database, and give it its name."""
-        definition, target = self._definition, get_target(self._request)
+        definition, target = self._definition, get_target_database(self._request)
         source = UsedIds(
             name=definition.name,
-            database_id=definition.id if is_own_history else 0,
+            database_id=definition.id if is_own_lineage else 0,
             next_cluster=definition.allocation.next_cluster,
             next_positions={
                 **definition.allocation.dropped_clusters,

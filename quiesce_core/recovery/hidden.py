@@ -18,9 +18,9 @@ from quiesce.v1.recovery_pb2 import RecoverRequest, RecoveryReport, WholeDatabas
 _HIDDEN_PREFIX = f"${RECOVERY_ID_PREFIX}"
 
 
-def get_target(request: RecoverRequest) -> str:
+def get_target_database(request: RecoverRequest) -> str:
     """Return the name of the database that a recovery writes."""
-    return request.target or request.database
+    return request.target_database or request.database
 
 
 def is_whole_database(request: RecoverRequest) -> bool:
@@ -61,7 +61,7 @@ async def settle_attempts(
     names = {format_hidden_name(job_id, number) for number in range(1, last_number + 1)}
     await drop_hidden_databases(client, names & await list_hidden_names(client))
     databases = {database.name: database for database in await client.list_databases()}
-    target = get_target(request)
+    target = get_target_database(request)
     published = databases.get(target)
     if published is None or published.request_id != job_id:
         return None
@@ -78,4 +78,4 @@ def build_report(target: str, records: int, replaced: Database | None) -> Recove
     whole = WholeDatabaseReport()
     if replaced is not None:
         whole.replaced_database, whole.replaced_records = replaced.name, count_records(replaced)
-    return RecoveryReport(database=target, records=records, whole=whole)
+    return RecoveryReport(database=target, records=records, whole_database=whole)

@@ -36,7 +36,7 @@ from quiesce_core.repository.archive_outline import ArchiveOutline
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.window import Timeline, compute_window
-from quiesce_core.snapshot.history import select_cluster_snapshots
+from quiesce_core.snapshot.lineage import select_cluster_snapshots
 from quiesce_core.snapshot.manifest import Manifest
 
 _DEFAULT_LIMIT = 20
@@ -58,7 +58,7 @@ def open_only_archive(repository: Repository, cluster: str) -> Archive:
     if not ids:
         raise NoArchive(repository=repository.location)
     if cluster not in ids and len(ids) > 1:
-        choices = ", or ".join(f"--cluster-id {cluster_id}" for cluster_id in ids)
+        choices = ", or ".join(f"--source-cluster {cluster_id}" for cluster_id in ids)
         raise SeveralClusters(repository=repository.location, clusters=choices)
     return Archive(repository, cluster if cluster in ids else ids[0])
 

@@ -57,7 +57,7 @@ from quiesce_core.recovery import part_schema
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.checks import DraftChecker
 from quiesce_core.recovery.fields import FieldDifference, add_field_changes, compare_fields
-from quiesce_core.recovery.hidden import get_target
+from quiesce_core.recovery.hidden import get_target_database
 from quiesce_core.recovery.planning import PlannedChange, PlanRules, RecordTask
 from quiesce_core.recovery.selection import PartSelector, check_selection
 from quiesce_core.recovery.undo_ids import derive_recovery_id, is_undo
@@ -66,7 +66,7 @@ from quiesce_core.recovery.worksheet import Worksheet, batch_items, open_workshe
 from quiesce_core.recovery.writer import DraftOutdatedError, LiveDatabase, PartWriter
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.schema.database_schema import DatabaseSchema
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 
 # If the cluster may not know all versions that a record has had, its version rises by this much.
 _UNKNOWN_VERSIONS_JUMP = 1_000_000
@@ -97,12 +97,12 @@ async def recover_part(
         FailedAfterChange: some changes are written, and the graph is consistent. Another run does the rest.
     """
     check_selection(request.selection)
-    manifest, name = point.manifest, get_target(request)
+    manifest, name = point.manifest, get_target_database(request)
     source = await asyncio.to_thread(point.open_database, request.database)
     old = DatabaseSchema(build_visible_definition(source))
     members = await client.admin.members()
     lineage = Lineage.from_member_list(members)
-    _refuse_other_database(request, part_schema.find_history_problem(manifest, lineage))
+    _refuse_other_database(request, part_schema.find_lineage_problem(manifest, lineage))
     try:
         live = LiveDatabase(client, DatabaseSchema(await client.database(name)), derive_recovery_id(attempt.job_id))
     except UnknownDatabase:
@@ -180,7 +180,7 @@ class PartRecovery:
                 await self._create_missing_schema()
                 await self._write_changes()
             except QuiesceError:
-                with wrap_errors_after_change(change := self._describe_written(), happened=bool(change)):
+                with wrap_errors_after_change(change := self._describe_written(), has_changed=bool(change)):
                     raise
         return self._build_report()
 

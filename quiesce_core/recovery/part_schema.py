@@ -19,11 +19,11 @@ from quiesce.v1.database_pb2 import (
 )
 from quiesce_core.schema.changes import change_schema
 from quiesce_core.schema.database_schema import DatabaseSchema
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor, Manifest
 
 
-def find_history_problem(manifest: Manifest, lineage: Lineage) -> str:
+def find_lineage_problem(manifest: Manifest, lineage: Lineage) -> str:
     """Return why a snapshot is no earlier state of this cluster, or an empty string."""
     if manifest.cluster_id == lineage.cluster_id:
         return ""
@@ -38,7 +38,7 @@ def find_history_problem(manifest: Manifest, lineage: Lineage) -> str:
 
 
 def find_identity_problem(old: DatabaseSchema, live: DatabaseSchema) -> str:
-    """Return why the live database does not continue the one in a snapshot of its history, or an empty string."""
+    """Return why the live database does not continue the one in a snapshot of its lineage, or an empty string."""
     if old.id != live.id:
         return f"database `{live.name}` was created or replaced after the snapshot (its id is {live.id}, not {old.id})"
     for cluster_id, cluster in old.clusters.items():

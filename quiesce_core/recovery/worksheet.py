@@ -86,7 +86,7 @@ def open_worksheet() -> Iterator[Worksheet]:
             yield Worksheet(connection)
     except sqlite3.OperationalError as error:
         if error.sqlite_errorcode == sqlite3.SQLITE_FULL:
-            limit = f"{format_size(max_bytes)} of disk space, half of what is free in the `transfer_directory`"
+            limit = f"{format_size(max_bytes)} of disk space, half of what is free in the `spool_directory`"
             raise RecoveryTooLarge(limit=limit) from error
         raise RecoveryInterrupted(detail=f"its temporary file cannot be written: {error}") from error
 

@@ -15,7 +15,6 @@ from itertools import chain
 
 from quiesce.client import AsyncClient, WatchEvent
 from quiesce.errors import (
-    AnswerTooLarge,
     AtomicWriteContended,
     BatchTooLarge,
     ChangeLogOff,
@@ -24,6 +23,7 @@ from quiesce.errors import (
     DatabaseReplaced,
     DuplicateKey,
     InvalidDocument,
+    ReadTooLarge,
     RecoveryContended,
     StaleVersion,
     UnknownClass,
@@ -84,7 +84,7 @@ class LiveDatabase:
             chunk = chunks.pop()
             try:
                 records = await self.client.get(self.schema.name, chunk)
-            except AnswerTooLarge:
+            except ReadTooLarge:
                 chunks += (chunk[: len(chunk) // 2], chunk[len(chunk) // 2 :])
             else:
                 versions = (record.version for record in records.values())

@@ -468,12 +468,12 @@ class Archive:
             yield change
 
     def check_base(self, snapshot: Manifest) -> None:
-        """Raise ChangesDoNotFit if a snapshot is of another history than the changes at its position."""
+        """Raise ChangesDoNotFit if a snapshot is of another timeline than the changes at its position."""
         if snapshot.checkpoint_log_time_ms:
             index = snapshot.log_position.index
             numbers = self.find_files(ChangePosition(index - 1), ChangePosition(index))
             if not any(self.read_file_header(number).span.find_checkpoint(snapshot) for number in numbers):
-                detail = "the archive does not have its checkpoint, so it is of another history"
+                detail = "the archive does not have its checkpoint, so it is of another timeline"
                 raise ChangesDoNotFit(snapshot_id=snapshot.snapshot_id, detail=detail)
 
     def read_file_header(self, number: int, size: int | None = None) -> ChangeFileHeader:
@@ -583,7 +583,7 @@ class Archive:
 
 
 def format_restore_command(repository: Repository, snapshot: Manifest, position: ChangePosition) -> str:
-    """Return the command that restores a position, even if the repository has several histories."""
+    """Return the command that restores a position, even if the repository has several timelines."""
     options = ["--at", str(position), "--repository", repository.location, "--data", "restored"]
     return shlex.join(["quiesce", "restore", snapshot.snapshot_id, *options])
 

@@ -71,7 +71,7 @@ def fill_holes(source: Archive, target: Archive, holes: Iterable[range], throttl
 
 
 def _has_other_file(source: Archive, target: Archive, number: int) -> bool:
-    """Return whether two archives have different files under one number. They are then of different histories."""
+    """Return whether two archives have different files under one number. They are then of different timelines."""
     try:
         return number >= 0 and source.read_file_header(number).digest != target.read_file_header(number).digest
     except DamagedObject:

@@ -76,7 +76,7 @@ class EncryptedStore:
         """Read the keys again if the slot that gave them is gone: a rotation removes all slots.
 
         Raises:
-            RepositoryLocked: the key of this process no longer opens the repository.
+            RepositoryKeyRequired: the key of this process no longer opens the repository.
         """
         if self._unlock is None or not self.keyring.slot:
             return

@@ -20,7 +20,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
-from quiesce.errors import DamagedObject, InvalidRequest, RepositoryLocked, RepositoryUnusable
+from quiesce.errors import DamagedObject, InvalidRequest, RepositoryKeyRequired, RepositoryUnusable
 from quiesce_core.base.paths import Bucket, parse_repository_address
 from quiesce_core.repository.encrypted import ID_BYTES, EncryptedStore, Keyring, MasterKey
 from quiesce_core.repository.format_file import (
@@ -137,10 +137,10 @@ def unlock_keyring(objects: ObjectStore, repository_id: str, key_file: KeyFile) 
     If `keys/` gives fewer of them than a recovery kit has, the result has those of the kit, and is read-only.
 
     Raises:
-        RepositoryLocked: no key opens the repository.
+        RepositoryKeyRequired: no key opens the repository.
     """
     if key_file.problem:
-        raise RepositoryLocked(repository=objects.location, detail=key_file.problem)
+        raise RepositoryKeyRequired(repository=objects.location, detail=key_file.problem)
     slots = read_key_slots(objects)
     keyring = open_key_slots(objects, repository_id, slots, key_file.keys)
     kit_repository = key_file.kit and key_file.kit.find_repository(repository_id)
@@ -158,7 +158,7 @@ def unlock_keyring(objects: ObjectStore, repository_id: str, key_file: KeyFile) 
             f"its key objects in `{KEYS}/` are missing or damaged, so only its recovery kit opens it. With the kit, "
             f"`{format_repair_command(objects.location)}` puts them back"
         )
-    raise RepositoryLocked(repository=objects.location, detail=detail)
+    raise RepositoryKeyRequired(repository=objects.location, detail=detail)
 
 
 def open_key_slots(

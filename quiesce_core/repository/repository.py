@@ -119,7 +119,7 @@ def open_repository(
         wrap_store: returns the storage to use, given the real one. The coordinator adds deadlines with it.
 
     Raises:
-        RepositoryLocked: the repository is encrypted, and the key is missing or wrong.
+        RepositoryKeyRequired: the repository is encrypted, and the key is missing or wrong.
         RepositoryNotEncrypted: a key is configured, and the repository is plain.
         RepositoryChanged: it does not have the expected protection.
         UnsupportedAddress: the address names neither a directory nor a place in a bucket.
@@ -483,7 +483,7 @@ class Repository:
         """Read the keys again if they were rotated. A process that keeps a repository open for long needs this.
 
         Raises:
-            RepositoryLocked: the key of this process no longer opens the repository.
+            RepositoryKeyRequired: the key of this process no longer opens the repository.
         """
         if self.encrypted:
             self.encrypted.reload_rotated_keys()

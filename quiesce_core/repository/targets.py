@@ -39,7 +39,7 @@ from quiesce_core.repository.window import (
     compute_window,
     get_snapshot_position,
 )
-from quiesce_core.snapshot.history import (
+from quiesce_core.snapshot.lineage import (
     Lineage,
     build_exact_selector,
     find_latest_snapshot,
@@ -54,41 +54,45 @@ _MAX_IDLE_S = IDLE_FILE_INTERVAL_S + 5
 
 
 def find_snapshot(
-    repository: Repository, snapshot_id: str, cluster_id: str = "", lineage: Lineage | None = None
+    repository: Repository, snapshot_id: str, source_cluster: str = "", lineage: Lineage | None = None
 ) -> Manifest:
     """Return the manifest of a snapshot.
 
     Args:
         repository: has the snapshots.
         snapshot_id: its id, or `latest` for the newest snapshot that contains all databases of a cluster.
-        cluster_id: the name of the snapshot's cluster, its id, or the beginning of that id.
-        lineage: without `cluster_id`, `latest` means this cluster, or else its nearest ancestor that has a snapshot.
+        source_cluster: the name of the snapshot's cluster, its id, or the beginning of that id.
+        lineage: without `source_cluster`, `latest` means this cluster, or else its nearest ancestor with a snapshot.
 
     Raises:
         UnknownSnapshot: there is no such snapshot.
-        SeveralClusters: `latest` is ambiguous, because there are several histories.
+        SeveralClusters: `latest` is ambiguous, because there are several timelines.
         DamagedObject: the manifest is damaged. With `latest`, a manifest that may be newer is.
     """
     if snapshot_id != LATEST:
         manifest = repository.read_manifest(snapshot_id)
-        if not select_cluster_snapshots([manifest], cluster_id):
-            raise UnknownSnapshot(snapshot_id=f"{snapshot_id} of cluster {cluster_id}", repository=repository.location)
+        if not select_cluster_snapshots([manifest], source_cluster):
+            raise UnknownSnapshot(
+                snapshot_id=f"{snapshot_id} of cluster {source_cluster}", repository=repository.location
+            )
         return manifest
     window = compute_window(repository)
     manifests = window.manifests
     if (
         lineage
-        and not cluster_id
+        and not source_cluster
         and (own := [entry for entry in manifests if entry.complete and lineage.includes(entry)])
     ):
         nearest_id = min({manifest.cluster_id for manifest in own}, key=lineage.cluster_ids.index)
-        manifests, cluster_id = own, build_exact_selector(manifests, nearest_id)
+        manifests, source_cluster = own, build_exact_selector(manifests, nearest_id)
     # Ids begin with the time, so an old manifest cannot matter.
-    complete_ids = (entry.snapshot_id for entry in select_cluster_snapshots(manifests, cluster_id) if entry.complete)
+    complete_ids = (
+        entry.snapshot_id for entry in select_cluster_snapshots(manifests, source_cluster) if entry.complete
+    )
     if (damaged_id := max(window.damaged_manifests, default="")) > max(complete_ids, default=""):
         raise window.damaged_manifests[damaged_id]
-    latest = find_latest_snapshot(manifests, cluster_id, repository.location)
-    _select_timelines(window, cluster_id)
+    latest = find_latest_snapshot(manifests, source_cluster, repository.location)
+    _select_timelines(window, source_cluster)
     return latest
 
 
@@ -97,7 +101,7 @@ def resolve_target(
     target: RecoveryTarget,
     *,
     snapshot_id: str = LATEST,
-    cluster_id: str = "",
+    source_cluster: str = "",
     lineage: Lineage | None = None,
     database: str = "",
     live_log: tuple[str, ChangeLogStatus] | None = None,
@@ -109,15 +113,15 @@ def resolve_target(
         repository: has the snapshots and the archives.
         target: the target.
         snapshot_id: the snapshot to begin with. `latest`: the newest undamaged one before the target.
-        cluster_id: selects clusters, as in `find_snapshot`.
-        lineage: without `cluster_id`, this cluster is meant, or else its ancestors.
+        source_cluster: selects clusters, as in `find_snapshot`.
+        lineage: without `source_cluster`, this cluster is meant, or else its ancestors.
         database: only its statements count, for the target and for warnings. Empty: those of all databases.
         live_log: the timeline and the change log of a running cluster. They tell that it was idle after its last file.
         on_wait: if given, a recent time waits for the next file of an idle cluster. It gets a message for the user.
 
     Raises:
         OutsideRecoveryWindow: the target cannot be restored. The error names the nearest points that can.
-        SeveralClusters: the repository has several histories, and the arguments choose none of them.
+        SeveralClusters: the repository has several timelines, and the arguments choose none of them.
         UnknownSnapshot, DamagedObject, RepositoryUnusable: there is no snapshot, or something cannot be read.
         InvalidRequest: the target is empty.
     """
@@ -128,17 +132,17 @@ def resolve_target(
         window = compute_window(repository)
     else:
         # A snapshot that is named counts even if it is damaged, because `--without-database` can restore the rest.
-        snapshot = find_snapshot(repository, snapshot_id, cluster_id)
+        snapshot = find_snapshot(repository, snapshot_id, source_cluster)
         named = Timeline(Archive(repository, snapshot.timeline_id), [snapshot] if snapshot.complete else [])
         if kind == "position" and snapshot.complete:
             # The caller has resolved its target before. The reader notices if changes are missing.
             return _describe_point(named.archive, snapshot, ChangePosition.from_message(target.position))
         window = RecoveryWindow(repository, [snapshot], set(), {}, {named.id: named})
-    own = window.list_timelines(*lineage.cluster_ids) if lineage and not cluster_id else []
-    timelines = [timeline for timeline in own if timeline.snapshots] or _select_timelines(window, cluster_id)
+    own = window.list_timelines(*lineage.cluster_ids) if lineage and not source_cluster else []
+    timelines = [timeline for timeline in own if timeline.snapshots] or _select_timelines(window, source_cluster)
     is_own = lineage is not None and is_timeline_of(timelines[0].id, lineage.cluster_id)
     if target.end:
-        return _resolve_end(window, timelines, target, timelines[0].id if is_own else cluster_id)
+        return _resolve_end(window, timelines, target, timelines[0].id if is_own else source_cluster)
     if (
         live_log
         and live_log[0] == timelines[0].id
@@ -183,14 +187,14 @@ def _select_timelines(window: RecoveryWindow, selector: str) -> list[Timeline]:
         raise UnknownSnapshot(snapshot_id=text, repository=window.repository.location)
     lineages = {manifest.cluster_id: Lineage.from_manifest(manifest) for manifest in selected}
     youngest = max(lineages.values(), key=lambda lineage: len(lineages.keys() & lineage.cluster_ids))
-    history_ids = [cluster_id for cluster_id in youngest.cluster_ids if cluster_id in lineages]
+    lineage_ids = [cluster_id for cluster_id in youngest.cluster_ids if cluster_id in lineages]
     is_named = len(lineages) == 1 and selector not in ("", youngest.name)
     continued = [] if is_named else list(window.list_continued_ancestors(youngest))
     # A staging cluster descends from production, but does not continue it. Its name selects only itself.
     rivals = [rival for rival in continued if not rival.snapshots or rival.snapshots[0].cluster_id in lineages]
-    if rivals or len(history_ids) < len(lineages) or len({lineage.name for lineage in lineages.values()}) > 1:
+    if rivals or len(lineage_ids) < len(lineages) or len({lineage.name for lineage in lineages.values()}) > 1:
         raise _build_choice_error(window, [*window.list_timelines(*lineages), *rivals])
-    return [timeline for timeline in window.list_timelines(*history_ids) if timeline.snapshots]
+    return [timeline for timeline in window.list_timelines(*lineage_ids) if timeline.snapshots]
 
 
 def _resolve_end(
@@ -198,7 +202,7 @@ def _resolve_end(
 ) -> ResolvedTarget:
     """Return the newest point. If no change follows the newest snapshot, its position is that of the snapshot."""
     timeline, repository = timelines[0], window.repository
-    # To name a cluster means the cluster as it is now, without the histories that it has left.
+    # To name a cluster means the cluster as it is now, without the timelines that it has left.
     siblings = window.list_timelines(timeline.snapshots[-1].cluster_id)
     rivals = [other for other in siblings if not (window.is_left(other) and (selector or not other.snapshots))]
     if rivals != [timeline] or timeline.list_foreign_snapshots():
@@ -234,7 +238,7 @@ def _explain_hidden_end(window: RecoveryWindow, timeline: Timeline, selector: st
     for other in window.timelines.values() if selector in ("", last.snapshot.cluster_name) else ():
         if other in known or other.snapshots or not other.outline.spans:
             continue
-        has_wrong_times = any(history.list_clock_gaps(with_downtime=False) for history in (timeline, other))
+        has_wrong_times = any(candidate.list_clock_gaps(with_downtime=False) for candidate in (timeline, other))
         if has_wrong_times or other.outline.spans[-1].until_ms > last.end_ms:
             return f"the archive of cluster {other.id} has no snapshot, and may be newer"
     return ""
@@ -405,7 +409,7 @@ def _build_window_error(repository: Repository, target: RecoveryTarget, detail: 
 def _build_choice_error(
     window: RecoveryWindow, timelines: Sequence[Timeline], base_ids: dict[Timeline, str] | None = None
 ) -> SeveralClusters:
-    """Return the error that says how to choose each history. `base_ids` are the snapshots that give the target."""
+    """Return the error that says how to choose each timeline. `base_ids` are the snapshots that give the target."""
     choices = []
     for timeline in dict.fromkeys(timelines):
         if not timeline.ranges:
@@ -421,5 +425,5 @@ def _build_choice_error(
         else:
             facts += "".join(f", restored from {ancestor.cluster_id}" for ancestor in lineage.ancestors[:1])
             selector = build_exact_selector(window.manifests, lineage.cluster_id)
-            choices.append(f"--cluster-id {selector} ({facts}, newest snapshot {snapshot_id})")
+            choices.append(f"--source-cluster {selector} ({facts}, newest snapshot {snapshot_id})")
     return SeveralClusters(repository=window.repository.location, clusters=", or ".join(choices))

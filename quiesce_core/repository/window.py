@@ -1,8 +1,9 @@
 """The recovery window: what a repository can restore. `compute_window` derives it from the repository alone.
 
 The status, the metrics, each recovery target, copies and retention all use this answer, so they cannot disagree.
-A timeline is one unbroken history of a cluster, with its snapshots and its archive. A cluster gets another timeline
-only if its disks were set back. All times are Unix milliseconds. See docs/formats/archive.md, "The recovery window".
+A timeline is one unbroken sequence of changes of a cluster, with its snapshots and its archive. A cluster gets another
+timeline only if its disks were set back. All times are Unix milliseconds.
+See docs/formats/archive.md, "The recovery window".
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from quiesce_core.repository.archive_format import ArchiveSpan, ChangeFileHeader
 from quiesce_core.repository.archive_outline import ArchiveOutline, describe_archive
 from quiesce_core.repository.removal import select_intact_snapshots
 from quiesce_core.repository.repository import Repository
-from quiesce_core.snapshot.history import Lineage, is_timeline_of
+from quiesce_core.snapshot.lineage import Lineage, is_timeline_of
 from quiesce_core.snapshot.manifest import Manifest
 
 
@@ -63,7 +64,7 @@ def get_snapshot_position(manifest: Manifest) -> ChangePosition:
 
 @dataclass(eq=False)
 class Timeline:
-    """One history of a cluster. Its archive is read at the first use, which may raise RepositoryUnusable.
+    """One timeline of a cluster. Its archive is read at the first use, which may raise RepositoryUnusable.
 
     Args:
         archive: its changes. There may be none.
@@ -97,7 +98,7 @@ class Timeline:
 
     @cached_property
     def ranges(self) -> list[RecoveryRange]:
-        """The positions that can be restored, in order: one range for each undamaged snapshot of this history."""
+        """The positions that can be restored, in order: one range for each undamaged snapshot of this timeline."""
         ranges: list[RecoveryRange] = []
         abandoned_ids = {snapshot_id for snapshot in self.snapshots for snapshot_id in snapshot.abandoned_snapshots}
         for snapshot in self.snapshots:
@@ -109,11 +110,11 @@ class Timeline:
         return ranges
 
     def _build_range(self, snapshot: Manifest) -> RecoveryRange | None:
-        """Return all that a snapshot can restore. None: the archive shows that the snapshot is of another history."""
+        """Return all that a snapshot can restore. None: the archive shows that the snapshot is of another timeline."""
         position, time_ms = get_snapshot_position(snapshot), snapshot.log_position.time_ms
         for span in (span for span in self.outline.ranges if span.after <= position <= span.until):
             if not snapshot.checkpoint_log_time_ms:
-                # No checkpoint can prove the history. But a snapshot cannot be newer than the changes after it.
+                # No checkpoint can prove the timeline. But a snapshot cannot be newer than the changes after it.
                 if time_ms > span.until_ms + CLOCK_TOLERANCE_MS:
                     return None
             elif span.after.log_index == position.log_index:
@@ -212,7 +213,7 @@ class RecoveryWindow:
         return self.timelines.setdefault(timeline_id, Timeline(Archive(self.repository, timeline_id), []))
 
     def is_left(self, timeline: Timeline) -> bool:
-        """Return whether an operator has confirmed a new history after a timeline."""
+        """Return whether an operator has confirmed a new lineage after a timeline."""
         return any(timeline.id in manifest.earlier_timelines for manifest in self.manifests)
 
     def list_timelines(self, *cluster_ids: str) -> list[Timeline]:

@@ -196,7 +196,7 @@ class Caller:
         if isinstance(request, RecoverRequest) and request.upload_id:
             self.require_right(RIGHT_WRITE)
         if isinstance(request, RecoverRequest) or required_right in (RIGHT_READ, RIGHT_WRITE, RIGHT_SCHEMA):
-            for field in _find_existing_fields(request.DESCRIPTOR, ("database", "name", "replaces", "target")):
+            for field in _find_existing_fields(request.DESCRIPTOR, ("database", "name", "replaces", "target_database")):
                 database = getattr(request, field)
                 if database and not self.can_use_database(database):
                     raise NotAllowed(user=self.name, right=f"{format_right(required_right)} in database `{database}`")
@@ -370,7 +370,7 @@ class UserStream:
         if self._auth_error is not None and error_type is asyncio.CancelledError:
             self._task.uncancel()
             with wrap_errors_after_change(
-                "The operation has begun, and may take effect", happened=self._access.is_mutating
+                "The operation has begun, and may take effect", has_changed=self._access.is_mutating
             ):
                 raise self._auth_error from None
 

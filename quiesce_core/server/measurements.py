@@ -63,7 +63,7 @@ class Latencies:
 
 
 # Latencies are kept for this number of seconds.
-HISTORY_S = 10
+RETAINED_S = 10
 # Buckets per factor of two, as a power of two. The upper bound of a bucket is at most 1/16 above the measured value.
 _SUB_BUCKET_BITS = 4
 _SUB_BUCKETS = 1 << _SUB_BUCKET_BITS
@@ -98,7 +98,7 @@ class RecentLatencies:
         self._second = 0
         self._counts: dict[int, int] = {}
         # Seconds without calls have no entry.
-        self._seconds: deque[tuple[int, dict[int, int]]] = deque(maxlen=HISTORY_S + 1)
+        self._seconds: deque[tuple[int, dict[int, int]]] = deque(maxlen=RETAINED_S + 1)
 
     def record_latency(self, seconds: float, now_s: float, calls: int = 1) -> None:
         """Count calls that took `seconds` and ended at `now_s`."""
@@ -132,7 +132,7 @@ class ClientLatencies:
         """Return the latencies of the complete seconds after `since`, as far as they are kept."""
         last_second = int(now_s) - 1
         # If `since` is in the future, the machine was restarted and its clock has begun again.
-        first_second = max(since + 1 if since <= last_second else 0, last_second - HISTORY_S + 1)
+        first_second = max(since + 1 if since <= last_second else 0, last_second - RETAINED_S + 1)
         return GetClientLatencyResponse(
             second=max(0, last_second),
             seconds=max(0, last_second - first_second + 1),

@@ -188,7 +188,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     # The digest of the counts and checksums of all record clusters. Empty: a row of the table has no checksum.
     records_checksum: Name = ""
     # Not empty: the first pass did not match the rolling checksums in this way, so all records were read again.
-    reread_why: str = ""
+    reread_reason: str = msgspec.field(default="", name="reread_why")
     # True if the snapshot contains all databases of the cluster, not only selected ones.
     complete: bool
     databases: Annotated[list[DatabaseSummary], msgspec.Meta(max_length=DATABASES)]
@@ -215,14 +215,14 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     cluster_name: Name
     # The nearest first.
     ancestors: Annotated[list[Ancestor], msgspec.Meta(max_length=MAX_ANCESTORS)] = []
-    # What an operator has confirmed to be outside this history: ids of clusters that have the same name, and ids of
+    # What an operator has confirmed to be outside this lineage: ids of clusters that have the same name, and ids of
     # snapshots that this cluster made before it was set back to an earlier state.
     unrelated_clusters: list[Name] = []
     abandoned_snapshots: list[Name] = []
-    # The timeline that began when an operator confirmed such a new history, and the timelines before it.
+    # The timeline that began when an operator confirmed such a new lineage, and the timelines before it.
     timeline: Name = ""
     earlier_timelines: list[Name] = []
-    # The archive of the snapshot's own history has a checkpoint with this log time. 0: unknown.
+    # The archive of the snapshot's own lineage has a checkpoint with this log time. 0: unknown.
     checkpoint_log_time_ms: Count = 0
     # What the cluster remembers about its repositories. A restored cluster remembers the same.
     repositories: Annotated[list[ProtectionDocument], msgspec.Meta(max_length=MAX_KNOWN_REPOSITORIES)] = []

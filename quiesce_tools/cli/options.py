@@ -186,10 +186,10 @@ def find_credentials(addresses: str, ctx: click.Context | None = None) -> Creden
     return find_command_credentials(addresses, get_selected_context(ctx))
 
 
-def add_cluster_id_option(function: Decorated) -> Decorated:
-    """Add `--cluster-id`, passed as `cluster_id: str`. Every command that accepts `latest` needs it."""
-    help_text = "Name or id of the snapshot's cluster. Needed for `latest` if there are several histories."
-    return click.option("--cluster-id", default="", metavar="NAME|ID", help=help_text)(function)
+def add_source_cluster_option(function: Decorated) -> Decorated:
+    """Add `--source-cluster`, passed as `source_cluster: str`. Every command that accepts `latest` needs it."""
+    help_text = "Name or id of the snapshot's cluster. Needed for `latest` if there are several lineages."
+    return click.option("--source-cluster", default="", metavar="NAME|ID", help=help_text)(function)
 
 
 def fetch_cluster_id(addresses: str, credentials: Credentials) -> str:
@@ -379,7 +379,7 @@ def _set_confirmed(ctx: click.Context, _param: click.Parameter, value: bool) -> 
 
 
 def add_yes_option(function: Decorated) -> Decorated:
-    """Add `--yes` to a command that calls `Output.confirm_loss`."""
+    """Add `--yes` to a command that calls `Output.confirm_change`."""
     return click.option(
         "-y",
         "--yes",

@@ -61,7 +61,7 @@ class Output:
     ) -> None:
         # A value of `FORMATS`.
         self.output_format = output_format
-        # Set by `--yes`: `confirm_loss` does not ask.
+        # Set by `--yes`: `confirm_change` does not ask.
         self.confirmed = False
         self._out_override = out
         self._err_override = err
@@ -184,13 +184,13 @@ class Output:
         else:
             click.echo(escape_control_characters(_wrap_for_terminal(text, self._err)), file=self._err)
 
-    def confirm_loss(self, describe_loss: Callable[[], str]) -> None:
+    def confirm_change(self, describe_change: Callable[[], str]) -> None:
         """Tell the user what a command will destroy, and ask whether to continue. After `--yes`, do nothing.
 
         The question goes to standard error, so that standard output has only the result, also as JSON.
 
         Args:
-            describe_loss: returns what will be lost, such as `This deletes 12 records.` Details may follow in further
+            describe_change: returns what will be lost, such as `This deletes 12 records.` Details may follow in further
                 lines. An empty text means that nothing will be lost, and no question is necessary.
 
         Raises:
@@ -199,7 +199,7 @@ class Output:
         """
         if self.confirmed:
             return
-        text = describe_loss()
+        text = describe_change()
         if not text:
             return
         if not (sys.stdin and sys.stdin.isatty() and self._err.isatty()):

@@ -29,7 +29,7 @@ class SnapshotLocation:
     # An address, the name of a repository of the coordinator, or empty for its default.
     repository: str
     coordinator: str
-    cluster_id: str
+    source_cluster: str
     # For snapshot files.
     passphrase_file: Path | None = None
 
@@ -91,7 +91,7 @@ def open_snapshot(
 
         with SnapshotRecords(source.coordinator, **find_credentials(source.coordinator)) as records:
             served = records.open(
-                snapshot, database, repository=source.repository, cluster_id=source.cluster_id, at=target
+                snapshot, database, repository=source.repository, source_cluster=source.source_cluster, at=target
             )
             summary = served.snapshot
             yield OpenedSnapshot(
@@ -116,11 +116,11 @@ def open_snapshot(
         repository,
         target,
         snapshot_id=snapshot,
-        cluster_id=source.cluster_id,
+        source_cluster=source.source_cluster,
         database=database,
         on_wait=pass_output(Output.print_message),
     )
-    manifest = find_snapshot(repository, resolved.snapshot_id if resolved else snapshot, source.cluster_id)
+    manifest = find_snapshot(repository, resolved.snapshot_id if resolved else snapshot, source.source_cluster)
     pin_errors: list[QuiesceError] = []
     with pin_while_reading(
         repository, manifest.snapshot_id, "its records are being read", on_pin_failure=pin_errors.append

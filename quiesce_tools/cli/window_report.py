@@ -7,17 +7,17 @@ from typing import Any
 from quiesce.text import escape_to_single_line, format_amount, format_rfc3339
 from quiesce_core.repository.archive import format_restore_command
 from quiesce_core.repository.window import RecoveryWindow, Timeline
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 from quiesce_tools.cli.formatting import format_periods
 
 
 def describe_window(window: RecoveryWindow) -> tuple[dict[str, Any], list[str]]:
-    """Return the JSON form and the lines of a window: each history, and then the damage."""
-    histories, lines = [], []
+    """Return the JSON form and the lines of a window: each timeline, and then the damage."""
+    json_forms, lines = [], []
     for timeline in sorted(window.timelines.values(), key=lambda timeline: min(timeline.list_times_ms(), default=0)):
         if timeline.snapshots or timeline.outline.spans:
-            histories.append(history := _timeline_to_json(window, timeline))
-            lines += _format_timeline(history, timeline)
+            json_forms.append(json_form := _timeline_to_json(window, timeline))
+            lines += _format_timeline(json_form, timeline)
     damage = [
         *(f"the manifest of snapshot {snapshot_id}" for snapshot_id in sorted(window.damaged_manifests)),
         *(f"objects of snapshot {snapshot_id}" for snapshot_id in sorted(window.damaged_ids)),
@@ -28,7 +28,7 @@ def describe_window(window: RecoveryWindow) -> tuple[dict[str, Any], list[str]]:
         ),
     ]
     lines += (f"Missing or damaged: {text}." for text in damage)
-    return {"histories": histories, "damage": damage}, list(map(escape_to_single_line, lines))
+    return {"timelines": json_forms, "damage": damage}, list(map(escape_to_single_line, lines))
 
 
 def _timeline_to_json(window: RecoveryWindow, timeline: Timeline) -> dict[str, Any]:
@@ -55,16 +55,16 @@ def _timeline_to_json(window: RecoveryWindow, timeline: Timeline) -> dict[str, A
     }
 
 
-def _format_timeline(history: dict[str, Any], timeline: Timeline) -> list[str]:
-    title = f"Cluster {history['cluster_name']}, id {history['cluster_id']}"
-    title += f", restored from {history['restored_from']}" if history["restored_from"] else ""
+def _format_timeline(json_form: dict[str, Any], timeline: Timeline) -> list[str]:
+    title = f"Cluster {json_form['cluster_name']}, id {json_form['cluster_id']}"
+    title += f", restored from {json_form['restored_from']}" if json_form["restored_from"] else ""
     lines = list(format_periods(timeline.list_periods(), "Recovery window"))
     if single_ids := [part.snapshot.snapshot_id for part in timeline.ranges if not part.span]:
         lines.append(
             f"Without later changes: {format_amount(len(single_ids), 'snapshots')}, the newest is {single_ids[-1]}."
         )
-    if history["lost_end"]:
-        lines.append(f"The newest writes cannot be restored: {history['lost_end']}.")
-    if history["restore_command"]:
-        lines.append(f"Last good state: {history['restore_command']}")
-    return [f"{title}{', before it was set back' if history['set_back'] else ''}:", *(f"  {line}" for line in lines)]
+    if json_form["lost_end"]:
+        lines.append(f"The newest writes cannot be restored: {json_form['lost_end']}.")
+    if json_form["restore_command"]:
+        lines.append(f"Last good state: {json_form['restore_command']}")
+    return [f"{title}{', before it was set back' if json_form['set_back'] else ''}:", *(f"  {line}" for line in lines)]

@@ -14,7 +14,7 @@ from starlette.requests import Request
 
 from quiesce.client import AsyncClient
 from quiesce.errors import LogInFailed
-from quiesce.limits import HTTP_REQUEST_S, HTTP_STRANGER_S, HTTP_TRANSFER_S, HTTP_WAIT_S
+from quiesce.limits import HTTP_IMPORT_EXPORT_S, HTTP_REQUEST_S, HTTP_STRANGER_S, HTTP_WAIT_S
 from quiesce_core.server.access import Caller
 from quiesce_core.server.log_in_delays import LogInDelays, LogInSource
 from quiesce_core.server.shares import SOLE_USER, CallerClass, Principal, Slot
@@ -23,7 +23,7 @@ from quiesce_tools.web.connections import HttpConnection
 from quiesce_tools.web.requests import WebSession
 from quiesce_tools.web.sessions import WebSessions
 
-_TRANSFER_PATHS = ("/export/", "/import/")
+_IMPORT_EXPORT_PATHS = ("/export/", "/import/")
 
 
 class Exchange:
@@ -77,8 +77,8 @@ class Authenticator:
         if session.principal.caller_class is not CallerClass.STRANGER:
             if exchange.connection is not None:
                 exchange.connection.protect()
-            is_transfer = exchange.request.scope["path"].startswith(_TRANSFER_PATHS)
-            exchange.set_timeout(HTTP_TRANSFER_S if is_transfer else HTTP_REQUEST_S)
+            is_import_or_export = exchange.request.scope["path"].startswith(_IMPORT_EXPORT_PATHS)
+            exchange.set_timeout(HTTP_IMPORT_EXPORT_S if is_import_or_export else HTTP_REQUEST_S)
 
     def admit_without_log_in(self, exchange: Exchange) -> WebSession:
         """Count a request of a stranger, or of the only user of a cluster without certificates. Return its session."""

@@ -21,7 +21,7 @@ from quiesce.v1.policy_pb2 import Policy
 from quiesce.v1.snapshot_pb2 import RepositoryStatus, SnapshotSummary
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.snapshot import decode_manifest
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 from quiesce_tools.json_forms import archive_to_json, fields_to_json, job_to_json, protection_to_json, summary_to_json
 from quiesce_tools.web.headlines import (
     CALENDAR_DAYS,
@@ -51,7 +51,7 @@ class SnapshotInventory:
     snapshots: dict[str, dict[str, SnapshotSummary]] = field(default_factory=dict)
     repository_errors: dict[str, QuiesceError] = field(default_factory=dict)
 
-    def select_by_history(self, lineage: Lineage | None) -> list[SnapshotSummary]:
+    def select_by_lineage(self, lineage: Lineage | None) -> list[SnapshotSummary]:
         """Return the snapshots of a cluster and its ancestors, the newest first. A damaged one may be of any cluster.
 
         None: the cluster is unknown. Then all snapshots count.
@@ -86,12 +86,12 @@ class SnapshotInventory:
         """
         for copy in (copy for copy in (archive, *archive.copies) if copy.repository in self.snapshots):
             address = self.repositories[copy.repository].address_with_profile
-            for history in (copy, *copy.earlier):
-                if history.cluster_id == newest.cluster_id and history.restorable.index >= newest.log_position.index:
+            for timeline in (copy, *copy.earlier):
+                if timeline.cluster_id == newest.cluster_id and timeline.restorable.index >= newest.log_position.index:
                     # A cluster id means the present timeline. Only a snapshot can select an earlier one.
-                    source = ["--cluster-id", history.cluster_id] if history is copy else [history.snapshot_id]
+                    source = ["--source-cluster", timeline.cluster_id] if timeline is copy else [timeline.snapshot_id]
                     options = ["--at", "end", "--repository", address, "--data", "restored"]
-                    window = next((period for period in reversed(history.periods) if not period.gap), None)
+                    window = next((period for period in reversed(timeline.periods) if not period.gap), None)
                     return window, shlex.join(["quiesce", "restore", *source, *options])
         return None, ""
 
@@ -102,7 +102,7 @@ class SnapshotInventory:
 
     def repository_to_json(self, name: str, policies: Sequence[Policy], lineage: Lineage | None) -> dict[str, Any]:
         """Return a repository as JSON, with the policies that write to it, and how complete their copies are."""
-        status, snapshots = self.repositories[name], self.select_by_history(lineage)
+        status, snapshots = self.repositories[name], self.select_by_lineage(lineage)
         stored = [snapshot for snapshot in snapshots if name in self.list_intact_copies(snapshot.id)]
 
         def describe_copies(policy: Policy) -> dict[str, Any]:
@@ -145,7 +145,7 @@ class BackupReader:
         now_ms = clock_ms()
         policies, jobs = await asyncio.gather(self._policies.list(), self._backups.list(limit=STATUS_JOBS))
         inventory = await self._build_inventory(jobs)
-        snapshots = inventory.select_by_history(lineage)
+        snapshots = inventory.select_by_lineage(lineage)
         newest = find_newest_snapshot(snapshots)
         report = await fetch_report() if any(policy.spec.continuous_ms for policy in policies) else None
         window, end_command = inventory.find_archive_end(report.archive, newest) if report and newest else (None, "")
@@ -203,7 +203,7 @@ class BackupReader:
         """Return the repositories with their sizes, their protection and their copies."""
         policies, jobs = await asyncio.gather(self._policies.list(), self._backups.list(limit=STATUS_JOBS))
         inventory = await self._build_inventory(jobs, measure=True)
-        newest = find_newest_snapshot(inventory.select_by_history(lineage))
+        newest = find_newest_snapshot(inventory.select_by_lineage(lineage))
         return {
             "answer": build_repositories_headline(inventory.list_intact_copies(newest.id) if newest else []),
             "repositories": [inventory.repository_to_json(name, policies, lineage) for name in inventory.repositories],

@@ -14,12 +14,12 @@ from quiesce.client.statements import StatementThread
 from quiesce.errors import InvalidRequest, QuiesceError, StatementTooLarge, wrap_errors_after_change
 from quiesce.limits import (
     HTTP_CONNECTIONS,
+    HTTP_IMPORTS_EXPORTS,
     HTTP_LOG_INS,
     HTTP_MEMORY_BYTES,
     HTTP_REQUESTS,
     HTTP_STATEMENT_BYTES,
     HTTP_STATEMENTS,
-    HTTP_TRANSFERS,
     HTTP_WAIT_S,
     MEBIBYTE,
 )
@@ -45,7 +45,7 @@ class WebCapacity:
         self.requests = create_pool("requests", HTTP_REQUESTS, stranger_share=1 / 4)
         self.memory = create_pool("bytes_of_memory", HTTP_MEMORY_BYTES)
         self.statements = create_pool("statements", HTTP_STATEMENTS)
-        self.transfers = create_pool("transfers", HTTP_TRANSFERS)
+        self.imports_exports = create_pool("imports_exports", HTTP_IMPORTS_EXPORTS)
         self._threads = ThreadPoolExecutor(HTTP_STATEMENTS, "quiesce-statement")
 
     @contextlib.asynccontextmanager
@@ -104,5 +104,5 @@ class LimitedStatementThread(StatementThread):
                 remedy="add a LIMIT, or compute smaller values",
             )
         # Outside the handlers, so that the error has no reference to the values of the statement.
-        with wrap_errors_after_change("The statement may have changed the database", happened=self.has_sent_change):
+        with wrap_errors_after_change("The statement may have changed the database", has_changed=self.has_sent_change):
             raise error

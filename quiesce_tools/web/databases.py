@@ -31,7 +31,7 @@ from quiesce.text import format_amount
 from quiesce.unicode import to_lower_case
 from quiesce.v1.access_pb2 import RIGHT_SCHEMA
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition
-from quiesce.v1.transfer_pb2 import ImportHeader
+from quiesce.v1.orientdb_pb2 import ImportHeader
 from quiesce_core.orientdb import ImportOptions, ImportReport, export_database, import_database
 from quiesce_core.orientdb.import_plan import ImportClient
 from quiesce_core.server.access import Caller
@@ -229,7 +229,9 @@ async def handle_import(request: WebRequest) -> Response:
     client = cast("ImportClient", ImportClientProxy(session.client, asyncio.get_running_loop()))
     with contextlib.ExitStack() as upload:
         # Otherwise many uploads at once could fill the disk.
-        slot = upload.enter_context(await request.capacity.transfers.wait_and_acquire(session.principal, HTTP_WAIT_S))
+        slot = upload.enter_context(
+            await request.capacity.imports_exports.wait_and_acquire(session.principal, HTTP_WAIT_S)
+        )
         file = upload.enter_context(TemporaryFile(prefix="quiesce-import-"))
         await request.save_body(file)
         # From here on, the thread owns the slot and the file.
@@ -254,7 +256,7 @@ def _import_file(client: ImportClient, file: IO[bytes], database: str) -> Import
 async def handle_export(request: WebRequest) -> Response:
     """GET /export/DATABASE: the state of the database at one moment."""
     session = request.session
-    slot = await request.capacity.transfers.wait_and_acquire(session.principal, HTTP_WAIT_S)
+    slot = await request.capacity.imports_exports.wait_and_acquire(session.principal, HTTP_WAIT_S)
     thread, context = StatementThread(), contextvars.copy_context()
     try:
         read_fd, write_fd = os.pipe()

@@ -270,7 +270,7 @@ def _will_return_to_service(status: NodeStatus) -> bool:
 def _format_state_reason(status: NodeStatus) -> str:
     if status.serving in _DRAINED and _will_return_to_service(status):
         return f": {status.lease.reason}"
-    return f": {status.history[-1].reason}" if status.history and status.history[-1].reason else ""
+    return f": {status.state_changes[-1].reason}" if status.state_changes and status.state_changes[-1].reason else ""
 
 
 def _describe_return_deadline(status: NodeStatus) -> tuple[str | int, ...]:

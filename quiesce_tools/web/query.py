@@ -171,7 +171,7 @@ def _run_command(
         for row in result.records
         if isinstance(row, RecordRow)
     ]
-    with wrap_errors_after_change("The database was changed", happened=result.has_changed):
+    with wrap_errors_after_change("The database was changed", has_changed=result.has_changed):
         response = query_pb2.CommandResponse(count=result.count, created=created, batches=result.batches)
         size_bytes, limit = response.ByteSize(), get_max_response_bytes(request)
         # Row by row, because the memory of messages is not Python's, and so does not count for the statement.

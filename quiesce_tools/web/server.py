@@ -365,7 +365,7 @@ async def _call_handler(request: WebRequest, handler: Handler) -> Response:
         if len(body := getattr(response, "body", b"")) > SMALL_BODY_BYTES:
             request.reserve_memory(len(body))
     except (QuiesceError, RecursionError) as error:
-        with wrap_errors_after_change("The database was changed", happened=request.changed):
+        with wrap_errors_after_change("The database was changed", has_changed=request.changed):
             raise error if isinstance(error, QuiesceError) else build_nesting_error() from None
     return response
 

@@ -30,7 +30,7 @@ from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce.v1.snapshot_records_pb2 import ReadableSnapshot
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.recovery.diff import ClassCounts, DatabaseDiff, RecordDifference, field_to_json
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import LATEST
 from quiesce_tools.web.headlines import Headline, Urgency
 from quiesce_tools.web.requests import WebRequest

@@ -33,7 +33,7 @@ from quiesce.sql.rows import RecordRow
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.health_pb2 import HealthReport
 from quiesce.v1.node_pb2 import Member, NodeStatus
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 from quiesce_tools.json_forms import fields_to_json, health_to_json
 from quiesce_tools.web.backups import BackupReader
 from quiesce_tools.web.databases import describe_database
@@ -186,7 +186,7 @@ class StatusPage:
         return await self._get_backup_reader(request).read_repositories(await self._fetch_lineage(request))
 
     async def _fetch_lineage(self, request: WebRequest) -> Lineage | None:
-        """Return the history of the cluster, because clusters may share a repository. None: no node has answered."""
+        """Return the lineage of the cluster, because clusters may share a repository. None: no node has answered."""
         client = request.session.client
         if self._lineage is None or self._lineage.cluster_id != client.cluster_id:
             with contextlib.suppress(QuiesceError):
@@ -316,7 +316,9 @@ def _node_to_json(member: Member, status: NodeStatus | QuiesceError, commit_inde
         **fields_to_json(status, "role", "serving", "version", "log_bytes"),
         "lag": max(commit_index - status.applied_index, 0),
         "disk": fields_to_json(status.disk, "free_bytes", "reserve_bytes", "full"),
-        "history": [fields_to_json(change, "state", "at_ms", "reason") for change in reversed(status.history)],
+        "state_changes": [
+            fields_to_json(change, "state", "at_ms", "reason") for change in reversed(status.state_changes)
+        ],
     }
 
 

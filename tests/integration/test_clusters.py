@@ -67,12 +67,12 @@ def check_watch(client: Client) -> None:
 
 def check_lease(cluster: AnyCluster, client: Client) -> None:
     node, other = cluster.followers()
-    lease = client.admin.drain(node, "owner", "reason", 600_000)
+    lease = client.admin.acquire_lease(node, "owner", "reason", 600_000)
     until(lambda: client.admin.status(node).serving == SERVING_STATE_DRAINED)
     with pytest.raises(errors.LeaseInUse):
-        client.admin.drain(other, "owner", "reason", 600_000)
+        client.admin.acquire_lease(other, "owner", "reason", 600_000)
     assert [row["code"] for row in client.query("shop", "SELECT FROM Item")] == ["a"]
-    client.admin.undrain(lease.epoch)
+    client.admin.release_lease(lease.epoch)
     until(lambda: client.admin.status(node).serving == SERVING_STATE_SERVING)
     with pytest.raises(errors.LeaseLost):
-        client.admin.renew_drain(lease.epoch, 600_000)
+        client.admin.renew_lease(lease.epoch, 600_000)

@@ -17,9 +17,9 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 
 import quiesce.v1
 from coordinator.backup import pacing, transitions
+from coordinator.orientdb.service import CHUNK_BYTES
 from coordinator.schedule import policies, service
 from coordinator.snapshots.service import MAX_LISTED_OTHERS
-from coordinator.transfer.service import CHUNK_BYTES
 from quiesce.errors import MaxResponseBytesExceeded
 from quiesce.indexing import MAX_KEY_BYTES
 from quiesce.limits import (
@@ -87,7 +87,7 @@ LIMITS = {
     "NodeStatus.authority_fingerprints": 200,
     "NodeStatus.checkpoints": 10,
     "NodeStatus.diverged_nodes": NODES,
-    "NodeStatus.history": 64,
+    "NodeStatus.state_changes": 64,
     "NodeStatus.members": NODES,
     "NodeStatus.state_transfers": NODES,
     "OtherSnapshots.cluster_ids": MAX_LISTED_OTHERS,
@@ -105,7 +105,7 @@ LIMITS = {
     "RetentionDecision.reasons": 100,
     "ScanIndexResponse.entries": 40,
     "SnapshotProgress.manifest_draft": 0,  # The coordinator removes it from the progress of a job.
-    "TransferMessage.facts": REQUEST_TEXT,
+    "FileNotice.facts": REQUEST_TEXT,
     "User.databases": USER_DATABASES,
     "User.roles": len(ROLE_RIGHTS),
     "User.tokens": TOKENS,

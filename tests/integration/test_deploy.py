@@ -167,7 +167,7 @@ def test_compose_has_three_nodes_and_two_coordinators(compose: dict[str, Any]) -
     assert both[0].repositories == {"default": REPOSITORY}
     assert {config.repository for config in configs} == {REPOSITORY}
     # /tmp is too small for a drill.
-    assert both[0].drill_directory.parent == both[0].transfer_directory.parent == Path("/var/lib/quiesce")
+    assert both[0].drill_directory.parent == both[0].spool_directory.parent == Path("/var/lib/quiesce")
     assert set(compose["services"]) == {*NODES, *COORDINATORS, "nightly-policy", "certificates"}
 
 

@@ -48,12 +48,12 @@ from tests.support.kubernetes import (
 COMMON_VARIABLES = {"QUIESCE_CLUSTER", "QUIESCE_COORDINATOR", "QUIESCE_CERTIFICATES", "QUIESCE_KEY_FILE"}
 OTHER_VALUES = {
     "image": "here/quiesce:7", "replicas": "5", "storage": "1Ti", "storageClass": "fast",
-    "resources.limits.memory": "9Gi", "clusterId": "2026", "repository": "s3://near/bank",
+    "resources.limits.memory": "9Gi", "clusterName": "2026", "repository": "s3://near/bank",
     "repositories.offsite": "s3://far/bank?profile=far", "keySecret": "bank-key", "repositorySecret": "bank-variables",
     "profileSecret": "bank-profiles", "serviceAccount.name": "bank-account",
     "serviceAccount.annotations.role": "bank-role", "settings.QUIESCE_COORDINATOR_LEASE": "77s",
     "bootstrap.recovery.snapshot": "bank-snapshot", "bootstrap.recovery.repository": "offsite",
-    "bootstrap.recovery.clusterId": "old-bank", "web.enabled": "true", "web.tlsSecret": "bank-https",
+    "bootstrap.recovery.sourceCluster": "old-bank", "web.enabled": "true", "web.tlsSecret": "bank-https",
     "web.names[0]": "bank.example", "bootstrap.recovery.at": "12345678901",
 }  # fmt: skip
 OTHER_OPTIONS = ("--set", ",".join(f"{name}={value}" for name, value in OTHER_VALUES.items()))
@@ -211,7 +211,7 @@ def test_job_restores_when_all_nodes_wait(admin: mock.Mock) -> None:
     words = run_script(*process(RESTORE_JOB, *OTHER_OPTIONS))
     assert words[:2] == ["quiesce", "restore"]
     values = parse_arguments(restore_snapshot, words[2:], {})
-    assert (values["snapshot"], values["repository"], values["cluster_id"]) == (
+    assert (values["snapshot"], values["repository"], values["source_cluster"]) == (
         "bank-snapshot",
         "offsite",
         "old-bank",

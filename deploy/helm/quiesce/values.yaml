@@ -12,7 +12,7 @@ resources:
   limits: {memory: 4Gi}
 
 # The name of the cluster. It cannot change later. Each installation and each restore gets a random id beside it.
-clusterId: shop
+clusterName: shop
 # The bucket for backups: see docs/guide/repositories.md.
 repository: s3://backups/shop
 # Buckets for copies, by name. For example, offsite: s3://offsite/shop?profile=offsite
@@ -47,8 +47,8 @@ bootstrap:
     before: ""
     # `default` for `repository`, or a name in `repositories`.
     repository: default
-    # The name or the id of the snapshot's cluster. Empty: `clusterId`.
-    clusterId: ""
+    # The name or the id of the snapshot's cluster. Empty: `clusterName`.
+    sourceCluster: ""
 
 # The status page and OrientDB's HTTP interface: see docs/guide/web.md.
 web:

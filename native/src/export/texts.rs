@@ -22,37 +22,37 @@ type Counts = Vec<(u64, usize)>;
 ///
 /// Args:
 /// * `separator`: the text before each record.
-/// * `apart`: ids of records that are always left to `careful`.
+/// * `special_ids`: ids of records that are always left to `fallback`.
 /// * `wanted`: the record clusters to write. None: all.
 /// * `moved`: record clusters with another id in the file, as (id, id in the file).
-/// * `careful(cluster, position, version, kind, body)`: returns the text of a record, or None to
+/// * `fallback(cluster, position, version, kind, body)`: returns the text of a record, or None to
 ///   leave it out.
 #[pyclass(frozen)]
 pub struct RecordTexts {
     separator: Vec<u8>,
-    apart: Vec<(u64, u64)>,
+    special_ids: Vec<(u64, u64)>,
     wanted: Option<Vec<u64>>,
     moved: Vec<(u64, u64)>,
-    careful: Py<PyAny>,
+    fallback: Py<PyAny>,
 }
 
 #[pymethods]
 impl RecordTexts {
     #[new]
-    #[pyo3(signature = (*, separator, apart, wanted, moved, careful))]
+    #[pyo3(signature = (*, separator, special_ids, wanted, moved, fallback))]
     fn new(
         separator: Vec<u8>,
-        apart: Vec<(u64, u64)>,
+        special_ids: Vec<(u64, u64)>,
         wanted: Option<Vec<u64>>,
         moved: Vec<(u64, u64)>,
-        careful: Py<PyAny>,
+        fallback: Py<PyAny>,
     ) -> Self {
         RecordTexts {
             separator,
-            apart,
+            special_ids,
             wanted,
             moved,
-            careful,
+            fallback,
         }
     }
 
@@ -60,7 +60,7 @@ impl RecordTexts {
     /// [(cluster, records)] with the number of consecutive records in each record cluster.
     ///
     /// Raises ValueError: the message is not a ScanResponse.
-    fn of<'py>(
+    fn format_scan<'py>(
         &self,
         py: Python<'py>,
         message: &[u8],
@@ -84,20 +84,20 @@ impl RecordTexts {
 impl RecordTexts {
     /// Appends the text of a record. Returns false if the record is left out.
     fn push(&self, py: Python<'_>, record: &Record<'_>, out: &mut Vec<u8>) -> PyResult<bool> {
-        let apart = self.apart.contains(&(record.cluster, record.position));
+        let is_special = self.special_ids.contains(&(record.cluster, record.position));
         let unwanted = |wanted: &Vec<u64>| !wanted.contains(&record.cluster);
-        if !apart && self.wanted.as_ref().is_some_and(unwanted) {
+        if !is_special && self.wanted.as_ref().is_some_and(unwanted) {
             return Ok(false);
         }
         let start = out.len();
         out.extend_from_slice(&self.separator);
-        if !apart && record.kind == DOCUMENT {
+        if !is_special && record.kind == DOCUMENT {
             if self.push_document(record, out).is_some() {
                 return Ok(true);
             }
             out.truncate(start + self.separator.len());
         }
-        let text = self.careful.bind(py).call1((
+        let text = self.fallback.bind(py).call1((
             record.cluster,
             record.position,
             record.version,

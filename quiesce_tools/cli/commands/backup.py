@@ -131,18 +131,23 @@ def preview_backup(
     """Show which replica a backup would read now, whether it would drain that replica, and why."""
     candidates = backups.preview(databases=databases, node_id=node_id, drain=drain)
     rows = [
-        (str(candidate.node_id), "used" if rank == 0 else _format_eligibility(candidate), candidate.why)
+        (str(candidate.node_id), "used" if rank == 0 else _format_eligibility(candidate), candidate.reason)
         for rank, candidate in enumerate(candidates)
     ]
     candidates_json = [
-        {"node_id": candidate.node_id, "eligible": candidate.eligible, "leads": candidate.leads, "why": candidate.why}
+        {
+            "node_id": candidate.node_id,
+            "eligible": candidate.eligible,
+            "leads": candidate.leads,
+            "reason": candidate.reason,
+        }
         for candidate in candidates
     ]
     selected = candidates[0]
-    summary = {"node_id": selected.node_id, "drained": selected.drained, "drained_why": selected.drained_why}
+    summary = {"node_id": selected.node_id, "drained": selected.drained, "drain_reason": selected.drain_reason}
     output.print_table(["node", "choice", "reason"], rows, {**summary, "candidates": candidates_json})
     if not output.json:
-        output.print_message(f"Drained: {format_drain_decision(selected.drained, selected.drained_why)}")
+        output.print_message(f"Drained: {format_drain_decision(selected.drained, selected.drain_reason)}")
 
 
 def _format_eligibility(candidate: BackupCandidate) -> str:
@@ -175,9 +180,9 @@ def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgr
             )
         raise
     job = printer.job
-    if job.reread_why:
+    if job.reread_reason:
         output.print_message(
-            f"Warning: the base or a page stamp was wrong, so all records were read again: {job.reread_why}. "
+            f"Warning: the base or a page stamp was wrong, so all records were read again: {job.reread_reason}. "
             "This snapshot is right. See docs/guide/verification.md."
         )
     with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:

@@ -62,7 +62,7 @@ def _result_to_json(result: DirectoryCheckResult) -> dict[str, Any]:
     members = result.membership
     return {
         "data": str(result.path),
-        "sound": findings.count == 0,
+        "intact": findings.count == 0,
         "node_id": identity.node_id if identity else None,
         "cluster_id": identity.cluster_id if identity else None,
         "cluster_name": identity.lineage.name if identity else None,

@@ -84,13 +84,13 @@ def drop_database(output: Output, name: str, cluster: str) -> None:
     $ quiesce databases drop shop
     """
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        output.confirm_loss(lambda: describe_database_loss(client.database(name)))
+        output.confirm_change(lambda: describe_database_loss(client.database(name)))
         client.drop_database(name)
     output.print_result({"name": name}, f"Database `{name}` dropped.")
 
 
 def describe_database_loss(database: Database) -> str:
-    """Return what is lost if a database is dropped, for `Output.confirm_loss`."""
+    """Return what is lost if a database is dropped, for `Output.confirm_change`."""
     json_form = _database_to_json(database)
     records, classes = format_amount(json_form["records"], "records"), format_amount(json_form["classes"], "classes")
     return f"This deletes database `{database.name}` with {records} in {classes}."
@@ -117,7 +117,7 @@ def discard_import(output: Output, name: str, cluster: str) -> None:
             for record_cluster in database.clusters
             if database_importing or record_cluster.importing
         )
-        output.confirm_loss(
+        output.confirm_change(
             lambda: f"This deletes {format_amount(records, 'records')} of an unfinished import into `{name}`."
         )
         if database_importing:

@@ -19,7 +19,7 @@ from quiesce_core.recovery.diff import ChangeKind, DatabaseDiff, RecordDifferenc
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
 from quiesce_tools.cli.options import (
     LONG_TIMEOUT_S,
-    add_cluster_id_option,
+    add_source_cluster_option,
     add_source_options,
     cluster_option,
     find_credentials,
@@ -47,7 +47,7 @@ _MAX_VALUE_WIDTH = 80
 @click.option("--fields", is_flag=True, help="List each record that differs, with its fields.")
 @add_target_options
 @add_source_options
-@add_cluster_id_option
+@add_source_cluster_option
 @add_passphrase_option
 @cluster_option
 @pass_output
@@ -62,7 +62,7 @@ def run_diff(
     fields: bool,
     repository: str,
     coordinator: str,
-    cluster_id: str,
+    source_cluster: str,
     passphrase_file: Path | None,
     cluster: str | None,
 ) -> None:
@@ -77,7 +77,7 @@ def run_diff(
 
     The exit code is 0 if nothing differs, and 11 otherwise.
     """
-    source = SnapshotLocation(repository, coordinator, cluster_id, passphrase_file)
+    source = SnapshotLocation(repository, coordinator, source_cluster, passphrase_file)
     sides = [choose_source(name, []) for name in (snapshot, other) if name is not None]
     sides += (choose_source(None, [target]) for target in targets)
     if not 1 <= len(sides) <= 2:

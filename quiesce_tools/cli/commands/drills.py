@@ -20,7 +20,7 @@ from quiesce_tools.cli.options import (
     NAMED_REPOSITORY,
     TIMEOUT_S,
     MutatingCommand,
-    add_cluster_id_option,
+    add_source_cluster_option,
     coordinator_option,
     find_credentials,
 )
@@ -56,7 +56,7 @@ def drills_group(ctx: click.Context, coordinator: str) -> None:
     help="Repository of the snapshot (default: the coordinator's default).",
 )
 @assert_option
-@add_cluster_id_option
+@add_source_cluster_option
 @coordinator_option
 @pass_output
 def run_drill(
@@ -65,7 +65,7 @@ def run_drill(
     policy: str,
     repository: str | None,
     assertions: tuple[Assertion, ...],
-    cluster_id: str,
+    source_cluster: str,
     coordinator: str,
 ) -> None:
     """Restore SNAPSHOT, or the newest one, and check it.
@@ -76,12 +76,12 @@ def run_drill(
     records. Then it stops the node, and compares the indexes with the records, and the content id with that of the
     snapshot. At the end it deletes the node. The drill continues after Ctrl-C.
     """
-    if policy and (snapshot_id or repository or cluster_id):
+    if policy and (snapshot_id or repository or source_cluster):
         raise click.UsageError("Give a policy or a snapshot, not both.")
-    # Without --cluster-id, the coordinator chooses `latest` from the history of its cluster.
+    # Without --source-cluster, the coordinator chooses `latest` from the lineage of its cluster.
     resolved_id = snapshot_id
-    if cluster_id:
-        resolved_id = resolve_snapshot_id(coordinator, snapshot_id or LATEST, cluster_id, repository or "")
+    if source_cluster:
+        resolved_id = resolve_snapshot_id(coordinator, snapshot_id or LATEST, source_cluster, repository or "")
     report = DrillReport()
     with Drills(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as drills, ExitStack() as stack:
         printer = _DrillProgressPrinter(output, stack)

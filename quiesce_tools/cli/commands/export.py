@@ -36,16 +36,16 @@ from quiesce_core.parquet.exporter import DatasetReport, ParquetManifest, export
 from quiesce_tools.cli.completion import complete_databases, complete_files
 from quiesce_tools.cli.options import (
     LONG_TIMEOUT_S,
-    add_cluster_id_option,
+    add_source_cluster_option,
     add_source_options,
     cluster_option,
     find_credentials,
 )
+from quiesce_tools.cli.orientdb_options import add_option_flags, apply_flags
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
 from quiesce_tools.cli.snapshot_files import add_passphrase_option
 from quiesce_tools.cli.snapshot_source import OpenedSnapshot, SnapshotLocation, open_snapshot
 from quiesce_tools.cli.target_options import add_target_options, choose_source, print_point
-from quiesce_tools.cli.transfer_options import add_option_flags, apply_flags
 
 _SECTIONS = tuple(name.replace("_", "-") for name in SECTIONS)
 
@@ -71,7 +71,7 @@ Report = TypeVar("Report")
 @click.option("--snapshot", metavar="ID", help="Export from this snapshot, or `latest`.")
 @add_target_options
 @add_source_options
-@add_cluster_id_option
+@add_source_cluster_option
 @add_passphrase_option
 @cluster_option
 @pass_output
@@ -88,7 +88,7 @@ def run_export(
     targets: list[RecoveryTarget],
     repository: str,
     coordinator: str,
-    cluster_id: str,
+    source_cluster: str,
     passphrase_file: Path | None,
     **flag_values: Any,
 ) -> None:
@@ -100,10 +100,10 @@ def run_export(
     is standard output. For Parquet, FILE is a directory or s3://BUCKET/PREFIX.
     """
     snapshot, at = choose_source(snapshot, targets) if targets else (snapshot, None)
-    if snapshot is None and (repository or cluster_id):
-        raise click.UsageError("--repository and --cluster-id need --snapshot, --at or --before.")
+    if snapshot is None and (repository or source_cluster):
+        raise click.UsageError("--repository and --source-cluster need --snapshot, --at or --before.")
     source = _Source(
-        name, cluster, SnapshotLocation(repository, coordinator, cluster_id, passphrase_file), snapshot, at
+        name, cluster, SnapshotLocation(repository, coordinator, source_cluster, passphrase_file), snapshot, at
     )
     options = build_export_options(**flag_values)
     if file_format == "json":

@@ -17,7 +17,7 @@ from quiesce_tools.cli.completion import complete_databases
 from quiesce_tools.cli.options import (
     COUNT,
     ParsedValue,
-    add_cluster_id_option,
+    add_source_cluster_option,
     add_source_options,
     find_credentials,
     is_repository_address,
@@ -52,9 +52,9 @@ PAST_TIME = ParsedValue("time", _parse_past_time_ms)
 @click.option("--record", type=RECORD_ID, help="Show the versions of this record, like '#12:5'.")
 @click.option("--limit", type=click.IntRange(1), default=20, metavar="N", help="The newest so many.  [default: 20]")
 @add_source_options
-@add_cluster_id_option
+@add_source_cluster_option
 @pass_output
-def show_history(output: Output, /, repository: str, coordinator: str, cluster_id: str, **options: Any) -> None:
+def show_history(output: Output, /, repository: str, coordinator: str, source_cluster: str, **options: Any) -> None:
     """List the statements that have changed a database, the newest last.
 
     $ quiesce history --database shop --since 09:45 --min-records 100
@@ -63,9 +63,11 @@ def show_history(output: Output, /, repository: str, coordinator: str, cluster_i
     """
     filters = {name: value for name, value in options.items() if value is not None}
     if is_repository_address(repository):
-        history = _read_repository(repository, cluster_id, **filters)
-    elif cluster_id:
-        raise click.UsageError("--cluster-id needs --repository with an address. A coordinator shows its own cluster.")
+        history = _read_repository(repository, source_cluster, **filters)
+    elif source_cluster:
+        raise click.UsageError(
+            "--source-cluster needs --repository with an address. A coordinator shows its own cluster."
+        )
     else:
         with SnapshotRecords(coordinator, **find_credentials(coordinator)) as records:
             history = records.get_history(repository=repository, **filters)
@@ -77,13 +79,15 @@ def show_history(output: Output, /, repository: str, coordinator: str, cluster_i
     (_print_versions if "record" in filters else _print_statements)(output, history)
 
 
-def _read_repository(address: str, cluster_id: str, record: RID | None = None, **filters: Any) -> GetHistoryResponse:
+def _read_repository(
+    address: str, source_cluster: str, record: RID | None = None, **filters: Any
+) -> GetHistoryResponse:
     # Imported here, because a call to the coordinator does not need them.
     from quiesce_core.recovery.history import open_only_archive, read_history
     from quiesce_core.repository import open_repository
 
     request = GetHistoryRequest(record=None if record is None else record.to_proto(), **filters)
-    return read_history(open_only_archive(open_repository(address), cluster_id), request)
+    return read_history(open_only_archive(open_repository(address), source_cluster), request)
 
 
 def _print_statements(output: Output, history: GetHistoryResponse) -> None:

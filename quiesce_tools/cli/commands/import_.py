@@ -22,10 +22,10 @@ import msgspec
 
 from quiesce.client import AsyncClient
 from quiesce.client.blocking import run_coroutine
-from quiesce.client.coordinator import AsyncTransfers
-from quiesce.errors import DeadlineExceeded, FileUnusable, InvalidRequest, QuiesceError, TransferFailed, Unavailable
+from quiesce.client.coordinator import AsyncOrientDbFiles
+from quiesce.errors import DeadlineExceeded, FileUnusable, ImportExportFailed, InvalidRequest, QuiesceError, Unavailable
 from quiesce.text import format_amount
-from quiesce.v1.transfer_pb2 import ImportSettings
+from quiesce.v1.orientdb_pb2 import ImportSettings
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
 from quiesce_core.orientdb import (
     ImportOptions,
@@ -47,8 +47,8 @@ from quiesce_tools.cli.options import (
     coordinator_option,
     find_credentials,
 )
+from quiesce_tools.cli.orientdb_options import add_option_flags, apply_flags
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
-from quiesce_tools.cli.transfer_options import add_option_flags, apply_flags
 
 # A dry run does not need the cluster.
 DRY_RUN_TIMEOUT_S = 1.0
@@ -163,8 +163,8 @@ def _format_report_lines(report: dict[str, Any]) -> list[str]:
     if report["moved_clusters"]:
         moved = ", ".join(f"{old} to {new}" for old, new in list(report["moved_clusters"].items())[:MAX_LISTED])
         lines.append(f"Record ids and the links to them have changed: clusters {moved}.")
-    if report["shared_keys"]:
-        lines.append(f"Keys of unique indexes with two records: {report['shared_keys']:,}.")
+    if report["duplicate_keys"]:
+        lines.append(f"Keys of unique indexes with two records: {report['duplicate_keys']:,}.")
     if report["skipped"]:
         lines.append(f"{format_amount(report['skipped'], 'records')} skipped:")
         listed = report["skipped_listed"][:MAX_LISTED]
@@ -388,8 +388,8 @@ async def import_via_coordinator(
         with ExitStack() as bars:
             progress = StagedProgress(output, bars)
             async with (
-                AsyncTransfers(coordinator, **find_credentials(coordinator)) as transfers,
-                aclosing(transfers.import_file(file, database, import_options_to_message(options))) as responses,
+                AsyncOrientDbFiles(coordinator, **find_credentials(coordinator)) as orientdb_files,
+                aclosing(orientdb_files.import_file(file, database, import_options_to_message(options))) as responses,
             ):
                 async for response in responses:
                     match response.WhichOneof("event"):
@@ -414,5 +414,5 @@ async def import_via_coordinator(
             print_import_report(output, msgspec.json.decode(report, type=dict[str, Any]))
         raise
     if not report:
-        raise TransferFailed(detail="the coordinator sent no report")
+        raise ImportExportFailed(detail="the coordinator sent no report")
     print_import_report(output, msgspec.json.decode(report, type=dict[str, Any]))

@@ -19,14 +19,14 @@ import click
 import msgspec
 
 from coordinator.schedule.policies import format_suggested_policy
-from quiesce.addresses import parse_cluster_id
+from quiesce.addresses import parse_cluster_name
 from quiesce.contexts import ClusterContext, read_contexts, write_contexts
 from quiesce.errors import (
     DamagedObject,
     FileUnusable,
     InvalidRequest,
     QuiesceError,
-    RepositoryLocked,
+    RepositoryKeyRequired,
     RepositoryMissing,
     RepositoryNotEncrypted,
     SeveralClusters,
@@ -57,7 +57,7 @@ from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY
 from quiesce_core.server.signed_tokens import sign_token
 from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.containers import COMPRESSIONS, DEFAULT_COMPRESSION, Compression
-from quiesce_core.snapshot.history import select_cluster_snapshots
+from quiesce_core.snapshot.lineage import select_cluster_snapshots
 from quiesce_core.snapshot.manifest import LATEST
 from quiesce_tools.cli.alarm_options import heartbeat_option, update_alarms, webhook_option
 from quiesce_tools.cli.options import DIRECTORY, REPOSITORY
@@ -88,7 +88,7 @@ class PreparedRepositories:
         keys: for the hosts.
         kit_entries: for the new recovery kit.
         latest_snapshots: by the name of each repository that can be restored. None: it is not known.
-        manifests: the snapshots with the cluster's name, of all repositories and histories.
+        manifests: the snapshots with the cluster's name, of all repositories and lineages.
         report: one line for the operator about each repository that can be used.
         warnings: what will not work, each with its remedy.
     """
@@ -103,7 +103,7 @@ class PreparedRepositories:
 
     def find_newest_snapshot(self) -> tuple[str, Manifest | None]:
         """Return a repository with the newest snapshot, and that snapshot. Among equal ones, the first is preferred."""
-        # A repository that needs a choice comes first, because a copy may lack one of its histories.
+        # A repository that needs a choice comes first, because a copy may lack one of its lineages.
         return max(
             self.latest_snapshots.items(), key=lambda item: item[1].log_position.time_ms if item[1] else math.inf
         )
@@ -173,7 +173,7 @@ def init_cluster(
     required = {"NAME": name, "--host or --kubernetes": host_texts or kubernetes, "--repository": repository or own_kit}
     if missing := [option for option, value in required.items() if not value]:
         raise click.UsageError(f"Missing: {', '.join(missing)}.")
-    name, hosts = parse_cluster_id("NAME", name), parse_hosts(host_texts)
+    name, hosts = parse_cluster_name("NAME", name), parse_hosts(host_texts)
     # Heartbeats from staging would hide that the backups of production have stopped.
     alarms = update_alarms(own_kit.alarms if own_kit else KitAlarms(), webhook, heartbeats)
     addresses = {DEFAULT_REPOSITORY: repository} if repository else {}
@@ -311,7 +311,7 @@ def _create_repositories(
                 address, {CLUSTER_LABEL: cluster_key, RECOVERY_LABEL: recovery_key}, clock_ms(), lock_days, compression
             )
             is_foreign = False
-        except (RepositoryLocked, RepositoryNotEncrypted):
+        except (RepositoryKeyRequired, RepositoryNotEncrypted):
             is_foreign = True
         if is_foreign:
             raise InvalidRequest(
@@ -385,7 +385,7 @@ def _format_unusable_repository(entry: KitRepository, error: QuiesceError, direc
 
 def _recover_authority(prepared: PreparedRepositories, kit: RecoveryKit, authority: Path) -> None:
     """Write the kit's certificate authority. Create a new one if the kit has none, or one that was replaced since."""
-    # Any history counts, because the operator has not chosen one yet.
+    # Any lineage counts, because the operator has not chosen one yet.
     manifest = max(prepared.manifests, key=lambda manifest: manifest.log_position.time_ms, default=None)
     if kit.authority is None:
         reason = "The kit has no certificate authority."
@@ -491,8 +491,8 @@ def _format_next_command(plan: ClusterPlan, prepared: PreparedRepositories) -> s
 def _format_restore_command(prepared: PreparedRepositories) -> str:
     name, manifest = prepared.find_newest_snapshot()
     option = "" if name == DEFAULT_REPOSITORY else f" --repository {name}"
-    # The name of a snapshot would also choose a history, and insist on that snapshot even if it is damaged.
-    option += f" --cluster-id {shlex.quote(manifest.cluster_name)}" if manifest else ""
+    # The name of a snapshot would also choose a lineage, and insist on that snapshot even if it is damaged.
+    option += f" --source-cluster {shlex.quote(manifest.cluster_name)}" if manifest else ""
     return f"quiesce restore --at end{option}"
 
 

@@ -28,7 +28,7 @@ def start_node(**values: Any) -> None:
 
     $ quiesce node --config node.toml
 
-    A new node also needs --members and --cluster-id, or --join.
+    A new node also needs --members and --cluster-name, or --join.
     """
     run_node(parse_node_config(values))
 

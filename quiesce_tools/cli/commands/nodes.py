@@ -165,7 +165,7 @@ def drain_node(output: Output, node_id: int, ttl_ms: int, reason: str, cluster: 
     """
     owner = f"{get_os_user_name()}@{socket.gethostname()}"
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        lease = client.admin.drain(node_id, owner, reason, ttl_ms)
+        lease = client.admin.acquire_lease(node_id, owner, reason, ttl_ms)
     json_form = {"node_id": node_id, "epoch": lease.epoch, "ttl_ms": ttl_ms, "owner": owner, "reason": reason}
     output.print_result(
         json_form,
@@ -186,7 +186,7 @@ def undrain_node(output: Output, node_id: int, cluster: str) -> None:
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         lease = _find_drain_lease(client, node_id)
         if lease is not None:
-            client.admin.undrain(lease.epoch, fence=lease.fence)
+            client.admin.release_lease(lease.epoch, fence=lease.fence)
     if lease is None:
         output.print_result({"node_id": node_id, "epoch": None}, f"Node {node_id} is not drained.")
     else:
@@ -354,7 +354,7 @@ def remove_node(output: Output, node_id: int, force: bool, cluster: str) -> None
     answer would be no majority. To remove a running node, they must be one more than a majority, or you need --force.
     """
     with Client(cluster, timeout_s=_CHANGE_TIMEOUT_S, **find_credentials(cluster)) as client:
-        output.confirm_loss(lambda: _describe_node_removal(node_id, client.admin.members()))
+        output.confirm_change(lambda: _describe_node_removal(node_id, client.admin.members()))
         member_list = client.admin.remove_node(node_id, force=force)
     remaining_ids = sorted(member.node_id for member in member_list.members)
     output.print_result(
@@ -366,7 +366,7 @@ def remove_node(output: Output, node_id: int, force: bool, cluster: str) -> None
 
 
 def _describe_node_removal(node_id: int, member_list: MemberList) -> str:
-    """Return what the removal of a node means, for `Output.confirm_loss`.
+    """Return what the removal of a node means, for `Output.confirm_change`.
 
     Raises:
         UnknownNode: the cluster never had this node.

@@ -306,7 +306,7 @@ def update_policy(
     no_assertions: bool,
     **option_values: Any,
 ) -> None:
-    """Change settings of a policy. Other settings and the history do not change.
+    """Change settings of a policy. Other settings and the event log do not change.
 
     $ quiesce policies update nightly --zone Europe/Berlin
 
@@ -374,7 +374,7 @@ def list_policies(output: Output, coordinator: str) -> None:
 @coordinator_option
 @pass_output
 def show_policy(output: Output, name: str, coordinator: str) -> None:
-    """Show one policy with its history.
+    """Show one policy with its event log.
 
     $ quiesce policies show nightly
     """
@@ -496,13 +496,13 @@ def delete_policy(output: Output, name: str, coordinator: str) -> None:
     $ quiesce policies delete nightly
     """
     with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
-        output.confirm_loss(lambda: _describe_policy_loss(policies.get(name)))
+        output.confirm_change(lambda: _describe_policy_loss(policies.get(name)))
         policies.delete(name)
     output.print_result({"name": name, "deleted": True}, f'Policy "{name}" deleted.')
 
 
 def _describe_policy_loss(policy: Policy) -> str:
-    """Return what is lost if a policy is deleted, for `Output.confirm_loss`."""
+    """Return what is lost if a policy is deleted, for `Output.confirm_change`."""
     return (
         f'This deletes policy "{policy.spec.name}" ({format_schedule(policy.spec.schedule)}). '
         f"Next run: {format_time(policy.next_ms)}. Last success: {format_time(policy.last_success_ms)}. "

@@ -29,7 +29,7 @@ from quiesce_tools.cli.formatting import format_properties
 from quiesce_tools.cli.options import (
     NAMED_REPOSITORY,
     MutatingCommand,
-    add_cluster_id_option,
+    add_source_cluster_option,
     add_yes_option,
     coordinator_option,
     find_credentials,
@@ -63,12 +63,12 @@ _NOT_SHOWN = "The records are not shown, because that needs the right `read`."
 @click.option(
     "--database", required=True, shell_complete=complete_databases, metavar="NAME", help="Database in the snapshot."
 )
-@click.option("--as", "target", metavar="NAME", help="Its name in the cluster (default: the same).")
+@click.option("--as", "target_database", metavar="NAME", help="Its name in the cluster (default: the same).")
 @click.option("--replace", is_flag=True, help="Take the name of a database, which is kept.")
 @add_target_options
 @add_part_options
 @click.option("--repository", type=NAMED_REPOSITORY, metavar="NAME", help="A repository of the coordinator.")
-@add_cluster_id_option
+@add_source_cluster_option
 @add_passphrase_option
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
 @click.option("--detach", is_flag=True, help="Do not wait for the end.")
@@ -86,9 +86,9 @@ def recover_snapshot(
     their old ids back, and none is deleted. The recovery is a job: it continues after Ctrl-C.
     """
     # An unset variable of the shell must not select the newest snapshot, or replace the database that is the source.
-    if "" in (snapshot, options["target"]):
+    if "" in (snapshot, options["target_database"]):
         raise click.UsageError("SNAPSHOT and the name after --as must not be empty.")
-    options["target"] = options["target"] or ""
+    options["target_database"] = options["target_database"] or ""
     snapshot, at = choose_source(snapshot, targets)
     source = Path(snapshot) if is_snapshot_file(snapshot) else snapshot
     run_recovery(output, source, repository=repository or "", at=at, **parse_part_options(**options))
@@ -155,7 +155,7 @@ def confirm_and_run(
     if plan.report.HasField("part") and not changes_anything(plan.report.part):
         output.print_result(recovery_to_json(plan), describe_result(plan))
         return
-    output.confirm_loss(lambda: describe_plan(plan))
+    output.confirm_change(lambda: describe_plan(plan))
     if output.confirmed and plan.report.HasField("part") and not plan.report.part.atomic:
         output.print_message(NOT_ATOMIC)
     events = start_job(plan)
@@ -245,8 +245,8 @@ def describe_plan(plan: Recovery) -> str:
     if report.HasField("part"):
         return describe_part(plan)
     text = f"This recovers {_describe_source(plan)} as database `{report.database}`."
-    if report.whole.replaced_database:
-        records = format_amount(report.whole.replaced_records, "records")
+    if report.whole_database.replaced_database:
+        records = format_amount(report.whole_database.replaced_records, "records")
         text += f" The present `{report.database}` has {records}, and stays under another name."
     return "\n".join([text, *_describe_missing_indexes(report)])
 
@@ -257,7 +257,7 @@ def describe_result(recovery: Recovery) -> str:
     if report.HasField("part"):
         return describe_part(recovery, lists_skipped=True)
     lines = [f"Recovered {_describe_source(recovery)} as database `{report.database}`."]
-    if replaced := report.whole.replaced_database:
+    if replaced := report.whole_database.replaced_database:
         lines.append(f"The replaced database stays. If you do not need it: quiesce databases drop {quote(replaced)}")
     lines += _describe_missing_indexes(report)
     lines.append("Parts of this database can be recovered only from later snapshots. Make one: quiesce backup")
@@ -272,7 +272,7 @@ def _describe_source(recovery: Recovery) -> str:
 def _describe_missing_indexes(report: RecoveryReport) -> list[str]:
     return [
         f"Warning: index `{name}` was not built at the time of the snapshot. Create it again."
-        for name in report.whole.missing_indexes
+        for name in report.whole_database.missing_indexes
     ]
 
 
@@ -293,11 +293,11 @@ def format_recovery(recovery: Recovery) -> str:
             "Snapshot": request.snapshot_id,
             "Recovery point": format_point(request.point) if request.HasField("point") else "",
             "Repository": request.repository,
-            "Database": request.database + (f", as {request.target}" if request.target else ""),
+            "Database": request.database + (f", as {request.target_database}" if request.target_database else ""),
             "Part": format_selection(request.selection),
             "Undo of": format_statement_ids(request.undo.resolved.ids),
             "Records": f"{recovery.report.records:,}" if recovery.HasField("report") else "",
-            "Replaced": recovery.report.whole.replaced_database,
+            "Replaced": recovery.report.whole_database.replaced_database,
             "Attempts": recovery.attempts if recovery.attempts > 1 else "",
             "Started": format_time(recovery.started_ms),
             "Ended": format_time(recovery.ended_ms) if recovery.ended_ms else "",
@@ -313,7 +313,7 @@ def recovery_to_json(recovery: Recovery) -> dict[str, Any]:
         **fields_to_json(recovery, "id", "state", "user", "attempts", "started_ms", "ended_ms"),
         **fields_to_json(request, "repository", "snapshot_id", "database", "replace", "dry_run"),
         # `target` is the cluster, in the results of all commands that change one.
-        "as": request.target or request.database,
+        "as": request.target_database or request.database,
     }
     if request.HasField("point"):
         json_form["point"] = point_to_json(request.point)
@@ -323,8 +323,8 @@ def recovery_to_json(recovery: Recovery) -> dict[str, Any]:
         json_form["records"] = report.records
     if report.statement_id:
         json_form["statement"] = format_statement_id(report.statement_id)
-    if report.HasField("whole"):
-        json_form |= fields_to_json(report.whole, "replaced_database", "replaced_records", "missing_indexes")
+    if report.HasField("whole_database"):
+        json_form |= fields_to_json(report.whole_database, "replaced_database", "replaced_records", "missing_indexes")
     if request.HasField("undo"):
         json_form["undo"] = statement_to_json(request.undo.resolved.total)
         json_form["statements"] = list(map(format_statement_id, request.undo.resolved.ids))

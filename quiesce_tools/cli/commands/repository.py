@@ -47,7 +47,7 @@ from quiesce_core.repository.summary import read_statistics
 from quiesce_core.repository.targets import find_snapshot
 from quiesce_core.repository.window import compute_window
 from quiesce_core.snapshot.containers import COMPRESSIONS, DEFAULT_COMPRESSION, Compression
-from quiesce_core.snapshot.history import select_cluster_snapshots
+from quiesce_core.snapshot.lineage import select_cluster_snapshots
 from quiesce_tools.cli.formatting import format_properties
 from quiesce_tools.cli.options import (
     NAMED_REPOSITORY,
@@ -56,7 +56,7 @@ from quiesce_tools.cli.options import (
     TIMEOUT_S,
     MutatingCommand,
     ParsedValue,
-    add_cluster_id_option,
+    add_source_cluster_option,
     add_yes_option,
     coordinator_option,
     find_credentials,
@@ -181,7 +181,7 @@ def run_repository_check(output: Output, repository: str, read_fraction: float) 
     json_form = {
         "snapshots": report.snapshots,
         "packs": report.packs,
-        "bytes_stored": report.stored_bytes,
+        "stored_bytes": report.stored_bytes,
         "bytes_unused": report.unused_bytes,
         "bytes_raw": report.raw_bytes,
         "bytes_read": report.read_bytes,
@@ -226,7 +226,7 @@ def show_repository_stats(output: Output, repository: str) -> None:
     json_form = {
         "snapshots": statistics.snapshots,
         "objects": statistics.objects,
-        "bytes_stored": statistics.stored_bytes,
+        "stored_bytes": statistics.stored_bytes,
         "bytes_raw": statistics.raw_bytes,
         "bytes_unique": statistics.unique_bytes,
         "bytes_compressed": statistics.compressed_bytes,
@@ -323,14 +323,14 @@ def show_recovery_window(output: Output, repository: str) -> int:
 
     $ quiesce repository window s3://backups/shop
 
-    It shows each history with its gaps, and all missing objects. Changed bytes show after `quiesce repository check`,
+    It shows each timeline with its gaps, and all missing objects. Changed bytes show after `quiesce repository check`,
     or the coordinator, has read them. The exit code is 9 if objects are lost, or if the newest writes are.
     """
     json_form, lines = describe_window(compute_window(open_repository(repository)))
     if not lines:
         raise UnknownSnapshot(snapshot_id="of all databases", repository=repository)
     output.print_result(json_form, "\n".join(lines))
-    has_loss = json_form["damage"] or any(history["lost_end"] for history in json_form["histories"])
+    has_loss = json_form["damage"] or any(timeline["lost_end"] for timeline in json_form["timelines"])
     return ExitCode.ATTENTION if has_loss else ExitCode.SUCCESS
 
 
@@ -340,14 +340,14 @@ def show_recovery_window(output: Output, repository: str) -> int:
 @click.option("--snapshot", "snapshot_id", default="", metavar="ID", help="Only this snapshot or `latest`, no changes.")
 @click.option("--rate-limit", type=SIZE, default="0", help="Maximum bytes transferred per second, for example 5M.")
 @click.option("--allow-unlocked", is_flag=True, help="Allow a target with shorter locks than the source, or with none.")
-@add_cluster_id_option
+@add_source_cluster_option
 @pass_output
 def copy_repository_snapshots(
     output: Output,
     repository: str,
     target: str,
     snapshot_id: str,
-    cluster_id: str,
+    source_cluster: str,
     rate_limit: int,
     allow_unlocked: bool,
 ) -> None:
@@ -366,10 +366,13 @@ def copy_repository_snapshots(
     destination = open_copy_target(target, lock_days, create=True, remedy="add --allow-unlocked")
     damages: list[QuiesceError] = []
     if snapshot_id:
-        manifests = [find_snapshot(source, snapshot_id, cluster_id)]
-    elif not (manifests := select_cluster_snapshots(source.list_snapshots(damages.append), cluster_id)) and not damages:
+        manifests = [find_snapshot(source, snapshot_id, source_cluster)]
+    elif (
+        not (manifests := select_cluster_snapshots(source.list_snapshots(damages.append), source_cluster))
+        and not damages
+    ):
         raise UnknownSnapshot(
-            snapshot_id=f"of cluster {cluster_id}" if cluster_id else "to copy", repository=source.location
+            snapshot_id=f"of cluster {source_cluster}" if source_cluster else "to copy", repository=source.location
         )
     copied, change_files, throttle = list[str](), 0, Throttle(rate_limit)
     for manifest in manifests:
@@ -377,7 +380,7 @@ def copy_repository_snapshots(
             if copy_snapshot(source, destination, manifest, bar.update, throttle):
                 copied.append(manifest.snapshot_id)
     for timeline_id in [] if snapshot_id else list_archived_timelines(source):
-        if not cluster_id or any(manifest.timeline_id == timeline_id for manifest in manifests):
+        if not source_cluster or any(manifest.timeline_id == timeline_id for manifest in manifests):
             with output.show_progress("Copy changes", unit="files") as bar, _collect_damage(damages):
                 original, copy = Archive(source, timeline_id), Archive(destination, timeline_id)
                 change_files += fill_holes(original, copy, describe_archive(copy).lost_numbers, throttle)
@@ -426,7 +429,9 @@ def accept_repository(output: Output, repository: str, coordinator: str) -> None
         if not status.HasField("actual"):
             raise build_error_from_reason(status.error_reason, dict(status.error_fields))
         expected, actual = Protection.from_message(status.expected), Protection.from_message(status.actual)
-        output.confirm_loss(lambda: f"This accepts repository {status.address}, which is {actual}. It was {expected}.")
+        output.confirm_change(
+            lambda: f"This accepts repository {status.address}, which is {actual}. It was {expected}."
+        )
         snapshots.accept_repository(repository, status.actual)
     json_form = {"repository": status.address, "id": actual.id, **protection_to_json(status.actual)}
     output.print_result(json_form, f"Repository {status.address} accepted: {actual}.")
@@ -504,7 +509,7 @@ def remove_repository_key(output: Output, repository: str, key_id: str) -> None:
         raise InvalidRequest(detail=f"there is no key `{key_id}`; see `{command}`")
     if slot == objects.keyring.slot:
         raise InvalidRequest(detail="this command uses the key itself; use another one to remove it")
-    output.confirm_loss(lambda: f"This removes key {key_id} of repository {repository}.")
+    output.confirm_change(lambda: f"This removes key {key_id} of repository {repository}.")
     repository_keys.remove_key(objects.inner, slot)
     output.print_result({"id": key_id, "removed": True}, f"Key {key_id} removed.")
 
@@ -537,7 +542,7 @@ def rotate_master_key(output: Output, repository: str, recovery_key_file: Path) 
     keyrings = (repository_keys.open_key_slots(objects.inner, repository_id, slots, [key]) for key in keys.values())
     removed_slots = sorted(slots.keys() - {keyring.slot for keyring in keyrings if keyring})
     removed_keys = ", ".join(f"{_extract_key_id(name)} ({slots[name].label})" for name in removed_slots) or "none"
-    output.confirm_loss(lambda: f"This removes all other keys of repository {repository}: {removed_keys}.")
+    output.confirm_change(lambda: f"This removes all other keys of repository {repository}: {removed_keys}.")
     repository_keys.rotate_keys(objects, repository_id, keys, clock_ms())
     cluster_key_file = os.environ[KEY_FILE_VARIABLE]
     is_kit = read_key_file(recovery_key_file).kit is not None

@@ -48,7 +48,7 @@ from quiesce_tools.cli.options import (
     NAMED_REPOSITORY,
     TIMEOUT_S,
     add_bucket_time_option,
-    add_cluster_id_option,
+    add_source_cluster_option,
     cluster_option,
     coordinator_option,
     find_credentials,
@@ -112,7 +112,7 @@ class DaemonStartWait:
     help="New directory for the cluster. `quiesce up --data` starts it.",
 )
 @add_bucket_time_option
-@add_cluster_id_option
+@add_source_cluster_option
 @click.option(
     "--nodes",
     "count",
@@ -190,7 +190,7 @@ def restore_snapshot(
     targets: list[RecoveryTarget],
     repository: str | None,
     bucket_time: str | None,
-    cluster_id: str,
+    source_cluster: str,
     data: Path | None,
     count: int,
     host: str,
@@ -219,8 +219,8 @@ def restore_snapshot(
     if data and members:
         raise click.UsageError("--data and --member exclude each other.")
     from_file = repository is None and is_snapshot_file(snapshot_id)
-    if from_file and (bucket_time is not None or cluster_id):
-        raise click.UsageError("--bucket-time and --cluster-id do not apply to a snapshot file.")
+    if from_file and (bucket_time is not None or source_cluster):
+        raise click.UsageError("--bucket-time and --source-cluster do not apply to a snapshot file.")
     if data is not None and repository is None and not from_file:
         raise click.UsageError("--data needs --repository with the address of the snapshots, or a snapshot file.")
     if data is None and bucket_time is not None:
@@ -250,9 +250,13 @@ def restore_snapshot(
 
         opened_repository = open_repository(require_repository_address(repository))
         resolved = target and resolve_target(
-            opened_repository, target, snapshot_id=snapshot_id, cluster_id=cluster_id, on_wait=output.print_message
+            opened_repository,
+            target,
+            snapshot_id=snapshot_id,
+            source_cluster=source_cluster,
+            on_wait=output.print_message,
         )
-        manifest = find_snapshot(opened_repository, resolved.snapshot_id if resolved else snapshot_id, cluster_id)
+        manifest = find_snapshot(opened_repository, resolved.snapshot_id if resolved else snapshot_id, source_cluster)
         if target is None:
             _check_later_changes(
                 output,
@@ -269,7 +273,7 @@ def restore_snapshot(
         wait = DaemonStartWait(output, wait_ms)
         nodes = _parse_member_options(members) if members else _fetch_waiting_members(cluster, wait)
         _restore_into_waiting_nodes(
-            output, snapshot_id, cluster_id, repository or "", coordinator, nodes, options, wait
+            output, snapshot_id, source_cluster, repository or "", coordinator, nodes, options, wait
         )
 
 
@@ -433,7 +437,7 @@ def _restore_into_directories(
 def _restore_into_waiting_nodes(
     output: Output,
     snapshot_id: str,
-    cluster_id: str,
+    source_cluster: str,
     repository: str,
     coordinator: str,
     members: dict[int, str],
@@ -446,7 +450,9 @@ def _restore_into_waiting_nodes(
     with Snapshots(coordinator, timeout_s=LONG_TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
         try:
             details = wait.call(
-                partial(snapshots.get, snapshot_id, repository=repository, cluster_id=cluster_id, at=options.target)
+                partial(
+                    snapshots.get, snapshot_id, repository=repository, source_cluster=source_cluster, at=options.target
+                )
             )
         except (ClusterAwaitsRestore, DeadlineExceeded, Unavailable):
             output.print_message(_LOGIN_CHECK_HINT)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from quiesce.addresses import parse_cluster_id, parse_node_address
+from quiesce.addresses import parse_cluster_name, parse_node_address
 from quiesce.errors import InvalidConfiguration, QuiesceError
 from quiesce.text import format_amount
 from quiesce_tools.cli.options import DIRECTORY, add_yes_option
@@ -30,7 +30,7 @@ _DIVERGED_WARNING = (
 @click.option(
     "--address", metavar="HOST:PORT", help="Address of the node in the new cluster (default: the old address)."
 )
-@click.option("--cluster-id", "cluster_name", metavar="NAME", help="Name of the new cluster (default: the old name).")
+@click.option("--cluster-name", metavar="NAME", help="Name of the new cluster (default: the old name).")
 @click.option(
     "--node-id", type=click.IntRange(1), metavar="ID", help="Id of the node in the new cluster (default: the old id)."
 )
@@ -79,7 +79,7 @@ def salvage_data(
         for node, status in statuses.items():
             output.print_message(_format_peer_status(identity.cluster_id, node, survivor.peer_addresses[node], status))
         output.print_message(_format_data_loss_warning(survivor))
-        output.confirm_loss(lambda: "This creates a second history of the data.")
+        output.confirm_change(lambda: "This creates a second lineage of the data.")
         target = DataDirectory(data)
         target.lock()
         try:
@@ -104,7 +104,7 @@ def _validate_options(address: str | None, cluster_name: str | None) -> None:
         if address:
             parse_node_address("--address", address)
         if cluster_name:
-            parse_cluster_id("--cluster-id", cluster_name)
+            parse_cluster_name("--cluster-name", cluster_name)
     except InvalidConfiguration as error:
         raise click.UsageError(error.fields["detail"]) from error
 
@@ -178,6 +178,6 @@ def _print_report(output: Output, survivor: Survivor, report: SalvageReport, pat
         f"quiesce node --node-id {identity.node_id} --data {path} --listen {address}\n"
         "If the cluster uses TLS, add --certificates with the certificate directory of this node.\n"
         "Policies keep the snapshots of the old cluster for ever. To apply their rules to them, run later:\n"
-        f"quiesce snapshots hand-over --cluster-id id:{survivor.identity.cluster_id}"
+        f"quiesce snapshots hand-over --source-cluster id:{survivor.identity.cluster_id}"
     )
     output.print_result(result_json, text)

@@ -19,7 +19,12 @@ from quiesce_core.repository.targets import find_snapshot
 from quiesce_core.snapshot import SegmentRow, decode_manifest
 from quiesce_core.snapshot.manifest import LATEST
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
-from quiesce_tools.cli.options import add_cluster_id_option, add_source_options, find_credentials, is_repository_address
+from quiesce_tools.cli.options import (
+    add_source_cluster_option,
+    add_source_options,
+    find_credentials,
+    is_repository_address,
+)
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.cli.snapshot_files import add_passphrase_option, choose_passphrase
 from quiesce_tools.cli.snapshot_source import SnapshotLocation
@@ -43,7 +48,7 @@ if TYPE_CHECKING:
 @add_passphrase_option
 @click.option("--plain", is_flag=True, help="Do not encrypt the file, although the repository is encrypted.")
 @click.option("--overwrite", is_flag=True, help="Replace FILE if it exists.")
-@add_cluster_id_option
+@add_source_cluster_option
 @add_source_options
 @pass_output
 def save_snapshot_command(
@@ -54,7 +59,7 @@ def save_snapshot_command(
     passphrase_file: Path | None,
     plain: bool,
     overwrite: bool,
-    cluster_id: str,
+    source_cluster: str,
     repository: str,
     coordinator: str,
 ) -> None:
@@ -67,7 +72,7 @@ def save_snapshot_command(
     """
     if str(file) == "-":
         raise click.UsageError("FILE cannot be standard output, because it is read back and checked.")
-    source = SnapshotLocation(repository, coordinator, cluster_id, passphrase_file)
+    source = SnapshotLocation(repository, coordinator, source_cluster, passphrase_file)
     save_snapshot(output, source, snapshot, file, databases, plain=plain, overwrite=overwrite)
 
 
@@ -117,7 +122,7 @@ def _open_in_repository(
     from quiesce_core.repository.snapshot_file import select_databases_to_save
 
     repository = open_repository(source.repository)
-    manifest = find_snapshot(repository, snapshot, source.cluster_id)
+    manifest = find_snapshot(repository, snapshot, source.source_cluster)
     if not manifest.databases:
         raise InvalidRequest(detail=f"snapshot {manifest.snapshot_id} has no database to save")
     with pin_while_reading(repository, manifest.snapshot_id, "it is being saved", on_pin_failure=lambda _: None):
@@ -135,7 +140,7 @@ def _open_through_coordinator(
     with SnapshotRecords(source.coordinator, **find_credentials(source.coordinator)) as records:
         first_name = names[0] if names else _find_readable_database(records, source, snapshot)
         # This decides what `latest` means. A backup may end while the other databases are opened.
-        first = records.open(snapshot, first_name, repository=source.repository, cluster_id=source.cluster_id)
+        first = records.open(snapshot, first_name, repository=source.repository, source_cluster=source.source_cluster)
         served = [
             first if name == first_name else records.open(first.snapshot.id, name, repository=source.repository)
             for name in dict.fromkeys(names or first.snapshot.databases)
@@ -146,7 +151,7 @@ def _open_through_coordinator(
 
 def _find_readable_database(records: SnapshotRecords, source: SnapshotLocation, snapshot: str) -> str:
     """Return one database of a snapshot that the user may read. Only with it can the user open the snapshot."""
-    for readable in () if source.cluster_id else records.list(source.repository):
+    for readable in () if source.source_cluster else records.list(source.repository):
         if snapshot == readable.id or (snapshot == LATEST and readable.complete):
             return readable.databases[0]
     raise InvalidRequest(

@@ -55,7 +55,7 @@ from quiesce_tools.cli.options import (
     TIMEOUT_S,
     MutatingCommand,
     add_bucket_time_option,
-    add_cluster_id_option,
+    add_source_cluster_option,
     add_source_options,
     add_yes_option,
     coordinator_option,
@@ -75,12 +75,12 @@ def open_repository_if_address(repository: str) -> Repository | None:
     return open_repository(repository) if is_repository_address(repository) else None
 
 
-def resolve_snapshot_id(coordinator: str, snapshot_id: str, cluster_id: str, repository: str = "") -> str:
+def resolve_snapshot_id(coordinator: str, snapshot_id: str, source_cluster: str, repository: str = "") -> str:
     """Return the id of a snapshot that may be given as `latest`, for requests without a field for a cluster."""
-    if snapshot_id != LATEST and not cluster_id:
+    if snapshot_id != LATEST and not source_cluster:
         return snapshot_id
     with Snapshots(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
-        return snapshots.get(snapshot_id, repository=repository, cluster_id=cluster_id).summary.id
+        return snapshots.get(snapshot_id, repository=repository, source_cluster=source_cluster).summary.id
 
 
 @click.group(name="snapshots", invoke_without_command=True)
@@ -184,7 +184,7 @@ def _build_snapshot_row(output: Output, summary: SnapshotSummary) -> list[object
         summary.id,
         # The time of its log position: the snapshot has no later write, however long the upload took.
         format_time(summary.log_position.time_ms),
-        # `--cluster-id` accepts the beginning of an id.
+        # `--source-cluster` accepts the beginning of an id.
         summary.cluster_id[:8],
         summary.records,
         output.format_past_time(summary.verified_ms) if summary.verified_ms else "never",
@@ -198,15 +198,15 @@ def _build_snapshot_row(output: Output, summary: SnapshotSummary) -> list[object
 
 @snapshots_group.command("show")
 @click.argument("snapshot_id", shell_complete=complete_snapshots)
-@add_cluster_id_option
+@add_source_cluster_option
 @add_source_options
 @pass_output
-def show_snapshot(output: Output, snapshot_id: str, cluster_id: str, repository: str, coordinator: str) -> None:
+def show_snapshot(output: Output, snapshot_id: str, source_cluster: str, repository: str, coordinator: str) -> None:
     """Show a snapshot. `latest` is the newest snapshot of all databases.
 
     $ quiesce snapshots show latest
     """
-    summary, manifest = _read_summary_and_manifest(snapshot_id, cluster_id, repository, coordinator)
+    summary, manifest = _read_summary_and_manifest(snapshot_id, source_cluster, repository, coordinator)
     lines = build_snapshot_properties(summary)
     lines["Confirmed by"] = format_confirming_replicas(summary.content_id, manifest.replica_content_ids)
     if manifest.user_table is not None:
@@ -215,7 +215,7 @@ def show_snapshot(output: Output, snapshot_id: str, cluster_id: str, repository:
     try:
         impact = manifest.impact or {}
         if "drained" in impact:
-            lines["Drained"] = format_drain_decision(bool(impact["drained"]), str(impact["drained_why"]))
+            lines["Drained"] = format_drain_decision(bool(impact["drained"]), str(impact["drain_reason"]))
         lines |= build_impact_properties(impact.get("clients"))
     except (AttributeError, KeyError, TypeError, ValueError):
         # Other software may have written the manifest. These lines are optional, so leave them out.
@@ -226,14 +226,14 @@ def show_snapshot(output: Output, snapshot_id: str, cluster_id: str, repository:
 
 
 def _read_summary_and_manifest(
-    snapshot_id: str, cluster_id: str, repository: str, coordinator: str
+    snapshot_id: str, source_cluster: str, repository: str, coordinator: str
 ) -> tuple[SnapshotSummary, Manifest]:
     """Return the summary and the manifest of a snapshot."""
     if (direct_repository := open_repository_if_address(repository)) is not None:
-        manifest = find_snapshot(direct_repository, snapshot_id, cluster_id)
+        manifest = find_snapshot(direct_repository, snapshot_id, source_cluster)
         return summarise_snapshots(direct_repository, [manifest])[0], manifest
     with Snapshots(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
-        details = snapshots.get(snapshot_id, repository=repository, cluster_id=cluster_id)
+        details = snapshots.get(snapshot_id, repository=repository, source_cluster=source_cluster)
     return details.summary, decode_manifest(details.manifest)
 
 
@@ -242,11 +242,11 @@ def _read_summary_and_manifest(
 @click.option(
     "--locks", "locks_only", is_flag=True, help="With --repository: read only the locks of the objects, not their data."
 )
-@add_cluster_id_option
+@add_source_cluster_option
 @add_source_options
 @pass_output
 def run_snapshot_verification(
-    output: Output, snapshot_id: str, locks_only: bool, cluster_id: str, repository: str, coordinator: str
+    output: Output, snapshot_id: str, locks_only: bool, source_cluster: str, repository: str, coordinator: str
 ) -> None:
     """Read and check every object of a snapshot. `latest` is the newest snapshot of all databases.
 
@@ -254,27 +254,27 @@ def run_snapshot_verification(
     """
     if locks_only:
         _require_repository_address(repository, "--locks")
-        _verify_object_locks(output, open_repository(repository), snapshot_id, cluster_id)
+        _verify_object_locks(output, open_repository(repository), snapshot_id, source_cluster)
         return
     with output.show_progress("Verify", unit="pages") as bar:
         if (direct_repository := open_repository_if_address(repository)) is not None:
-            resolved_id = find_snapshot(direct_repository, snapshot_id, cluster_id).snapshot_id
+            resolved_id = find_snapshot(direct_repository, snapshot_id, source_cluster).snapshot_id
             pages, bytes_read = _verify_directly(direct_repository, resolved_id, bar)
         else:
-            resolved_id = resolve_snapshot_id(coordinator, snapshot_id, cluster_id, repository)
+            resolved_id = resolve_snapshot_id(coordinator, snapshot_id, source_cluster, repository)
             pages, bytes_read = _verify_via_coordinator(coordinator, resolved_id, repository, bar)
-    json_form = {"id": resolved_id, "pages": pages, "bytes_read": bytes_read, "whole": True}
+    json_form = {"id": resolved_id, "pages": pages, "bytes_read": bytes_read, "intact": True}
     output.print_result(
         json_form,
         f"Snapshot {resolved_id} is complete: {format_amount(pages, 'pages')} checked, {format_size(bytes_read)} read.",
     )
 
 
-def _verify_object_locks(output: Output, repository: Repository, snapshot_id: str, cluster_id: str) -> None:
+def _verify_object_locks(output: Output, repository: Repository, snapshot_id: str, source_cluster: str) -> None:
     # Imported here, because the library takes time to load.
     from quiesce_core.repository.lock_check import check_locks
 
-    manifest = find_snapshot(repository, snapshot_id, cluster_id)
+    manifest = find_snapshot(repository, snapshot_id, source_cluster)
     with output.show_progress("Verify locks", unit="objects") as bar:
         until_ms = check_locks(repository, manifest, bar.update)
     resolved_id = manifest.snapshot_id
@@ -322,7 +322,7 @@ def run_snapshot_deletion(output: Output, snapshot_id: str, force: bool, reposit
     """
     _refuse_latest(snapshot_id)
     window_loss = _describe_window_loss(snapshot_id, repository, coordinator)
-    output.confirm_loss(
+    output.confirm_change(
         lambda: _describe_snapshot_loss(snapshot_id, repository, coordinator, force=force) + window_loss
     )
     if (direct_repository := open_repository_if_address(repository)) is not None:
@@ -348,7 +348,7 @@ def _refuse_latest(snapshot_id: str) -> None:
 
 
 def _describe_snapshot_loss(snapshot_id: str, repository: str, coordinator: str, *, force: bool) -> str:
-    """Return what is lost if a snapshot is deleted, for `Output.confirm_loss`."""
+    """Return what is lost if a snapshot is deleted, for `Output.confirm_change`."""
     try:
         summary, _ = _read_summary_and_manifest(snapshot_id, "", repository, coordinator)
     except DamagedObject:
@@ -383,21 +383,21 @@ def _describe_window_loss(snapshot_id: str, repository: str, coordinator: str) -
 @snapshots_group.command(name="pin", cls=MutatingCommand)
 @click.argument("snapshot_id", shell_complete=complete_snapshots)
 @click.option("--reason", required=True, help="Reason, shown to other operators.")
-@add_cluster_id_option
+@add_source_cluster_option
 @add_source_options
 @pass_output
 def pin_snapshot_command(
-    output: Output, snapshot_id: str, reason: str, cluster_id: str, repository: str, coordinator: str
+    output: Output, snapshot_id: str, reason: str, source_cluster: str, repository: str, coordinator: str
 ) -> None:
     """Keep a snapshot until it is unpinned. `latest` is the newest snapshot of all databases.
 
     $ quiesce snapshots pin latest --reason "before the migration"
     """
     if (direct_repository := open_repository_if_address(repository)) is not None:
-        resolved_id = find_snapshot(direct_repository, snapshot_id, cluster_id).snapshot_id
+        resolved_id = find_snapshot(direct_repository, snapshot_id, source_cluster).snapshot_id
         pin_snapshot(direct_repository, resolved_id, reason, owner=get_os_user_name(), now_ms=clock_ms())
     else:
-        resolved_id = resolve_snapshot_id(coordinator, snapshot_id, cluster_id, repository)
+        resolved_id = resolve_snapshot_id(coordinator, snapshot_id, source_cluster, repository)
         with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
             snapshots.pin(resolved_id, reason, by=get_os_user_name(), repository=repository)
     output.print_result(
@@ -428,16 +428,16 @@ def unpin_snapshot_command(output: Output, snapshot_id: str, repository: str, co
 
 @snapshots_group.command("why")
 @click.argument("snapshot_id", shell_complete=complete_snapshots)
-@add_cluster_id_option
+@add_source_cluster_option
 @coordinator_option
 @pass_output
-def explain_snapshot_retention(output: Output, snapshot_id: str, cluster_id: str, coordinator: str) -> None:
+def explain_snapshot_retention(output: Output, snapshot_id: str, source_cluster: str, coordinator: str) -> None:
     """Show why a snapshot is kept or will be deleted. `latest` is the newest snapshot of all databases.
 
     $ quiesce snapshots why latest
     """
     with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
-        explanation = snapshots.explain(resolve_snapshot_id(coordinator, snapshot_id, cluster_id))
+        explanation = snapshots.explain(resolve_snapshot_id(coordinator, snapshot_id, source_cluster))
     decision = explanation.decision
     head = f"Snapshot {decision.snapshot_id} {'is kept' if decision.keep else 'will be deleted'}:"
     lines = [head, *(f"  {escape_to_single_line(reason)}" for reason in decision.reasons)]
@@ -468,7 +468,7 @@ def prune_snapshots(output: Output, policies: tuple[str, ...], dry_run: bool, co
     entries, rows = [], []
     with Retention(coordinator, **find_credentials(coordinator)) as retention:
         if not dry_run:
-            output.confirm_loss(lambda: _describe_prune_loss(retention, policies))
+            output.confirm_change(lambda: _describe_prune_loss(retention, policies))
         for policy in policies:
             refused: dict[str, str] = {}
             if dry_run:
@@ -476,7 +476,7 @@ def prune_snapshots(output: Output, policies: tuple[str, ...], dry_run: bool, co
             else:
                 applied = retention.apply(policy)
                 decisions = list(applied.decisions)
-                refused = {refusal.snapshot_id: refusal.why for refusal in applied.refused}
+                refused = {refusal.snapshot_id: refusal.reason for refusal in applied.refused}
                 if applied.removed_change_files:
                     output.print_message(f"{format_amount(applied.removed_change_files, 'change files')} deleted.")
             for decision in decisions:
@@ -493,7 +493,7 @@ def prune_snapshots(output: Output, policies: tuple[str, ...], dry_run: bool, co
                         "policy": policy,
                         "repository": decision.repository,
                         "outcome": outcome,
-                        "why": reason,
+                        "reason": reason,
                     }
                 )
     columns = ("id", "time", "policy", "repository", "decision", "reason")
@@ -503,7 +503,7 @@ def prune_snapshots(output: Output, policies: tuple[str, ...], dry_run: bool, co
 
 
 def _describe_prune_loss(retention: Retention, policies: tuple[str, ...]) -> str:
-    """Return which snapshots `prune_snapshots` would delete now, for `Output.confirm_loss`."""
+    """Return which snapshots `prune_snapshots` would delete now, for `Output.confirm_change`."""
     decisions = [decision for policy in policies for decision in retention.plan(policy)]
     deletions = [decision for decision in decisions if not decision.keep]
     if not deletions:
@@ -525,36 +525,36 @@ _coordinator_repository_option = click.option(
 )
 
 
-@snapshots_group.command(name="new-history", cls=MutatingCommand)
+@snapshots_group.command(name="new-lineage", cls=MutatingCommand)
 @_coordinator_repository_option
 @add_yes_option
 @coordinator_option
 @pass_output
-def confirm_new_history(output: Output, repository: str, coordinator: str) -> None:
+def confirm_new_lineage(output: Output, repository: str, coordinator: str) -> None:
     """Confirm a new beginning, so that backups continue.
 
-    $ quiesce snapshots new-history
+    $ quiesce snapshots new-lineage
 
-    Backups are refused if the repository has snapshots of this cluster's name from another history. That happens after
+    Backups are refused if the repository has snapshots of this cluster's name from another lineage. That happens after
     a new installation, or if the disks were set back. If you need the data of those snapshots, restore one instead.
     They stay restorable with their archive, and retention does not delete them.
 
     The command also accepts a trial cluster that has used the repository, and times that the recovery window has lost.
     """
     with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
-        output.confirm_loss(
-            lambda: _describe_new_history(snapshots.confirm_new_history(repository=repository, dry_run=True))
+        output.confirm_change(
+            lambda: _describe_new_lineage(snapshots.confirm_new_lineage(repository=repository, dry_run=True))
         )
-        others = snapshots.confirm_new_history(repository=repository)
+        others = snapshots.confirm_new_lineage(repository=repository)
     text = "Nothing to confirm: no snapshot is in conflict."
-    if accepted := _describe_new_history(others):
-        text = f"New history confirmed. {accepted} Nothing is deleted."
+    if accepted := _describe_new_lineage(others):
+        text = f"New lineage confirmed. {accepted} Nothing is deleted."
     output.print_result(
         _other_snapshots_to_json(others) | fields_to_json(others, "archive_diverged", "window_short"), text
     )
 
 
-def _describe_new_history(others: OtherSnapshots) -> str:
+def _describe_new_lineage(others: OtherSnapshots) -> str:
     losses = [f"the data of {_format_other_snapshots(others)}"] if others.count else []
     losses += ["the archived writes from before it was set back"] if others.archive_diverged else []
     losses += ["the times that its recovery window has lost"] if others.window_short else []
@@ -562,15 +562,15 @@ def _describe_new_history(others: OtherSnapshots) -> str:
 
 
 @snapshots_group.command(name="hand-over", cls=MutatingCommand)
-@click.option("--cluster-id", required=True, metavar="ID", help="Id of the other cluster, or its beginning.")
+@click.option("--source-cluster", required=True, metavar="NAME|ID", help="Name or id of the other cluster.")
 @_coordinator_repository_option
 @add_yes_option
 @coordinator_option
 @pass_output
-def hand_over_snapshots(output: Output, cluster_id: str, repository: str, coordinator: str) -> None:
+def hand_over_snapshots(output: Output, source_cluster: str, repository: str, coordinator: str) -> None:
     """Let retention delete the snapshots of another cluster.
 
-    $ quiesce snapshots hand-over --cluster-id 5cc2e3e0
+    $ quiesce snapshots hand-over --source-cluster 5cc2e3e0
 
     Each policy then treats the snapshots of the other cluster's policy with the same name as its own, in all its
     repositories. Manual snapshots, and those that the other cluster makes later, stay. If a snapshot has data that this
@@ -579,11 +579,11 @@ def hand_over_snapshots(output: Output, cluster_id: str, repository: str, coordi
     with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
 
         def describe_loss() -> str:
-            others = snapshots.hand_over(cluster_id, repository=repository, dry_run=True)
+            others = snapshots.hand_over(source_cluster, repository=repository, dry_run=True)
             return f"The policies of this cluster may then delete {_format_other_snapshots(others)}."
 
-        output.confirm_loss(describe_loss)
-        others = snapshots.hand_over(cluster_id, repository=repository)
+        output.confirm_change(describe_loss)
+        others = snapshots.hand_over(source_cluster, repository=repository)
     plans = "".join(f"\nSee the plan: quiesce snapshots prune --policy {name} --dry-run" for name in others.policies)
     output.print_result(_other_snapshots_to_json(others), f"Handed over: {_format_other_snapshots(others)}.{plans}")
 

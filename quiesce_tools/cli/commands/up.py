@@ -388,7 +388,7 @@ def build_daemon_commands(
     for node_id, address in layout.members.items():
         name = f"node-{node_id}"
         node_arguments = ["--node-id", str(node_id), "--data", str(directory / name), "--listen", address]
-        cluster_arguments = ["--members", members, "--cluster-id", layout.cluster_name]
+        cluster_arguments = ["--members", members, "--cluster-name", layout.cluster_name]
         children[name] = [
             *QUIESCE_COMMAND,
             "node",
@@ -405,7 +405,7 @@ def build_daemon_commands(
         *("--listen", layout.coordinator, "--cluster", cluster_addresses, "--repository", layout.repository),
         *(["--repositories", ",".join(map("=".join, layout.repositories.items()))] if layout.repositories else []),
         *("--drill-directory", str(directory / "drills")),
-        *("--transfer-directory", str(directory / "transfers")),
+        *("--spool-directory", str(directory / "spool")),
         *build_shared_arguments(COORDINATOR, 0),
     ]
     return children

@@ -219,7 +219,7 @@ def delete_user(output: Output, name: str, cluster: str) -> None:
 
     $ quiesce users delete ada
     """
-    output.confirm_loss(lambda: f"This deletes user `{name}`. Programs with its tokens lose access.")
+    output.confirm_change(lambda: f"This deletes user `{name}`. Programs with its tokens lose access.")
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         client.users.delete(name)
     output.print_result({"name": name}, f"User `{name}` deleted.")

@@ -12,7 +12,7 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
 from quiesce_tools.cli.options import (
     LONG_TIMEOUT_S,
-    add_cluster_id_option,
+    add_source_cluster_option,
     add_source_options,
     add_yes_option,
     cluster_option,
@@ -46,7 +46,7 @@ from quiesce_tools.cli.target_options import add_target_options, choose_source, 
 @add_yes_option
 @cluster_option
 @add_source_options
-@add_cluster_id_option
+@add_source_cluster_option
 @add_passphrase_option
 @pass_output
 def run_console(
@@ -59,7 +59,7 @@ def run_console(
     cluster: str,
     repository: str,
     coordinator: str,
-    cluster_id: str,
+    source_cluster: str,
     passphrase_file: Path | None,
 ) -> None:
     """Run commands of OrientDB's console on a cluster, on a snapshot, or at an earlier time.
@@ -75,8 +75,8 @@ def run_console(
     if file and statements:
         raise click.UsageError("Give a FILE or --command, not both.")
     snapshot, target = choose_source(snapshot, targets) if targets else (snapshot, None)
-    if snapshot is None and (repository or cluster_id):
-        raise click.UsageError("--repository and --cluster-id need --snapshot, --at or --before.")
+    if snapshot is None and (repository or source_cluster):
+        raise click.UsageError("--repository and --source-cluster need --snapshot, --at or --before.")
     if snapshot is not None and not database:
         raise click.UsageError(f"{'--at or --before' if target else '--snapshot'} needs --database.")
     from quiesce.client import Client
@@ -89,7 +89,7 @@ def run_console(
         client = Client(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster))
         session = ConsoleSession(client, cluster, coordinator, passphrase_file=passphrase_file)
     else:
-        source = SnapshotLocation(repository, coordinator, cluster_id, passphrase_file)
+        source = SnapshotLocation(repository, coordinator, source_cluster, passphrase_file)
         session = SnapshotSession(source, snapshot, database, target)
         print_point(output, session.snapshot.point)
         if target is None:

@@ -7,7 +7,7 @@ import re
 from quiesce.client import Client
 from quiesce.errors import QuiesceError
 from quiesce.sql.catalog import Catalog
-from quiesce.sql.console_statements import DropDatabase, TransferStatement
+from quiesce.sql.console_statements import DropDatabase, UtilityStatement
 from quiesce.sql.parser import ScriptStatement, Statement, parse_statement
 from quiesce.sql.planner import plan_target
 from quiesce.sql.schema_statements import DropClass, DropCluster, DropIndex, DropProperty, plan_schema_changes
@@ -54,7 +54,7 @@ def _selects_all_records(target: Target) -> bool:
 
 
 def describe_statement_loss(statement: Statement, session: ConsoleSession) -> str:
-    """Return what a destructive statement would destroy, for `Output.confirm_loss`.
+    """Return what a destructive statement would destroy, for `Output.confirm_change`.
 
     Raises:
         QuiesceError: the statement names something that does not exist.
@@ -117,7 +117,7 @@ _MAX_LISTED_LOSSES = 10
 
 
 def describe_script_loss(pieces: list[ScriptStatement]) -> str:
-    """Return the destructive statements of a script. `Output.confirm_loss` asks once, before the script runs."""
+    """Return the destructive statements of a script. `Output.confirm_change` asks once, before the script runs."""
     losses = []
     for piece in pieces:
         if not _DESTRUCTIVE.match(piece.text):
@@ -127,7 +127,7 @@ def describe_script_loss(pieces: list[ScriptStatement]) -> str:
             if is_destructive(statement):
                 losses.append(f"Line {piece.line} destroys data: `{escape_to_single_line(piece.text)}`.")
             # At the prompt, the recovery itself asks.
-            elif isinstance(statement, TransferStatement) and statement.verb == "RESTORE":
+            elif isinstance(statement, UtilityStatement) and statement.verb == "RESTORE":
                 losses.append(f"Line {piece.line} replaces a database: `{escape_to_single_line(piece.text)}`.")
         except QuiesceError:
             # The error is reported when the script gets there.

@@ -69,7 +69,7 @@ def check_database(session: ConsoleSession, output: Output) -> None:
         "records": state.record_count,
         "links": state.link_count,
         "problems": state.problem_count,
-        "told": state.listed_problems,
+        "listed_problems": state.listed_problems,
     }
     verdict = "inconsistent" if state.problem_count else "consistent"
     checked = f"{format_amount(state.record_count, 'records')}, {format_amount(state.link_count, 'links')}"

@@ -44,7 +44,7 @@ from quiesce.sql.console_statements import (
     SetSetting,
     ShowInfo,
     ShowSetting,
-    TransferStatement,
+    UtilityStatement,
 )
 from quiesce.sql.execution import CommandResult
 from quiesce.sql.parser import Statement, parse_statement, split_script
@@ -117,7 +117,7 @@ class Interpreter:
             if isinstance(statement, Exit):
                 self._run_control_statement(Rollback())
         if is_destructive(statement):
-            self._output.confirm_loss(lambda: describe_statement_loss(statement, self._session))
+            self._output.confirm_change(lambda: describe_statement_loss(statement, self._session))
         if isinstance(statement, _RECORD_STATEMENTS):
             run_dml_statement(
                 cast("RecordStatement", statement), self._session, self._output, self._print_returned_rows
@@ -148,8 +148,8 @@ class Interpreter:
                 self._run_select(Select(target=target, limit=limit))
             case LoadRecord() | DisplayRecord():
                 self._show_record(statement)
-            case TransferStatement():
-                self._run_transfer_statement(statement)
+            case UtilityStatement():
+                self._run_utility_statement(statement)
             case SetSetting() | ShowSetting():
                 self._set_or_show_setting(statement)
             case Help(topic):
@@ -360,7 +360,7 @@ class Interpreter:
 
     # --- other commands
 
-    def _run_transfer_statement(self, statement: TransferStatement) -> None:
+    def _run_utility_statement(self, statement: UtilityStatement) -> None:
         session, output = self._session, self._output
         match statement.verb, statement.subject:
             case "EXPORT", "DATABASE":
@@ -451,7 +451,7 @@ def _describe_batches(result: CommandResult) -> tuple[dict[str, int], str]:
 def _check_allowed_in_transaction(statement: Statement) -> None:
     if isinstance(statement, SchemaStatement):
         raise build_schema_statement_error()
-    if isinstance(statement, Connect | Disconnect | CreateDatabase | DropDatabase | TransferStatement):
+    if isinstance(statement, Connect | Disconnect | CreateDatabase | DropDatabase | UtilityStatement):
         raise InvalidTransaction(detail="this command cannot run inside a transaction. COMMIT or ROLLBACK first")
 
 
@@ -636,7 +636,7 @@ def restore_database(session: ConsoleSession, output: Output, arguments: str) ->
         passphrase_file=session.passphrase_file,
         # As in OrientDB, the name in a file of one database does not matter.
         database=names[0] if len(names) == 1 else target,
-        target=target,
+        target_database=target,
         replace=True,
         # The session may have moved to another cluster than that of the coordinator.
         expected_cluster_id=session.client.admin.members().cluster_id,
@@ -702,7 +702,7 @@ def run_script(script: str, session: ConsoleSession, output: Output) -> None:
     check_script(map(session.check_statement, takewhile(lambda statement: not isinstance(statement, Exit), statements)))
     # A single statement is confirmed when it runs, because only then it is known what it destroys.
     if len(pieces) > 1:
-        output.confirm_loss(lambda: describe_script_loss(pieces))
+        output.confirm_change(lambda: describe_script_loss(pieces))
         output.confirmed = True
     interpreter = Interpreter(session, output)
     for piece in pieces:

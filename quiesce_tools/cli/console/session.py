@@ -15,7 +15,7 @@ from quiesce.errors import NoDatabaseChosen, SnapshotReadOnly, StatementNotSuppo
 from quiesce.records.changes import ChangePosition
 from quiesce.records.point_database import PointDatabase
 from quiesce.sql.catalog import Catalog
-from quiesce.sql.console_statements import Connect, CreateDatabase, DropDatabase, TransferStatement
+from quiesce.sql.console_statements import Connect, CreateDatabase, DropDatabase, UtilityStatement
 from quiesce.sql.parser import Statement
 from quiesce.sql.point_queries import PointScriptSession, PointView, check_read_only
 from quiesce.sql.rows import RecordRow, Row
@@ -172,9 +172,9 @@ class SnapshotSession(ConsoleSession):
         name = self.snapshot.database.definition.name
         check_read_only(statement, name)
         match statement:
-            case CreateDatabase() | DropDatabase() | TransferStatement(verb="IMPORT" | "RESTORE"):
+            case CreateDatabase() | DropDatabase() | UtilityStatement(verb="IMPORT" | "RESTORE"):
                 raise SnapshotReadOnly(database=name)
-            case TransferStatement(subject=subject) if subject != "RECORD":
+            case UtilityStatement(subject=subject) if subject != "RECORD":
                 raise _build_needs_cluster_error()
             case Connect(address) if address.cluster:
                 raise _build_needs_cluster_error()

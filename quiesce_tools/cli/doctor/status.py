@@ -64,7 +64,7 @@ def _format_archive(archive: ArchiveStatus) -> list[str]:
     lines = [f"Continuous backup of policy {archive.policy}: {_format_progress(archive)}."]
     lines += format_periods(archive.periods[-_MAX_PERIODS:], "Recovery window")
     for earlier in archive.earlier:
-        lines.append(f"Earlier history, of cluster {earlier.cluster_id}, with snapshot {earlier.snapshot_id}:")
+        lines.append(f"Earlier timeline, of cluster {earlier.cluster_id}, with snapshot {earlier.snapshot_id}:")
         lines += (f"  {line}" for line in format_periods(earlier.periods[-_MAX_PERIODS:], "Window"))
     for copy in archive.copies:
         lines.append(f"Copy in {copy.repository}: {_format_progress(copy)}.")

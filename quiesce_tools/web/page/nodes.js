@@ -24,7 +24,7 @@ export function NodesView({ nodes, health }) {
     .filter(({ kind, subject, since_ms }) => kind === "node-down" && subject === String(node.id) && since_ms > 0)
     .map(({ since_ms }) => ({ at_ms: since_ms, state: "unreachable" }));
   const changes = members
-    .flatMap((node) => (node.history ?? listOutages(node)).map((change) => ({ ...change, node: node.id })))
+    .flatMap((node) => (node.state_changes ?? listOutages(node)).map((change) => ({ ...change, node: node.id })))
     .sort((left, right) => right.at_ms - left.at_ms)
     .slice(0, MAX_CHANGES);
   return html`

@@ -32,28 +32,28 @@ function findRestorable(ranges, unixMs) {
   return candidates.reduce((best, time) => (Math.abs(time - unixMs) < Math.abs(best - unixMs) ? time : best));
 }
 
-const WindowRow = ({ name, history, lag }) => html`<tr><th scope="row">${name}</th>
-  <td>${history.window.length === 0 ? "none" : history.window.map(({ start_ms, end_ms }) =>
+const WindowRow = ({ name, timeline, lag }) => html`<tr><th scope="row">${name}</th>
+  <td>${timeline.window.length === 0 ? "none" : timeline.window.map(({ start_ms, end_ms }) =>
     html`<div><${RestorablePeriod} endsMs=${[start_ms, end_ms]} /></div>`)}</td>
   <td class="number">${lag}</td></tr>`;
 
 export function ArchiveTimeline({ archive }) {
   // A restored cluster has no window of its own until its policy is resumed.
-  const drawn = [archive, ...archive.earlier].find((history) => history.window.length > 0);
+  const drawn = [archive, ...archive.earlier].find((timeline) => timeline.window.length > 0);
   return html`<section class="timeline" aria-label="Time line">
-    <h2>Continuous backup<small>policy ${archive.policy}${drawn && drawn !== archive && ", earlier history"}</small></h2>
-    ${drawn && html`<${WindowChart} history=${drawn} repository=${archive.repository} />`}
+    <h2>Continuous backup<small>policy ${archive.policy}${drawn && drawn !== archive && ", earlier timeline"}</small></h2>
+    ${drawn && html`<${WindowChart} timeline=${drawn} repository=${archive.repository} />`}
     <table><${TableHead} names=${["Repository", "Recovery window", ">Lag"]} />
       <tbody>${[archive, ...archive.copies].map((copy) => html`
-        <${WindowRow} name=${copy.repository} history=${copy} lag=${copy.archived ? formatDuration(copy.lag_ms) : "–"} />
-        ${copy.earlier.map((history) => html`<${WindowRow} history=${history} lag="–"
-          name=${`${copy.repository}, earlier history of cluster ${history.cluster_id.slice(0, 8)}`} />`)}`)}
+        <${WindowRow} name=${copy.repository} timeline=${copy} lag=${copy.archived ? formatDuration(copy.lag_ms) : "–"} />
+        ${copy.earlier.map((timeline) => html`<${WindowRow} timeline=${timeline} lag="–"
+          name=${`${copy.repository}, earlier timeline of cluster ${timeline.cluster_id.slice(0, 8)}`} />`)}`)}
       </tbody></table>
   </section>`;
 }
 
-function WindowChart({ history, repository }) {
-  const { window: ranges, gaps, histograms } = history;
+function WindowChart({ timeline, repository }) {
+  const { window: ranges, gaps, histograms } = timeline;
   const [chosenScale, setChosenScale] = useState();
   const [cursorMs, setCursorMs] = useState();
   const periods = [...ranges, ...gaps];
@@ -107,7 +107,7 @@ function WindowChart({ history, repository }) {
         html`<span class="gap" style=${toStyle(gap.start_ms, gap.end_ms)} title=${`Gap: ${gap.reason}`}></span>`)}
       ${bars.map(({ count, fromMs }) => html`<span class="bar"
         style=${{ ...toStyle(fromMs, fromMs + step_ms), height: `${(75 * count) / highest}%` }}></span>`)}
-      ${history.snapshots_ms.filter((unixMs) => unixMs >= startMs).map((unixMs) => html`<span class="snapshot"
+      ${timeline.snapshots_ms.filter((unixMs) => unixMs >= startMs).map((unixMs) => html`<span class="snapshot"
         style=${{ left: `${toPercent(unixMs)}%` }} title=${`Snapshot of ${formatDayAndTime(unixMs, true)}`}></span>`)}
       <span class="cursor" style=${{ left: `${toPercent(selectedMs)}%` }}></span>
       ${bars.length > 0 && html`<small class="peak">

@@ -88,7 +88,7 @@ def test_recovery_installs_and_upgrades(tmp_path: Path) -> None:
     recovery = ("bootstrap.recovery.snapshot=latest", "bootstrap.recovery.repository=offsite")
     others = ("repositories.offsite=s3://offsite/shop", "web.enabled=true", "web.tlsSecret=https")
     # The API server changes this size to 1Ti.
-    namespace.run_helm("install", "clusterId=2026", "storage=1024Gi", *recovery, *others)
+    namespace.run_helm("install", "clusterName=2026", "storage=1024Gi", *recovery, *others)
 
     def list_applications() -> set[str]:
         return {pod["metadata"]["labels"]["app"] for pod in namespace.list_objects("pods")}
@@ -106,7 +106,7 @@ def test_recovery_installs_and_upgrades(tmp_path: Path) -> None:
     assert namespace.list_objects("jobs") == []
 
     with pytest.raises(ValueError, match="has the name `2026`"):
-        namespace.run_helm("upgrade", "clusterId=other")
+        namespace.run_helm("upgrade", "clusterName=other")
     with pytest.raises(ValueError, match="kubectl delete statefulset quiesce --cascade=orphan"):
         namespace.run_helm("upgrade", "storage=2Ti")
     namespace.run_kubectl("delete", "statefulset", "quiesce", "--cascade=orphan")

@@ -155,7 +155,7 @@ def test_salvaged_cluster_begins_an_archive_of_its_own(archived: Cluster) -> Non
         timeout_s=200,
     )
     assert answer.code == 0, answer.error
-    del node.arguments[(first := node.arguments.index("--cluster-id")) : first + 4]
+    del node.arguments[(first := node.arguments.index("--cluster-name")) : first + 4]
     node.start()
     # Until the coordinator has changed to the new cluster, its report has no cluster id, and the old window.
     wait_for_report(

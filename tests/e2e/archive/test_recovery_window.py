@@ -114,16 +114,16 @@ def test_trial_restore_is_named_and_never_chosen_silently(tmp_path: Path) -> Non
             shop.insert("b")
             trial.run("policies", "resume", CONTINUOUS_POLICY)
             trial.wait_for_status(lambda status: status["archive"]["window"])
-            status = shop.wait_for_conditions("warning other-history")
+            status = shop.wait_for_conditions("warning other-lineage")
             assert paused["cluster_id"] in str(status["conditions"])
-            shop.run("snapshots", "new-history", "--yes")
+            shop.run("snapshots", "new-lineage", "--yes")
             shop.wait_for_conditions()
             shop.cluster.kill()
             trial.insert("x")
     for source in (["latest"], ["--at", "end"]):
         refused(shop.restore(*source), errors.SeveralClusters, status["cluster_id"], paused["cluster_id"])
     assert (
-        shop.read_tags("--at", "end", "--repository", shop.address, "--cluster-id", f"id:{status['cluster_id']}")
+        shop.read_tags("--at", "end", "--repository", shop.address, "--source-cluster", f"id:{status['cluster_id']}")
         == "ab"
     )
 
@@ -152,7 +152,7 @@ def test_lost_file_of_a_summarized_group_raises_an_alarm_and_starts_a_snapshot(
         status = shop.wait_for_status(lambda status: "change files 0 to" in str(status["archive"]["gaps"]))
         assert all(gap["start"] < gap["end"] for gap in status["archive"]["gaps"])
         shop.wait_for_conditions("warning archive-gap")
-        shop.run("snapshots", "new-history", "--yes")
+        shop.run("snapshots", "new-lineage", "--yes")
         shop.wait_for_conditions()
 
 
@@ -240,10 +240,10 @@ def test_disks_that_were_set_back_stop_backups_until_a_new_history_begins(
             with contextlib.suppress(ProcessLookupError):
                 os.kill(archiver, signal.SIGCONT)
         else:
-            refused(shop.try_run("backup"), errors.ArchiveDiverged, "new-history")
+            refused(shop.try_run("backup"), errors.ArchiveDiverged, "new-lineage")
         shop.wait_for_conditions("error archive-diverged")
         assert shop.read_tags("--at", "end", "--repository", shop.address) == "ab"
-        shop.run("snapshots", "new-history", "--yes")
+        shop.run("snapshots", "new-lineage", "--yes")
         status = shop.wait_for_status(lambda status: status["archive"]["earlier"] and status["archive"]["window"])
         shop.insert("y")
         shop.wait_for_conditions()

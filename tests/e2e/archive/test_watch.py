@@ -88,9 +88,9 @@ def test_scan_then_watch_loses_nothing_under_drains_and_kills(tmp_path: Path) ->
 
             # The watch runs on one of them.
             for node_id, node in cluster.nodes.items():
-                lease = client.admin.drain(node_id, owner="test", reason="test", ttl_ms=600_000)
+                lease = client.admin.acquire_lease(node_id, owner="test", reason="test", ttl_ms=600_000)
                 wait_for_events()
-                client.admin.undrain(lease.epoch)
+                client.admin.release_lease(lease.epoch)
                 node.kill()
                 wait_for_events()
                 node.start()

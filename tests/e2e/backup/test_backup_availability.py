@@ -427,7 +427,7 @@ def test_drain_stays_soft_if_the_node_stops_and_the_lease_moves(cluster: Cluster
         first = backup.job.node_id
         [second] = followers - {first}
         with pytest.raises(LeaseInUse):
-            client.admin.drain(second, "operator", "new disk", 60_000)
+            client.admin.acquire_lease(second, "operator", "new disk", 60_000)
         read = reads_of_one_node(stack, cluster.members[second], client)
         with repeating({"second": read}):
             assert cluster.nodes[first].stop() == 0
@@ -441,16 +441,16 @@ def test_drained_leader_serves_and_only_operator_drain_rejects(cluster: Cluster)
     with cluster.client() as client, contextlib.ExitStack() as stack:
         read = reads_of_one_node(stack, cluster.members[node], client)
         with repeating({"leader": read}):
-            lease = client.admin.drain(node, "test", "a soft drain of the leader", 60_000, soft=True)
+            lease = client.admin.acquire_lease(node, "test", "a soft drain of the leader", 60_000, soft=True)
             until(lambda: cluster.leader() not in (0, node), 20, "another node leads")
             read()
-            client.admin.undrain(lease.epoch)
+            client.admin.release_lease(lease.epoch)
             cluster.wait_until_serving()
 
-        lease = client.admin.drain(node, "operator", "new disk", 60_000)
+        lease = client.admin.acquire_lease(node, "operator", "new disk", 60_000)
         until(lambda: client.admin.status(node).serving == SERVING_STATE_DRAINED, 10, "drained")
         with pytest.raises(grpc.RpcError) as refused:
             read()
         assert isinstance(from_rpc_error(refused.value, addresses=""), OutOfService)
-        client.admin.undrain(lease.epoch)
+        client.admin.release_lease(lease.epoch)
     cluster.wait_until_serving()

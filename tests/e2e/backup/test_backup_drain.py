@@ -63,7 +63,7 @@ def test_no_client_fails_and_manifest_records_the_drain(cluster: Cluster) -> Non
         assert set(answered) == {100}
         assert writer.acknowledged
         writer.check(contents(client))
-    steps = [step for step in dict.fromkeys(progress.job.step for progress in backup.seen) if step != "transfer"]
+    steps = [step for step in dict.fromkeys(progress.job.step for progress in backup.seen) if step != "leadership"]
     assert steps[-9:] == ["drain", "propose", "checkpoint", "snapshot", "fence", "publish", "release", "return", "done"]
     assert job.node_id != cluster.leader()
     with cluster.backups() as backups, cluster.snapshots() as snapshots:
@@ -83,7 +83,7 @@ def test_no_client_fails_and_manifest_records_the_drain(cluster: Cluster) -> Non
     times = [state["at_ms"] for state in impact["states"]]
     assert times == sorted(times)
     with cluster.client() as client:
-        history = client.admin.status(job.node_id).history
+        history = client.admin.status(job.node_id).state_changes
     assert [change.state for change in history][-2:] == [
         node_pb2.SERVING_STATE_CATCHING_UP,
         node_pb2.SERVING_STATE_SERVING,
@@ -98,7 +98,7 @@ def test_next_backup_uses_another_replica_and_requested_leader_steps_down(cluste
     third = Backup(cluster, node_id=leader).end()
     assert third.state == backup_pb2.JOB_STATE_SUCCEEDED
     assert third.node_id == leader
-    assert any(event.step == "transfer" or "leads" in event.text for event in third.events)
+    assert any(event.step == "leadership" or "leads" in event.text for event in third.events)
 
 
 def test_excluded_node_is_backed_up_only_on_request(cluster: Cluster) -> None:
@@ -116,7 +116,7 @@ def test_excluded_node_is_backed_up_only_on_request(cluster: Cluster) -> None:
     assert found["node_id"] == other if leader != other else found["node_id"] != alone
     last = found["candidates"][-1]
     assert (last["node_id"], last["eligible"]) == (alone, False)
-    assert "nobackup" in last["why"]
+    assert "nobackup" in last["reason"]
     lines = quiesce(*preview, "--node", str(alone)).output.splitlines()
     assert lines[1].split()[:2] == [str(alone), "used"]
     with cluster.backups() as backups:

@@ -27,7 +27,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 def test_writes_continue_with_one_node_drained_and_another_dead(cluster: Cluster, people: Client) -> None:
     drained, dead = cluster.followers()
-    lease = people.admin.drain(drained, "a test", "to be short of one", 600_000)
+    lease = people.admin.acquire_lease(drained, "a test", "to be short of one", 600_000)
     until(lambda: _serving(cluster, drained) == node_pb2.SERVING_STATE_DRAINED, 10, "the node drained")
     with cluster.backups() as backups, pytest.raises((LeaseInUse, ClusterDegraded)):
         list(backups.create())
@@ -36,7 +36,7 @@ def test_writes_continue_with_one_node_drained_and_another_dead(cluster: Cluster
         people.write(DATABASE, [create(person(number), class_name="Person")])
     with cluster.backups() as backups, pytest.raises((LeaseInUse, ClusterDegraded)):
         list(backups.create())
-    people.admin.undrain(lease.epoch)
+    people.admin.release_lease(lease.epoch)
     until(lambda: _serving(cluster, drained) == node_pb2.SERVING_STATE_SERVING, 10, "the node back in rotation")
     with cluster.backups() as backups, pytest.raises(ClusterDegraded):
         list(backups.create(drain=backup_pb2.DRAIN_ALWAYS))
@@ -48,25 +48,25 @@ def test_writes_continue_with_one_node_drained_and_another_dead(cluster: Cluster
 @pytest.mark.promise("P4", fault="the leader is killed while another node is drained")
 def test_writes_continue_if_leader_dies_while_another_node_is_drained(cluster: Cluster, people: Client) -> None:
     leader, drained = cluster.leader(), cluster.followers()[0]
-    lease = people.admin.drain(drained, "a test", "to be short of one", 600_000)
+    lease = people.admin.acquire_lease(drained, "a test", "to be short of one", 600_000)
     until(lambda: _serving(cluster, drained) == node_pb2.SERVING_STATE_DRAINED, 10, "the node drained")
     cluster.nodes[leader].kill()
     for number in range(20):
         people.write(DATABASE, [create(person(number), class_name="Person")])
     assert len(contents(people)) == 20
     until(lambda: cluster.leader() not in (leader, drained), 20, "the third node leads")
-    people.admin.undrain(lease.epoch)
+    people.admin.release_lease(lease.epoch)
     cluster.start()
 
 
 @pytest.mark.long
 def test_lease_of_dead_owner_expires(cluster: Cluster, people: Client) -> None:
     drained = cluster.followers()[0]
-    before_ms = people.admin.status(drained).history[-1].at_ms
-    people.admin.drain(drained, "a test", "and then forgotten", 3_000)
+    before_ms = people.admin.status(drained).state_changes[-1].at_ms
+    people.admin.acquire_lease(drained, "a test", "and then forgotten", 3_000)
 
     def states() -> list[int]:
-        return [change.state for change in people.admin.status(drained).history if change.at_ms > before_ms]
+        return [change.state for change in people.admin.status(drained).state_changes if change.at_ms > before_ms]
 
     until(lambda: states()[-1:] == [node_pb2.SERVING_STATE_SERVING], 10, "the lease ended")
     assert node_pb2.SERVING_STATE_DRAINED in states()
@@ -92,7 +92,7 @@ def test_a_cluster_with_a_dead_node_is_backed_up_also_on_schedule(
         until(lambda: backups.list()[0].policy == "often" and backups.list()[0].ended_ms, 60, "the scheduled backup")
         assert (backups.list()[0].state, backups.list()[0].drained) == (backup_pb2.JOB_STATE_SUCCEEDED, False)
     with cluster.client() as client:
-        states = client.admin.status(cluster.members[job.node_id]).history
+        states = client.admin.status(cluster.members[job.node_id]).state_changes
         assert states[-1].state == node_pb2.SERVING_STATE_SERVING
         assert states[-1].at_ms < job.started_ms, "it served all the time"
     cluster.nodes[dead].start()

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from quiesce import Client
-from quiesce.errors import ChecksumMismatch, HistoryConflict
+from quiesce.errors import ChecksumMismatch, LineageConflict
 from quiesce.records import create, delete, update
 from quiesce_core.repository import open_repository
 from scripts.harness.cli import Answer, quiesce
@@ -63,7 +63,7 @@ def test_backup_is_correct_despite_bug_in_stamps_or_base(tmp_path: Path, bug: Ca
         answer, job = backup(cluster)
         assert answer.code == 0, answer.error
         assert job["confirmed_nodes"] == [1, 2, 3]
-        assert f"database `{DATABASE}`" in job["reread_why"]
+        assert f"database `{DATABASE}`" in job["reread_reason"]
         assert sum("read all records again" in event["text"] for event in job["events"]) == 1
         assert restored_contents(cluster, job["snapshot_id"]) == contents(client)
 
@@ -102,11 +102,11 @@ def test_rolled_back_directory_gives_correct_snapshot(tmp_path: Path) -> None:
             for number in range(10_000, 10_200):
                 add_people(client, number, 1)
             answer, job = backup(cluster)
-            if answer.code == HistoryConflict.exit_code:
+            if answer.code == LineageConflict.exit_code:
                 # The id stays the same, so the old snapshot remains a possible base.
-                confirmed = quiesce("snapshots", "new-history", "--yes", "--coordinator", cluster.coordinator_address)
+                confirmed = quiesce("snapshots", "new-lineage", "--yes", "--coordinator", cluster.coordinator_address)
                 assert confirmed.code == 0, confirmed.error
                 answer, job = backup(cluster)
             assert answer.code == 0, answer.error
-            assert job["reread_why"]
+            assert job["reread_reason"]
             assert restored_contents(cluster, job["snapshot_id"]) == contents(client)

@@ -42,9 +42,9 @@ def test_snapshots_have_calendar_times_while_log_time_is_ahead(tmp_path: Path) -
         manifest = open_repository(cluster.repository).read_manifest(last.job.snapshot_id)
         assert before_ms <= manifest.log_position.time_ms <= clock_ms()
 
-        client.admin.drain(1, "test", "a test", 60_000, keep_serving=True)
+        client.admin.acquire_lease(1, "test", "a test", 60_000, keep_serving=True)
         with pytest.raises(LeaseInUse) as refused:
-            client.admin.drain(1, "test", "a test", 60_000, keep_serving=True)
+            client.admin.acquire_lease(1, "test", "a test", 60_000, keep_serving=True)
         assert int(refused.value.fields["expires_ms"]) <= clock_ms() + 60_000
 
         doctor = quiesce("doctor", "--cluster", cluster.addresses, "--coordinator", cluster.coordinator_address)

@@ -66,7 +66,7 @@ def test_every_voter_keeps_its_checkpoint_as_long_as_the_lease(cluster: Cluster,
     write_people(people, 200)
     open_repository(str(cluster.repository), create=True)
     admin, out = people.admin, cluster.followers()[0]
-    lease = admin.drain(out, "test", "a test", 600_000)
+    lease = admin.acquire_lease(out, "test", "a test", 600_000)
 
     def epochs() -> list[list[int] | None]:
         found = [cluster.status(node, people) for node in cluster.members]
@@ -90,7 +90,7 @@ def test_every_voter_keeps_its_checkpoint_as_long_as_the_lease(cluster: Cluster,
     slow = verify_pb2.ComputeContentIdRequest(epoch=lease.epoch, rate_limit=10)
     answers = admin.compute_content_id(leader, slow)
     next(answers)
-    admin.undrain(lease.epoch)
+    admin.release_lease(lease.epoch)
     with pytest.raises(LeaseLost):
         list(answers)
     until(lambda: epochs() == [[]] * 3, 20, "no checkpoint any more")

@@ -18,7 +18,7 @@ import grpc
 import pytest
 
 from quiesce import AsyncClient
-from quiesce.limits import HTTP_TRANSFERS
+from quiesce.limits import HTTP_IMPORTS_EXPORTS
 from quiesce.rpc import from_rpc_error
 from quiesce.rpc.credentials import Metadata
 from quiesce.v1 import access_pb2, query_pb2_grpc
@@ -270,7 +270,7 @@ def test_exports_of_disconnected_clients_release_their_slots(web: Web, cluster: 
         # The content cannot be compressed, and is too large for the buffers between server and client.
         for _ in range(8):
             client.command("large", "INSERT INTO Blob SET data = :data", data=os.urandom(4 << 20))
-    for _ in range(HTTP_TRANSFERS + 1):
+    for _ in range(HTTP_IMPORTS_EXPORTS + 1):
         connection = http.client.HTTPConnection("127.0.0.1", web.port, timeout=60)
         connection.request("GET", "/export/large", headers=HEADERS)
         assert connection.getresponse().read(10)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from quiesce import Client
-from quiesce.errors import DiskFull, DiskOutOfSpace, QuiesceError
+from quiesce.errors import DiskFull, NoSpaceOnDevice, QuiesceError
 from quiesce.records import create
 from quiesce.v1 import node_pb2
 from scripts.harness.cli import quiesce
@@ -89,7 +89,7 @@ def test_writes_resume_after_disks_fill_singly_and_together(cluster: Cluster, pe
         assert f"Node {follower} has a full disk" in quiesce("nodes", "--cluster", cluster.addresses).error
         status = cluster.status(follower, asking)
         assert status is not None
-        assert any("disk is full" in change.reason for change in status.history)
+        assert any("disk is full" in change.reason for change in status.state_changes)
         make_room(cluster, follower)
         until(lambda: not disk(cluster, follower, asking).full, 30, "the follower has room")
         cluster.wait_until_serving()
@@ -149,7 +149,7 @@ def test_node_exits_on_externally_filled_disk_and_resumes_with_free_space(cluste
     daemon = cluster.nodes[node]
     until(lambda: daemon.exit_code is not None or "disk full" in daemon.tail(200), 30, "the node notices")
     if daemon.exit_code is not None:
-        assert daemon.failure is DiskOutOfSpace, daemon.tail()
+        assert daemon.failure is NoSpaceOnDevice, daemon.tail()
         assert "waits until there is enough free space" in daemon.tail()
     daemon.kill()
     # Without its ballast file, it has nothing to remove.

@@ -11,7 +11,7 @@ from google.rpc import error_details_pb2
 from grpc_status import rpc_status
 
 from nodes.service.requests import CLUSTER_ID_KEY
-from quiesce.errors import DatabaseExists, DeadlineExceeded, NotLeader, Overloaded, ScanStalled, WrongCluster
+from quiesce.errors import DatabaseExists, DeadlineExceeded, NodeOverloaded, NotLeader, ScanStalled, WrongCluster
 from quiesce.rpc import from_rpc_error
 from quiesce.v1 import database_pb2, node_pb2, record_pb2
 from scripts.harness.cluster import STABLE_LEADER, Cluster
@@ -162,14 +162,14 @@ async def test_excess_scan_is_rejected_and_idle_scans_expire(nodes):
     with pytest.raises(grpc.aio.AioRpcError) as failed:
         await one_more.read()
     assert failed.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-    assert isinstance(from_rpc_error(failed.value, addresses="-"), Overloaded)
+    assert isinstance(from_rpc_error(failed.value, addresses="-"), NodeOverloaded)
     retry = error_details_pb2.RetryInfo()
     assert any(detail.Unpack(retry) for detail in rpc_status.from_call(failed.value).details)
     assert retry.retry_delay.ToMilliseconds() > 0
 
     # Scans that their clients do not read end long before their deadlines. Then new scans are accepted.
     async def room():
-        with contextlib.suppress(Overloaded):
+        with contextlib.suppress(NodeOverloaded):
             return await collected(leader.records.Scan(request, timeout=30))
         return None
 

@@ -96,7 +96,7 @@ def test_degraded_cluster_and_lost_node_refuse_unsafe_changes(cluster: Cluster) 
     assert members(cluster) == before
     # Its directory is lost: it has forgotten for whom it voted, and must not come back under its id.
     kept = cluster.data(lost).rename(cluster.directory / "kept")
-    at = arguments.index("--cluster-id")
+    at = arguments.index("--cluster-name")
     cluster.nodes[lost].arguments = [*arguments[:at], *arguments[at + 4 :], "--join", cluster.members[other]]
     cluster.nodes[lost].start()
     assert cluster.nodes[lost].wait_for_failure() is errors.NodeIdTaken

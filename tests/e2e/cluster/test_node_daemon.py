@@ -82,12 +82,12 @@ async def get(node, name, ids, **metadata):
 
 
 def drain(node_id, ttl_ms=30_000):
-    return node_pb2.DrainRequest(node_id=node_id, owner="test", reason="a test", ttl_ms=ttl_ms)
+    return node_pb2.AcquireLeaseRequest(node_id=node_id, owner="test", reason="a test", ttl_ms=ttl_ms)
 
 
 async def give_back(nodes, epoch):
     leader = nodes[await leader_of(nodes)]
-    await typed(leader.node.Undrain(node_pb2.UndrainRequest(epoch=epoch), timeout=10))
+    await typed(leader.node.ReleaseLease(node_pb2.ReleaseLeaseRequest(epoch=epoch), timeout=10))
 
 
 async def test_all_nodes_read_and_only_leader_writes(nodes):
@@ -127,10 +127,10 @@ async def test_drained_node_redirects_reads_and_catches_up(nodes):
     leader = nodes[leader_id]
     out_id = next(node_id for node_id in nodes if node_id != leader_id)
     out = nodes[out_id]
-    lease = await typed(leader.node.Drain(drain(out_id), timeout=10))
+    lease = await typed(leader.node.AcquireLease(drain(out_id), timeout=10))
     status = await out.is_in(DRAINED)
     assert status.lease.epoch == lease.epoch
-    assert [change.state for change in status.history][-2:] == [OUT[0], OUT[1]]
+    assert [change.state for change in status.state_changes][-2:] == [OUT[0], OUT[1]]
 
     with pytest.raises(OutOfService) as refused:
         await get(out, "drained", [])
@@ -144,12 +144,12 @@ async def test_drained_node_redirects_reads_and_catches_up(nodes):
             assert answer.status == serving, service
 
     other_id = next(node_id for node_id in nodes if node_id not in (leader_id, out_id))
-    assert isinstance(await refusal(leader.node.Drain(drain(other_id), timeout=10)), LeaseInUse)
-    assert isinstance(await refusal(leader.node.Drain(drain(9), timeout=10)), UnknownNode)
-    assert isinstance(await refusal(out.node.Drain(drain(other_id), timeout=10)), NotLeader)
+    assert isinstance(await refusal(leader.node.AcquireLease(drain(other_id), timeout=10)), LeaseInUse)
+    assert isinstance(await refusal(leader.node.AcquireLease(drain(9), timeout=10)), UnknownNode)
+    assert isinstance(await refusal(out.node.AcquireLease(drain(other_id), timeout=10)), NotLeader)
 
     renewed = await typed(
-        leader.node.RenewDrain(node_pb2.RenewDrainRequest(epoch=lease.epoch, ttl_ms=40_000), timeout=10)
+        leader.node.RenewLease(node_pb2.RenewLeaseRequest(epoch=lease.epoch, ttl_ms=40_000), timeout=10)
     )
     assert renewed.expires_ms > lease.expires_ms
     ids = await put(leader, "drained", b"meanwhile")
@@ -158,8 +158,8 @@ async def test_drained_node_redirects_reads_and_catches_up(nodes):
     await give_back(nodes, lease.epoch)
     await out.is_in(SERVING)
     assert await get(out, "drained", ids) == [b"meanwhile"]
-    again = node_pb2.RenewDrainRequest(epoch=lease.epoch, ttl_ms=40_000)
-    assert isinstance(await refusal(leader.node.RenewDrain(again, timeout=10)), LeaseLost)
+    again = node_pb2.RenewLeaseRequest(epoch=lease.epoch, ttl_ms=40_000)
+    assert isinstance(await refusal(leader.node.RenewLease(again, timeout=10)), LeaseLost)
     checkpoint = node_pb2.CheckpointRequest(epoch=lease.epoch)
     assert isinstance(await refusal(leader.node.Checkpoint(checkpoint, timeout=10)), LeaseLost)
 
@@ -172,7 +172,7 @@ async def test_snapshot_uses_only_checkpoint_of_lease(nodes, cluster):
     out = nodes[out_id]
     open_repository(cluster.repository, create=True)
     await put(leader, "snap", *[b"before"] * 10)
-    lease = await typed(leader.node.Drain(drain(out_id), timeout=10))
+    lease = await typed(leader.node.AcquireLease(drain(out_id), timeout=10))
     await out.is_in(DRAINED)
     request = node_pb2.TakeSnapshotRequest(epoch=lease.epoch, snapshot_id="s-1", repository=str(cluster.repository))
     with pytest.raises(NoCheckpoint):
@@ -208,7 +208,7 @@ async def count(out_id, nodes, name, *, before):
 async def test_drained_leader_transfers_leadership_and_writes_continue(nodes):
     await database(nodes, "handover")
     leader_id = await leader_of(nodes)
-    lease = await typed(nodes[leader_id].node.Drain(drain(leader_id), timeout=10))
+    lease = await typed(nodes[leader_id].node.AcquireLease(drain(leader_id), timeout=10))
     others = {node_id: node for node_id, node in nodes.items() if node_id != leader_id}
     successor = await leader_of(others)
     await put(nodes[successor], "handover", b"x")
@@ -223,7 +223,7 @@ async def test_unrenewed_lease_expires_without_writes(nodes):
     out = next(node for node_id, node in nodes.items() if node_id != leader_id)
     out_id = next(node_id for node_id in nodes if node_id != leader_id)
     began = time.monotonic()
-    await typed(nodes[leader_id].node.Drain(drain(out_id, ttl_ms=5_000), timeout=10))
+    await typed(nodes[leader_id].node.AcquireLease(drain(out_id, ttl_ms=5_000), timeout=10))
     await out.is_in(*OUT)
     await out.is_in(SERVING)
     assert time.monotonic() - began > 4.5
@@ -238,7 +238,7 @@ async def test_long_scan_is_aborted_and_does_not_block_drain(nodes):
         await put(nodes[leader_id], "long", *[bytes(1 << 20)] * 8)
     scan = nodes[out_id].records.Scan(record_pb2.ScanRequest(database="long", whole_database=True), timeout=60)
     await scan.read()
-    lease = await typed(nodes[leader_id].node.Drain(drain(out_id), timeout=10))
+    lease = await typed(nodes[leader_id].node.AcquireLease(drain(out_id), timeout=10))
     await nodes[out_id].is_in(node_pb2.SERVING_STATE_DRAINING)
     await nodes[out_id].is_in(DRAINED)
     with pytest.raises(OutOfService):
@@ -253,7 +253,7 @@ async def test_writes_continue_with_one_node_drained_and_another_dead(nodes, clu
     await database(nodes, "weaker")
     leader_id = await leader_of(nodes)
     out_id, dead_id = (node_id for node_id in nodes if node_id != leader_id)
-    lease = await typed(nodes[leader_id].node.Drain(drain(out_id, ttl_ms=60_000), timeout=10))
+    lease = await typed(nodes[leader_id].node.AcquireLease(drain(out_id, ttl_ms=60_000), timeout=10))
     await nodes[out_id].is_in(DRAINED)
     cluster.nodes[dead_id].kill()
     ids = await put(nodes[leader_id], "weaker", *[b"y"] * 10)
@@ -267,7 +267,7 @@ async def test_writes_continue_with_one_node_drained_and_another_dead(nodes, clu
 
     await async_until(noticed, 10, "the leader notices the dead node")
     for node_id in nodes:
-        error = await refusal(nodes[leader_id].node.Drain(drain(node_id), timeout=10))
+        error = await refusal(nodes[leader_id].node.AcquireLease(drain(node_id), timeout=10))
         assert isinstance(error, ClusterDegraded)
         assert f"node {dead_id}" in str(error)
 
@@ -275,14 +275,14 @@ async def test_writes_continue_with_one_node_drained_and_another_dead(nodes, clu
 async def test_a_node_killed_while_it_is_drained_returns_to_service_by_itself(nodes, cluster):
     leader_id = await leader_of(nodes)
     out_id = next(node_id for node_id in nodes if node_id != leader_id)
-    await typed(nodes[leader_id].node.Drain(drain(out_id, ttl_ms=12_000), timeout=10))
+    await typed(nodes[leader_id].node.AcquireLease(drain(out_id, ttl_ms=12_000), timeout=10))
     await nodes[out_id].is_in(DRAINED)
     cluster.nodes[out_id].kill()
     cluster.nodes[out_id].start()
     status = await nodes[out_id].is_in(*OUT, SERVING)
     assert status.serving in OUT
     status = await nodes[out_id].is_in(SERVING)
-    assert SERVING not in [change.state for change in status.history][:-1]
+    assert SERVING not in [change.state for change in status.state_changes][:-1]
 
 
 async def test_sigterm_transfers_leadership_and_exits_with_0(nodes, cluster):

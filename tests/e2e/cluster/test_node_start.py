@@ -35,7 +35,7 @@ class Starter:
         self, *arguments: str, node_id: int = 1, data: Path | None = None, new: bool = True, alone: bool = False
     ) -> Daemon:
         members = [f"{node}={address}" for node, address in self.members.items() if not alone or node == node_id]
-        identity = [f"--members={','.join(members)}", "--cluster-id=x"] if new else []
+        identity = [f"--members={','.join(members)}", "--cluster-name=x"] if new else []
         place = [f"--node-id={node_id}", f"--data={data or self.data}", f"--listen=127.0.0.1:{self.port}"]
         daemon = Daemon(["node", *place, *identity, *arguments], self._directory / f"{len(self.daemons)}.log")
         self.daemons.append(daemon)
@@ -94,7 +94,7 @@ def test_data_directory_is_locked_and_keeps_its_identity(start, tmp_path):
     other = start(node_id=2)
     assert other.wait_for_failure() is InvalidConfiguration
     assert "belongs to node 1" in other.tail()
-    other = start("--cluster-id=y")
+    other = start("--cluster-name=y")
     assert other.wait_for_failure() is InvalidConfiguration
     assert "belongs to cluster x" in other.tail()
     assert start(new=False, data=tmp_path / "data").running

@@ -852,7 +852,7 @@ def make_folder_unreadable(site: Production) -> Case:
     folder.unlink()
 
 
-@provokes(ConditionKind.OTHER_HISTORY, "default", runs_last=True)
+@provokes(ConditionKind.OTHER_LINEAGE, "default", runs_last=True)
 def back_up_trial_restore(site: Production) -> Case:
     trial = Production(site.operator / "trial", site.s3, site.offsite_s3)
     try:

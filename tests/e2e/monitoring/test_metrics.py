@@ -72,7 +72,7 @@ def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path
             assert ("raft_member_lag_entries" in shown) is (node == leader)
         away = cluster.followers()[0]
         with cluster.client() as client:
-            client.admin.drain(away, "test", "a test", 60_000)
+            client.admin.acquire_lease(away, "test", "a test", 60_000)
         address = cluster.metrics[cluster.members[away]]
         until(lambda: value(address, "node_state", "drained") == 1, 20, "the drained node's state")
         assert (value(address, "node_drained"), value(address, "node_serving")) == (1, 0)
@@ -85,7 +85,7 @@ def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path
 
 def test_invalid_or_used_metrics_address_is_refused(tmp_path: Path) -> None:
     node = ("node", "--node-id", "1", "--data", str(tmp_path / "n"), "--metrics", "nowhere")
-    answer = quiesce(*node, "--members", "1=127.0.0.1:7999", "--cluster-id", "metrics")
+    answer = quiesce(*node, "--members", "1=127.0.0.1:7999", "--cluster-name", "metrics")
     assert answer.failure is InvalidConfiguration
     assert "metrics" in answer.error
     with Cluster(tmp_path / "taken", size=1) as cluster:

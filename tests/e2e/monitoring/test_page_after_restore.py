@@ -55,6 +55,6 @@ def test_page_offers_the_archive_of_the_lost_cluster(tmp_path: Path) -> None:
         shop.run("policies", "update", CONTINUOUS_POLICY, "--copy-to", "offsite")
         shop.run("policies", "resume", CONTINUOUS_POLICY)
         expect(headline).to_have_attribute("data-level", "good")
-        for name in ("offsite", "default, earlier history"):
+        for name in ("offsite", "default, earlier timeline"):
             expect(page.get_by_role("row", name=name).locator("time")).to_have_count(2)
         page.screenshot(path=tmp_path / "resumed.png", full_page=True)

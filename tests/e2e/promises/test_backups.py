@@ -89,13 +89,13 @@ def test_drained_replica_still_votes_and_no_second_is_drained(
     site: Production, application: Client, database: str
 ) -> None:
     with site.client() as operator:
-        lease = operator.admin.drain(1, "a test", "to be short of one", 600_000)
+        lease = operator.admin.acquire_lease(1, "a test", "to be short of one", 600_000)
         until(lambda: (status := site.status(1, operator)) and status.serving == SERVING_STATE_DRAINED)
         with pytest.raises((errors.LeaseInUse, errors.ClusterDegraded)):
-            operator.admin.drain(2, "another test", "to be short of two", 600_000)
+            operator.admin.acquire_lease(2, "another test", "to be short of two", 600_000)
         site.nodes[2].kill()
         add_people(application, database, range(20, 30))
-        operator.admin.undrain(lease.epoch)
+        operator.admin.release_lease(lease.epoch)
     until(serving(site, 1))
 
     job, _ = back_up(site)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from quiesce import Recoveries, create
-from quiesce.errors import HistoryConflict, PartOfOtherDatabase, SeveralClusters, WrongCluster
+from quiesce.errors import LineageConflict, PartOfOtherDatabase, SeveralClusters, WrongCluster
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.targets import find_snapshot
 from scripts.harness.cli import quiesce
@@ -80,9 +80,9 @@ def test_an_empty_cluster_with_the_same_name_backs_up_only_after_a_confirmation(
         cluster.start()
         with pytest.raises(WrongCluster):
             old_client.list_databases()
-        with pytest.raises(HistoryConflict, match=old) as refusal:
+        with pytest.raises(LineageConflict, match=old) as refusal:
             back_up(cluster)
-        [remedy] = re.findall(r"`quiesce (snapshots new-history .*?)`", refusal.value.message())
+        [remedy] = re.findall(r"`quiesce (snapshots new-lineage .*?)`", refusal.value.message())
         run(cluster, *shlex.split(remedy), "--yes")
         new = back_up(cluster)
     repository = open_repository(cluster.repository)
@@ -111,7 +111,7 @@ def test_successive_cluster_ids_share_configuration_and_coordinator(tmp_path: Pa
         cluster.start()
         restart_refusing_coordinator(cluster, 1)
         run(cluster, "policies", "create", "nightly", *DAILY, "--keep-last", "1", "--retries", "0")
-        run_policy("new-history")
+        run_policy("new-lineage")
         assert "ALARM" in run(cluster, "policies")
         assert repository.list_snapshot_ids() == {first.snapshot_id}
 
@@ -132,7 +132,7 @@ def test_successive_cluster_ids_share_configuration_and_coordinator(tmp_path: Pa
         second = find_snapshot(repository, "latest")
         assert (second.cluster_name, second.ancestors[0].cluster_id) == (first.cluster_name, first.cluster_id)
         assert "would go" not in run(cluster, "snapshots", "prune", "--policy", "nightly", "--dry-run")
-        run(cluster, "snapshots", "hand-over", "--cluster-id", first.cluster_id[:8], "--yes")
+        run(cluster, "snapshots", "hand-over", "--source-cluster", first.cluster_id[:8], "--yes")
         assert first.snapshot_id in run(cluster, "snapshots", "prune", "--policy", "nightly", "--dry-run")
 
         # Salvaged: the node starts twice with its old configuration.
@@ -166,10 +166,10 @@ def test_rolled_back_cluster_is_rejected_even_after_its_log_grows(tmp_path: Path
         cluster.start()
         for number in range(40):
             write(cluster, f"later{number}")
-        with pytest.raises(HistoryConflict, match=abandoned):
+        with pytest.raises(LineageConflict, match=abandoned):
             back_up(cluster)
         check_no_part_is_recovered(cluster, abandoned)
-        run(cluster, "snapshots", "new-history", "--yes")
+        run(cluster, "snapshots", "new-lineage", "--yes")
         check_no_part_is_recovered(cluster, abandoned)
         repository = open_repository(cluster.repository)
         current = repository.read_manifest(back_up(cluster))

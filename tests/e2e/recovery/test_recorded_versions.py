@@ -33,7 +33,7 @@ def check_policy_and_new_backup(cluster: Cluster) -> None:
     assert "nightly" in [policy.name for policy in manifest.policies or []]
     assert manifest.ancestors
     assert manifest.records_checksum
-    assert not manifest.reread_why
+    assert not manifest.reread_reason
 
 
 @pytest.mark.parametrize("snapshot_number", [pytest.param(0, marks=pytest.mark.long), 1], ids=["full", "incremental"])

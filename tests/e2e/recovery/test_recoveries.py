@@ -95,19 +95,19 @@ def test_whole_database_comes_back_while_others_serve(production: Production) ->
 
 def check_rights(site: Production, client: Client, foreign_job_id: str) -> None:
     with connect_as(site, "backups", "--role", "backup") as recoveries, pytest.raises(NotAllowed, match="restore"):
-        list(recoveries.run("latest", "orders", target="copy"))
+        list(recoveries.run("latest", "orders", target_database="copy"))
     limited = ("--role", "operator", "--database", "people", "--database", "copy")
     with connect_as(site, "olga", *limited) as recoveries:
         for database, target in (("orders", "copy"), ("people", "orders"), ("people", "system")):
             with pytest.raises(NotAllowed, match="in database"):
-                list(recoveries.run("latest", database, target=target, replace=True))
+                list(recoveries.run("latest", database, target_database=target, replace=True))
         with pytest.raises(NotAllowed, match="read"):
             list(recoveries.run("latest", "people", where="name = 'Ada'", dry_run=True))
         with pytest.raises(InvalidRequest, match="whole"):
             list(recoveries.run("latest", "people", classes=["Person"], replace=True))
         with pytest.raises(UnknownJob):
             recoveries.cancel(foreign_job_id)
-        job = list(recoveries.run("latest", "people", target="copy"))[-1].recovery
+        job = list(recoveries.run("latest", "people", target_database="copy"))[-1].recovery
         assert (job.state, job.user) == (RECOVERY_STATE_SUCCEEDED, "olga")
         assert recoveries.list() == [job]
     with pytest.raises(NotAllowed, match="coordinate"):

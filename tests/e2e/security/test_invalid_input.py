@@ -171,7 +171,7 @@ def test_a_port_in_use(tmp_path: Path) -> None:
             "1",
             "--data",
             str(tmp_path / "data"),
-            "--cluster-id",
+            "--cluster-name",
             "c",
             "--members",
             f"1={address}",

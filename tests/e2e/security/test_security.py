@@ -33,7 +33,7 @@ OF_COORDINATOR = (
     "Retention",
     "Drills",
     "Recoveries",
-    "Transfers",
+    "OrientDbFiles",
     "Conditions",
 )
 

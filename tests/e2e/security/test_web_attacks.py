@@ -22,7 +22,7 @@ from hypothesis import strategies as st
 from playwright.sync_api import sync_playwright
 
 from quiesce.errors import QuiesceError
-from quiesce.limits import HTTP_CONNECTIONS, HTTP_TRANSFERS
+from quiesce.limits import HTTP_CONNECTIONS, HTTP_IMPORTS_EXPORTS
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_DEVELOPER, ROLE_READER
 from quiesce.v1.audit_pb2 import AUDIT_CHAIN_CALLS, AuditEntry
 from quiesce.v1.query_pb2 import SelectRequest
@@ -200,7 +200,7 @@ def test_uploads_need_the_right_and_leave_room_for_the_administrator(site: Attac
         )
         assert b"lacks the right schema" in refused.read()
         assert site.ask("GET", "/connect/mine", Authorization=format_basic("dev"))[0] == 204
-        for _ in range(2 * HTTP_TRANSFERS):
+        for _ in range(2 * HTTP_IMPORTS_EXPORTS):
             attack.callback(site.begin_upload("/import/mine", 9, Authorization=format_basic("dev")).close)
         assert site.ask("POST", "/database/imported/plocal", Authorization=format_basic("root"))[0] == 200
         export = (EXAMPLES / "all-types-3.2.34.json.gz").read_bytes()

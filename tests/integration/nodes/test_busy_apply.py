@@ -32,7 +32,7 @@ async def run_node(
     monkeypatch.setattr(daemon, "schedule_forced_exit", lambda: None)
     settings = {"node_id": 1, "data": directory, "listen": address, "members": f"1={address}", "disk_ballast": 0}
     running = asyncio.create_task(
-        daemon.run_daemon(parse_node_config(settings | {"cluster_id": "c1", "insecure": True}))
+        daemon.run_daemon(parse_node_config(settings | {"cluster_name": "c1", "insecure": True}))
     )
     try:
         await async_until(lambda: running.done() or monitor.is_ready())

@@ -11,7 +11,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from quiesce.errors import DeadlineExceeded, NotLeading, QuiesceError, Unavailable
+from quiesce.errors import CoordinatorNotLeader, DeadlineExceeded, QuiesceError, Unavailable
 from quiesce.v1 import backup_pb2, node_pb2
 from quiesce_core.base.failpoints import ENVIRONMENT
 from scripts.harness.cluster import Cluster
@@ -136,7 +136,7 @@ class CrashHarness:
         with self.cluster.backups(timeout_s=5) as backups:
             try:
                 backups.preview()
-            except (Unavailable, NotLeading, DeadlineExceeded):
+            except (Unavailable, CoordinatorNotLeader, DeadlineExceeded):
                 return False
             except QuiesceError:
                 # It says why it would make no backup now.

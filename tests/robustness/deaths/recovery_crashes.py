@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from quiesce import RID, Client, Recoveries, SnapshotRecords
-from quiesce.errors import NotLeading, QuiesceError, RecoveryUnfinished, Scope
+from quiesce.errors import CoordinatorNotLeader, QuiesceError, RecoveryUnfinished, Scope
 from quiesce.limits import BATCH_OPERATIONS
 from quiesce.records import create, delete
 from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING
@@ -87,7 +87,7 @@ class RecoveryCrashes:
             if (contents(client, DATABASE), _list_names(client)) != (damaged, names):
                 raise InvariantViolated(f"a recovery that did not succeed has changed something: {job}")
             return job
-        replaced = job.report.whole.replaced_database
+        replaced = job.report.whole_database.replaced_database
         self._check_recovered(client)
         if _list_names(client) != {*names, replaced} or contents(client, replaced) != damaged:
             raise InvariantViolated(f"the damaged database was not replaced exactly once: {_list_names(client)}")
@@ -228,7 +228,7 @@ class RecoveryCrashes:
         else:
             # On a slow machine, a client may give up before the next coordinator leads.
             lost_coordinator = victim in (COORDINATOR_DIES, COORDINATOR_REPLACED) and seen.scope is Scope.CLUSTER
-            is_right = lost_coordinator or isinstance(seen, NotLeading) or seen.reason() == job.error.reason
+            is_right = lost_coordinator or isinstance(seen, CoordinatorNotLeader) or seen.reason() == job.error.reason
         if not is_right:
             raise InvariantViolated(f"the waiting client got {seen!r}, and the job is {job}")
 

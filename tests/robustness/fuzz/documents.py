@@ -46,7 +46,7 @@ _INDEXES = [(plan, build_key_extractor(plan)) for plan in _PLANS]
 _KEY = keys.RECORD.pack(3, 14, 0)
 _KNOWN = _native.KnownRecords({14: (array("Q", [0]), array("Q", [9]))}, {(14, 3)}, {(14, 4)})
 _MOVED = ClusterIdMapper({4: 21})
-_TEXTS = _native.RecordTexts(separator=b"", apart=[], wanted=None, moved=[(4, 21)], careful=lambda *_: None)
+_TEXTS = _native.RecordTexts(separator=b"", special_ids=[], wanted=None, moved=[(4, 21)], fallback=lambda *_: None)
 
 
 def check(data: bytes) -> None:
@@ -60,7 +60,7 @@ def check(data: bytes) -> None:
     _native.excessive_number(body)
     cleaned_body = _native.remove_invalid_keys(body)
     record = Record(cluster=14, version=1, kind=DOCUMENT, body=body)
-    _, text, _ = _TEXTS.of(ScanResponse(records=[record]).SerializeToString())
+    _, text, _ = _TEXTS.format_scan(ScanResponse(records=[record]).SerializeToString())
     plan, extract_keys = _INDEXES[sum(data[:1]) % len(_INDEXES)]
     value, entries = keys.RECORD_HEADER.pack(1, DOCUMENT) + body, list[tuple[bytes, bytes]]()
     _native.index_keys(plan, SimulatedIterator(Table({_KEY: value}, 0)), None, 9, 1 << 30, lambda *_: [], entries)

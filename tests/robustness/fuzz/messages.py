@@ -20,7 +20,7 @@ from scripts.harness.reference_segments import decode_segment, encode_page
 from tests.support.nodes import raft_messages as raft
 
 _parse_write = admission.make_bounded_parser("/quiesce.v1.Records/Write", WriteRequest.FromString)
-_TEXTS = _native.RecordTexts(separator=b"", apart=[], wanted=None, moved=[], careful=lambda *_: b"")
+_TEXTS = _native.RecordTexts(separator=b"", special_ids=[], wanted=None, moved=[], fallback=lambda *_: b"")
 _PAGE = 3
 
 
@@ -54,7 +54,7 @@ def _count_elements(message: Message) -> int:
 
 def _check_scan_response(data: bytes) -> None:
     try:
-        index, _, counts = _TEXTS.of(data)
+        index, _, counts = _TEXTS.format_scan(data)
         response = ScanResponse.FromString(data)
     except (ValueError, DecodeError):
         return

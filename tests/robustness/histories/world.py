@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from coordinator.backup.lineage import HistoryDecisions
+from coordinator.backup.lineage import LineageDecisions
 from coordinator.retention import pruner
 from coordinator.schedule.policies import RetentionSettings
 from coordinator.state.change_log import has_diverged
@@ -38,7 +38,7 @@ from quiesce_core.repository.repository import list_snapshot_objects
 from quiesce_core.repository.window import compute_window
 from quiesce_core.snapshot import ManifestPosition, build_snapshot_id
 from quiesce_core.snapshot.checksums import RecordTally
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 from scripts.harness.archives import MemoryObjects
 from tests.support.nodes.snapshots import MemoryStore, take_snapshot
 
@@ -240,7 +240,7 @@ class World:
 
     def prune(self) -> None:
         cluster, repository = self._choose_cluster(), self.random.choice(self.sites).repository
-        decisions, constraints = HistoryDecisions(timeline=cluster.timeline_id), pruner.CopyConstraints()
+        decisions, constraints = LineageDecisions(timeline=cluster.timeline_id), pruner.CopyConstraints()
         owner = pruner.SnapshotOwner(
             cluster.lineage.cluster_id, "nightly", RetentionSettings(last=1), decisions, WINDOW_MS
         )
@@ -283,7 +283,7 @@ class World:
                 self.production, self._old_disk = trial, None
 
     def set_back(self) -> None:
-        """Copy the disks of production. The next time, start from that copy, and confirm a new history."""
+        """Copy the disks of production. The next time, start from that copy, and confirm a new lineage."""
         lost, cluster, self._old_disk = self.production, self._old_disk, None
         if cluster is None or len(self.clusters) > 2:
             self._old_disk = copy.deepcopy(lost)

@@ -29,14 +29,14 @@ MUTANTS = (
         "torn-tail-is-kept",
         breaks="records after a torn record cannot be read",
         kill=_SIMULATION,
-        where="nodes.raft.recovery:recover_log",
+        where="nodes.raft.startup:recover_log",
         changes={"disk.truncate(path, segment.length)": "pass"},
     ),
     Mutant(
         "recovery-trusts-the-page-cache",
         breaks="a killed process left a record unsynced, and the next process relies on it",
         kill=_SIMULATION,
-        where="nodes.raft.recovery:recover_log",
+        where="nodes.raft.startup:recover_log",
         changes={"log.sync()": "pass"},
     ),
     Mutant(

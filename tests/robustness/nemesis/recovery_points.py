@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from quiesce import AsyncClient, Policies
-from quiesce.errors import NotLeading, Unavailable
+from quiesce.errors import CoordinatorNotLeader, Unavailable
 from quiesce.records import Record
 from quiesce.records.changes import END_OF_ENTRY, ChangePosition
 from quiesce.text import DAY_MS, clock_ms
@@ -76,7 +76,10 @@ class RecoveryPointCheck:
         )
 
         def create_policy() -> bool:
-            with Policies(COORDINATOR, timeout_s=60) as policies, contextlib.suppress(Unavailable, NotLeading):
+            with (
+                Policies(COORDINATOR, timeout_s=60) as policies,
+                contextlib.suppress(Unavailable, CoordinatorNotLeader),
+            ):
                 return bool(policies.create(spec))
             return False
 

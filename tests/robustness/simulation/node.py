@@ -13,7 +13,7 @@ from nodes.raft.applier import Applier
 from nodes.raft.log import initialise_log
 from nodes.raft.node import RaftEffects, RaftEvent, RaftNode
 from nodes.raft.options import ConsensusOptions
-from nodes.raft.recovery import recover_raft_state
+from nodes.raft.startup import recover_raft_state
 from nodes.service.requests import LogClock
 from nodes.state import ReplicatedState
 from quiesce.errors import DiskFailed

@@ -310,18 +310,22 @@ class Workload:
 
     def _lease(self, client: SimulatedClient) -> None:
         rng, ttl = self._rng, self._rng.choice((50, 1_000, 60_000))
-        kind = rng.choice(("drain", "renew", "checkpoint", "checkpoint", "undrain")) if self._epoch else "drain"
+        kind = (
+            rng.choice(("acquire_lease", "renew", "checkpoint", "checkpoint", "release_lease"))
+            if self._epoch
+            else "acquire_lease"
+        )
         command = Command()
-        if kind == "drain":
-            command.drain.CopyFrom(
-                node_pb2.DrainRequest(node_id=rng.choice(self._world.ids), owner="o", reason="r", ttl_ms=ttl)
+        if kind == "acquire_lease":
+            command.acquire_lease.CopyFrom(
+                node_pb2.AcquireLeaseRequest(node_id=rng.choice(self._world.ids), owner="o", reason="r", ttl_ms=ttl)
             )
         elif kind == "renew":
-            command.renew_drain.CopyFrom(node_pb2.RenewDrainRequest(epoch=self._epoch, ttl_ms=ttl))
+            command.renew_lease.CopyFrom(node_pb2.RenewLeaseRequest(epoch=self._epoch, ttl_ms=ttl))
         elif kind == "checkpoint":
             command.checkpoint.CopyFrom(node_pb2.CheckpointRequest(epoch=self._epoch, verify=rng.random() < 0.5))
         else:
-            command.undrain.CopyFrom(node_pb2.UndrainRequest(epoch=self._epoch))
+            command.release_lease.CopyFrom(node_pb2.ReleaseLeaseRequest(epoch=self._epoch))
 
         def ended(outcome: Outcome | None) -> None:
             if outcome is not None and outcome.HasField("lease"):

@@ -19,8 +19,8 @@ from nodes.state import ReplicatedState
 from nodes.state.sessions import EXPIRES_AFTER_MS
 from quiesce.client import AsyncClient
 from quiesce.errors import (
+    NodeOverloaded,
     NotLeader,
-    Overloaded,
     QuiesceError,
     WrongCluster,
     build_error_from_reason,
@@ -268,7 +268,7 @@ class _Records(_Services, record_pb2_grpc.RecordsServicer):
     async def OpenView(self, request: record_pb2.OpenViewRequest, context: Any) -> AsyncIterator[Any]:  # noqa: N802
         await self._node.enter("OpenView", context)
         if self._node.views == self._node.max_views:
-            raise Overloaded(node_id=self._node.node_id, detail="busy", retry_ms=10)
+            raise NodeOverloaded(node_id=self._node.node_id, detail="busy", retry_ms=10)
         database = self._node.cluster.schema.message
         self._node.views += 1
         try:

@@ -16,7 +16,7 @@ from quiesce import AsyncClient, Client
 from quiesce.v1.database_pb2 import Database, SchemaChange
 from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce.v1.record_pb2 import Record
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 from tests.robustness.simulation.disk import SimulatedDisk
 from tests.robustness.simulation.files import SimulatedFileSystem
 from tests.support.cleanup import call_after_test

@@ -31,7 +31,7 @@ from quiesce.text import clock_ms
 from quiesce.v1 import change_pb2_grpc, database_pb2_grpc, node_pb2_grpc, record_pb2_grpc
 from quiesce.v1.node_pb2 import CheckpointPosition, ScrubStatus
 from quiesce_core.server.measurements import ClientLatencies
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 from scripts.harness.waiting import async_until
 from tests.support.cluster.network import Services
 from tests.support.nodes.entries import Replica

@@ -16,7 +16,7 @@ from coordinator.snapshots.copier import Copier
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot import ManifestPosition, decode_manifest
 from tests.support.cluster import InProcessCluster
-from tests.support.coordinator.parts import make_draft, make_histories, run_with_started_tasks
+from tests.support.coordinator.parts import make_draft, make_lineage_checker, run_with_started_tasks
 
 HOUR = 3_600_000
 START = 1_795_000_000_000
@@ -30,7 +30,7 @@ class CopierFixture:
         self.here, self.there = source or directory / "here", directory / "there"
         cluster = self.cluster = InProcessCluster()
         self.policies = PolicyStore(cluster.async_client)
-        self.histories = make_histories(cluster)
+        self.lineage_checker = make_lineage_checker(cluster)
         names = {"default": str(self.here), "offsite": str(self.there)}
         self.known = KnownRepositories(cluster.async_client, names)
         self.locate = partial(resolve_repository, repositories=names)
@@ -38,7 +38,7 @@ class CopierFixture:
             known_repositories=self.known,
             policies=self.policies,
             cluster_id=lambda: "c1",
-            histories=self.histories,
+            lineage_checker=self.lineage_checker,
             clock=lambda: self.time_ms,
             locate=self.locate,
         )

@@ -21,7 +21,7 @@ from coordinator.retention.pruner import Pruner
 from coordinator.schedule.scheduler import PolicyStore
 from coordinator.snapshots.service import SnapshotsService
 from coordinator.state.leadership import Leadership, run_while_leading
-from coordinator.state.runs import RunHistory
+from coordinator.state.runs import RunStore
 from nodes.levels import LEVEL
 from quiesce import AsyncClient
 from quiesce.text import DAY_MS
@@ -86,10 +86,10 @@ def new_repository(path: Path) -> str:
     return open_repository(path / "repository", create=True).location
 
 
-def make_histories(cluster: InProcessCluster) -> LineageChecker:
+def make_lineage_checker(cluster: InProcessCluster) -> LineageChecker:
     return LineageChecker(
         cluster.async_client,
-        RunHistory(cluster.async_client, JOBS, max_ended=MAX_ENDED_JOBS),
+        RunStore(cluster.async_client, JOBS, max_ended=MAX_ENDED_JOBS),
         new_threads().known_repositories,
     )
 
@@ -98,7 +98,7 @@ def make_monitor(cluster: InProcessCluster, known: KnownRepositories, clock: Cal
     return RepositoryMonitor(
         cluster.async_client,
         known,
-        make_histories(cluster),
+        make_lineage_checker(cluster),
         clock=clock,
         start_backup=AsyncMock(),
         throttle=Throttle(0),
@@ -117,7 +117,7 @@ def make_pruner(
     return Pruner(
         policies=PolicyStore(cluster.async_client),
         cluster_id=lambda: "c1",
-        load_decisions=make_histories(cluster).load_decisions,
+        load_decisions=make_lineage_checker(cluster).load_decisions,
         threads=new_threads(),
         clock=clock,
         cluster_clock=ask_nodes,
@@ -140,7 +140,7 @@ def make_snapshots_service(pruner: Pruner, repository: str, clock: Callable[[], 
         repositories=Repositories(pruner.threads),
         pruner=pruner,
         monitor=make_monitor(cluster, KnownRepositories(cluster.async_client, {"default": repository}), clock),
-        histories=make_histories(cluster),
+        lineage_checker=make_lineage_checker(cluster),
         locate=lambda name: name or repository,
         clock=clock,
         connect=connect,

@@ -10,7 +10,7 @@ from nodes.data_directory import DataDirectory, NodeIdentity, write_identity
 from nodes.offline.check_files import read_entries_after
 from nodes.raft import CommittedEntry, initialise_log
 from nodes.raft.log import INITIAL_INDEX, HardState, StoredEntry
-from nodes.raft.recovery import align_log_with_store, recover_log
+from nodes.raft.startup import align_log_with_store, recover_log
 from nodes.state import ReplicatedState
 from quiesce.v1 import node_pb2, peer_pb2, record_pb2
 from quiesce.v1.peer_pb2 import Command, LogEntry
@@ -147,8 +147,8 @@ def make_killed_node(directory: Path) -> KilledNode:
         if number in (20, 40):
             state.store.engine.flush()
         if number == 30:
-            drain = node_pb2.DrainRequest(node_id=1, owner="o", reason="r", ttl_ms=10_000_000)
-            epoch = put(command(200, drain=drain))[0][1].lease.epoch
+            drain = node_pb2.AcquireLeaseRequest(node_id=1, owner="o", reason="r", ttl_ms=10_000_000)
+            epoch = put(command(200, acquire_lease=drain))[0][1].lease.epoch
             put(command(200, checkpoint=node_pb2.CheckpointRequest(epoch=epoch)))
     state.sync_applied_entries()
     # As after a SIGKILL: the data was written, and no file was closed.

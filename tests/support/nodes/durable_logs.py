@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from nodes.raft.log import DurableLog, HardState, StoredEntry
-from nodes.raft.recovery import RecoveredLog, recover_log
+from nodes.raft.startup import RecoveredLog, recover_log
 
 
 def entry(index: int, term: int = 1, size: int = 20) -> StoredEntry:

@@ -117,9 +117,13 @@ def new_index(class_name: str, *names: str, kind: str = "UNIQUE", **fields: Any)
     return db.SchemaChange(create_index=db.IndexDefinition(name=name, type=kind, class_name=class_name, **fields))
 
 
-def drain(node_id: int, ttl_ms: int = 60_000, time_ms: int = 0, *, keep_serving: bool = False) -> peer_pb2.Command:
-    request = node_pb2.DrainRequest(node_id=node_id, owner="o", reason="r", ttl_ms=ttl_ms, keep_serving=keep_serving)
-    return command(time_ms, drain=request)
+def acquire_lease(
+    node_id: int, ttl_ms: int = 60_000, time_ms: int = 0, *, keep_serving: bool = False
+) -> peer_pb2.Command:
+    request = node_pb2.AcquireLeaseRequest(
+        node_id=node_id, owner="o", reason="r", ttl_ms=ttl_ms, keep_serving=keep_serving
+    )
+    return command(time_ms, acquire_lease=request)
 
 
 def renew(
@@ -132,7 +136,7 @@ def renew(
     *,
     keep_serving: bool = False,
 ) -> peer_pb2.Command:
-    request = node_pb2.RenewDrainRequest(
+    request = node_pb2.RenewLeaseRequest(
         epoch=epoch,
         ttl_ms=ttl_ms,
         fence=fence,
@@ -140,15 +144,15 @@ def renew(
         move_to=move_to,
         keep_serving=keep_serving,
     )
-    return command(time_ms, renew_drain=request)
+    return command(time_ms, renew_lease=request)
 
 
 def checkpoint_command(epoch: int, fence: int = 0, *, verify: bool = False) -> peer_pb2.Command:
     return command(checkpoint=node_pb2.CheckpointRequest(epoch=epoch, fence=fence, verify=verify))
 
 
-def undrain(epoch: int, fence: int = 0) -> peer_pb2.Command:
-    return command(undrain=node_pb2.UndrainRequest(epoch=epoch, fence=fence))
+def release_lease(epoch: int, fence: int = 0) -> peer_pb2.Command:
+    return command(release_lease=node_pb2.ReleaseLeaseRequest(epoch=epoch, fence=fence))
 
 
 def adopt(*node_ids: int) -> peer_pb2.Command:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from quiesce_core.snapshot import DatabaseSummary, Manifest, ManifestPosition, PackSummary, TableSummary, Totals
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import SourceState
 
 FIRST_LINEAGE = Lineage("a1", "shop")

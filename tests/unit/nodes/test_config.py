@@ -21,7 +21,7 @@ from quiesce_core.snapshot.containers import seal_json, unseal_json
 from scripts.harness.paths import ROOT
 from tests.support.sampling import sample
 
-MINIMAL = {"node_id": 2, "data": "d", "members": "1=a:1,2=b:2,3=c:3", "cluster_id": "x"}
+MINIMAL = {"node_id": 2, "data": "d", "members": "1=a:1,2=b:2,3=c:3", "cluster_name": "x"}
 
 
 def test_defaults():
@@ -33,9 +33,7 @@ def test_defaults():
 
 
 def test_every_key_is_a_field_and_is_documented():
-    assert [key.name.replace("cluster_id", "cluster_name") for key in KEYS] == [
-        field.name for field in fields(NodeConfig)
-    ]
+    assert [key.name for key in KEYS] == [field.name for field in fields(NodeConfig)]
     guide = (ROOT / "docs" / "guide" / "node.md").read_text()
     for key in KEYS:
         assert f"| `{key.name}` |" in guide
@@ -58,7 +56,7 @@ def test_every_key_is_a_field_and_is_documented():
         ("members", "1=a:1,2=a:1"),
         ("members", "a:1"),
         ("advertise", "other:2"),
-        ("cluster_id", "a b"),
+        ("cluster_name", "a b"),
         ("log_level", "loud"),
         ("await_restore", "perhaps"),
         ("tick", "0ms"),

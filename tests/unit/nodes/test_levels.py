@@ -13,15 +13,15 @@ from nodes.service.requests import Proposer
 from nodes.store import keys
 from nodes.store.engine import META
 from quiesce.errors import LevelTooLow, NodeBelowLevel, NotLeader, UpgradeRequired
-from quiesce.v1.node_pb2 import ClusterLevel, HoldLevelRequest, UndrainRequest
+from quiesce.v1.node_pb2 import ClusterLevel, HoldLevelRequest, ReleaseLeaseRequest
 from quiesce.v1.peer_pb2 import AdvanceClock, Command, Outcome
 from scripts.harness.paths import ROOT
 from tests.support.nodes.entries import Replica, command, tick
 
 # The commands of the first level. Never add one: newer commands need a level in nodes/levels.py.
 FIRST_COMMANDS = {
-    "open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "drain",
-    "renew_drain", "undrain", "checkpoint", "advance_clock", "change_membership", "adopt_membership",
+    "open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "acquire_lease",
+    "renew_lease", "release_lease", "checkpoint", "advance_clock", "change_membership", "adopt_membership",
     "change_addresses", "build_index", "change_account", "hold_level", "append_audit_entries", "record_verification",
     "set_key_owners", "publish_recovered", "set_change_log", "record_archived", "trim_changes",
 }  # fmt: skip
@@ -121,12 +121,12 @@ async def test_command_above_cluster_level_is_not_proposed() -> None:
     log, level = FakeConsensus(), ClusterLevel(level=1)
     proposals = Proposer(log, Clock(), lambda: level)  # type: ignore[arg-type]
     with pytest.raises(LevelTooLow, match="has level 1, and this request needs level 2"):
-        await proposals.propose(timeout_s=1, undrain=UndrainRequest(), level=2)
+        await proposals.propose(timeout_s=1, release_lease=ReleaseLeaseRequest(), level=2)
     assert not log.proposed
     await proposals.propose(timeout_s=1, advance_clock=AdvanceClock())
     await proposals.propose(timeout_s=1, raise_level=ClusterLevel(level=2))
     level = ClusterLevel(level=2)
-    await proposals.propose(timeout_s=1, undrain=UndrainRequest(), level=2)
+    await proposals.propose(timeout_s=1, release_lease=ReleaseLeaseRequest(), level=2)
     assert [command.level for command in log.proposed] == [0, 2, 2]
 
 

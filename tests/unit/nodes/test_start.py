@@ -10,7 +10,7 @@ from nodes.config import parse_node_config
 from nodes.data_directory import DataDirectory, read_identity
 from nodes.membership.bootstrap import confirm_identity, create_initial_member
 from nodes.raft import disk
-from nodes.raft.recovery import recover_log
+from nodes.raft.startup import recover_log
 from quiesce.errors import DirectoryNotEmpty, DiskFailed, InvalidConfiguration, LogRolledBack, NodeRemoved
 from quiesce_core.daemon.process import LogRateLimit
 
@@ -26,7 +26,7 @@ def data(tmp_path):
 
 
 def config(data, **more):
-    return parse_node_config({"node_id": 2, "data": data.path, "members": MEMBERS, "cluster_id": "x", **more})
+    return parse_node_config({"node_id": 2, "data": data.path, "members": MEMBERS, "cluster_name": "x", **more})
 
 
 def test_new_node_writes_log_with_voters_and_identity(data):
@@ -51,7 +51,7 @@ def test_restarted_initialization_removes_identity(data):
     assert read_identity(data.path) is None
 
 
-@pytest.mark.parametrize("missing", ["members", "cluster_id"])
+@pytest.mark.parametrize("missing", ["members", "cluster_name"])
 def test_new_node_requires_members_and_cluster_name(data, missing):
     with pytest.raises(InvalidConfiguration, match=missing):
         create_initial_member(config(data, **{missing: None}), data)
@@ -62,8 +62,8 @@ def test_new_node_requires_members_and_cluster_name(data, missing):
     ("change", "words"),
     [
         ({"node_id": 3}, "node_id"),
-        ({"cluster_id": "y"}, "has not started yet"),
-        ({"cluster_id": "y", "members": "1=d:1,2=b:2,3=c:3"}, "other addresses"),
+        ({"cluster_name": "y"}, "has not started yet"),
+        ({"cluster_name": "y", "members": "1=d:1,2=b:2,3=c:3"}, "other addresses"),
     ],
 )
 def test_directory_keeps_its_identity(data, change, words):

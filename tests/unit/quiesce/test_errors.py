@@ -4,9 +4,9 @@ import re
 import string
 
 from quiesce.errors import (
-    DiskOutOfSpace,
     ExitCode,
     NodesDiverged,
+    NoSpaceOnDevice,
     QuiesceError,
     Scope,
     StaleVersion,
@@ -30,7 +30,7 @@ def test_the_exit_code_follows_from_the_status_unless_stated() -> None:
     assert UnknownNode.exit_code == ExitCode.NOT_FOUND
     assert NodesDiverged.exit_code == ExitCode.ATTENTION
     # It inherits from an error with another code.
-    assert DiskOutOfSpace.exit_code == ExitCode.LIMIT
+    assert NoSpaceOnDevice.exit_code == ExitCode.LIMIT
 
 
 def test_no_exit_code_looks_like_a_signal() -> None:
@@ -79,5 +79,5 @@ def test_only_unapplied_errors_are_retryable() -> None:
 
 def test_only_node_scoped_errors_stop_node() -> None:
     about_nodes = {error.__name__ for error in list_error_classes() if error.scope is Scope.NODE}
-    assert {"DamagedStore", "DamagedLog", "DiskFailed", "DiskOutOfSpace"} <= about_nodes
+    assert {"DamagedStore", "DamagedLog", "DiskFailed", "NoSpaceOnDevice"} <= about_nodes
     assert not about_nodes & {"InvalidRequest", "StaleVersion", "UnknownDatabase", "DuplicateKey"}

@@ -10,7 +10,7 @@ import time
 from quiesce import Client, QuiesceError
 from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 
 ADDRESSES = os.environ["QUIESCE_CLUSTER"].split(",")
 # For each attempt of the Job. The nodes may need new machines and volumes first.

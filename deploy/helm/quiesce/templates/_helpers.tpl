@@ -15,7 +15,7 @@
 {{- range $name, $value := .Values.settings }}
 {{- $_ := set $settings $name (include "quiesce.text" $value) }}
 {{- end }}
-{{- $_ := set $settings "QUIESCE_NODE_CLUSTER_ID" (include "quiesce.text" .Values.clusterId) }}
+{{- $_ := set $settings "QUIESCE_NODE_CLUSTER_NAME" (include "quiesce.text" .Values.clusterName) }}
 {{- $_ := set $settings "QUIESCE_COORDINATOR_REPOSITORY" .Values.repository }}
 {{- /* A node without data looks there for snapshots, before it forms an empty cluster. */}}
 {{- $_ := set $settings "QUIESCE_NODE_REPOSITORY" .Values.repository }}

@@ -12,8 +12,8 @@ Refuses what the schema cannot, before any object is changed. Otherwise an upgra
 
 {{- if .Release.IsUpgrade }}
 {{- with (lookup "v1" "ConfigMap" .Release.Namespace "quiesce-settings").data }}
-{{- if ne .QUIESCE_NODE_CLUSTER_ID (include "quiesce.text" $.Values.clusterId) }}
-{{- fail (printf "clusterId: the cluster has the name `%s`, which cannot change. Keep this value, or install a new release." .QUIESCE_NODE_CLUSTER_ID) }}
+{{- if ne .QUIESCE_NODE_CLUSTER_NAME (include "quiesce.text" $.Values.clusterName) }}
+{{- fail (printf "clusterName: the cluster has the name `%s`, which cannot change. Keep this value, or install a new release." .QUIESCE_NODE_CLUSTER_NAME) }}
 {{- end }}
 {{- if and (include "quiesce.restores" $) (not .QUIESCE_NODE_AWAIT_RESTORE) }}
 {{- fail "bootstrap.recovery: only `helm install` restores. Remove the value. If the pods wait for a restore, run: kubectl exec deployment/quiesce-coordinator -- quiesce restore --at end" }}

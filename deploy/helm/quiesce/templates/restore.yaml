@@ -28,7 +28,7 @@ spec:
         {{- with $recovery.before }}
         - {{ printf "--before=%s" . | quote }}
         {{- end }}
-        - --cluster-id={{ include "quiesce.text" ($recovery.clusterId | default .Values.clusterId) }}
+        - --source-cluster={{ include "quiesce.text" ($recovery.sourceCluster | default .Values.clusterName) }}
         - --repository={{ $recovery.repository }}
         envFrom:
         - configMapRef: {name: quiesce-settings}

@@ -25,7 +25,7 @@ from coordinator.backup.model import (
 from coordinator.backup.runner import BackupRunner
 from coordinator.repositories.access import MAX_THREADS, BackgroundThreads, Repositories
 from coordinator.state.documents import StoredDocument
-from coordinator.state.runs import RunHistory, RunRecorder
+from coordinator.state.runs import RunRecorder, RunStore
 from quiesce import errors
 from quiesce.client.admin import AsyncAdmin
 from quiesce.records import decode_document, encode_document
@@ -65,12 +65,12 @@ async def wait_for_job_end(jobs: LeadingJobs, job_id: str) -> BackupJob:
 HOLD = {
     "check": (Repositories, "check_writable"),
     "choose": (AsyncAdmin, "statuses"),
-    "acquire": (AsyncAdmin, "drain"),
+    "acquire": (AsyncAdmin, "acquire_lease"),
     "propose": (AsyncAdmin, "checkpoint"),
     "snapshot": (AsyncAdmin, "take_snapshot"),
-    "fence": (AsyncAdmin, "renew_drain"),
+    "fence": (AsyncAdmin, "renew_lease"),
     "publish": (Repositories, "publish_snapshot"),
-    "release": (AsyncAdmin, "undrain"),
+    "release": (AsyncAdmin, "release_lease"),
 }
 
 
@@ -170,7 +170,7 @@ async def test_a_job_that_another_coordinator_took_for_a_moment_is_resumed(tmp_p
     cluster.worker_may_end.clear()
     one, running = await start_job(cluster, repository, "snapshot")
     # The other one wrote to the document and then lost the lead again.
-    journal = RunHistory(cluster.async_client, JOBS, max_ended=MAX_ENDED_JOBS)
+    journal = RunStore(cluster.async_client, JOBS, max_ended=MAX_ENDED_JOBS)
     [entry] = await journal.list_newest_first()
     await journal.compare_and_set(entry, replace(entry.value, step=BackupStep.RESUME))
     cluster.worker_may_end.set()
@@ -185,7 +185,7 @@ async def test_unresumable_job_ends(tmp_path: Path) -> None:
     cluster.worker_may_end.clear()
     one, running = await start_job(cluster, repository, "snapshot")
     await one.die()
-    journal = RunHistory(cluster.async_client, JOBS, max_ended=MAX_ENDED_JOBS)
+    journal = RunStore(cluster.async_client, JOBS, max_ended=MAX_ENDED_JOBS)
     [document] = await journal.list_newest_first()
     await journal.compare_and_set(document, replace(document.value, step=BackupStep.UNKNOWN))
     two = LeadingJobs(cluster, name="two")
@@ -209,7 +209,7 @@ async def test_publication_is_reported_unknown_if_repository_is_gone(
         one, running = await start_job(cluster, repository, "publish")
         await one.die()
     Path(repository).rename(tmp_path / "away")  # noqa: ASYNC240
-    journal = RunHistory(cluster.async_client, JOBS, max_ended=MAX_ENDED_JOBS)
+    journal = RunStore(cluster.async_client, JOBS, max_ended=MAX_ENDED_JOBS)
     [document] = await journal.list_newest_first()
     timeouts = replace(document.value.timeouts, settle_ms=300)
     await journal.compare_and_set(document, replace(document.value, timeouts=timeouts))
@@ -229,17 +229,17 @@ async def test_late_write_of_previous_coordinator_leaves_no_orphaned_job(
     cluster.worker_may_end.clear()
     one, running = await start_job(cluster, repository, "snapshot")
     await one.die()
-    advance = RunHistory.compare_and_set
+    advance = RunStore.compare_and_set
     words = ["it writes", "and once more"]
 
-    async def overtaken(self: RunHistory[BackupJob], entry: StoredDocument[BackupJob], value: BackupJob) -> None:
+    async def overtaken(self: RunStore[BackupJob], entry: StoredDocument[BackupJob], value: BackupJob) -> None:
         if words:
             # It was on its way when the next one read the journal.
             [stored] = await self.list_newest_first()
-            await advance(self, stored, replace(stored.value, failed_at=words.pop()))
+            await advance(self, stored, replace(stored.value, failed_step=words.pop()))
         await advance(self, entry, value)
 
-    monkeypatch.setattr(RunHistory, "compare_and_set", overtaken)
+    monkeypatch.setattr(RunStore, "compare_and_set", overtaken)
     monkeypatch.setattr("coordinator.backup.jobs.RECOVER_PAUSE_S", 0.01)
     cluster.worker_may_end.set()
     two = LeadingJobs(cluster, name="two")
@@ -266,7 +266,7 @@ def make_job(job_id: str = "job-1", **changes: object) -> BackupJob:
         epoch=101,
         snapshot_id=SNAPSHOT,
         failure=JobFailure.from_error(errors.LeaseLost(epoch=7)),
-        failed_at="propose",
+        failed_step="propose",
         tried=frozenset({1, 3}),
         events=(JobEvent(1_795_000_000_001, "acquire", 'a "text"'),),
     )
@@ -277,8 +277,8 @@ def make_finished_job(verdict: JobOutcome = JobOutcome.SUCCEEDED, **changes: obj
     return make_job(step=BackupStep.DONE, verdict=verdict, **changes)
 
 
-def history(cluster: InProcessCluster, kept: int = 10) -> RunHistory[BackupJob]:
-    return RunHistory(cluster.async_client, JOBS, max_ended=kept)
+def history(cluster: InProcessCluster, kept: int = 10) -> RunStore[BackupJob]:
+    return RunStore(cluster.async_client, JOBS, max_ended=kept)
 
 
 def test_job_round_trips_through_document() -> None:
@@ -463,7 +463,7 @@ async def test_unrecorded_end_is_written_when_coordinator_leads_again(
     one, running = await start_job(cluster, new_repository(tmp_path), "snapshot")
     with monkeypatch.context() as unreachable:
         unreachable.setattr("coordinator.backup.jobs.FLUSH_TIMEOUT_S", 0)
-        unreachable.setattr(RunHistory, "compare_and_set", AsyncMock(side_effect=errors.NoLeader))
+        unreachable.setattr(RunStore, "compare_and_set", AsyncMock(side_effect=errors.NoLeader))
         running.cancel("enough")
         await async_until(lambda: not running.job.running)
         await one.die()

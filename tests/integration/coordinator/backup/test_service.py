@@ -190,7 +190,7 @@ async def test_cancel_ends_job(running: tuple[Coordinator, AsyncBackups], cluste
 @pytest.mark.parametrize(
     ("call", "error", "raised"),
     [
-        ("drain", errors.UnknownNode(node_id=2, known="1"), errors.UnknownNode),
+        ("acquire_lease", errors.UnknownNode(node_id=2, known="1"), errors.UnknownNode),
         ("worker", errors.RepositoryFull(repository="r", detail="x"), errors.RepositoryFull),
         ("statuses", errors.WrongCluster(actual="a", expected="b"), errors.BackupFailed),
     ],
@@ -242,7 +242,7 @@ async def test_backup_continues_on_another_replica(
     # It would be the turn of node 2, but its last backup failed. A preview says this, and drains no node.
     preview = await client.preview()
     assert [(one.node_id, one.eligible) for one in preview] == [(3, True), (2, True), (1, True)]
-    assert "its last backup failed" in preview[1].why
+    assert "its last backup failed" in preview[1].reason
     assert cluster.lease is None
     assert (await collect(client.create()))[-1].job.node_id == 3
     with pytest.raises(errors.UnknownNode):
@@ -310,14 +310,14 @@ async def test_a_degraded_cluster_is_backed_up_without_draining(
     assert [one.drained for one in await client.preview()] == [False] * 3
     job = (await collect(client.create()))[-1].job
     assert (job.state, job.node_id, job.drained) == (backup_pb2.JOB_STATE_SUCCEEDED, 2, False)
-    assert "node 3 does not answer" in job.drained_why
+    assert "node 3 does not answer" in job.drain_reason
     assert (list(job.confirmed_nodes), job.replicas) == ([1, 2], 3)
     assert (cluster.drained, cluster.kept_serving) == ([], [2])
     impact = open_repository(coordinator.repository).read_manifest(job.snapshot_id).impact
     assert impact is not None
-    assert [impact[key] for key in ("drained", "drained_why", "replicas", "confirmed")] == [
+    assert [impact[key] for key in ("drained", "drain_reason", "replicas", "confirmed")] == [
         False,
-        job.drained_why,
+        job.drain_reason,
         3,
         2,
     ]
@@ -327,10 +327,10 @@ async def test_backup_handles_degradation_seen_only_by_leader(
     running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
 ) -> None:
     _, client = running
-    cluster.fail["drain"] = [errors.ClusterDegraded(detail="node 3 is 99999 entries behind")]
+    cluster.fail["acquire_lease"] = [errors.ClusterDegraded(detail="node 3 is 99999 entries behind")]
     job = (await collect(client.create()))[-1].job
     assert (job.state, job.drained) == (backup_pb2.JOB_STATE_SUCCEEDED, False)
-    assert "99999 entries behind" in job.drained_why
+    assert "99999 entries behind" in job.drain_reason
 
 
 async def test_a_replica_serves_while_others_are_verified_and_the_snapshot_is_published(
@@ -369,7 +369,7 @@ async def test_snapshot_under_lost_lease_is_not_published(
     cluster.expire_lease()
     cluster.worker_may_end.set()
     job = (await creating)[-1].job
-    assert (job.state, cluster.calls["drain"]) == (backup_pb2.JOB_STATE_SUCCEEDED, 2), (
+    assert (job.state, cluster.calls["acquire_lease"]) == (backup_pb2.JOB_STATE_SUCCEEDED, 2), (
         "the job starts again under a new lease"
     )
     assert [summary.id for summary in await coordinator.snapshots.list()] == [job.snapshot_id]

@@ -11,7 +11,7 @@ from nodes.config import parse_node_config
 from nodes.data_directory import DataDirectory, read_identity
 from nodes.membership.join import build_identity_if_added, check_join_config, join_cluster
 from nodes.raft.log import LogPosition
-from nodes.raft.recovery import recover_log
+from nodes.raft.startup import recover_log
 from nodes.service.members import build_member_message
 from quiesce.errors import (
     InvalidConfiguration,
@@ -23,7 +23,7 @@ from quiesce.errors import (
 )
 from quiesce.v1 import node_pb2, node_pb2_grpc
 from quiesce_core.server.server import RpcServer
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor
 
 
@@ -103,15 +103,15 @@ def test_invalid_join_is_refused(tmp_path, said, error, words):
 
 
 def test_join_refuses_wrong_cluster(tmp_path):
-    assert build_identity_if_added(config(tmp_path, cluster_id="x"), build_member_list(learner())) is not None
+    assert build_identity_if_added(config(tmp_path, cluster_name="x"), build_member_list(learner())) is not None
     named = build_member_list(
         learner(), cluster_name="shop", ancestors=[node_pb2.ClusterAncestor(cluster_id="w", index=7)]
     )
-    assert build_identity_if_added(config(tmp_path, cluster_id="shop"), named).lineage == Lineage(
+    assert build_identity_if_added(config(tmp_path, cluster_name="shop"), named).lineage == Lineage(
         "x", "shop", (Ancestor("w", 7),)
     )
     with pytest.raises(WrongCluster):
-        build_identity_if_added(config(tmp_path, cluster_id="y"), build_member_list(learner()))
+        build_identity_if_added(config(tmp_path, cluster_name="y"), build_member_list(learner()))
 
 
 class FakeMemberService(node_pb2_grpc.NodeServicer):

@@ -153,7 +153,7 @@ def test_check_command(node: Path, capsys: pytest.CaptureFixture[str]) -> None:
 
     assert check_node.main([str(node)], standalone_mode=False, obj=_output("json")) == 0
     facts = json.loads(capsys.readouterr().out.splitlines()[-1])
-    assert facts["sound"] is True
+    assert facts["intact"] is True
     assert facts["last_index"] == run_check(node).log.last[0]  # type: ignore[index]
     assert facts["examined"]["records"] == 119
     last = min((node / "raft").glob("*.log"))

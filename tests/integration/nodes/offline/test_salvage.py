@@ -10,19 +10,19 @@ import pytest
 from nodes.data_directory import DataDirectory, NodeIdentity, read_identity
 from nodes.offline.salvage import read_survivor, salvage_node
 from nodes.offline.salvage import salvage_node as salvage_function
-from nodes.raft.recovery import recover_log
+from nodes.raft.startup import recover_log
 from nodes.state import ReplicatedState
 from quiesce.errors import DamagedLog, DamagedStore, DirectoryNotEmpty, DiskFailed, FileUnusable
 from quiesce.v1 import peer_pb2, record_pb2
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor
 from tests.support.nodes.directories import MEMBERS, make_survivor_node, read_tree
 from tests.support.nodes.entries import (
     Entry,
+    acquire_lease,
     alter,
     command,
     create,
-    drain,
     entry,
     extract_field,
     new_class,
@@ -44,7 +44,7 @@ def old(tmp_path: Path) -> Path:
     entries = [
         *SETUP,
         [create_people("a")],
-        [drain(2, time_ms=7)],
+        [acquire_lease(2, time_ms=7)],
         [create_people("b")],
         [create_people("c"), create_people("d")],
     ]

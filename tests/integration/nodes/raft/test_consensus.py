@@ -17,10 +17,10 @@ from quiesce.errors import (
     ClusterDegraded,
     DeadlineExceeded,
     DiskFailed,
+    NodeOverloaded,
     NoLeader,
     NotLeader,
     OutcomeUnknown,
-    Overloaded,
     Unavailable,
     UnknownNode,
     WrongCluster,
@@ -281,8 +281,8 @@ async def test_user_who_floods_the_proposals_leaves_capacity_for_others(tmp_path
                 propose_as(OWN_WORK, "c", 0),
                 return_exceptions=True,
             )
-            assert [type(answer) for answer in flood] == [type(None)] * accepted + [Overloaded] * (70 - accepted)
-            assert isinstance(refused_early, Overloaded) == (not padding)
+            assert [type(answer) for answer in flood] == [type(None)] * accepted + [NodeOverloaded] * (70 - accepted)
+            assert isinstance(refused_early, NodeOverloaded) == (not padding)
             assert (other_check, other_answer, daemon_answer, consensus.proposal_bytes.used) == (None, None, None, 0)
 
 
@@ -345,9 +345,9 @@ async def test_abandoned_proposals_count_against_the_limit(tmp_path: Path) -> No
         disk.free.clear()
         refused = 0
         for _ in range(200):
-            with pytest.raises((DeadlineExceeded, Overloaded)) as caught:
+            with pytest.raises((DeadlineExceeded, NodeOverloaded)) as caught:
                 await node.consensus.propose(command("b"), timeout_s=0.002)
-            refused += caught.type is Overloaded
+            refused += caught.type is NodeOverloaded
         disk.free.set()
         # The bound, and what the Raft thread had taken before the disk hung.
         assert 100 <= refused < 200

@@ -15,7 +15,7 @@ import structlog
 from nodes.raft.applier import CheckpointMetadata
 from nodes.raft.checkpoint_receiver import CheckpointWriter
 from nodes.service.pacing import ProposalPacer
-from quiesce.errors import DiskFull, Overloaded, UserThrottled
+from quiesce.errors import DiskFull, NodeOverloaded, UserThrottled
 from quiesce.v1.peer_pb2 import StateChunk
 from scripts.harness.waiting import async_until
 from tests.support.nodes.raft_group import DictStateMachine, RaftGroup, command
@@ -318,7 +318,7 @@ async def test_leader_with_stalled_store_respects_log_limit(tmp_path):
         released.set()
         outcomes = await asyncio.gather(*tasks, return_exceptions=True)
         refused = [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
-        assert Overloaded in {type(outcome) for outcome in refused}
+        assert NodeOverloaded in {type(outcome) for outcome in refused}
         # Then the log shrinks again without further help.
         await async_until(
             lambda: leader.consensus.get_status().log_bytes < options["compact_bytes"] + 4 * options["segment_bytes"]

@@ -20,9 +20,9 @@ from quiesce.errors import (
     ChangeLogOff,
     ChangesTrimmed,
     InvalidRequest,
+    NodeOverloaded,
     NoLeader,
     OutOfService,
-    Overloaded,
     UnknownDatabase,
     WrongCluster,
 )
@@ -294,7 +294,7 @@ async def test_watches_are_limited_and_end_with_their_node(
     service, request, calls = nodes[0].service, WatchRequest(database="people"), [FakeCallContext(), FakeCallContext()]
     watch = asyncio.create_task(service.Watch(request, calls[0]))
     await calls[0].answered.wait()
-    with pytest.raises(Overloaded):
+    with pytest.raises(NodeOverloaded):
         await service.Watch(request, FakeCallContext())
     archiver = asyncio.create_task(service.WatchAll(WatchRequest(), calls[1]))
     await calls[1].answered.wait()

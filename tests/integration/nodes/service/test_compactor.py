@@ -131,7 +131,7 @@ def test_state_transfer_is_named_if_its_old_tables_alone_fill_the_disk(node: Nod
     assert node.has_junk()
     for lacking_mib, expected in ((2, ["c1"]), (4, [])):
         node.watermark.free = int(node.watermark.resume_threshold) - lacking_mib * MEBIBYTE
-        assert node.compactor.list_blocking_transfers() == expected
+        assert node.compactor.list_blocking_state_transfers() == expected
 
 
 def test_only_outgoing_checkpoints_count_as_transfers(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -141,7 +141,7 @@ def test_only_outgoing_checkpoints_count_as_transfers(node: Node, monkeypatch: p
     monkeypatch.setattr(node.data, "list_checkpoint_directories", lambda: checkpoints)
     node.replica.apply_ok(DROP_DATABASE)
     assert node.has_junk()
-    assert node.compactor.list_blocking_transfers() == ["c1"]
+    assert node.compactor.list_blocking_state_transfers() == ["c1"]
 
 
 def test_failed_compaction_is_repeated(node: Node) -> None:

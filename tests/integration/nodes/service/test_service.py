@@ -27,9 +27,9 @@ from quiesce.errors import (
     DiskFailed,
     InvalidRequest,
     MaxResponseBytesExceeded,
+    NodeOverloaded,
     NoLeader,
     OutOfService,
-    Overloaded,
     WrongCluster,
 )
 from quiesce.rpc import from_rpc_error, open_channel
@@ -112,7 +112,7 @@ async def test_call_for_another_cluster_is_refused():
 async def test_scan_limit_does_not_block_reads():
     calls, gate = make_calls(max_scans=1)
     async with calls.admit_scan(FakeContext()):
-        with pytest.raises(Overloaded):
+        with pytest.raises(NodeOverloaded):
             async with calls.admit_scan(FakeContext()):
                 pass
         async with calls.admit_read(FakeContext()):
@@ -354,7 +354,7 @@ async def test_node_awaiting_restore(tmp_path):
         assert (await node.GetStatus(node_pb2.GetStatusRequest())).serving == node_pb2.SERVING_STATE_AWAITING_RESTORE
         for call in (
             records.Get(record_pb2.GetRequest()),
-            node.Drain(node_pb2.DrainRequest()),
+            node.AcquireLease(node_pb2.AcquireLeaseRequest()),
             records.Scan(record_pb2.ScanRequest()).read(),
             access_pb2_grpc.UsersStub(channel).Create(access_pb2.CreateUserRequest()),
         ):
@@ -387,7 +387,7 @@ async def test_leaked_views_are_evicted_for_other_users():
     await asyncio.sleep(0)
     for tasks in views.values():
         assert sum(not task.done() for task in tasks) in (3, 4)
-        assert all(isinstance(task.exception(), Overloaded) for task in tasks if task.done())
+        assert all(isinstance(task.exception(), NodeOverloaded) for task in tasks if task.done())
     running = [daemon, *(task for tasks in views.values() for task in tasks)]
     for task in running:
         task.cancel()

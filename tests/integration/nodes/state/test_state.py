@@ -23,6 +23,7 @@ from scripts.harness.paths import ROOT
 from tests.support.nodes.entries import (
     Entry,
     Replica,
+    acquire_lease,
     adopt,
     alter,
     change,
@@ -31,15 +32,14 @@ from tests.support.nodes.entries import (
     create,
     create_in,
     delete,
-    drain,
     dump_store,
     entry,
     new_class,
     new_database,
     new_index,
+    release_lease,
     renew,
     tick,
-    undrain,
     update,
     write,
 )
@@ -71,7 +71,7 @@ def generate_entries(seed: int) -> list[Entry]:
         lambda n: write(create_in(3, b"{}"), database="other"),
         lambda n: command(drop_database=database_pb2.DropDatabaseRequest(name="other")),
         lambda n: new_database("other"),
-        lambda n: drain(1, ttl_ms=rng.randrange(1, 99)),
+        lambda n: acquire_lease(1, ttl_ms=rng.randrange(1, 99)),
         lambda n: checkpoint_command(rng.randrange(60)),
         lambda n: tick(n * 10),
     )
@@ -237,7 +237,7 @@ def test_checkpoint_is_exactly_at_log_position(tmp_path: Path) -> None:
     taken: list[tuple[int, int]] = []
     replica.state.on_checkpoint = lambda epoch, log_position: taken.append((epoch, log_position.index))
     replica.apply_ok(new_database())
-    [outcome] = replica.apply_ok(drain(2))
+    [outcome] = replica.apply_ok(acquire_lease(2))
     epoch = outcome.lease.epoch
     entries = [
         entry(3, write(create_in(3, b'{"n":1}'))),
@@ -260,7 +260,7 @@ def test_checkpoint_is_exactly_at_log_position(tmp_path: Path) -> None:
     replica.apply_ok(checkpoint_command(epoch))
     with CheckpointReader(tmp_path / "checkpoints" / str(epoch)) as reader:
         assert reader.applied == (6, 1)
-    replica.apply_ok(undrain(epoch))
+    replica.apply_ok(release_lease(epoch))
     assert replica.state.checkpoints.list_epochs() == []
 
 
@@ -271,7 +271,7 @@ def test_the_store_is_not_synced_for_the_checkpoint_of_a_backup(
         raise AssertionError("clients would wait for this")
 
     replica = Replica(tmp_path)
-    [outcome] = replica.apply_ok(drain(1))
+    [outcome] = replica.apply_ok(acquire_lease(1))
     for name in ("create_checkpoint", "flush", "sync"):
         monkeypatch.setattr(Engine, name, stop)
     monkeypatch.setattr(os, "fsync", stop)
@@ -284,27 +284,27 @@ def test_the_store_is_not_synced_for_the_checkpoint_of_a_backup(
 
 def test_other_replicas_take_no_checkpoint(tmp_path: Path) -> None:
     replica = Replica(tmp_path, node_id=1)
-    replica.apply_ok(drain(2))
+    replica.apply_ok(acquire_lease(2))
     assert replica.apply_ok(checkpoint_command(1))[0].HasField("log_position")
     assert replica.state.checkpoints.list_epochs() == []
 
 
 def test_lease_released_in_checkpoint_entry_leaves_no_checkpoint(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
-    replica.apply_ok(drain(1))
-    replica.apply_ok(checkpoint_command(1), undrain(1))
+    replica.apply_ok(acquire_lease(1))
+    replica.apply_ok(checkpoint_command(1), release_lease(1))
     assert replica.state.checkpoints.list_epochs() == []
 
 
 def test_start_removes_checkpoints_of_ended_leases(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
-    replica.apply_ok(drain(1, ttl_ms=1000))
+    replica.apply_ok(acquire_lease(1, ttl_ms=1000))
     replica.apply_ok(checkpoint_command(1))
     for name in ("77", ".1.part"):
         (tmp_path / "checkpoints" / name).mkdir()
     replica.reopen()
     assert [path.name for path in (tmp_path / "checkpoints").iterdir()] == ["1"]
-    replica.apply_ok(undrain(1))
+    replica.apply_ok(release_lease(1))
     assert list((tmp_path / "checkpoints").iterdir()) == []
 
 
@@ -313,7 +313,7 @@ def test_every_voter_keeps_verification_checkpoint_until_lease_ends(tmp_path: Pa
     for replica in replicas:
         replica.apply_ok(adopt(1, 2), change(add=(3, "n:3")))
         replica.apply_ok(new_database())
-        replica.apply_ok(drain(2))
+        replica.apply_ok(acquire_lease(2))
         (outcome,) = replica.apply_ok(checkpoint_command(3, verify=True))
         assert outcome.log_position.index == 4
         replica.apply_ok(new_database("after"))
@@ -327,18 +327,18 @@ def test_every_voter_keeps_verification_checkpoint_until_lease_ends(tmp_path: Pa
         replica.apply_ok(renew(3, 60_000))
         replica.reopen()
         assert replica.state.checkpoints.list_epochs() == [3]
-        replica.apply_ok(undrain(3))
+        replica.apply_ok(release_lease(3))
         assert replica.state.checkpoints.list_epochs() == []
 
 
 def test_full_node_skips_verification_checkpoint_but_not_its_own(tmp_path: Path) -> None:
     replica = Replica(tmp_path, node_id=1)
     replica.state.may_verify = lambda: False
-    replica.apply_ok(drain(2))
+    replica.apply_ok(acquire_lease(2))
     replica.apply_ok(checkpoint_command(1, verify=True))
     assert replica.state.checkpoints.list_epochs() == []
-    replica.apply_ok(undrain(1))
-    replica.apply_ok(drain(1))
+    replica.apply_ok(release_lease(1))
+    replica.apply_ok(acquire_lease(1))
     replica.apply_ok(checkpoint_command(4, verify=True))
     assert replica.state.checkpoints.list_epochs() == [4]
 
@@ -348,7 +348,7 @@ def test_full_node_skips_verification_checkpoint_but_not_its_own(tmp_path: Path)
 
 def test_install_replaces_everything(tmp_path: Path) -> None:
     leader = Replica(tmp_path / "leader")
-    leader.apply_ok(new_database(), alter(new_class("Person"), new_index("Person", "name")), drain(1))
+    leader.apply_ok(new_database(), alter(new_class("Person"), new_index("Person", "name")), acquire_lease(1))
     leader.write(create("Person", name="Ada"))
     follower = Replica(tmp_path / "follower", node_id=2)
     follower.apply_ok(new_database("stale"))

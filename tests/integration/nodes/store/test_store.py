@@ -19,7 +19,6 @@ from nodes.store import CheckpointReader, Store, StoreLoader, keys
 from nodes.store.engine import META, PAGES, RECORDS, Engine
 from nodes.store.view import pack_record_range
 from quiesce.errors import (
-    AnswerTooLarge,
     DamagedStore,
     DatabaseImporting,
     DirectoryInUse,
@@ -27,6 +26,7 @@ from quiesce.errors import (
     IndexNotMaintained,
     InvalidRequest,
     QuiesceError,
+    ReadTooLarge,
     StoreClosed,
     UnknownDatabase,
     UnknownIndex,
@@ -85,7 +85,7 @@ def test_get_exceeding_message_limit_is_refused(people: Replica, monkeypatch: py
     monkeypatch.setattr("nodes.store.view.READ_RESPONSE_BYTES", 1000)
     with people.state.store.open_view() as view:
         assert len(view.get("people", ids[:2])[0]) == 2
-        with pytest.raises(AnswerTooLarge, match="3 records"):
+        with pytest.raises(ReadTooLarge, match="3 records"):
             view.get("people", ids)
 
 

@@ -24,18 +24,18 @@ from quiesce.errors import (
     AwaitingRestore,
     BatchTooLarge,
     ClusterAwaitsRestore,
+    CoordinatorNotLeader,
     DeadlineExceeded,
     EarlierWriteOpen,
     InvalidRequest,
     InvalidSchemaChange,
     NoAnswer,
+    NodeOverloaded,
     NoLeader,
     NotApplied,
-    NotLeading,
     OutcomeForgotten,
     OutcomeUnknown,
     OutOfService,
-    Overloaded,
     QuiesceError,
     RecordTooLarge,
     SequenceReused,
@@ -95,7 +95,7 @@ async def test_writes_go_to_the_leader_and_follow_it(cluster: ScriptedServers, c
 
 async def test_reads_avoid_drained_node_until_it_serves_again(cluster: ScriptedServers, client: AsyncClient) -> None:
     drained = cluster.nodes[1]
-    error = OutOfService(node_id=2, why="backup", others="1, 3")
+    error = OutOfService(node_id=2, detail="backup", others="1, 3")
     drained.before["Get"] = [refuse(error) for _ in range(100)]
     drained.serving = node_pb2.SERVING_STATE_DRAINED
     for _ in range(30):
@@ -158,7 +158,7 @@ async def test_call_fails_at_once_only_if_all_nodes_await_a_restore(
 
 
 async def test_overloaded_call_is_retried(cluster: ScriptedServers, client: AsyncClient) -> None:
-    cluster.nodes[0].before["Write"] = [refuse(Overloaded(node_id=1, detail="busy", retry_ms=20)) for _ in range(3)]
+    cluster.nodes[0].before["Write"] = [refuse(NodeOverloaded(node_id=1, detail="busy", retry_ms=20)) for _ in range(3)]
     await client.write("d", WRITE)
     assert calls(cluster, "Write") == [4, 0, 0]
 
@@ -643,7 +643,7 @@ async def test_client_returns_to_configured_coordinators_if_leader_is_gone(
 ) -> None:
     """All coordinators have restarted with new addresses, behind one name. They still name their old leader."""
     addresses, (_, other) = coordinators
-    other.refusals, other.refusal = 2, NotLeading(address="n:1", leader_address="127.0.0.1:1")
+    other.refusals, other.refusal = 2, CoordinatorNotLeader(address="n:1", leader_address="127.0.0.1:1")
     async with AsyncPolicies(addresses.split(",")[1]) as client:
         await client.run("nightly")
     assert (other.refusals, other.asked) == (0, 3)

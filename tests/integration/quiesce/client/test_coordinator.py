@@ -12,11 +12,11 @@ import pytest
 
 from quiesce.client.coordinator import AsyncBackups, FileUpload
 from quiesce.client.recoveries import AsyncRecoveries
-from quiesce.errors import DeadlineExceeded, NotLeading, Unavailable
+from quiesce.errors import CoordinatorNotLeader, DeadlineExceeded, Unavailable
 from quiesce.limits import WINDOW_BYTES
+from quiesce.v1.orientdb_pb2 import ImportHeader, ImportRequest
 from quiesce.v1.recovery_pb2 import UploadResponse
 from quiesce.v1.recovery_pb2_grpc import RecoveriesServicer, add_RecoveriesServicer_to_server
-from quiesce.v1.transfer_pb2 import ImportHeader, ImportRequest
 from quiesce_core.server.server import RpcServer
 
 
@@ -57,7 +57,7 @@ async def test_upload_is_complete_after_a_standby_has_refused_it(tmp_path: Path)
             await context.read()
             if not self.has_refused:
                 self.has_refused = True
-                raise NotLeading(address=address, leader_address=address)
+                raise CoordinatorNotLeader(address=address, leader_address=address)
             await context.write(UploadResponse(received=0))
             while (request := await context.read()) is not grpc.aio.EOF:
                 received.extend(request.data)

@@ -12,11 +12,11 @@ import pytest
 
 from quiesce.client import AsyncClient, Client
 from quiesce.client.statements import StatementThread
-from quiesce.errors import DatabaseReplaced, InvalidRequest, OutOfService, Overloaded
+from quiesce.errors import DatabaseReplaced, InvalidRequest, NodeOverloaded, OutOfService
 from scripts.harness.waiting import async_until
 from tests.support.client.scripted_servers import ScriptedServers, hang, refuse
 
-GONE = OutOfService(node_id=1, why="a test", others="others")
+GONE = OutOfService(node_id=1, detail="a test", others="others")
 
 
 async def wait_until_views_closed(cluster: ScriptedServers) -> None:
@@ -53,7 +53,7 @@ async def test_query_raises_node_error_after_first_row(cluster: ScriptedServers,
 
 async def test_overloaded_read_is_retried_in_same_view(cluster: ScriptedServers, client: AsyncClient) -> None:
     for node in cluster.nodes:
-        node.before["Get"] = [refuse(Overloaded(node_id=1, detail="busy", retry_ms=1))]
+        node.before["Get"] = [refuse(NodeOverloaded(node_id=1, detail="busy", retry_ms=1))]
     assert len([row async for row in client.query("d", "SELECT FROM #6:1")]) == 1
     assert sum(node.calls.count("OpenView") for node in cluster.nodes) == 1
 

@@ -12,8 +12,8 @@ from quiesce.errors import (
     DeadlineExceeded,
     InvalidRequest,
     MaxResponseBytesExceeded,
+    NodeOverloaded,
     NoLeader,
-    Overloaded,
     QuiesceError,
     Unavailable,
     UnknownClass,
@@ -106,7 +106,7 @@ async def call_failing_server(error: QuiesceError) -> AioRpcError:
 
 @pytest.mark.parametrize("retry_ms", [1, 100, 1000, 2500])
 async def test_overload_status_has_retry_info(retry_ms: int) -> None:
-    failed = await call_failing_server(Overloaded(node_id=1, detail="busy", retry_ms=retry_ms))
+    failed = await call_failing_server(NodeOverloaded(node_id=1, detail="busy", retry_ms=retry_ms))
     assert failed.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
     status = rpc_status.from_call(cast("grpc.Call", failed))
     assert status is not None

@@ -19,10 +19,10 @@ from nodes.service.validation import validate_ranges_request
 from nodes.store.engine import Cursor
 from quiesce.client import statements as client_statements
 from quiesce.errors import (
-    AnswerTooLarge,
     BatchTooLarge,
     InvalidDocument,
     InvalidRequest,
+    ReadTooLarge,
     StatementNotSupported,
     UnfitValue,
 )
@@ -304,7 +304,7 @@ def test_a_request_for_ranges_is_bounded(people: SqlDatabase) -> None:
         page = view.read_ranges(request, 2_000)
         assert page.continue_after
         assert 0 < page.ByteSize() <= 2_000
-        with pytest.raises(AnswerTooLarge):
+        with pytest.raises(ReadTooLarge):
             view.read_ranges(request, 100)
     for count, error in ((2, InvalidRequest), (1_001, BatchTooLarge)):
         with pytest.raises(error):

@@ -163,7 +163,7 @@ async def test_all_conflicts_with_existing_keys_are_reported(
     assert caught.value.fields["count"] == "3"
     assert capture_database(cluster, "x") == before
     report = await import_database(cluster.async_client, path, "x", ImportOptions(merge=True, dry_run=True))
-    assert {(one.key, one.rid, one.in_database, one.other) for one in report.shared_keys_listed} == {
+    assert {(one.key, one.rid, one.in_database, one.other) for one in report.duplicate_keys_listed} == {
         ('"two"', "#15:3", True, "#14:0"),
         ('"one"', "#14:0", True, "#14:3"),
         ('"new"', "#14:1", False, "#14:2"),

@@ -14,7 +14,7 @@ from typing import Any
 import duckdb
 import pytest
 
-from quiesce.errors import FileExists, FileUnusable, Overloaded
+from quiesce.errors import FileExists, FileUnusable, NodeOverloaded
 from quiesce_core.base.paths import parse_repository_address
 from quiesce_core.parquet import destination, files
 from quiesce_core.parquet.destination import MANIFEST, ExportDestination
@@ -78,7 +78,7 @@ def test_broken_scan_starts_again_and_a_full_disk_leaves_markers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     database = build_database("new", "A")
-    database.failures = [Overloaded(node_id=1, detail="", retry_ms=0)]
+    database.failures = [NodeOverloaded(node_id=1, detail="", retry_ms=0)]
     assert database.export(tmp_path, overwrite=False).records == 2
     assert read_ages(tmp_path, "A") == ["new"] * 2
     with pytest.raises(FileExists):

@@ -30,7 +30,7 @@ from quiesce_core.repository import open_repository
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.schema import write_budget
 from quiesce_core.snapshot import Manifest
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 from tests.support.cluster import InProcessCluster
 from tests.support.core.site import RecordingAttempt, recover_whole
 from tests.support.nodes import entries
@@ -117,7 +117,7 @@ class RecoveredHistories(histories.OriginalAndRestored):
         original = describe_database(replica, "people")
         # The random commands have not passed a service, which would refuse some of their preserved sections.
         with mock.patch("nodes.service.databases.validate_alter_request"):
-            recover_whole(cluster, RecoveryPoint(self.repository, manifest), target="copy")
+            recover_whole(cluster, RecoveryPoint(self.repository, manifest), target_database="copy")
         copy = describe_database(replica, "copy")
         former = FormerDatabases.FromString(replica.state.store.engine.get(META, keys.FORMER_DATABASES) or b"")
         if any(database.name == "people" for database in former.databases):
@@ -137,7 +137,7 @@ def test_record_with_more_keys_than_a_write_adds_is_recovered(site: Site, monkey
     site.manifest = back_up(site.replica, site.repository, "s2")
     # Enough for one key.
     monkeypatch.setattr(write_budget, "STORED_KEYS_WORK", 6_000)
-    site.run(target="copy")
+    site.run(target_database="copy")
     assert describe_database(site.replica, "copy") == describe_database(site.replica, "people")
 
 
@@ -162,9 +162,9 @@ def test_replace_keeps_the_old_database_and_its_latest_ids(site: Site) -> None:
 
     site.log.before_apply = write_until_the_last_moment
     report = site.run(replace=True)
-    assert site.list_names() == ["people", report.whole.replaced_database]
-    assert (report.records, report.whole.replaced_records) == (3, 4)
-    assert len(site.replica.read_bodies(PEOPLE, report.whole.replaced_database)) == 4
+    assert site.list_names() == ["people", report.whole_database.replaced_database]
+    assert (report.records, report.whole_database.replaced_records) == (3, 4)
+    assert len(site.replica.read_bodies(PEOPLE, report.whole_database.replaced_database)) == 4
     assert site.take_ids() == (taken[0][0] + 1, taken[0][1] + 1)
 
 
@@ -217,7 +217,7 @@ def test_list_of_former_databases_is_bounded_in_bytes(site: Site, monkeypatch: p
 def test_dry_run_and_taken_name_change_nothing(site: Site) -> None:
     before = dump_store(site.replica.state.store)
     report = site.run(replace=True, dry_run=True)
-    assert (report.records, report.whole.replaced_database) == (3, "people")
+    assert (report.records, report.whole_database.replaced_database) == (3, "people")
     with pytest.raises(RecoveryTargetExists):
         site.run()
     assert dump_store(site.replica.state.store) == before
@@ -228,7 +228,7 @@ def test_name_that_is_taken_meanwhile_stays(site: Site) -> None:
         proposed.HasField("publish_recovered") and site.replica(entries.new_database("new"))
     )
     with pytest.raises(RecoveryTargetExists):
-        site.run(target="new")
+        site.run(target_database="new")
     assert "Person" not in [definition.name for definition in site.databases["new"].definition.classes]
 
 
@@ -268,13 +268,13 @@ def test_unfinished_import_in_a_snapshot_is_refused(site: Site) -> None:
             site,
             RecoveryPoint(site.repository, back_up(site.replica, site.repository, "s2")),
             database="half",
-            target="new",
+            target_database="new",
         )
 
 
 def test_batch_above_the_budget_is_split(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(write_budget, "WRITE_WORK", 0)
-    site.run(target="copy")
+    site.run(target_database="copy")
     assert describe_database(site.replica, "copy") == describe_database(site.replica, "people")
 
 

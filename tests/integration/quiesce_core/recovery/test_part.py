@@ -30,7 +30,7 @@ from quiesce.v1.recovery_pb2 import RECORD_ACTION_OMIT, RECORD_ACTION_OVERWRITE,
 from quiesce_core.recovery import worksheet
 from quiesce_core.recovery.checks import find_strong_components
 from quiesce_core.schema import write_budget
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.pages import DATABASE_PAGE, PAGE_POSITIONS, SegmentRow
 from tests.support.core.site import ADA, ADA_KNOWS_BOB, BOB, CY, Site, limit_writes
 from tests.support.nodes import entries

@@ -283,7 +283,7 @@ def test_site_recovers_from_a_bucket_whose_objects_were_deleted(
     assert run(init) != 0
     assert run(["repository", "copy", build_past_address(address, before), new_address]) == 0
     assert run(init) == 0
-    assert "quiesce restore --at end --cluster-id c1" in capsys.readouterr().out
+    assert "quiesce restore --at end --source-cluster c1" in capsys.readouterr().out
 
 
 def test_lock_commands(s3: S3Server, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -13,7 +13,7 @@ import pytest
 from coordinator.health.conditions import Condition, ConditionKind
 from coordinator.health.rules import find_conditions
 from coordinator.health.state import HealthState
-from quiesce.errors import DamagedObject, ExitCode, FileUnusable, RepositoryLocked, RepositoryUnusable
+from quiesce.errors import DamagedObject, ExitCode, FileUnusable, RepositoryKeyRequired, RepositoryUnusable
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
 from quiesce_core.repository import open_repository, verify_snapshot
 from quiesce_core.repository.key_files import read_key_file, read_kit
@@ -193,7 +193,7 @@ def test_new_kit_has_the_rotated_keys() -> None:
     run_ok("repository repair main", KIT)
     back_up("s3", key_file="new.key")
     verify_with_kit("s2")
-    with pytest.raises(RepositoryLocked):
+    with pytest.raises(RepositoryKeyRequired):
         back_up("s4")
 
 
@@ -351,7 +351,7 @@ def test_typing_error_is_named_and_never_becomes_a_key(group: str, mistake: str,
 def test_unusable_key_file_gives_a_named_error(content: bytes, capsys: Capture) -> None:
     Path("bad").write_bytes(content)
     assert run_with_key("repository keys test main bad", "cluster.key") != 0
-    assert re.search("FileUnusable|RepositoryLocked", capsys.readouterr().err)
+    assert re.search("FileUnusable|RepositoryKeyRequired", capsys.readouterr().err)
 
 
 def test_key_test_needs_no_right_to_write(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:

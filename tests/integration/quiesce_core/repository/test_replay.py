@@ -21,7 +21,7 @@ from nodes.offline.restore import restore_node
 from nodes.store.checkpoint_reader import SnapshotReader
 from nodes.store.engine import INDEXES, RECORDS
 from nodes.worker.walk import compute_store_content_id, compute_store_table
-from quiesce.errors import ChangesDoNotFit, DamagedObject, DatabaseNotAtPoint, DiskOutOfSpace, InvalidRequest
+from quiesce.errors import ChangesDoNotFit, DamagedObject, DatabaseNotAtPoint, InvalidRequest, NoSpaceOnDevice
 from quiesce.limits import BATCH_BYTES
 from quiesce.records.changes import ChangePosition
 from quiesce.sql.point_queries import build_visible_definition
@@ -360,7 +360,7 @@ def test_missing_file_and_full_disk_stop_a_restore(
     def refuse(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    with monkeypatch.context() as patch, pytest.raises(DiskOutOfSpace, match="sorting archived changes"):  # noqa: PT012
+    with monkeypatch.context() as patch, pytest.raises(NoSpaceOnDevice, match="sorting archived changes"):  # noqa: PT012
         patch.setattr("tempfile.SpooledTemporaryFile.write", refuse)
         RecoveryPoint(source.repository, snapshot, until=until)
     (Path(source.repository.location) / source.archive.format_name(2)).unlink()

@@ -14,11 +14,11 @@ from quiesce.errors import (
     DeadlineExceeded,
     InvalidRequest,
     MaxResponseBytesExceeded,
+    NodeOverloaded,
     NoLeader,
     NotAllowed,
     NotAuthenticated,
     NotLeader,
-    Overloaded,
     QuiesceError,
     RequestTooLarge,
     ServerOverloaded,
@@ -104,7 +104,7 @@ class ServerFixture:
 
 
 def _refusal(_pool: object, detail: str) -> QuiesceError:
-    return Overloaded(node_id=1, detail=detail, retry_ms=100)
+    return NodeOverloaded(node_id=1, detail=detail, retry_ms=100)
 
 
 async def refusal(call: Any) -> QuiesceError:
@@ -131,7 +131,7 @@ async def test_calls_within_limits_pass_unchanged() -> None:
 class CatchAllHandler(grpc.GenericRpcHandler):
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
         async def refuse(_request: Any, _context: Any) -> None:
-            raise Overloaded(node_id=1, detail="busy", retry_ms=100)
+            raise NodeOverloaded(node_id=1, detail="busy", retry_ms=100)
 
         return grpc.unary_unary_rpc_method_handler(refuse)
 
@@ -183,7 +183,7 @@ async def test_call_above_limit_is_refused_unread_until_slot_is_free() -> None:
         waiting = [asyncio.ensure_future(served.stub.Get(get())) for _ in range(2)]
         await async_until(lambda: served.records.entered == 2)
         for call in (served.stub.Get(get()), _first(served.stub.Scan(record_pb2.ScanRequest()))):
-            assert isinstance(await refusal(call), Overloaded)
+            assert isinstance(await refusal(call), NodeOverloaded)
         served.records.hold.set()
         await asyncio.gather(*waiting)
         await served.empty()
@@ -457,7 +457,7 @@ async def test_latencies_exclude_refused_calls() -> None:
         # A call that its caller gave up counts. A call that was refused at once does not.
         given_up = [served.stub.Get(get(), timeout=2) for _ in range(2)]
         await async_until(lambda: served.records.entered == 6)
-        assert isinstance(await refusal(served.stub.Get(get())), Overloaded)
+        assert isinstance(await refusal(served.stub.Get(get())), NodeOverloaded)
         for call in given_up:
             await refusal(call)
         await async_until(lambda: len(waits) == 4)

@@ -229,15 +229,15 @@ def test_latest_requires_cluster_id_in_shared_repository(
         assert run([*words, "latest", shared]) == SeveralClusters.exit_code
     assert not new.exists()
     capsys.readouterr()
-    assert run(["snapshots", "verify", "latest", shared, "--cluster-id=aaaa", "--output=json"]) == 0
+    assert run(["snapshots", "verify", "latest", shared, "--source-cluster=aaaa", "--output=json"]) == 0
     assert json.loads(capsys.readouterr().out.splitlines()[-1])["id"] == "first"
-    assert run(["snapshots", "pin", "latest", shared, f"--cluster-id={'b' * 32}", "--reason=x"]) == 0
+    assert run(["snapshots", "pin", "latest", shared, f"--source-cluster={'b' * 32}", "--reason=x"]) == 0
     assert "Snapshot second pinned" in capsys.readouterr().out
     export = ["export", "world", str(tmp_path / "world.json.gz"), "--snapshot=latest", shared]
     copy = ["repository", "copy", shared.partition("=")[2], str(tmp_path / "copy"), "--snapshot=latest"]
     for words in (export, copy):
         assert run(words) == SeveralClusters.exit_code
-        assert run([*words, "--cluster-id=aaaa"]) == 0
+        assert run([*words, "--source-cluster=aaaa"]) == 0
 
 
 def test_a_password_needs_a_terminal_or_a_file() -> None:

@@ -71,7 +71,7 @@ def test_data_loss_warning_comes_before_any_change(old: Path, tmp_path: Path) ->
 
 
 def test_json_lines(old: Path, tmp_path: Path) -> None:
-    wanted = ("--cluster-id", "rest", "--node-id", 9, "--address", "10.0.0.1:7101")
+    wanted = ("--cluster-name", "rest", "--node-id", 9, "--address", "10.0.0.1:7101")
     done = run(old, "--data", tmp_path / "new", "--yes", *wanted, json_lines=True)
     result = json.loads(done.output.splitlines()[-1])
     assert (result["type"], result["cluster_name"], result["node_id"], result["address"]) == (
@@ -91,7 +91,7 @@ def test_no_prompt_without_terminal(old: Path, tmp_path: Path) -> None:
     [
         ([], "--dry-run"),
         (["--data", "x", "--dry-run"], "--dry-run"),
-        (["--data", "x", "--yes", "--cluster-id", "a b"], "letters"),
+        (["--data", "x", "--yes", "--cluster-name", "a b"], "letters"),
         (["--data", "x", "--yes", "--address", "nowhere"], "host:port"),
         (["--data", "x", "--yes", "--address", "here:0"], "port 0"),
         (["--data", "x", "--yes", "--node-id", "0"], "0"),

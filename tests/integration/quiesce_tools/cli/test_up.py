@@ -170,7 +170,7 @@ def test_layout_round_trips(tmp_path: Path, layout: ClusterLayout) -> None:
     write_layout(tmp_path, layout)
     assert read_layout(tmp_path) == layout
     assert json.loads((tmp_path / "cluster.json").read_text()) == {
-        "cluster_id": "c1",
+        "cluster_name": "c1",
         "members": {"1": "127.0.0.1:7101", "2": "127.0.0.1:7102"},
         "coordinator": "127.0.0.1:7100",
         "repository": "/snapshots",
@@ -210,8 +210,8 @@ def test_directory_with_other_files_is_refused(tmp_path: Path) -> None:
         "{",
         "[]",
         "{}",
-        '{"cluster_id":"c","members":{"x":"h:1"},"coordinator":"h:1","repository":""}',
-        '{"cluster_id":"c","members":{"1":"nonsense"},"coordinator":"h:1","repository":""}',
+        '{"cluster_name":"c","members":{"x":"h:1"},"coordinator":"h:1","repository":""}',
+        '{"cluster_name":"c","members":{"1":"nonsense"},"coordinator":"h:1","repository":""}',
     ],
 )
 def test_damaged_cluster_file_is_reported(tmp_path: Path, text: str) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from coordinator.backup.lineage import HistoryDecisions, OwnLog, find_conflicts, inherit_decisions
+from coordinator.backup.lineage import LineageDecisions, OwnLog, find_conflicts, inherit_decisions
 from coordinator.retention.pruner import (
     CopyConstraints,
     SnapshotOwner,
@@ -17,7 +17,7 @@ from coordinator.retention.pruner import (
 )
 from coordinator.schedule.policies import RetentionSettings
 from coordinator.state.cluster_watch import find_replacement_cluster
-from quiesce.errors import HistoryConflict, NotAllowed, UnknownSnapshot
+from quiesce.errors import LineageConflict, NotAllowed, UnknownSnapshot
 from quiesce.v1.access_pb2 import ROLE_ADMIN
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.node_pb2 import NodeStatus
@@ -25,12 +25,12 @@ from quiesce.v1.snapshot_pb2 import HandOverSnapshotsRequest
 from quiesce_core.repository import open_repository
 from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Caller
 from quiesce_core.snapshot import Manifest, ManifestPosition, decode_manifest
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.parts import (
     LeadingJobs,
     make_draft,
-    make_histories,
+    make_lineage_checker,
     make_pruner,
     make_snapshots_service,
     new_repository,
@@ -71,7 +71,7 @@ def make_job_manifest(job_id: str, started_ms: int) -> Manifest:
     ],
 )
 def test_conflicting_snapshots_block_backup(snapshot: Manifest, is_conflict: bool) -> None:
-    assert bool(find_conflicts([snapshot], RESTORED_LINEAGE, LOG, HistoryDecisions())) is is_conflict
+    assert bool(find_conflicts([snapshot], RESTORED_LINEAGE, LOG, LineageDecisions())) is is_conflict
 
 
 def test_a_restored_cluster_inherits_only_what_was_confirmed_in_its_history() -> None:
@@ -79,7 +79,7 @@ def test_a_restored_cluster_inherits_only_what_was_confirmed_in_its_history() ->
         build_manifest(FIRST_LINEAGE, 20, unrelated_clusters=["lost"]),
         build_manifest(Lineage("e5", "shop"), 5, unrelated_clusters=["e6"]),
     ]
-    assert inherit_decisions(HistoryDecisions(), snapshots, RESTORED_LINEAGE).unrelated_clusters == {"lost"}
+    assert inherit_decisions(LineageDecisions(), snapshots, RESTORED_LINEAGE).unrelated_clusters == {"lost"}
 
 
 def publish(repository: str, snapshot_id: str, cluster_id: str, index: int, timeline: str = "") -> None:
@@ -99,23 +99,23 @@ def publish(repository: str, snapshot_id: str, cluster_id: str, index: int, time
 async def test_a_confirmed_history_is_kept_and_the_next_one_is_refused(
     tmp_path: Path, cluster_id: str, words: str
 ) -> None:
-    repository, histories = new_repository(tmp_path), make_histories(InProcessCluster())
+    repository, lineage_checker = new_repository(tmp_path), make_lineage_checker(InProcessCluster())
     publish(repository, "old", cluster_id, 5_000)
-    assert (await histories.confirm_new_history(repository, new_threads(), dry_run=True))[0]
-    with pytest.raises(HistoryConflict, match=f"{words}.*quiesce restore old .*snapshots new-history"):
-        await histories.check_history_conflicts(repository)
-    await histories.confirm_new_history(repository, new_threads(), dry_run=False)
-    await histories.check_history_conflicts(repository)
+    assert (await lineage_checker.confirm_new_lineage(repository, new_threads(), dry_run=True))[0]
+    with pytest.raises(LineageConflict, match=f"{words}.*quiesce restore old .*snapshots new-lineage"):
+        await lineage_checker.check_lineage_conflicts(repository)
+    await lineage_checker.confirm_new_lineage(repository, new_threads(), dry_run=False)
+    await lineage_checker.check_lineage_conflicts(repository)
 
-    publish(repository, "new", "c1", 2, await histories.fetch_timeline_id())
-    owner = SnapshotOwner("c1", "nightly", RetentionSettings(last=1), await histories.load_decisions())
+    publish(repository, "new", "c1", 2, await lineage_checker.fetch_timeline_id())
+    owner = SnapshotOwner("c1", "nightly", RetentionSettings(last=1), await lineage_checker.load_decisions())
     assert [
         decision.snapshot_id
         for decision in plan_repository_retention(open_repository(repository), owner, CopyConstraints(), 0)
     ] == ["new"]
     publish(repository, "third", "another", 5)
-    with pytest.raises(HistoryConflict, match="third"):
-        await histories.check_history_conflicts(repository)
+    with pytest.raises(LineageConflict, match="third"):
+        await lineage_checker.check_lineage_conflicts(repository)
 
 
 async def test_a_refused_job_fails_before_it_drains_a_replica(tmp_path: Path) -> None:
@@ -128,19 +128,21 @@ async def test_a_refused_job_fails_before_it_drains_a_replica(tmp_path: Path) ->
         await runner.task
     finally:
         await coordinator.stop()
-    assert isinstance(runner.job.build_error(), HistoryConflict)
-    assert not cluster.calls["drain"]
+    assert isinstance(runner.job.build_error(), LineageConflict)
+    assert not cluster.calls["acquire_lease"]
 
 
 async def test_retention_deletes_what_was_handed_over_and_nothing_later(tmp_path: Path) -> None:
-    repository, histories = new_repository(tmp_path), make_histories(InProcessCluster())
+    repository, lineage_checker = new_repository(tmp_path), make_lineage_checker(InProcessCluster())
     publish(repository, "old", "lost", 5)
     publish(repository, "new", "c1", 7)
     with pytest.raises(UnknownSnapshot):
-        await histories.find_other_cluster_snapshots(repository, new_threads(), "id:c1")
-    await histories.adopt_snapshots((await histories.find_other_cluster_snapshots(repository, new_threads(), "lo"))[0])
+        await lineage_checker.find_other_cluster_snapshots(repository, new_threads(), "id:c1")
+    await lineage_checker.adopt_snapshots(
+        (await lineage_checker.find_other_cluster_snapshots(repository, new_threads(), "lo"))[0]
+    )
     publish(repository, "later", "lost", 6)
-    owner = SnapshotOwner("c1", "nightly", RetentionSettings(last=1), await histories.load_decisions())
+    owner = SnapshotOwner("c1", "nightly", RetentionSettings(last=1), await lineage_checker.load_decisions())
     opened = open_repository(repository)
     assert {d.snapshot_id: d.keep for d in plan_repository_retention(opened, owner, CopyConstraints(), 0)} == {
         "new": True,
@@ -156,7 +158,7 @@ async def test_handing_over_another_history_needs_the_right_purge(tmp_path: Path
     token = CALLER.set(Caller("admin", ROLE_RIGHTS[ROLE_ADMIN]))
     try:
         with pytest.raises(NotAllowed, match="purge"):
-            await service.HandOver(HandOverSnapshotsRequest(cluster_id="lost"), None)
+            await service.HandOver(HandOverSnapshotsRequest(source_cluster="lost"), None)
     finally:
         CALLER.reset(token)
 
@@ -173,7 +175,7 @@ def test_a_coordinator_follows_only_a_cluster_that_has_replaced_its_own() -> Non
 
 async def test_archiver_and_backup_may_record_a_divergence_at_the_same_time() -> None:
     cluster = InProcessCluster()
-    checker = make_histories(cluster)
+    checker = make_lineage_checker(cluster)
     for timeline_id in ("creates the document", "c1"):
         await asyncio.gather(*(checker.record_divergence(timeline_id, location) for location in ("a", "b")))
     assert await checker.load_diverged_location() in ("a", "b")

@@ -10,12 +10,12 @@ from typing import Any, cast
 
 import pytest
 
+from coordinator.orientdb.process import Spool
 from coordinator.recovery.jobs import MAX_ATTEMPTS, MAX_ENDED_RECOVERIES, RecoveryJobs
 from coordinator.recovery.model import HIDDEN_TEXT, error_to_message
 from coordinator.recovery.service import RecoveriesService
 from coordinator.recovery.uploads import SnapshotUploads
 from coordinator.state.leadership import Leadership
-from coordinator.transfer.process import Spool
 from quiesce import errors
 from quiesce.v1 import recovery_pb2 as pb
 from quiesce.v1.access_pb2 import RIGHT_BACKUP, RIGHT_MONITOR, RIGHT_READ, RIGHT_RESTORE
@@ -43,7 +43,7 @@ class World(InProcessCluster):
     def __init__(self) -> None:
         super().__init__()
         self.uploads = SnapshotUploads(
-            Spool(Path("unused"), AdmissionController(""), "upload", max_bytes=0, max_transfers=0)
+            Spool(Path("unused"), AdmissionController(""), "upload", max_bytes=0, max_directories=0)
         )
         self.attempts: list[tuple[Recovery, asyncio.Queue[Recovery | RecoveryEvent | None]]] = []
         self.tasks: list[asyncio.Task[Any]] = []
@@ -257,7 +257,7 @@ async def test_requests_are_repeatable_and_exclude_each_other() -> None:
     with pytest.raises(errors.RequestIdReused):
         await call_run(service, request_id="a", replace=True)
     with pytest.raises(errors.RecoveryRefused, match="writes database `shop`"):
-        await call_run(service, database="other", target="shop")
+        await call_run(service, database="other", target_database="shop")
     await world.direct(1, SUCCESS)
     assert (await calls[0])[-1] == (await calls[1])[-1]
     assert len(await list_jobs(service)) == 1
@@ -277,7 +277,10 @@ async def test_user_leaves_slots_for_another_user_and_an_administrator(dry_run: 
 
     async def count_admitted(user: str) -> int:
         act_as(user)
-        calls = [call_run(service, target=f"t{len(world.attempts)}x{number}", dry_run=dry_run) for number in range(5)]
+        calls = [
+            call_run(service, target_database=f"t{len(world.attempts)}x{number}", dry_run=dry_run)
+            for number in range(5)
+        ]
         refused, running = await asyncio.wait(calls, timeout=1)
         assert all(isinstance(call.exception(), errors.RecoveryRefused) for call in refused)
         return len(running)

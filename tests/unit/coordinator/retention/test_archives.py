@@ -22,7 +22,7 @@ from scripts.harness.archives import START_MS, make_change, publish_empty_snapsh
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.copies import CopierFixture
 from tests.support.coordinator.parts import (
-    make_histories,
+    make_lineage_checker,
     new_repository,
     run_with_started_tasks,
 )
@@ -105,7 +105,7 @@ async def test_new_changes_are_copied_and_failures_are_recorded(tmp_path: Path) 
     copier = ChangeCopier(
         known_repositories=site.known,
         policies=site.policies,
-        histories=(histories := make_histories(InProcessCluster())),
+        lineage_checker=(lineage_checker := make_lineage_checker(InProcessCluster())),
         on_stored=lambda *_: None,
         read_change_log=read_change_log,
         clock=lambda: site.time_ms,
@@ -146,4 +146,4 @@ async def test_new_changes_are_copied_and_failures_are_recorded(tmp_path: Path) 
     archive_changes(15, 15)
     copier.reset_backoff()
     await copy()
-    assert await histories.load_diverged_location() == str(site.there)
+    assert await lineage_checker.load_diverged_location() == str(site.there)

@@ -79,7 +79,7 @@ async def test_standby_takes_over_when_leader_dies() -> None:
     for _ in range(20):
         await asyncio.sleep(0.05)
         assert (one.is_leader, other.is_leader) == (True, False)
-    with pytest.raises(errors.NotLeading, match="one:1"):
+    with pytest.raises(errors.CoordinatorNotLeader, match="one:1"):
         other.check_is_leader()
     await candidates.kill("one")
     await asyncio.wait_for(other.gained.wait(), 5)
@@ -122,7 +122,7 @@ async def test_paused_coordinator_is_fenced() -> None:
     assert created.value == "first"
     await asyncio.wait_for(candidates.start("other").gained.wait(), 5)
     assert one.is_leader
-    with pytest.raises(errors.NotLeading):
+    with pytest.raises(errors.CoordinatorNotLeader):
         await one.create_fenced_document(notes, "late")
     assert [entry.value for entry in await notes.load_all()] == ["first"]
     assert not one.is_leader

@@ -22,7 +22,7 @@ from nodes.data_directory import (
 from nodes.membership.bootstrap import Bootstrap
 from quiesce.errors import DamagedStore, DirectoryLost, DiskFailed
 from quiesce.v1.peer_pb2 import MeetResponse
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 from tests.support.sampling import EXHAUSTIVE
 
 INITIAL_MEMBERS = (1, 2, 3)

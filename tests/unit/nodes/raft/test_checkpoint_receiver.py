@@ -13,7 +13,7 @@ from nodes.raft.checkpoint_receiver import CheckpointReceiver, CheckpointStaging
 from nodes.raft.checkpoint_sender import find_shared_files, list_files, read_missing_chunks, sum_file_sizes
 from nodes.raft.disk import Disk
 from nodes.raft.options import ConsensusOptions
-from quiesce.errors import DiskFailed, DiskFull, DiskOutOfSpace, InvalidRequest, NotLeader, Overloaded
+from quiesce.errors import DiskFailed, DiskFull, InvalidRequest, NodeOverloaded, NoSpaceOnDevice, NotLeader
 from quiesce.v1.peer_pb2 import ReceivedState, StateChunk, StateOffer
 from scripts.harness.waiting import async_until
 
@@ -129,7 +129,7 @@ async def test_leader_retry_preempts_hanging_transfer(tmp_path):
     hanging = world.receive(first)
     await world.wait_for_bytes(5500)
     there = await world.send_offer(second)
-    with pytest.raises(Overloaded):
+    with pytest.raises(NodeOverloaded):
         await hanging
     assert (list(there.files), there.file_name, there.offset) == (["0.sst", "1.sst"], "2.sst", 1000)
     second.send(there)
@@ -146,7 +146,7 @@ async def test_new_leader_preempts_transfer_of_old_leader(tmp_path):
     world.leader = 3
     new.send(await world.send_offer(new))
     await world.receive(new)
-    with pytest.raises(Overloaded):
+    with pytest.raises(NodeOverloaded):
         await hanging
     with pytest.raises(NotLeader):
         await world.send_offer(old)
@@ -181,7 +181,7 @@ class FaultyDisk(Disk):
         super().write(descriptor, data, path)
 
 
-@pytest.mark.parametrize("error", [DiskOutOfSpace, DiskFailed])
+@pytest.mark.parametrize("error", [NoSpaceOnDevice, DiskFailed])
 async def test_a_full_disk_ends_the_transfer_and_a_failing_disk_ends_the_node(tmp_path, error):
     disk, fatal = FaultyDisk(), []
     world = ReceiverHarness(tmp_path, disk=disk, on_fatal=fatal.append)
@@ -211,13 +211,13 @@ async def test_installation_continues_after_caller_is_cancelled(tmp_path):
     await async_until(lambda: world.installed)
     receiving.cancel()
     await asyncio.wait([receiving])
-    with pytest.raises(Overloaded):
+    with pytest.raises(NodeOverloaded):
         await world.send_offer(sender)
     assert world.count_received_bytes() == 12_500
     world.install_result.set_result(True)
 
     async def accepts_offer() -> bool:
-        with contextlib.suppress(Overloaded):
+        with contextlib.suppress(NodeOverloaded):
             await world.send_offer(sender)
             return True
         return False

@@ -21,7 +21,7 @@ from nodes.raft.log import (
     initialise_log,
 )
 from nodes.raft.options import ConsensusOptions
-from nodes.raft.recovery import align_log_with_store, recover_log
+from nodes.raft.startup import align_log_with_store, recover_log
 from quiesce.errors import DamagedLog, DamagedStore, DirectoryNotEmpty
 from scripts.harness.paths import ROOT
 from tests.robustness.simulation.disk import PowerLoss, SimulatedDisk

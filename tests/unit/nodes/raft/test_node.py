@@ -9,7 +9,7 @@ import pytest
 from nodes.raft.log import HardState, StoredEntry, initialise_log
 from nodes.raft.node import PeerMessages, Proposal, RaftNode, pack_proposals
 from nodes.raft.options import ConsensusOptions
-from nodes.raft.recovery import recover_log, recover_raft_state
+from nodes.raft.startup import recover_log, recover_raft_state
 from quiesce.errors import LogRolledBack
 from quiesce_core._native import RaftCore
 from tests.robustness.simulation.disk import SimulatedDisk

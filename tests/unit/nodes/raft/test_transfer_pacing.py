@@ -10,7 +10,7 @@ import random
 import pytest
 
 from nodes.raft.options import ConsensusOptions
-from nodes.raft.transfer_pacing import TransferPacer
+from nodes.raft.transfer_pacing import StateTransferPacer
 from quiesce.errors import DiskFull
 from quiesce.limits import MEBIBYTE
 
@@ -24,7 +24,7 @@ class TransferModel:
     def __init__(self, store_bytes: int = 1 << 35, write_rate: float = RATE, amplification: float = 1e9) -> None:
         self.now_s, self.match_index = 0.0, 0
         self.options = ConsensusOptions(monotonic=lambda: self.now_s)
-        self.pacer = TransferPacer(self.options, lambda _: self.match_index)
+        self.pacer = StateTransferPacer(self.options, lambda _: self.match_index)
         self.store_bytes = self.missing_bytes = store_bytes
         self.write_rate, self.amplification = write_rate, amplification
         self.lowest_limit = math.inf

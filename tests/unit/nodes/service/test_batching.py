@@ -14,7 +14,7 @@ import pytest
 
 from nodes.service.records import RecordsService
 from nodes.store import StoreView
-from quiesce.errors import DamagedStore, InvalidRequest, NotLeader, Overloaded, SessionExpired
+from quiesce.errors import DamagedStore, InvalidRequest, NodeOverloaded, NotLeader, SessionExpired
 from quiesce.limits import BATCHED_REQUESTS, LARGE_RESPONSES, OPEN_BATCHED_REQUESTS
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_DEVELOPER
 from quiesce.v1.peer_pb2 import Command, Outcome
@@ -87,7 +87,7 @@ class StubRecordsService(RecordsService):
         raise NotLeader(node_id=1, leader_address="b:2")
 
     def create_pool(self, name: str, capacity: int) -> Pool:
-        return Pool(name, capacity, lambda _, detail: Overloaded(node_id=1, detail=detail, retry_ms=100))
+        return Pool(name, capacity, lambda _, detail: NodeOverloaded(node_id=1, detail=detail, retry_ms=100))
 
     def combine(self, *parts: Part, limit: int = 0) -> AsyncIterator[CombineResponse]:
         context: Any = FakeCallContext()
@@ -154,7 +154,7 @@ async def test_the_number_of_parts_is_limited() -> None:
         asyncio.ensure_future(count_response_parts(service.combine(*[GET] * BATCHED_REQUESTS))) for _ in range(full)
     ]
     await asyncio.sleep(0)
-    with pytest.raises(Overloaded):
+    with pytest.raises(NodeOverloaded):
         await anext(service.combine(GET))
     service.may_end.set()
     assert await asyncio.gather(*calls) == [BATCHED_REQUESTS] * full

@@ -59,7 +59,7 @@ def test_a_drain_waits_for_running_reads_and_refuses_new_ones():
     assert not gate.try_begin_read()
     gate.end_read()
     assert gate.state is GateState.DRAINED
-    assert [change.state for change in gate.history] == [
+    assert [change.state for change in gate.state_changes] == [
         GateState.CATCHING_UP,
         GateState.SERVING,
         GateState.DRAINING,
@@ -102,12 +102,12 @@ def test_lease_at_start_keeps_gate_closed():
 def test_repeated_lease_is_ignored_and_new_lease_drains_again():
     gate, _ = make_serving_gate()
     gate.step(LeaseGranted(7, "backup"))
-    before = len(gate.history)
+    before = len(gate.state_changes)
     assert gate.step(LeaseGranted(7, "backup")) == []
-    assert len(gate.history) == before
+    assert len(gate.state_changes) == before
     gate.step(LeaseGranted(9, "another"))
     assert gate.state is GateState.DRAINED
-    assert gate.history[-1].reason == "another"
+    assert gate.state_changes[-1].reason == "another"
 
 
 def test_soft_drain_neither_waits_for_reads_nor_refuses_them():

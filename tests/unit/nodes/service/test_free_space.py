@@ -118,7 +118,7 @@ def make_monitor(
         path=Path("/data"),
         watermark=mark,
         consensus=node,  # type: ignore[arg-type]
-        compactor=Mock(list_blocking_transfers=lambda: list(node.transfers)),
+        compactor=Mock(list_blocking_state_transfers=lambda: list(node.transfers)),
         count_dropped_databases=lambda: 1,
         serving_control=node,  # type: ignore[arg-type]
     )
@@ -255,10 +255,10 @@ async def test_full_disk_refuses_growth_first_and_backups_last(free: int) -> Non
         await proposals.propose(timeout_s=1, create_database={"name": "shop"})
     # A log-in begins with this.
     proposals.check_accepts_writes()
-    for command in ("drop_database", "undrain", "advance_clock", "change_membership"):
+    for command in ("drop_database", "release_lease", "advance_clock", "change_membership"):
         await proposals.propose(timeout_s=1, **{command: {}})
     system = {"create_database": {"name": "system"}, "alter_schema": {"database": "system"}}
-    for command, request in {"open_session": {}, "drain": {}, "checkpoint": {}, **system}.items():
+    for command, request in {"open_session": {}, "acquire_lease": {}, "checkpoint": {}, **system}.items():
         with pytest.raises(DiskFull) if free < RESERVE // 8 else contextlib.nullcontext():
             await proposals.propose(timeout_s=1, **{command: request})
     with pytest.raises(DiskFull) if free < RESERVE // 8 else contextlib.nullcontext():
@@ -302,7 +302,7 @@ def test_follower_uses_reserve_only_if_that_helps(leader: DiskState, accepted: b
     node.leader_disk_state = leader
     monitor.exchange_disk_state()
     assert watermark.admit_append(MEBIBYTE) is accepted
-    assert (watermark.get_transfer_threshold() < watermark.free) is accepted
+    assert (watermark.get_state_transfer_threshold() < watermark.free) is accepted
 
 
 @in_virtual_time

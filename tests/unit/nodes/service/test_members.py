@@ -16,7 +16,7 @@ from nodes.store.metadata import StoreState
 from quiesce.errors import MembershipChangeRefused, NoLeader, NotLeader, UnknownNode
 from quiesce.v1.node_pb2 import AddNodeRequest, ClusterLevel
 from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange, Outcome
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 from tests.support.virtual_time import in_virtual_time
 
 LEADER = 1

@@ -165,7 +165,7 @@ async def test_control_commands_and_coordinators_never_wait() -> None:
         await proposals.propose_writes([b""], timeout_s=1)
     with pytest.raises(UserThrottled):
         await proposals.propose_writes([b""], timeout_s=1, may_use_reserve=True)
-    await proposals.propose(timeout_s=1, drain={})
+    await proposals.propose(timeout_s=1, acquire_lease={})
     await proposals.propose_writes([b""], timeout_s=1, is_control=True)
     assert [header.work_limit for header in headers] == [7, 0]
 

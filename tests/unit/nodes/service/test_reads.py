@@ -12,10 +12,10 @@ from nodes.service import records
 from nodes.service.requests import AppliedIndexWaiter
 from nodes.store import StoreView
 from quiesce.errors import (
-    AnswerTooLarge,
     DeadlineExceeded,
     MaxResponseBytesExceeded,
-    Overloaded,
+    NodeOverloaded,
+    ReadTooLarge,
     ScanStalled,
     StoreClosed,
 )
@@ -75,11 +75,11 @@ async def test_reads_of_any_size_return_their_records(node: ViewTrackingNode) ->
     [
         (99, MaxResponseBytesExceeded, 99),
         (0, MaxResponseBytesExceeded, RESPONSE_BYTES),
-        (MESSAGE_BYTES, AnswerTooLarge, READ_RESPONSE_BYTES),
+        (MESSAGE_BYTES, ReadTooLarge, READ_RESPONSE_BYTES),
     ],
 )
 async def test_oversized_response_names_its_limit(
-    node: ViewTrackingNode, max_bytes: int, error: type[AnswerTooLarge], limit: int
+    node: ViewTrackingNode, max_bytes: int, error: type[ReadTooLarge], limit: int
 ) -> None:
     with pytest.raises(error) as caught:
         await node.read_sizes(*[LARGE] * (limit // MEBIBYTE + 2), max_bytes=max_bytes)
@@ -102,7 +102,7 @@ async def test_concurrent_large_responses_are_limited(node: ViewTrackingNode, mo
     calls = [FakeCallContext() for _ in range(LARGE_RESPONSES - 1)]
     for call in calls:
         await node.read_sizes(LARGE, LARGE, call=call)
-    with pytest.raises(Overloaded):
+    with pytest.raises(NodeOverloaded):
         await node.read_sizes(LARGE, LARGE)
     # An answer takes memory until it has been sent.
     calls[0].finish()

@@ -11,7 +11,7 @@ import pytest
 
 from nodes.service import views
 from nodes.service.serving import GateState, LeaseGranted
-from quiesce.errors import DeadlineExceeded, OutOfService, Overloaded, ScanStalled, UnknownDatabase, ViewClosed
+from quiesce.errors import DeadlineExceeded, NodeOverloaded, OutOfService, ScanStalled, UnknownDatabase, ViewClosed
 from quiesce.v1 import record_pb2
 from tests.support.nodes.entries import Replica, alter, create, new_class, new_database, new_index, write
 from tests.support.nodes.records_node import IDS, FakeCallContext, FakeRecordsNode
@@ -101,7 +101,7 @@ async def test_view_is_usable_on_drained_node_until_reads_are_cancelled(node: Fa
 
 async def test_views_are_limited_like_scans(node: FakeRecordsNode) -> None:
     _, holding = await node.open_client_view()
-    with pytest.raises(Overloaded):
+    with pytest.raises(NodeOverloaded):
         await node.open_client_view()
     await end_view(holding)
     _, holding = await node.open_client_view()

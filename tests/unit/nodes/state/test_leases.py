@@ -4,71 +4,71 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.nodes.entries import Replica, checkpoint_command, drain, renew, tick, undrain
+from tests.support.nodes.entries import Replica, acquire_lease, checkpoint_command, release_lease, renew, tick
 
 
 def test_one_lease_at_a_time(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
     told: list[int | None] = []
     replica.state.on_lease_changed = lambda lease: told.append(lease and lease.epoch)
-    [outcome] = replica.apply_ok(drain(2, ttl_ms=1000, time_ms=5000))
+    [outcome] = replica.apply_ok(acquire_lease(2, ttl_ms=1000, time_ms=5000))
     lease = outcome.lease
     assert (lease.node_id, lease.epoch, lease.acquired_ms, lease.expires_ms) == (2, 1, 5000, 6000)
-    reason, fields = replica.apply_refused(drain(3))
+    reason, fields = replica.apply_refused(acquire_lease(3))
     assert reason == "LEASE_IN_USE"
     assert (fields["node_id"], fields["owner"]) == ("2", "o")
     [renewed] = replica.apply_ok(renew(1, 1000, time_ms=5500))
     assert renewed.lease.expires_ms == 6500
     assert replica(renew(9, 1))[0].failure.reason == "LEASE_LOST"
-    replica.apply_ok(undrain(9))
+    replica.apply_ok(release_lease(9))
     assert replica.state.store.state.lease == renewed.lease
-    replica.apply_ok(undrain(1))
-    assert replica.apply_ok(drain(3))[0].lease.epoch == replica.state.applied[0]
+    replica.apply_ok(release_lease(1))
+    assert replica.apply_ok(acquire_lease(3))[0].lease.epoch == replica.state.applied[0]
     assert told == [1, 1, None, replica.state.applied[0]]
 
 
 def test_previous_owner_is_fenced_after_takeover(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
-    replica.apply_ok(drain(2, time_ms=5000))
+    replica.apply_ok(acquire_lease(2, time_ms=5000))
     [outcome] = replica.apply_ok(renew(1, 2000, take_over_as="another"))
     lease, fence = outcome.lease, replica.state.applied[0]
     assert (lease.owner, lease.epoch, lease.fence, lease.expires_ms) == ("another", 1, fence, 7000)
     for late in (0, 1, fence + 1):
-        for command in (renew(1, 9000, fence=late), checkpoint_command(1, late), undrain(1, late)):
+        for command in (renew(1, 9000, fence=late), checkpoint_command(1, late), release_lease(1, late)):
             assert replica.apply_refused(command)[0] == "LEASE_LOST"
     assert replica.state.store.state.lease == lease
     # Two takeovers in one entry would have the same fence.
     first, second = replica(renew(1, 2000, take_over_as="b"), renew(1, 2000, take_over_as="c"))
     assert (first.lease.owner, second.failure.reason) == ("b", "LEASE_LOST")
     assert replica.apply_ok(checkpoint_command(1, first.lease.fence))[0].log_position.epoch == 1
-    replica.apply_ok(undrain(1, first.lease.fence))
+    replica.apply_ok(release_lease(1, first.lease.fence))
     assert replica.apply_refused(renew(1, 2000, take_over_as="d"))[0] == "LEASE_LOST"
 
 
 def test_moved_lease_keeps_its_identity(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
-    replica.apply_ok(drain(2, time_ms=5000))
+    replica.apply_ok(acquire_lease(2, time_ms=5000))
     assert replica.apply_ok(checkpoint_command(1))[0].log_position.epoch == 1
     [outcome] = replica.apply_ok(renew(1, 2000, move_to=3))
     lease = outcome.lease
     assert (lease.node_id, lease.owner, lease.epoch, lease.fence, lease.expires_ms) == (3, "o", 1, 1, 7000)
-    assert replica.apply_refused(drain(2))[0] == "LEASE_IN_USE", "one node at a time"
+    assert replica.apply_refused(acquire_lease(2))[0] == "LEASE_IN_USE", "one node at a time"
     [taken] = replica.apply_ok(renew(1, 2000, take_over_as="another"))
     for late in (renew(1, 9000, move_to=2), renew(1, 9000, fence=1, move_to=2), renew(7, 9000, move_to=2)):
         assert replica.apply_refused(late)[0] == "LEASE_LOST"
     assert replica.apply_refused(renew(1, 9000, take_over_as="b", move_to=2))[0] == "INVALID_REQUEST"
     assert replica.state.store.state.lease == taken.lease
     replica.apply_ok(renew(1, 2000, fence=taken.lease.fence, move_to=2))
-    replica.apply_ok(undrain(1, taken.lease.fence))
+    replica.apply_ok(release_lease(1, taken.lease.fence))
     assert replica.apply_refused(renew(1, 2000, move_to=3))[0] == "LEASE_LOST"
 
 
 def test_a_node_may_keep_serving_under_a_lease(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
-    assert replica.apply_ok(drain(2, keep_serving=True))[0].lease.keep_serving
-    assert replica.apply_refused(drain(3))[0] == "LEASE_IN_USE", "also while no node is drained"
-    replica.apply_ok(undrain(1))
-    epoch = replica.apply_ok(drain(2))[0].lease.epoch
+    assert replica.apply_ok(acquire_lease(2, keep_serving=True))[0].lease.keep_serving
+    assert replica.apply_refused(acquire_lease(3))[0] == "LEASE_IN_USE", "also while no node is drained"
+    replica.apply_ok(release_lease(1))
+    epoch = replica.apply_ok(acquire_lease(2))[0].lease.epoch
     assert not replica.apply_ok(renew(epoch, 1000))[0].lease.keep_serving
     assert replica.apply_ok(renew(epoch, 1000, keep_serving=True))[0].lease.keep_serving
     assert replica.apply_ok(renew(epoch, 1000))[0].lease.keep_serving, "a late renewal does not drain it again"
@@ -78,7 +78,7 @@ def test_a_node_may_keep_serving_under_a_lease(tmp_path: Path) -> None:
 
 def test_lease_expires_in_log_time_on_any_command(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
-    replica.apply_ok(drain(2, ttl_ms=1000, time_ms=5000))
+    replica.apply_ok(acquire_lease(2, ttl_ms=1000, time_ms=5000))
     replica.apply_ok(tick(5999))
     assert replica.state.store.state.lease is not None
     replica.reopen()
@@ -94,11 +94,11 @@ def test_lease_expires_in_log_time_on_any_command(tmp_path: Path) -> None:
 
 
 def test_an_entry_grants_one_lease(tmp_path: Path) -> None:
-    first, _, second = Replica(tmp_path)(drain(1), undrain(1), drain(1))
+    first, _, second = Replica(tmp_path)(acquire_lease(1), release_lease(1), acquire_lease(1))
     assert first.HasField("lease")
     assert second.failure.reason == "LEASE_IN_USE"
 
 
 @pytest.mark.parametrize("ttl_ms", [0, 1 << 60])
 def test_lease_time_is_bounded(tmp_path: Path, ttl_ms: int) -> None:
-    assert Replica(tmp_path)(drain(1, ttl_ms=ttl_ms))[0].failure.reason == "INVALID_REQUEST"
+    assert Replica(tmp_path)(acquire_lease(1, ttl_ms=ttl_ms))[0].failure.reason == "INVALID_REQUEST"

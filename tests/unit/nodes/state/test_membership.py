@@ -8,7 +8,7 @@ from nodes.state.membership import MAX_NODES, MAX_VOTERS
 from nodes.store import keys
 from nodes.store.engine import META
 from quiesce.v1 import peer_pb2
-from tests.support.nodes.entries import Replica, adopt, change, command, drain, dump_store, readdress, tick
+from tests.support.nodes.entries import Replica, acquire_lease, adopt, change, command, dump_store, readdress, tick
 
 
 @pytest.fixture
@@ -139,7 +139,7 @@ def test_empty_change_is_refused(three: Replica) -> None:
 
 
 def test_the_lease_of_a_removed_node_ends_with_it(three: Replica) -> None:
-    three.apply_ok(drain(2))
+    three.apply_ok(acquire_lease(2))
     told: list[object] = []
     three.state.on_lease_changed = told.append
     three.apply_ok(change(remove=3))
@@ -155,7 +155,7 @@ def test_the_lease_of_a_removed_node_ends_with_it(three: Replica) -> None:
 def test_only_voters_can_be_drained(three: Replica, node_id: int) -> None:
     three.apply_ok(change(remove=3))
     three.apply_ok(change(add=(4, "n:4")))
-    assert three.apply_refused(drain(node_id))[0] == "UNKNOWN_NODE"
+    assert three.apply_refused(acquire_lease(node_id))[0] == "UNKNOWN_NODE"
 
 
 def test_membership_survives_restart_and_state_transfer(three: Replica, tmp_path: Path) -> None:

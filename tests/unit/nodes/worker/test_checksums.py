@@ -68,12 +68,12 @@ def test_a_second_pass_is_reported_and_uploads_nothing_twice(tmp_path: Path) -> 
     store.put(1, 3, 0, b"stamped")
     store.records[1, 9, 7] = (2, 1, b"not stamped")
     manifest, counts = take_snapshot(store, tmp_path, "s2")
-    assert "record cluster 9 of database `world` has the checksum" in manifest.reread_why
+    assert "record cluster 9 of database `world` has the checksum" in manifest.reread_reason
     assert (manifest.base, counts.pages_reused, counts.pages_uploaded) == (None, 0, 1)
     assert counts.records == len(store.records)
     assert counts.pages_done == counts.pages_total
     following, counts = take_snapshot(store, tmp_path, "s3")
-    assert (following.reread_why, following.base, counts.pages_uploaded) == ("", "s2", 0)
+    assert (following.reread_reason, following.base, counts.pages_uploaded) == ("", "s2", 0)
 
 
 def test_record_corrupted_on_disk_is_not_backed_up(tmp_path: Path) -> None:
@@ -124,7 +124,7 @@ def test_pages_of_a_base_without_checksums_are_read_once(tmp_path: Path) -> None
     publish_with_rows(repository, old, [replace(row, checksum=b"") for row in repository.read_table(old).rows])
     verify_snapshot(repository, "s1")
     manifest, counts = take_snapshot(store, repository, "s2")
-    assert (manifest.content_id, manifest.reread_why) == (true_content_id(store), "")
+    assert (manifest.content_id, manifest.reread_reason) == (true_content_id(store), "")
     assert (counts.pages_reused, counts.pages_uploaded) == (0, 1)
     assert take_snapshot(store, repository, "s3")[1].pages_reused == 16
 

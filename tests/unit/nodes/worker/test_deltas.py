@@ -117,7 +117,11 @@ def test_new_snapshot_needs_nothing_of_a_pack_with_a_damaged_base(tmp_path: Path
     assert pack not in third.packs
     assert [path.name in warning for warning in warnings] == [True]
     assert markers.read_damaged_objects(repository.objects) == {storage.format_pack_name(pack.digest)}
-    assert (counts.pages_done, third.totals.records, third.reread_why) == (counts.pages_total, len(store.records), "")
+    assert (counts.pages_done, third.totals.records, third.reread_reason) == (
+        counts.pages_total,
+        len(store.records),
+        "",
+    )
     assert_restorable(tmp_path, third, store, key)
 
 

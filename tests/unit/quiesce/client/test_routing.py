@@ -26,11 +26,11 @@ from quiesce.client.writes import ClientSession
 from quiesce.errors import (
     DeadlineExceeded,
     NoAnswer,
+    NodeOverloaded,
     NoLeader,
     NotLeader,
     OutcomeUnknown,
     OutOfService,
-    Overloaded,
     QuiesceError,
     StaleVersion,
     Unavailable,
@@ -271,7 +271,7 @@ def test_a_leader_that_cannot_be_reached_is_named() -> None:
 def test_errors_update_router() -> None:
     routing = Router(["a:1", "b:1"], Random(1))
     these = attempts()
-    these.record_failure(routing, "a:1", OutOfService(node_id=1, why="", others=""), 100.0)
+    these.record_failure(routing, "a:1", OutOfService(node_id=1, detail="", others=""), 100.0)
     assert routing.choose_node(RoutingTarget.SERVING, 100.0) == "b:1"
     these.record_failure(routing, "a:1", NotLeader(node_id=1, leader_address="b:1"), 100.0)
     assert routing.leader == "b:1"
@@ -287,7 +287,7 @@ async def measure_backoff(monkeypatch: pytest.MonkeyPatch, seed: int, *, timeout
 
     monkeypatch.setattr(asyncio, "sleep", sleep)
     these = RetryState("the test", Idempotency.IDEMPOTENT, time.monotonic(), timeout_s, 2.0, Random(seed))
-    record_failure(these, Overloaded(node_id=1, detail="busy", retry_ms=1000))
+    record_failure(these, NodeOverloaded(node_id=1, detail="busy", retry_ms=1000))
     await these.back_off()
     [seconds] = slept
     return seconds

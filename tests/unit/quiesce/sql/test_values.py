@@ -15,7 +15,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from quiesce.client.statements import ClientView
-from quiesce.errors import AnswerTooLarge, InvalidRequest, InvalidStatement, StatementNotSupported, UnfitValue
+from quiesce.errors import InvalidRequest, InvalidStatement, ReadTooLarge, StatementNotSupported, UnfitValue
 from quiesce.records import RID, Byte, Document, EmbeddedSet, Float, Instant, LinkBag, Long, Short
 from quiesce.sql.aggregates import Aggregate
 from quiesce.sql.conversion import ValueType, convert, get_type
@@ -189,7 +189,7 @@ def test_index_changes_neither_rows_nor_order(monkeypatch: pytest.MonkeyPatch) -
         assert memory.answers["Lookup"] == lookups
 
     def refuse_lookup(*_: object) -> None:
-        raise AnswerTooLarge(records=3, limit=1)
+        raise ReadTooLarge(records=3, limit=1)
 
     monkeypatch.setattr(ClientView, "look_up", refuse_lookup)
     assert [memory.run(query) for query in queries] == expected

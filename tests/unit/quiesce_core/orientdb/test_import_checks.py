@@ -97,7 +97,7 @@ async def test_conflict_list_is_bounded_but_count_is_exact(
     monkeypatch.setattr(import_check, "MAX_LISTED", 3)
     path = write_export(tmp_path / "x.json", *(build_record_json(14, n, code=f"k{n % 50}") for n in range(100)))
     report = await import_database(None, path, "x", DRY, progress=told)
-    assert (report.shared_keys, len(report.shared_keys_listed), len(told.shared)) == (50, 3, 3)
+    assert (report.duplicate_keys, len(report.duplicate_keys_listed), len(told.shared)) == (50, 3, 3)
 
 
 async def test_dry_run_needs_no_cluster_and_creates_nothing(cluster: InProcessCluster, tmp_path: Path) -> None:
@@ -106,7 +106,7 @@ async def test_dry_run_needs_no_cluster_and_creates_nothing(cluster: InProcessCl
     )
     for client in (cluster.async_client, None):
         report = await import_database(client, path, "x", DRY)
-        assert (report.dry_run, report.records, report.dangling, report.shared_keys) == (True, 2, 1, 1)
+        assert (report.dry_run, report.records, report.dangling, report.duplicate_keys) == (True, 2, 1, 1)
     assert not cluster.calls["create_database"]
 
 

@@ -219,10 +219,10 @@ def make_native_formatter(wanted: list[int] | None, ids: ClusterIdMapper, seen: 
 
     return RecordTexts(
         separator=SEPARATOR,
-        apart=list(ENGINE_RECORD_STUBS),
+        special_ids=list(ENGINE_RECORD_STUBS),
         wanted=wanted,
         moved=list(ids.ids.items()),
-        careful=careful,
+        fallback=careful,
     )
 
 
@@ -251,9 +251,9 @@ def test_native_and_python_formatters_agree(
     except ValueError as error:
         # The body is not JSON in UTF-8.
         with pytest.raises(type(error)):
-            texts.of(message)
+            texts.format_scan(message)
     else:
-        assert texts.of(message) == (42, *expected)
+        assert texts.format_scan(message) == (42, *expected)
 
 
 @pytest.mark.parametrize("moved", [{}, MOVED])
@@ -269,7 +269,9 @@ def test_native_and_python_formatters_agree(
 def test_plain_documents_use_native_formatter(body: str, moved: dict[int, int]) -> None:
     seen: list[Record] = []
     found = [Record(cluster=12, position=MAX_POSITION, version=0, kind=DOCUMENT, body=body.encode())]
-    make_native_formatter(None, ClusterIdMapper(moved), seen).of(ScanResponse(records=found).SerializeToString())
+    make_native_formatter(None, ClusterIdMapper(moved), seen).format_scan(
+        ScanResponse(records=found).SerializeToString()
+    )
     assert seen == []
 
 
@@ -284,9 +286,9 @@ def test_native_formatter_decodes_messages_like_protobuf(count: int, cut: int) -
         expected = ScanResponse.FromString(message)
     except DecodeError:
         with pytest.raises(ValueError, match="decode"):
-            texts.of(message)
+            texts.format_scan(message)
     else:
-        assert texts.of(message) == (
+        assert texts.format_scan(message) == (
             expected.index,
             *format_in_python(list(expected.records), None, ClusterIdMapper({})),
         )
@@ -297,7 +299,7 @@ def test_native_formatter_decodes_messages_like_protobuf(count: int, cut: int) -
 )
 def test_truncated_scan_message_is_rejected(message: bytes) -> None:
     with pytest.raises(ValueError, match="decode"):
-        make_native_formatter(None, ClusterIdMapper({}), []).of(message)
+        make_native_formatter(None, ClusterIdMapper({}), []).format_scan(message)
 
 
 SCHEMA = (
@@ -353,7 +355,7 @@ async def test_declared_date_is_converted(tmp_path: Path) -> None:
         "n": 1,
         "@fieldTypes": "n=l,at=t,day=t",
     }
-    assert (report.dates_turned, report.dates_kept) == (2, 0)
+    assert (report.dates_converted, report.dates_kept) == (2, 0)
     assert any("in the time zone UTC" in note for note in report.notes)
 
 
@@ -365,7 +367,7 @@ async def test_embedded_date_is_converted_by_type_code_and_time_zone(tmp_path: P
     document = json.loads(bodies[0])
     assert document["inside"]["when"] == document["deep"][0]["k"]["when"] == 1_400_000_000_000
     assert document["inside"]["@fieldTypes"] == "when=t"
-    assert report.dates_turned == 2
+    assert report.dates_converted == 2
 
 
 async def test_untyped_date_stays_text(tmp_path: Path) -> None:
@@ -374,7 +376,7 @@ async def test_untyped_date_stays_text(tmp_path: Path) -> None:
     )
     bodies, report = await import_records(tmp_path, 5, texts)
     assert json.loads(bodies[3])["free"] == "2014-05-13 16:53:20:123"
-    assert (report.dates_turned, report.dates_kept) == (0, 2)
+    assert (report.dates_converted, report.dates_kept) == (0, 2)
     assert any("#14:3 free, #14:3 list[0]" in note for note in report.notes)
     # Newer engines write dates as numbers: then a text is a text.
     assert (await import_records(tmp_path, 11, texts))[1].dates_kept == 0
@@ -397,6 +399,6 @@ async def test_dates_of_engine_1_3_are_converted() -> None:
     cluster = InProcessCluster()
     path = EXAMPLES / "all-types-1.3.json.gz"
     report = await import_database(cluster.async_client, path, "x")
-    assert report.dates_turned > 0
+    assert report.dates_converted > 0
     texts = [one.body for one in cluster.databases["x"].records.values()]
     assert not any(b'"2014-05-13' in text for text in texts) or report.dates_kept

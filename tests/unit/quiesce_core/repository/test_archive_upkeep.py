@@ -15,7 +15,7 @@ from quiesce.errors import (
     ArchiveAdvanced,
     ChangesNotArchived,
     DamagedObject,
-    RepositoryLocked,
+    RepositoryKeyRequired,
     RepositoryUnusable,
 )
 from quiesce.records.changes import ChangePosition
@@ -303,7 +303,7 @@ def test_writers_and_readers_follow_a_rotation_of_the_keys(tmp_path: Path) -> No
     write_archive(writer, CLUSTER, CHANGES[3:])
     assert list(Archive(reader, CLUSTER).read_changes(ORIGIN)) == CHANGES
     assert Archive(thief, CLUSTER).read_file(1)
-    with pytest.raises(RepositoryLocked):
+    with pytest.raises(RepositoryKeyRequired):
         Archive(thief, CLUSTER).read_file(3)
     assert not any(b"Item" in path.read_bytes() for path in tmp_path.rglob("*.changes"))
 

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from quiesce.errors import (
     DamagedObject,
     InvalidRequest,
-    RepositoryLocked,
+    RepositoryKeyRequired,
     RepositoryUnusable,
     UnknownSnapshot,
 )
@@ -144,7 +144,7 @@ def test_a_damaged_key_does_not_affect_the_others(root: Path) -> None:
         path.write_bytes(data[:-20] + bytes((data[-20] ^ 1,)) + data[-19:])
         works = 0
         for key in (CLUSTER, RECOVERY):
-            with suppress(RepositoryLocked):
+            with suppress(RepositoryKeyRequired):
                 works += bool(open_repository(root, key=key).id)
         assert works == 1
         path.write_bytes(data)
@@ -177,7 +177,7 @@ def test_equal_content_is_stored_once(root: Path) -> None:
 )
 def test_a_wrong_or_missing_key(root: Path, key: str, remedy: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("QUIESCE_KEY_FILE", raising=False)
-    with pytest.raises(RepositoryLocked, match=remedy) as caught:
+    with pytest.raises(RepositoryKeyRequired, match=remedy) as caught:
         open_repository(root, key=key)
     assert not key or key not in caught.value.message()
 
@@ -209,7 +209,7 @@ def test_key_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: p
     for options in ([], ["--key-file", "c.key", "--recovery-key-file", "r.key"]):
         assert run(["repository", "init", "r", *options]) == RepositoryUnusable.exit_code
     assert len(list(Path("r/keys").iterdir())) == 2
-    assert run(["repository", "keys", "list", "r"]) == RepositoryLocked.exit_code
+    assert run(["repository", "keys", "list", "r"]) == RepositoryKeyRequired.exit_code
     monkeypatch.setenv("QUIESCE_KEY_FILE", "c.key")
     take_snapshot(build_sample_store(pages=1), open_repository("r"), "s1")
     (tmp_path / "words").write_text("four words that people remember\n")
@@ -222,7 +222,7 @@ def test_key_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: p
     assert [label in listed for label in ("cluster", "recovery", "ada")] == [True] * 3
     assert run(["repository", "keys", "rotate", "r", "r.key", "--yes"]) == 0
     take_snapshot(build_sample_store(pages=2), open_repository("r"), "s2")
-    assert run(["repository", "keys", "test", "r", "words"]) == RepositoryLocked.exit_code
+    assert run(["repository", "keys", "test", "r", "words"]) == RepositoryKeyRequired.exit_code
     for key in ("c.key", "r.key"):
         monkeypatch.setenv("QUIESCE_KEY_FILE", key)
         verify_snapshot(open_repository("r"), "s1")

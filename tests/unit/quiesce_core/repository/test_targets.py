@@ -22,7 +22,7 @@ from quiesce.text import clock_ms, format_exact_time, format_rfc3339
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.repository.archive import Archive
 from quiesce_core.repository.targets import resolve_target
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor
 from quiesce_tools.cli.main import run
 from tests.support.nodes.entries import alter, body, create, new_class, new_database, update, write
@@ -200,7 +200,7 @@ def add_successor(source: ArchivedReplica, name: str, start_s: int, end_s: int) 
 def test_restored_cluster_continues_the_time_line(source: ArchivedReplica) -> None:
     add_successor(source, "", 20, 30)
     assert [resolve(source, target).cluster_id for target in (6, 25, END)] == ["c1", "c2", "c2"]
-    assert resolve(source, END, cluster_id="id:c1").cluster_id == "c1"
+    assert resolve(source, END, source_cluster="id:c1").cluster_id == "c1"
 
 
 @pytest.mark.parametrize(("name", "end_s"), [("", 8), ("staging", 30)])
@@ -208,9 +208,9 @@ def test_two_time_lines_need_a_choice(source: ArchivedReplica, name: str, end_s:
     """pgbackrest/pgbackrest#2064: a stray time line broke restores."""
     lineage = add_successor(source, name, 6, end_s)
     for target in (7, END):
-        with pytest.raises(SeveralClusters, match="--cluster-id c2"):
+        with pytest.raises(SeveralClusters, match="--source-cluster c2"):
             resolve(source, target)
-        assert resolve(source, target, cluster_id="c2").cluster_id == "c2"
+        assert resolve(source, target, source_cluster="c2").cluster_id == "c2"
         assert resolve(source, target, lineage=lineage).cluster_id == "c2"
 
 

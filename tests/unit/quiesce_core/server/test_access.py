@@ -90,7 +90,7 @@ def test_a_user_is_limited_to_databases_and_never_reads_the_coordinators_state()
     "method",
     [
         *("Backups/Create", "Backups/Cancel", "Drills/Run", "Policies/Create", "Policies/Run", "Policies/Pause"),
-        *("Node/Drain", "Snapshots/Unpin", "Snapshots/AcceptRepository", "Audit/List"),
+        *("Node/AcquireLease", "Snapshots/Unpin", "Snapshots/AcceptRepository", "Audit/List"),
     ],
 )
 def test_user_of_one_database_cannot_use_what_belongs_to_the_cluster(method: str) -> None:
@@ -258,7 +258,7 @@ async def test_a_failed_log_in_names_no_user_and_never_a_password() -> None:
 
 @pytest.mark.parametrize(
     ("method", "expected"),
-    [("Records/Scan", NotAuthenticated), ("Records/Combine", OutcomeUnknown), ("Transfers/Import", OutcomeUnknown)],
+    [("Records/Scan", NotAuthenticated), ("Records/Combine", OutcomeUnknown), ("OrientDbFiles/Import", OutcomeUnknown)],
 )
 async def test_token_expiry_in_mutating_stream_is_not_reported_as_not_applied(
     method: str, expected: type[QuiesceError]
@@ -293,7 +293,7 @@ async def test_running_export_survives_long_applies_but_not_a_lasting_partition(
     context: Any = SimpleNamespace(invocation_metadata=lambda: ((AUTHORIZATION, f"{BEARER}token"),))
     CALLER.set(ada)
     checks = asyncio.create_task(guard.reauthorize_streams())
-    with pytest.raises(NoLeader), MethodAccess(guard, "/quiesce.v1.Transfers/Export").track_stream(context):
+    with pytest.raises(NoLeader), MethodAccess(guard, "/quiesce.v1.OrientDbFiles/Export").track_stream(context):
         await asyncio.sleep(3 * STREAM_GRACE_S)
     checks.cancel()
     assert 2 * STREAM_GRACE_S < clock() < 2 * STREAM_GRACE_S + 10

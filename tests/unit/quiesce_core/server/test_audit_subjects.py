@@ -15,9 +15,9 @@ from quiesce.errors import LogInFailed, UnknownDatabase
 from quiesce.v1.access_pb2 import RIGHT_SCHEMA, ROLE_ADMIN, ROLE_PURGER, CreateUserRequest, LogInRequest
 from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS
 from quiesce.v1.database_pb2 import AlterSchemaRequest, DropDatabaseRequest
+from quiesce.v1.orientdb_pb2 import ImportHeader
 from quiesce.v1.record_pb2 import ScanRequest
 from quiesce.v1.recovery_pb2 import RecoverRequest
-from quiesce.v1.transfer_pb2 import ImportHeader
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import ALL_RIGHTS, CALLER, Authorizer, Caller, MethodAccess, authorize_stream_header
 from quiesce_core.server.audit_subjects import SECRET_FIELDS, describe_request
@@ -104,7 +104,7 @@ async def test_even_a_cancelled_export_has_an_entry_and_equal_scans_share_one() 
 
 async def test_an_import_names_its_database() -> None:
     guard = Authorizer(lambda: b"")
-    await call(guard, "Transfers/Import", iter(()))
+    await call(guard, "OrientDbFiles/Import", iter(()))
     assert [dict(entry.subject) for entry in guard.audit.pop_batch()] == [{"database": "shop"}]
 
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from quiesce.v1.latency_pb2 import LatencyHistogram
 from quiesce_core.server.measurements import (
-    HISTORY_S,
+    RETAINED_S,
     ClientLatencies,
     Latencies,
     RecentLatencies,
@@ -65,16 +65,16 @@ def test_only_the_last_seconds_are_kept() -> None:
     for second in range(100, 200):
         latency.writes.record_latency(0.002, second + 0.5)
     answer = latency.build_latency_response(0, 200.2)
-    assert (answer.second, answer.seconds) == (199, HISTORY_S)
-    assert list(answer.writes.calls) == [HISTORY_S]
+    assert (answer.second, answer.seconds) == (199, RETAINED_S)
+    assert list(answer.writes.calls) == [RETAINED_S]
     assert list(answer.reads.calls) == []
     assert 2_000 <= answer.writes.p50_us == answer.writes.p99_us <= 2_125
-    assert latency.build_latency_response(150, 200.2).seconds == HISTORY_S
+    assert latency.build_latency_response(150, 200.2).seconds == RETAINED_S
     # Without calls the seconds go by all the same.
     later = latency.build_latency_response(199, 205.0)
     assert (later.second, later.seconds, list(later.writes.calls)) == (204, 5, [])
     assert list(latency.build_latency_response(0, 300.0).writes.calls) == []
-    assert latency.writes.merge_between(0, 198 - HISTORY_S) == latency.reads.merge_between(0, 200)
+    assert latency.writes.merge_between(0, 198 - RETAINED_S) == latency.reads.merge_between(0, 200)
 
 
 def test_clock_restart_reports_all_seconds() -> None:

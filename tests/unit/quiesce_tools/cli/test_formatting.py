@@ -10,7 +10,7 @@ from importlib import import_module
 
 import quiesce.v1
 from quiesce.v1.backup_pb2 import Job, JobEvent, JobState
-from quiesce.v1.node_pb2 import DrainRequest, RestoreProgress, RestoreStep
+from quiesce.v1.node_pb2 import AcquireLeaseRequest, RestoreProgress, RestoreStep
 from quiesce_tools.cli.formatting import show_restore_progress
 from quiesce_tools.cli.output import Output, StagedProgress
 from quiesce_tools.json_forms import TIMESTAMP_FIELDS, fields_to_json, job_to_json
@@ -41,7 +41,7 @@ def test_a_time_has_both_forms_and_a_duration_has_one() -> None:
     assert (facts["started_ms"], facts["started"]) == (1_797_618_600_125, "2026-12-18T18:30:00.125Z")
     assert (facts["ended_ms"], facts["ended"]) == (0, None)
     assert facts["events"][0]["at"] == "2026-12-18T18:30:00.125Z"
-    assert fields_to_json(DrainRequest(ttl_ms=60_000), "ttl_ms") == {"ttl_ms": 60_000}
+    assert fields_to_json(AcquireLeaseRequest(ttl_ms=60_000), "ttl_ms") == {"ttl_ms": 60_000}
 
 
 def test_restore_progress_shows_index_build_and_check() -> None:

@@ -18,7 +18,7 @@ from coordinator.config import parse_coordinator_config
 from nodes.config import KEYS, NodeConfig, parse_node_config
 from nodes.restore_mode import needs_restore
 from quiesce.contexts import read_contexts
-from quiesce.errors import FileUnusable, InvalidConfiguration, RepositoryLocked, RepositoryMissing
+from quiesce.errors import FileUnusable, InvalidConfiguration, RepositoryKeyRequired, RepositoryMissing
 from quiesce_core.daemon.configuration import read_toml
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.key_files import KeyFile, read_key_file, read_kit
@@ -163,7 +163,7 @@ def test_kubernetes_gets_secrets_without_the_recovery_key(monkeypatch: pytest.Mo
     certificate_files, key_files = (secret["stringData"] for secret in yaml.safe_load_all(secrets.read_text()))
     assert certificate_files.keys() == {"ca.crt", "tls.crt", "tls.key"}
     assert key_files == {"repository.key": f"{kit.repositories[0].cluster_key}\n"}
-    assert yaml.safe_load(Path("shop/values.yaml").read_text()).keys() == {"clusterId", "repository", "repositories"}
+    assert yaml.safe_load(Path("shop/values.yaml").read_text()).keys() == {"clusterName", "repository", "repositories"}
 
 
 def test_remedy_for_a_lost_repository_works(capsys: pytest.CaptureFixture[str]) -> None:
@@ -226,7 +226,7 @@ def test_invalid_hosts_are_refused(hosts: list[str]) -> None:
 
 def test_new_node_waits_only_for_snapshots_of_its_cluster(tmp_path: Path) -> None:
     def waits(name: str) -> bool:
-        values = {"node_id": 1, "data": "d", "members": "1=127.0.0.1:1", "cluster_id": name, "repository": "./plain"}
+        values = {"node_id": 1, "data": "d", "members": "1=127.0.0.1:1", "cluster_name": name, "repository": "./plain"}
         return asyncio.run(needs_restore(parse_node_config(values)))
 
     assert not waits("shop")
@@ -242,7 +242,7 @@ def test_new_node_waits_only_for_snapshots_of_its_cluster(tmp_path: Path) -> Non
 def test_new_node_does_not_start_without_its_encrypted_repository(monkeypatch: pytest.MonkeyPatch) -> None:
     assert run(INIT) == 0
     config = read_node_config("shop/db1")
-    with pytest.raises(RepositoryLocked):
+    with pytest.raises(RepositoryKeyRequired):
         asyncio.run(needs_restore(config))
     monkeypatch.setenv("QUIESCE_KEY_FILE", str(config.key_file))
     assert not asyncio.run(needs_restore(config))

@@ -184,7 +184,7 @@ def test_data_loss_prompts_for_confirmation(
     monkeypatch.setattr("sys.stderr", err)
     output = Output(output_format=form, out=out)
     with nullcontext() if continues else pytest.raises(click.Abort):
-        output.confirm_loss(lambda: "This deletes 12 records.")
+        output.confirm_change(lambda: "This deletes 12 records.")
     assert err.getvalue().startswith("This deletes 12 records.\nContinue? [y/N]: ")
     assert out.getvalue() == ""
 
@@ -193,9 +193,9 @@ def test_without_a_terminal_a_loss_needs_yes(clock: Clock, monkeypatch: pytest.M
     said = CapturedOutput(clock)
     monkeypatch.setattr("sys.stdin", Terminal("y\n"))
     with pytest.raises(ConfirmationRequired, match=r"This deletes 12 records\. .* --yes"):
-        said.output.confirm_loss(lambda: "This deletes 12 records.")
+        said.output.confirm_change(lambda: "This deletes 12 records.")
     said.output.confirmed = True
-    said.output.confirm_loss(lambda: pytest.fail("--yes needs no numbers"))
+    said.output.confirm_change(lambda: pytest.fail("--yes needs no numbers"))
 
 
 def test_terminal_gets_whole_words_and_whole_commands(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ from quiesce.v1.health_pb2 import ArchivePeriod, ArchiveStatus, HealthCondition,
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce.v1.policy_pb2 import Policy, PolicySpec
 from quiesce.v1.snapshot_pb2 import RepositoryStatus, SnapshotSummary
-from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.lineage import Lineage
 from quiesce_tools.web.backups import BackupReader
 from quiesce_tools.web.headlines import build_restore_headline
 
@@ -105,7 +105,7 @@ def make_archive(index: int, repository: str = "default") -> ArchiveStatus:
 @pytest.mark.parametrize(("index", "is_offered"), [(5, True), (4, False)])
 async def test_end_of_the_archive_is_offered_unless_a_snapshot_is_newer(index: int, is_offered: bool) -> None:
     overview = await read_overview(REPOSITORIES[1:], {"default": [make_snapshot(5)]}, archive=make_archive(index))
-    assert ("--cluster-id old --at end" in overview["archive"]["restore_command"]) is is_offered
+    assert ("--source-cluster old --at end" in overview["archive"]["restore_command"]) is is_offered
     assert ((1, 2) in overview["answer"].parts) is is_offered
 
 

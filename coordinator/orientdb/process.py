@@ -20,10 +20,10 @@ import msgspec
 from quiesce import errors
 from quiesce.errors import (
     DeadlineExceeded,
+    ImportExportFailed,
     InvalidRequest,
     QuiesceError,
-    TransferFailed,
-    TransferRefused,
+    SpoolFull,
     build_disk_error,
 )
 from quiesce_core.base.file_locks import lock_private_directory
@@ -32,38 +32,38 @@ from quiesce_core.server.access import CALLER
 from quiesce_core.server.daemon_certificate import ON_BEHALF_OF_VARIABLE
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool, Slot
 
-_LOCK_FILE = "transfers.lock"
-_PREFIX = "transfer-"
+_LOCK_FILE = "spool.lock"
+_PREFIX = "entry-"
 
 
 class Spool:
-    """Provides directories for transfers.
+    """Provides directories for temporary files.
 
     Args:
         path: the parent directory. It is created at its first use.
         admission: gets the two pools of this spool.
         name: what a directory is for, in the singular. The names of the pools begin with it.
-        max_bytes: maximum bytes of all transfers together.
-        max_transfers: maximum number of transfers at a time.
+        max_bytes: maximum bytes of all directories together.
+        max_directories: maximum number of directories at a time.
     """
 
     def __init__(
-        self, path: Path, admission: AdmissionController, name: str, *, max_bytes: int, max_transfers: int
+        self, path: Path, admission: AdmissionController, name: str, *, max_bytes: int, max_directories: int
     ) -> None:
-        def build_error(_pool: Pool, detail: str) -> TransferRefused:
-            return TransferRefused(detail=f"{detail}. See the settings `transfers` and `transfer_limit`")
+        def build_error(_pool: Pool, detail: str) -> SpoolFull:
+            return SpoolFull(detail=f"{detail}. See the settings `max_imports_exports` and `spool_limit`")
 
         self.path = path
-        self._directories = admission.create_pool(f"{name}_directories", max_transfers, build_error)
+        self._directories = admission.create_pool(f"{name}_directories", max_directories, build_error)
         self._bytes = admission.create_pool(f"{name}_bytes", max_bytes, build_error)
         self._lock: int | None = None
 
     @contextlib.contextmanager
-    def allocate_directory(self) -> Iterator[TransferDirectory]:
-        """Provide a directory for one transfer, and remove it after the block.
+    def allocate_directory(self) -> Iterator[SpoolDirectory]:
+        """Provide a directory for one call or job, and remove it after the block.
 
         Raises:
-            TransferRefused: the caller has used up its share of the transfers.
+            SpoolFull: the caller has used up its share of the directories.
             FileUnusable, DirectoryInUse, DiskFailed: the directory cannot be used.
         """
         try:
@@ -74,7 +74,7 @@ class Spool:
                 except OSError as error:
                     raise build_disk_error("mkdir", self.path, error) from error
                 try:
-                    yield TransferDirectory(directory, size)
+                    yield SpoolDirectory(directory, size)
                 finally:
                     shutil.rmtree(directory, ignore_errors=True)
         finally:
@@ -92,19 +92,19 @@ class Spool:
             shutil.rmtree(leftover, ignore_errors=True)
 
 
-class TransferDirectory:
-    """The directory of one transfer."""
+class SpoolDirectory:
+    """The directory of one call or job."""
 
     def __init__(self, path: Path, size: Slot) -> None:
         self.path = path
         self._size = size
 
     def reserve_bytes(self, size: int) -> None:
-        """Add to the size of this transfer. Raises TransferRefused."""
+        """Add to the size of this directory. Raises SpoolFull."""
         self._size.resize(self._size.amount + size)
 
     def reserve_up_to(self, total_bytes: int) -> None:
-        """Update the size of this transfer after a child process has written to it. Raises TransferRefused."""
+        """Update the size of this directory after a child process has written to it. Raises SpoolFull."""
         self._size.resize(max(self._size.amount, total_bytes))
 
 
@@ -122,10 +122,10 @@ TERMINATE_TIMEOUT_S = 40.0
 OutputLine = dict[str, Any]
 
 
-class TransferProcess:
+class ImportExportProcess:
     """One child process, which ends when this process ends. `idle_s` is the maximum time between two lines."""
 
-    def __init__(self, directory: TransferDirectory, *, idle_s: float) -> None:
+    def __init__(self, directory: SpoolDirectory, *, idle_s: float) -> None:
         self._directory = directory
         self._idle_s = idle_s
         self._child: ChildCommand | None = None
@@ -135,7 +135,7 @@ class TransferProcess:
 
         Raises:
             QuiesceError: the error that the process reported, with `file_name` instead of the spooled file's name.
-            TransferFailed: the process died, or could not be started.
+            ImportExportFailed: the process died, or could not be started.
         """
         log_path, caller = self._directory.path / "log", CALLER.get()
         try:
@@ -147,14 +147,14 @@ class TransferProcess:
                 variables={ON_BEHALF_OF_VARIABLE: caller.name if caller else ""},
             )
         except OSError as error:
-            raise TransferFailed(detail=f"no process could be started: {error}") from error
+            raise ImportExportFailed(detail=f"no process could be started: {error}") from error
         lines = self._child.read_lines()
         while True:
             try:
                 async with asyncio.timeout(self._idle_s):
                     line = await anext(lines, None)
             except TimeoutError:
-                raise DeadlineExceeded(operation="The transfer", seconds=f"{self._idle_s:g}") from None
+                raise DeadlineExceeded(operation="The import or export", seconds=f"{self._idle_s:g}") from None
             if line is None:
                 break
             yield _parse_output_line(line)
@@ -180,7 +180,7 @@ def _parse_output_line(line: bytes) -> OutputLine:
     try:
         return msgspec.json.decode(line, type=dict[str, Any])
     except msgspec.DecodeError as error:
-        raise TransferFailed(detail=f"the output of the process is invalid: {line[:100]!r}") from error
+        raise ImportExportFailed(detail=f"the output of the process is invalid: {line[:100]!r}") from error
 
 
 def _parse_process_error(last_log_line: str, exit_code: int, file_name: str) -> QuiesceError:
@@ -191,4 +191,4 @@ def _parse_process_error(last_log_line: str, exit_code: int, file_name: str) -> 
         fields = {**error_json["fields"], **({"file": file_name} if "file" in error_json["fields"] else {})}
         return errors.build_error_from_reason(error_json["reason"], fields)
     except (msgspec.DecodeError, KeyError, TypeError):
-        return TransferFailed(detail=f"the process ended with {exit_code}: {last_log_line}")
+        return ImportExportFailed(detail=f"the process ended with {exit_code}: {last_log_line}")

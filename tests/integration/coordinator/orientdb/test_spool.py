@@ -1,4 +1,4 @@
-"""coordinator.transfer: the bounds of its spool, and options that arrive as they were given."""
+"""coordinator.orientdb: the bounds of its spool, and options that arrive as they were given."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.transfer.process import Spool, TransferProcess
-from quiesce.errors import DirectoryInUse, FileUnusable, InvalidRequest, TransferRefused
-from quiesce.v1.transfer_pb2 import ImportSettings
+from coordinator.orientdb.process import ImportExportProcess, Spool
+from quiesce.errors import DirectoryInUse, FileUnusable, InvalidRequest, SpoolFull
+from quiesce.v1.orientdb_pb2 import ImportSettings
 from quiesce_core.orientdb import ImportOptions, OnError
 from quiesce_core.orientdb.options import list_declared_options
 from quiesce_core.server.shares import AdmissionController
@@ -58,25 +58,25 @@ def test_a_coordinator_accepts_every_option_of_an_import() -> None:
 
 
 def test_the_bytes_of_all_transfers_are_bounded(tmp_path: Path) -> None:
-    spool = Spool(tmp_path / "spool", ADMISSION, "transfer", max_bytes=100, max_transfers=5)
+    spool = Spool(tmp_path / "spool", ADMISSION, "transfer", max_bytes=100, max_directories=5)
     with spool.allocate_directory() as one, spool.allocate_directory() as other:
         one.reserve_bytes(60)
         # One caller gets seven eighths.
         other.reserve_bytes(27)
-        with pytest.raises(TransferRefused):
+        with pytest.raises(SpoolFull):
             other.reserve_bytes(1)
         one.reserve_up_to(50)
     with spool.allocate_directory() as one:
         one.reserve_up_to(87)
-        with pytest.raises(TransferRefused):
+        with pytest.raises(SpoolFull):
             one.reserve_up_to(88)
 
 
 def test_transfer_directories_are_limited_and_removed(tmp_path: Path) -> None:
-    spool = Spool(tmp_path / "spool", ADMISSION, "transfer", max_bytes=100, max_transfers=1)
+    spool = Spool(tmp_path / "spool", ADMISSION, "transfer", max_bytes=100, max_directories=1)
     with spool.allocate_directory() as place:
         (place.path / "file").write_bytes(b"x")
-        with pytest.raises(TransferRefused), spool.allocate_directory():
+        with pytest.raises(SpoolFull), spool.allocate_directory():
             pass
     assert not place.path.exists()
     with spool.allocate_directory():
@@ -85,21 +85,23 @@ def test_transfer_directories_are_limited_and_removed(tmp_path: Path) -> None:
 
 def test_leftovers_are_removed_unless_spool_is_locked(tmp_path: Path) -> None:
     path = tmp_path / "spool"
-    (path / "transfer-old").mkdir(parents=True)
+    (path / "entry-old").mkdir(parents=True)
     (path / "other").mkdir()
-    spool = Spool(path, ADMISSION, "transfer", max_bytes=100, max_transfers=1)
+    spool = Spool(path, ADMISSION, "transfer", max_bytes=100, max_directories=1)
     with spool.allocate_directory() as place:
-        assert sorted(one.name for one in path.iterdir()) == ["other", place.path.name, "transfers.lock"]
+        assert sorted(one.name for one in path.iterdir()) == ["other", place.path.name, "spool.lock"]
         with (
             pytest.raises(DirectoryInUse),
-            Spool(path, ADMISSION, "transfer", max_bytes=100, max_transfers=1).allocate_directory(),
+            Spool(path, ADMISSION, "transfer", max_bytes=100, max_directories=1).allocate_directory(),
         ):
             pass
 
 
 async def test_child_process_errors_keep_their_type(tmp_path: Path) -> None:
-    with Spool(tmp_path / "spool", ADMISSION, "transfer", max_bytes=100, max_transfers=1).allocate_directory() as place:
-        work = TransferProcess(place, idle_s=60)
+    with Spool(
+        tmp_path / "spool", ADMISSION, "transfer", max_bytes=100, max_directories=1
+    ).allocate_directory() as place:
+        work = ImportExportProcess(place, idle_s=60)
         with pytest.raises(InvalidRequest, match="no-such-option"):
             [line async for line in work.run(["import", "--no-such-option"], file_name="x")]
         missing = str(tmp_path / "missing")

@@ -174,7 +174,7 @@ class ImportSettings(_message.Message):
 Global___ImportSettings: _TypeAlias = ImportSettings  # noqa: Y015
 
 @_typing.final
-class TransferProgress(_message.Message):
+class FileProgress(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     TITLE_FIELD_NUMBER: _builtins.int
@@ -202,10 +202,10 @@ class TransferProgress(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___TransferProgress: _TypeAlias = TransferProgress  # noqa: Y015
+Global___FileProgress: _TypeAlias = FileProgress  # noqa: Y015
 
 @_typing.final
-class TransferMessage(_message.Message):
+class FileNotice(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     TEXT_FIELD_NUMBER: _builtins.int
@@ -226,7 +226,7 @@ class TransferMessage(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___TransferMessage: _TypeAlias = TransferMessage  # noqa: Y015
+Global___FileNotice: _TypeAlias = FileNotice  # noqa: Y015
 
 @_typing.final
 class ImportResponse(_message.Message):
@@ -241,15 +241,15 @@ class ImportResponse(_message.Message):
     report: _builtins.bytes
     """The result, as `quiesce import --output json` prints it. Large results come in several parts: join them."""
     @_builtins.property
-    def progress(self) -> Global___TransferProgress: ...
+    def progress(self) -> Global___FileProgress: ...
     @_builtins.property
-    def message(self) -> Global___TransferMessage: ...
+    def message(self) -> Global___FileNotice: ...
     def __init__(
         self,
         *,
         received: _builtins.int = ...,
-        progress: Global___TransferProgress | None = ...,
-        message: Global___TransferMessage | None = ...,
+        progress: Global___FileProgress | None = ...,
+        message: Global___FileNotice | None = ...,
         report: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["event", b"event", "message", b"message", "progress", b"progress", "received", b"received", "report", b"report"]  # noqa: Y015
@@ -297,14 +297,14 @@ class ExportResponse(_message.Message):
     report: _builtins.bytes
     """The result, as `quiesce export --output json` prints it. Large results come in several parts: join them."""
     @_builtins.property
-    def progress(self) -> Global___TransferProgress: ...
+    def progress(self) -> Global___FileProgress: ...
     @_builtins.property
-    def message(self) -> Global___TransferMessage: ...
+    def message(self) -> Global___FileNotice: ...
     def __init__(
         self,
         *,
-        progress: Global___TransferProgress | None = ...,
-        message: Global___TransferMessage | None = ...,
+        progress: Global___FileProgress | None = ...,
+        message: Global___FileNotice | None = ...,
         data: _builtins.bytes = ...,
         report: _builtins.bytes = ...,
     ) -> None: ...

@@ -5,7 +5,7 @@ isort:skip_file
 
 from collections import abc as _abc
 from grpc import aio as _aio
-from quiesce.v1 import transfer_pb2 as _transfer_pb2
+from quiesce.v1 import orientdb_pb2 as _orientdb_pb2
 import abc as _abc_1
 import grpc as _grpc
 import sys
@@ -26,7 +26,7 @@ class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ig
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
-class TransfersStub:
+class OrientDbFilesStub:
     """Imports and exports files in OrientDB's format. The caller and the cluster need no common file system. Offered by
     every coordinator, whether it leads or not. If the caller disconnects, the work ends and leaves nothing behind. A
     message to the client has at most 4 MiB.
@@ -35,36 +35,36 @@ class TransfersStub:
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
-    def __new__(cls, channel: _aio.Channel) -> TransfersAsyncStub: ...
-    Import: _grpc.StreamStreamMultiCallable[_transfer_pb2.ImportRequest, _transfer_pb2.ImportResponse]
+    def __new__(cls, channel: _aio.Channel) -> OrientDbFilesAsyncStub: ...
+    Import: _grpc.StreamStreamMultiCallable[_orientdb_pb2.ImportRequest, _orientdb_pb2.ImportResponse]
     """The caller sends the header, and then the bytes of the file. The answers report the progress. The last answer is
     the report.
 
     The caller must wait for the first `received`, which is 0, before it sends data. After that, it may send at most 4
     MiB more than the last `received`. Otherwise a refused call may end with a wrong status (grpc/grpc#36066).
     """
-    Export: _grpc.UnaryStreamMultiCallable[_transfer_pb2.ExportRequest, _transfer_pb2.ExportResponse]
+    Export: _grpc.UnaryStreamMultiCallable[_orientdb_pb2.ExportRequest, _orientdb_pb2.ExportResponse]
     """Reports the progress, then sends the bytes of the file, and then the report."""
 
 @_typing.type_check_only
-class TransfersAsyncStub(TransfersStub):
+class OrientDbFilesAsyncStub(OrientDbFilesStub):
     """Imports and exports files in OrientDB's format. The caller and the cluster need no common file system. Offered by
     every coordinator, whether it leads or not. If the caller disconnects, the work ends and leaves nothing behind. A
     message to the client has at most 4 MiB.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
-    Import: _aio.StreamStreamMultiCallable[_transfer_pb2.ImportRequest, _transfer_pb2.ImportResponse]  # type: ignore[assignment]
+    Import: _aio.StreamStreamMultiCallable[_orientdb_pb2.ImportRequest, _orientdb_pb2.ImportResponse]  # type: ignore[assignment]
     """The caller sends the header, and then the bytes of the file. The answers report the progress. The last answer is
     the report.
 
     The caller must wait for the first `received`, which is 0, before it sends data. After that, it may send at most 4
     MiB more than the last `received`. Otherwise a refused call may end with a wrong status (grpc/grpc#36066).
     """
-    Export: _aio.UnaryStreamMultiCallable[_transfer_pb2.ExportRequest, _transfer_pb2.ExportResponse]  # type: ignore[assignment]
+    Export: _aio.UnaryStreamMultiCallable[_orientdb_pb2.ExportRequest, _orientdb_pb2.ExportResponse]  # type: ignore[assignment]
     """Reports the progress, then sends the bytes of the file, and then the report."""
 
-class TransfersServicer(metaclass=_abc_1.ABCMeta):
+class OrientDbFilesServicer(metaclass=_abc_1.ABCMeta):
     """Imports and exports files in OrientDB's format. The caller and the cluster need no common file system. Offered by
     every coordinator, whether it leads or not. If the caller disconnects, the work ends and leaves nothing behind. A
     message to the client has at most 4 MiB.
@@ -73,9 +73,9 @@ class TransfersServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
     def Import(
         self,
-        request_iterator: _MaybeAsyncIterator[_transfer_pb2.ImportRequest],
+        request_iterator: _MaybeAsyncIterator[_orientdb_pb2.ImportRequest],
         context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_transfer_pb2.ImportResponse], _abc.AsyncIterator[_transfer_pb2.ImportResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_orientdb_pb2.ImportResponse], _abc.AsyncIterator[_orientdb_pb2.ImportResponse]]:
         """The caller sends the header, and then the bytes of the file. The answers report the progress. The last answer is
         the report.
 
@@ -86,9 +86,9 @@ class TransfersServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
     def Export(
         self,
-        request: _transfer_pb2.ExportRequest,
+        request: _orientdb_pb2.ExportRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_transfer_pb2.ExportResponse], _abc.AsyncIterator[_transfer_pb2.ExportResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_orientdb_pb2.ExportResponse], _abc.AsyncIterator[_orientdb_pb2.ExportResponse]]:
         """Reports the progress, then sends the bytes of the file, and then the report."""
 
-def add_TransfersServicer_to_server(servicer: TransfersServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+def add_OrientDbFilesServicer_to_server(servicer: OrientDbFilesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

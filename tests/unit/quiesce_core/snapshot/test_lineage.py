@@ -10,7 +10,7 @@ import pytest
 
 from quiesce.errors import SeveralClusters, UnknownSnapshot
 from quiesce_core.snapshot import Manifest
-from quiesce_core.snapshot.history import Lineage, find_latest_snapshot
+from quiesce_core.snapshot.lineage import Lineage, find_latest_snapshot
 from quiesce_core.snapshot.manifest import MAX_ANCESTORS
 from quiesce_tools.cli.main import cli
 from tests.support.repository.manifests import (
@@ -71,7 +71,7 @@ def test_ancestors_belong_to_same_history() -> None:
 def test_ambiguous_latest_is_refused_and_suggested_choices_work(snapshots: list[Manifest], selector: str) -> None:
     with pytest.raises(SeveralClusters) as caught:
         latest(*snapshots, selector=selector)
-    choices = re.findall(r"--cluster-id (\S+)", caught.value.message())
+    choices = re.findall(r"--source-cluster (\S+)", caught.value.message())
     assert {latest(*snapshots, selector=choice) for choice in choices} == {m.snapshot_id for m in snapshots}
 
 
@@ -83,7 +83,7 @@ def test_reused_legacy_cluster_id_is_detected() -> None:
 
 def test_an_abandoned_snapshot_is_never_the_latest() -> None:
     snapshots = build_manifest(FIRST_LINEAGE, 60), build_manifest(FIRST_LINEAGE, 20, abandoned_snapshots=["a1-60"])
-    with pytest.raises(SeveralClusters, match=r"--cluster-id a1 .* snapshot a1-60"):
+    with pytest.raises(SeveralClusters, match=r"--source-cluster a1 .* snapshot a1-60"):
         latest(*snapshots)
     assert latest(*snapshots, selector="a1") == "a1-20"
 
@@ -109,4 +109,4 @@ def test_every_command_that_accepts_latest_has_the_option_that_its_error_names()
     job_commands = walk(cli.get_command(click.Context(cli), "jobs"))
     commands = [command for command in walk(cli) if accepts_latest(command) and command not in job_commands]
     assert {"export", "copy", "restore", "verify", "run"} <= {command.name for command in commands}
-    assert [c.name for c in commands if not any("--cluster-id" in param.opts for param in c.params)] == []
+    assert [c.name for c in commands if not any("--source-cluster" in param.opts for param in c.params)] == []

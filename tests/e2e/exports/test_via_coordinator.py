@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.client import AsyncTransfers
+from quiesce.client import AsyncOrientDbFiles
 from quiesce.errors import (
     DuplicateKeyInExport,
     MalformedExport,
     QuiesceError,
-    TransferRefused,
+    SpoolFull,
     Unavailable,
     UnfinishedImport,
     UnknownDatabase,
@@ -35,13 +35,13 @@ LIMIT = 40 << 20
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("cluster")
-    options = {"transfer-directory": str(directory / "transfers"), "transfer-limit": str(LIMIT), "transfers": "3"}
+    options = {"spool-directory": str(directory / "spool"), "spool-limit": str(LIMIT), "max-imports-exports": "3"}
     with Cluster(directory, node_options=STABLE_LEADER, coordinator_options=options) as running:
         yield running
 
 
 def spooled(cluster: Cluster) -> list[Path]:
-    return list((cluster.directory / "transfers").glob("transfer-*"))
+    return list((cluster.directory / "spool").glob("entry-*"))
 
 
 def arguments(cluster: Cluster, file: Path, database: str, *more: str) -> list[str]:
@@ -72,9 +72,9 @@ def records(cluster: Cluster, database: str) -> int:
 
 async def exported(cluster: Cluster, database: str, path: Path) -> dict[str, object]:
     report = {}
-    async with AsyncTransfers(cluster.coordinator_address) as transfers:
+    async with AsyncOrientDbFiles(cluster.coordinator_address) as orientdb_files:
         with path.open("wb") as file:
-            async for answer in transfers.export(database):
+            async for answer in orientdb_files.export(database):
                 file.write(answer.data)
                 if answer.WhichOneof("event") == "report":
                     report = json.loads(answer.report)
@@ -101,7 +101,7 @@ def test_import_and_export_without_shared_file_system(cluster: Cluster, tmp_path
 
 
 @pytest.mark.parametrize(
-    "error", [MalformedExport, pytest.param(DuplicateKeyInExport, marks=pytest.mark.long), TransferRefused]
+    "error", [MalformedExport, pytest.param(DuplicateKeyInExport, marks=pytest.mark.long), SpoolFull]
 )
 def test_transfer_errors_reach_caller_unchanged(cluster: Cluster, tmp_path: Path, error: type[QuiesceError]) -> None:
     path = tmp_path / "bad.json.gz"
@@ -115,7 +115,7 @@ def test_transfer_errors_reach_caller_unchanged(cluster: Cluster, tmp_path: Path
         path.write_bytes(bytes(LIMIT + 1))
     answer = imported(cluster, path, "bad", "--include-class=Country")
     assert answer.failure is error, answer.error
-    if error is not TransferRefused:
+    if error is not SpoolFull:
         assert str(path) in answer.error
     until(lambda: not spooled(cluster), 60, "the spool is empty")
     assert "bad" not in names(cluster)
@@ -158,8 +158,8 @@ def test_truncated_upload(cluster: Cluster, tmp_path: Path) -> None:
     async def half() -> None:
         path = tmp_path / "half"
         path.write_bytes(WORLD.read_bytes()[:2_000_000])
-        async with AsyncTransfers(cluster.coordinator_address) as transfers:
-            async for answer in transfers.import_file(path, "half"):
+        async with AsyncOrientDbFiles(cluster.coordinator_address) as orientdb_files:
+            async for answer in orientdb_files.import_file(path, "half"):
                 if answer.received:
                     return
 
@@ -172,10 +172,10 @@ def test_concurrent_transfers_are_limited(cluster: Cluster) -> None:
     """One caller gets two of the three."""
 
     async def three() -> None:
-        async with AsyncTransfers(cluster.coordinator_address) as transfers:
-            streams = [transfers.import_file(WORLD, f"many{number}") for number in range(3)]
+        async with AsyncOrientDbFiles(cluster.coordinator_address) as orientdb_files:
+            streams = [orientdb_files.import_file(WORLD, f"many{number}") for number in range(3)]
             await asyncio.gather(*(anext(stream) for stream in streams[:2]))
-            with pytest.raises(TransferRefused):
+            with pytest.raises(SpoolFull):
                 await anext(streams[2])
             for stream in streams:
                 await stream.aclose()

@@ -3,7 +3,7 @@
 import grpc
 import warnings
 
-from quiesce.v1 import transfer_pb2 as quiesce_dot_v1_dot_transfer__pb2
+from quiesce.v1 import orientdb_pb2 as quiesce_dot_v1_dot_orientdb__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
 GRPC_VERSION = grpc.__version__
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + ' but the generated code in quiesce/v1/transfer_pb2_grpc.py depends on'
+        + ' but the generated code in quiesce/v1/orientdb_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class TransfersStub:
+class OrientDbFilesStub:
     """Imports and exports files in OrientDB's format. The caller and the cluster need no common file system. Offered by
     every coordinator, whether it leads or not. If the caller disconnects, the work ends and leaves nothing behind. A
     message to the client has at most 4 MiB.
@@ -38,18 +38,18 @@ class TransfersStub:
             channel: A grpc.Channel.
         """
         self.Import = channel.stream_stream(
-                '/quiesce.v1.Transfers/Import',
-                request_serializer=quiesce_dot_v1_dot_transfer__pb2.ImportRequest.SerializeToString,
-                response_deserializer=quiesce_dot_v1_dot_transfer__pb2.ImportResponse.FromString,
+                '/quiesce.v1.OrientDbFiles/Import',
+                request_serializer=quiesce_dot_v1_dot_orientdb__pb2.ImportRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_orientdb__pb2.ImportResponse.FromString,
                 _registered_method=True)
         self.Export = channel.unary_stream(
-                '/quiesce.v1.Transfers/Export',
-                request_serializer=quiesce_dot_v1_dot_transfer__pb2.ExportRequest.SerializeToString,
-                response_deserializer=quiesce_dot_v1_dot_transfer__pb2.ExportResponse.FromString,
+                '/quiesce.v1.OrientDbFiles/Export',
+                request_serializer=quiesce_dot_v1_dot_orientdb__pb2.ExportRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_orientdb__pb2.ExportResponse.FromString,
                 _registered_method=True)
 
 
-class TransfersServicer:
+class OrientDbFilesServicer:
     """Imports and exports files in OrientDB's format. The caller and the cluster need no common file system. Offered by
     every coordinator, whether it leads or not. If the caller disconnects, the work ends and leaves nothing behind. A
     message to the client has at most 4 MiB.
@@ -74,27 +74,27 @@ class TransfersServicer:
         raise NotImplementedError('Method not implemented!')
 
 
-def add_TransfersServicer_to_server(servicer, server):
+def add_OrientDbFilesServicer_to_server(servicer, server):
     rpc_method_handlers = {
             'Import': grpc.stream_stream_rpc_method_handler(
                     servicer.Import,
-                    request_deserializer=quiesce_dot_v1_dot_transfer__pb2.ImportRequest.FromString,
-                    response_serializer=quiesce_dot_v1_dot_transfer__pb2.ImportResponse.SerializeToString,
+                    request_deserializer=quiesce_dot_v1_dot_orientdb__pb2.ImportRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_orientdb__pb2.ImportResponse.SerializeToString,
             ),
             'Export': grpc.unary_stream_rpc_method_handler(
                     servicer.Export,
-                    request_deserializer=quiesce_dot_v1_dot_transfer__pb2.ExportRequest.FromString,
-                    response_serializer=quiesce_dot_v1_dot_transfer__pb2.ExportResponse.SerializeToString,
+                    request_deserializer=quiesce_dot_v1_dot_orientdb__pb2.ExportRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_orientdb__pb2.ExportResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'quiesce.v1.Transfers', rpc_method_handlers)
+            'quiesce.v1.OrientDbFiles', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('quiesce.v1.Transfers', rpc_method_handlers)
+    server.add_registered_method_handlers('quiesce.v1.OrientDbFiles', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
-class Transfers:
+class OrientDbFiles:
     """Imports and exports files in OrientDB's format. The caller and the cluster need no common file system. Offered by
     every coordinator, whether it leads or not. If the caller disconnects, the work ends and leaves nothing behind. A
     message to the client has at most 4 MiB.
@@ -114,9 +114,9 @@ class Transfers:
         return grpc.experimental.stream_stream(
             request_iterator,
             target,
-            '/quiesce.v1.Transfers/Import',
-            quiesce_dot_v1_dot_transfer__pb2.ImportRequest.SerializeToString,
-            quiesce_dot_v1_dot_transfer__pb2.ImportResponse.FromString,
+            '/quiesce.v1.OrientDbFiles/Import',
+            quiesce_dot_v1_dot_orientdb__pb2.ImportRequest.SerializeToString,
+            quiesce_dot_v1_dot_orientdb__pb2.ImportResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -141,9 +141,9 @@ class Transfers:
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/quiesce.v1.Transfers/Export',
-            quiesce_dot_v1_dot_transfer__pb2.ExportRequest.SerializeToString,
-            quiesce_dot_v1_dot_transfer__pb2.ExportResponse.FromString,
+            '/quiesce.v1.OrientDbFiles/Export',
+            quiesce_dot_v1_dot_orientdb__pb2.ExportRequest.SerializeToString,
+            quiesce_dot_v1_dot_orientdb__pb2.ExportResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -1,7 +1,7 @@
-"""Which snapshots belong to one history, and which of them is `latest`. See docs/decisions/0086 and 0087.
+"""Which snapshots belong to one lineage, and which of them is `latest`. See docs/decisions/0086 and 0087.
 
 An operator chooses the name of a cluster, and may use it again. The id is random, and stands for one life of a cluster.
-A history is such a life, together with the lives from which it was restored or salvaged.
+A lineage is such a life, together with the lives from which it was restored or salvaged.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def generate_cluster_id() -> str:
 
 
 def generate_timeline_id(cluster_id: str) -> str:
-    """Return the id for the history of a cluster after its disks were set back, as PostgreSQL has after a recovery."""
+    """Return the id for the lineage of a cluster after its disks were set back, as PostgreSQL has after a recovery."""
     return f"{cluster_id}_{uuid.uuid4().hex[:8]}"
 
 
@@ -106,7 +106,7 @@ def find_latest_snapshot(manifests: Sequence[Manifest], selector: str, repositor
     """Return the newest snapshot of all databases, among those of the clusters that `select_cluster_snapshots` selects.
 
     Raises:
-        SeveralClusters: the snapshots are not of one history. The error says how to choose each.
+        SeveralClusters: the snapshots are not of one lineage. The error says how to choose each.
         UnknownSnapshot: no snapshot has all databases.
     """
     selected = select_cluster_snapshots(manifests, selector)
@@ -116,13 +116,13 @@ def find_latest_snapshot(manifests: Sequence[Manifest], selector: str, repositor
     current = sorted(
         (manifest for manifest in selected if manifest.snapshot_id not in abandoned_ids), key=_get_log_order_key
     )
-    is_single_history = not current or any(
+    is_single_lineage = not current or any(
         all(map(lineage.includes, current)) for lineage in set(map(Lineage.from_manifest, current))
     )
     # The selector says that the user means the cluster as it is now, without the snapshots that it has abandoned.
-    if not is_single_history or _find_reused_cluster_ids(current) or (len(current) < len(selected) and not selector):
+    if not is_single_lineage or _find_reused_cluster_ids(current) or (len(current) < len(selected) and not selector):
         raise SeveralClusters(
-            repository=repository, clusters=_format_history_choices(manifests, current, abandoned_ids)
+            repository=repository, clusters=_format_lineage_choices(manifests, current, abandoned_ids)
         )
     complete = [manifest for manifest in current if manifest.complete]
     if not complete:
@@ -148,10 +148,10 @@ def _find_reused_cluster_ids(sorted_manifests: Sequence[Manifest]) -> set[str]:
     }
 
 
-def _format_history_choices(
+def _format_lineage_choices(
     manifests: Sequence[Manifest], current_manifests: Sequence[Manifest], abandoned_ids: Collection[str]
 ) -> str:
-    """Return what a user can type to get the newest snapshot of each history. `current_manifests` is in log order."""
+    """Return what a user can type to get the newest snapshot of each lineage. `current_manifests` is in log order."""
     reused_ids, choices = _find_reused_cluster_ids(current_manifests), []
     for cluster_id, last in {manifest.cluster_id: manifest for manifest in current_manifests}.items():
         name = last.cluster_name
@@ -162,7 +162,7 @@ def _format_history_choices(
             choices.append(f"snapshot {newest.snapshot_id} (the last by time; several clusters had the id {name})")
         else:
             selector = build_exact_selector(manifests, cluster_id)
-            choices.append(f"--cluster-id {selector} (cluster {name}, newest snapshot {last.snapshot_id})")
+            choices.append(f"--source-cluster {selector} (cluster {name}, newest snapshot {last.snapshot_id})")
     if abandoned_manifests := [manifest for manifest in manifests if manifest.snapshot_id in abandoned_ids]:
         choices.append(
             f"snapshot {max(abandoned_manifests, key=_get_log_order_key).snapshot_id} (its cluster was set back "

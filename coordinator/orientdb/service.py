@@ -10,37 +10,37 @@ from pathlib import Path
 
 import msgspec
 
-from coordinator.transfer.process import (
+from coordinator.orientdb.process import (
+    ImportExportProcess,
     OutputLine,
     Spool,
-    TransferDirectory,
-    TransferProcess,
+    SpoolDirectory,
     append_to_file,
 )
-from coordinator.transfer.streams import FileCall
-from quiesce.errors import TransferRefused
-from quiesce.v1 import transfer_pb2
+from coordinator.orientdb.streams import FileCall
+from quiesce.errors import SpoolFull
+from quiesce.v1 import orientdb_pb2
 from quiesce.v1.access_pb2 import RIGHT_SCHEMA
-from quiesce.v1.transfer_pb2 import (
+from quiesce.v1.orientdb_pb2 import (
     ExportRequest,
     ExportResponse,
+    FileNotice,
+    FileProgress,
     ImportHeader,
     ImportRequest,
     ImportResponse,
-    TransferMessage,
-    TransferProgress,
 )
-from quiesce.v1.transfer_pb2_grpc import TransfersServicer
+from quiesce.v1.orientdb_pb2_grpc import OrientDbFilesServicer
 from quiesce_core.server.access import authorize_stream_header
 from quiesce_core.server.calls import Context
 
-TRANSFER_SERVICE = transfer_pb2.DESCRIPTOR.services_by_name["Transfers"].full_name
+ORIENTDB_FILES_SERVICE = orientdb_pb2.DESCRIPTOR.services_by_name["OrientDbFiles"].full_name
 CHUNK_BYTES = 256 << 10
 _SIZE_POLL_S = 0.2
 
 
-class TransferService(TransfersServicer):
-    """Implements `Transfers` of transfer.proto.
+class OrientDbFilesService(OrientDbFilesServicer):
+    """Implements `OrientDbFiles` of orientdb.proto.
 
     Args:
         spool: the directory for the files.
@@ -72,7 +72,7 @@ class TransferService(TransfersServicer):
         header: ImportHeader = await call.read_header()
         # The guard has only seen the call, and not the name of the database.
         authorize_stream_header(header, RIGHT_SCHEMA)
-        async with self._open_transfer() as (directory, process):
+        async with self._open_process() as (directory, process):
             file = directory.path / "file"
             await call.receive_file(directory, file, ImportResponse)
             arguments = ["import", str(file), f"--database={header.database}", f"--cluster={self._cluster}"]
@@ -90,7 +90,7 @@ class TransferService(TransfersServicer):
     async def Export(self, request: ExportRequest, context: Context) -> None:  # type: ignore[override]  # noqa: N802
         """Export to a file, then send it."""
         call = FileCall(context, self._stall_s)
-        async with self._open_transfer() as (directory, process):
+        async with self._open_process() as (directory, process):
             path = directory.path / ("file.json" if request.plain else "file.json.gz")
             arguments = ["export", f"--cluster={self._cluster}", *(["--plain"] if request.plain else [])]
             arguments += ["--", request.database, str(path)]
@@ -108,35 +108,35 @@ class TransferService(TransfersServicer):
                 await call.send(ExportResponse(report=part))
 
     @contextlib.asynccontextmanager
-    async def _open_transfer(self) -> AsyncIterator[tuple[TransferDirectory, TransferProcess]]:
-        """Provide a directory and a child process for one transfer. They are cleaned up in the background."""
+    async def _open_process(self) -> AsyncIterator[tuple[SpoolDirectory, ImportExportProcess]]:
+        """Provide a directory and a child process for one call. They are cleaned up in the background."""
         resources = contextlib.ExitStack()
         directory = resources.enter_context(self._spool.allocate_directory())
-        process = TransferProcess(directory, idle_s=self._idle_s)
+        process = ImportExportProcess(directory, idle_s=self._idle_s)
         try:
             yield directory, process
         finally:
-            task = asyncio.create_task(_clean_up_transfer(process, directory, resources))
+            task = asyncio.create_task(_clean_up_process(process, directory, resources))
             self._cleanup_tasks.add(task)
             task.add_done_callback(self._cleanup_tasks.discard)
 
 
 @contextlib.asynccontextmanager
-async def _enforce_spool_limit(directory: TransferDirectory) -> AsyncIterator[None]:
+async def _enforce_spool_limit(directory: SpoolDirectory) -> AsyncIterator[None]:
     """Count the bytes that a child process writes while the block runs.
 
     Raises:
-        TransferRefused: there are too many bytes. The block is cancelled.
+        SpoolFull: there are too many bytes. The block is cancelled.
     """
     task = asyncio.current_task()
     assert task is not None  # noqa: S101 - a handler runs in one
-    refusals: list[TransferRefused] = []
+    refusals: list[SpoolFull] = []
 
     async def watch_size() -> None:
         while True:
             try:
                 directory.reserve_up_to(await asyncio.to_thread(_measure_directory_bytes, directory.path))
-            except TransferRefused as error:
+            except SpoolFull as error:
                 refusals.append(error)
                 task.cancel()
                 return
@@ -162,8 +162,8 @@ def _measure_directory_bytes(directory: Path) -> int:
     return size
 
 
-async def _clean_up_transfer(
-    process: TransferProcess, directory: TransferDirectory, resources: contextlib.ExitStack
+async def _clean_up_process(
+    process: ImportExportProcess, directory: SpoolDirectory, resources: contextlib.ExitStack
 ) -> None:
     with resources:
         await process.terminate()
@@ -171,8 +171,8 @@ async def _clean_up_transfer(
         await asyncio.to_thread(shutil.rmtree, directory.path, ignore_errors=True)
 
 
-def _to_progress_message(line: OutputLine) -> TransferProgress:
-    return TransferProgress(
+def _to_progress_message(line: OutputLine) -> FileProgress:
+    return FileProgress(
         title=str(line.get("title", "")),
         done=int(line.get("done", 0)),
         total=int(line.get("total") or 0),
@@ -180,9 +180,9 @@ def _to_progress_message(line: OutputLine) -> TransferProgress:
     )
 
 
-def _to_transfer_message(line: OutputLine) -> TransferMessage:
+def _to_notice(line: OutputLine) -> FileNotice:
     details = {name: value for name, value in line.items() if name not in {"type", "text"}}
-    return TransferMessage(text=str(line.get("text", "")), facts=msgspec.json.encode(details))
+    return FileNotice(text=str(line.get("text", "")), facts=msgspec.json.encode(details))
 
 
 def _split_report_into_chunks(line: OutputLine) -> Iterator[bytes]:
@@ -197,5 +197,5 @@ def _build_response(
     return (
         response_type(progress=_to_progress_message(line))
         if line.get("type") == "progress"
-        else response_type(message=_to_transfer_message(line))
+        else response_type(message=_to_notice(line))
     )

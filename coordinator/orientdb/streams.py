@@ -10,7 +10,7 @@ from typing import Any
 import grpc.aio
 from google.protobuf.message import Message
 
-from coordinator.transfer.process import TransferDirectory, append_to_file
+from coordinator.orientdb.process import SpoolDirectory, append_to_file
 from quiesce.errors import DeadlineExceeded, InvalidRequest
 from quiesce.limits import WINDOW_BYTES
 from quiesce_core.server.calls import Context
@@ -27,16 +27,14 @@ class FileCall:
         """Return the header of an upload. Raises InvalidRequest."""
         request = await self._read_next_request()
         if request is None or request.WhichOneof("part") != "header":
-            raise InvalidRequest(detail="the first message of a transfer must be its header")
+            raise InvalidRequest(detail="the first message of a call must be its header")
         return request.header
 
-    async def receive_file(
-        self, directory: TransferDirectory, path: Path, response_type: Callable[..., Message]
-    ) -> None:
+    async def receive_file(self, directory: SpoolDirectory, path: Path, response_type: Callable[..., Message]) -> None:
         """Write the received data to a file.
 
         After each window, the size is counted and confirmed to the caller, as `received`. A caller that waits for the
-        confirmation has no data in transit when the transfer is refused.
+        confirmation has no data in transit when the file is refused.
         """
         received_bytes = acknowledged_bytes = 0
         await self.send(response_type(received=0))
