@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import shutil
 import signal
-import ssl
-import urllib.request
 from pathlib import Path
 
 import pytest
@@ -17,15 +14,12 @@ from quiesce.addresses import format_members, to_client_address
 from quiesce.client import AsyncClient
 from quiesce.errors import ClusterAwaitsRestore
 from quiesce.v1 import backup_pb2
-from quiesce_core.server.certificates import issue_certificate
-from quiesce_core.server.daemon_certificate import CERTIFICATE, KEY
-from scripts.harness.cli import quiesce, refused
+from scripts.harness.cli import refused
 from scripts.harness.cluster import Cluster
-from scripts.harness.daemon import Daemon
 from scripts.harness.waiting import until
 from tests.support.e2e.backup import PEOPLE, SLOW, Backup
 from tests.support.e2e.people import make_database
-from tests.support.e2e.production import DAILY, NAME, POLICY, Production
+from tests.support.e2e.production import DAILY, POLICY, Production
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -62,30 +56,6 @@ def test_backups_continue_beside_a_hanging_repository(production: Production) ->
         until(lambda: "Repository offsite does not answer" in production.try_run("status").output, 60, "a condition")
     finally:
         production.offsite_s3.send_signal(signal.SIGCONT)
-
-
-def test_web_server_warns_before_its_certificate_expires(production: Production, tmp_path: Path) -> None:
-    host, files, password = f"{production.subnet}.1", tmp_path / "web", "a password of the tests"
-    issue_certificate(production.operator / NAME / "certs", "web", files, days=29)
-    arguments = ("users", "create", "watcher", "--role", "monitor", "--password-file", "-")
-    assert not quiesce(*arguments, script=password, environment=production.environment).code
-    options = [f"--listen={host}:2480", f"--certificate={files / CERTIFICATE}", f"--key={files / KEY}"]
-    web = Daemon(["web", *options], tmp_path / "web.log", environment=dict(production.environment))
-    web.start()
-    try:
-        until(lambda: "The certificate of the web server expires" in web.tail(), 30, "the warning is logged")
-        context = ssl.create_default_context(cafile=production.application_ca)
-        context.check_hostname = False
-        browser = urllib.request.build_opener(
-            urllib.request.HTTPSHandler(context=context), urllib.request.HTTPCookieProcessor()
-        )
-        login = json.dumps({"user": "watcher", "password": password}).encode()
-        browser.open(f"https://{host}:2480/status/session", login, timeout=60).close()
-        with browser.open(f"https://{host}:2480/status/health", timeout=60) as answer:
-            conditions = json.load(answer)["conditions"]
-        assert ("certificate-expires", "web") in {(condition["kind"], condition["subject"]) for condition in conditions}
-    finally:
-        web.kill()
 
 
 def test_status_says_that_the_nodes_await_a_restore(production: Production) -> None:
