@@ -131,7 +131,6 @@ class TakeOver(BackupEffect):
 
     owner: str
     ttl_ms: int
-    pause_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,7 +164,7 @@ class Abort(BackupEffect):
 
 @dataclass(frozen=True, slots=True)
 class EffectResponse:
-    """An effect has finished. `SnapshotProgressed`, `CheckpointRead` and `ImpactReported` arrive while it runs."""
+    """An effect has finished. `StepProgressed`, `CheckpointRead` and `ImpactReported` arrive while it runs."""
 
     effect_id: int
 
@@ -219,7 +218,7 @@ class CheckpointReady(EffectResponse):
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotProgressed(EffectResponse):
+class StepProgressed(EffectResponse):
     """A step that grows with the data has made progress, so its timeout starts again."""
 
 

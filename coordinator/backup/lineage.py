@@ -19,17 +19,15 @@ from coordinator.backup.model import BackupJob
 from coordinator.repositories.access import RepositoryThreads
 from coordinator.repositories.known_repositories import KnownRepositories
 from coordinator.state.change_log import fetch_change_log, has_diverged
-from coordinator.state.documents import DocumentStore, define_json_class
+from coordinator.state.documents import DocumentStore, define_json_class, retry_on_conflict
 from coordinator.state.runs import RunStore
 from quiesce.client import AsyncClient
 from quiesce.errors import (
     ArchiveDiverged,
     DamagedObject,
-    DuplicateKey,
     InvalidRequest,
     LineageConflict,
     SeveralClusters,
-    StaleVersion,
     UnknownSnapshot,
 )
 from quiesce.v1.node_pb2 import NodeStatus
@@ -82,7 +80,6 @@ class LineageDecisions(msgspec.Struct, frozen=True):
         return [entry for entry in window.list_strangers(lineage) if entry.cluster_id not in self.unrelated_clusters]
 
 
-_CONFLICT_RETRIES = 5
 _DECISIONS = define_json_class("Lineage", LineageDecisions, get_key=lambda _: "decisions")
 
 
@@ -350,10 +347,7 @@ class LineageChecker:
 
     async def _update_decisions(self, change: Callable[[LineageDecisions], LineageDecisions]) -> LineageDecisions:
         """Store a change. The archiver, a backup and a copy may all notice the same thing at the same time."""
-        for _ in range(_CONFLICT_RETRIES):
-            with contextlib.suppress(StaleVersion, DuplicateKey):
-                return await self._try_update_decisions(change)
-        return await self._try_update_decisions(change)
+        return await retry_on_conflict(lambda: self._try_update_decisions(change))
 
     async def _try_update_decisions(self, change: Callable[[LineageDecisions], LineageDecisions]) -> LineageDecisions:
         entry = next(iter(await self._store.load_all()), None)

@@ -191,7 +191,7 @@ def _handle_step_success(transition: Transition, response: EffectResponse) -> No
             transition.await_checkpoint(log_position)
         case BackupStep.CHECKPOINT, effects.CheckpointReady():
             transition.take_snapshot()
-        case _, effects.SnapshotProgressed():
+        case _, effects.StepProgressed():
             transition.extend_deadline(transition.get_step_timeout_ms())
         case BackupStep.SNAPSHOT, effects.CheckpointRead():
             transition.extend_deadline(job.timeouts.stall_ms)

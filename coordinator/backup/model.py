@@ -169,7 +169,7 @@ class JobTimeouts(msgspec.Struct, frozen=True, omit_defaults=True):
     # Maximum time without an answer of the repository. It is short, because backups to other repositories wait.
     check_ms: int = 15_000
     choose_ms: int = 10_000
-    leadership_transfer_ms: int = 15_000
+    leadership_ms: int = 15_000
     acquire_ms: int = 10_000
     drain_ms: int = 60_000
     propose_ms: int = 15_000

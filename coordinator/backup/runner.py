@@ -22,6 +22,7 @@ from coordinator.backup.effects import (
     RecordingFailed,
     TimePassed,
 )
+from coordinator.backup.impact import ImpactTracker, LatencyMonitor
 from coordinator.backup.lineage import LineageChecker
 from coordinator.backup.machine import compute_wake_ms, step_job
 from coordinator.backup.model import (
@@ -34,7 +35,6 @@ from coordinator.backup.model import (
     is_lease_of_job,
     job_to_message,
 )
-from coordinator.backup.pacing import ImpactTracker, LatencyMonitor
 from coordinator.backup.replicas import ClusterSurvey, CurrentLease, ReplicaContentId
 from coordinator.repositories.access import Repositories, SnapshotOrigin, decode_draft
 from coordinator.state.documents import StoredDocument
@@ -105,7 +105,6 @@ class BackupRunner:
         # Set if this coordinator stops following the job before the job has ended: the error for those who watch it.
         self.detach_error: QuiesceError | None = None
         self._first_effects = first_effects
-        # From the latest survey. A survey precedes each request for a lease.
         self._lineage_checker = lineage_checker
         self._nodes = nodes
         self._repositories = repositories
@@ -332,8 +331,7 @@ class BackupRunner:
                 return effects.LeaseFound(
                     effect_id, lease.epoch, lease.node_id, self._new_snapshot_id(), lease.keep_serving
                 )
-            case effects.TakeOver(owner=owner, ttl_ms=ttl_ms, pause_ms=pause_ms):
-                await asyncio.sleep(pause_ms / 1000)
+            case effects.TakeOver(owner=owner, ttl_ms=ttl_ms):
                 return effects.LeaseTakenOver(
                     effect_id, (await self._nodes.take_over_lease(epoch, ttl_ms, owner)).fence
                 )
@@ -347,10 +345,8 @@ class BackupRunner:
                 await self.recorder.wait_latest_state_written()
                 impact, replica_content_ids = await self._build_impact_json(effect), dict(effect.replica_content_ids)
                 request, position = self.job.request, self.job.log_position
-                taken_ms, lineage_fields = (
-                    position.time_ms if position else 0,
-                    await self._lineage_checker.build_manifest_fields(),
-                )
+                taken_ms = position.time_ms if position else 0
+                lineage_fields = await self._lineage_checker.build_manifest_fields()
                 origin = SnapshotOrigin(request.policy, request.manual_run, taken_ms, lineage_fields)
                 await self._repositories.publish_snapshot(
                     repository, draft, epoch, impact, replica_content_ids, origin, self._make_progress_callback(effect)
@@ -373,7 +369,7 @@ class BackupRunner:
             if loop.time() >= next_report_s:
                 next_report_s = loop.time() + PROGRESS_INTERVAL_S
                 with contextlib.suppress(RuntimeError):  # the daemon has ended meanwhile
-                    loop.call_soon_threadsafe(self._enqueue_input, effects.SnapshotProgressed(effect.effect_id))
+                    loop.call_soon_threadsafe(self._enqueue_input, effects.StepProgressed(effect.effect_id))
 
         return report_progress
 
@@ -457,7 +453,7 @@ class BackupRunner:
             effect.verifying_nodes,
             request,
             stall_s=stall_s,
-            on_progress=lambda: self._enqueue_input(effects.SnapshotProgressed(effect.effect_id)),
+            on_progress=lambda: self._enqueue_input(effects.StepProgressed(effect.effect_id)),
         )
         # Another replica must not delay the backup for ever. It gets twice as much time as the snapshot took.
         return await verification.collect_results(upload.to_replica_result(effect.node_id), max(stall_s, 2 * upload_s))
@@ -514,7 +510,7 @@ class BackupRunner:
                 # A worker that repeats the same message is stuck, so only a changed message counts as progress.
                 if state != reported_state and time.monotonic() - reported_at >= PROGRESS_INTERVAL_S:
                     reported_state, reported_at = state, time.monotonic()
-                    self._enqueue_input(effects.SnapshotProgressed(effect.effect_id))
+                    self._enqueue_input(effects.StepProgressed(effect.effect_id))
         if not progress.manifest_draft:
             detail = "it ended without a result"
             raise SnapshotWorkerFailed(node_id=effect.node_id, code="unknown", detail=detail)

@@ -188,7 +188,7 @@ class Transition:
 
     def transfer_leadership(self) -> None:
         """Make another node the leader."""
-        effect_id = self._enter_step(BackupStep.LEADERSHIP, self.job.timeouts.leadership_transfer_ms)
+        effect_id = self._enter_step(BackupStep.LEADERSHIP, self.job.timeouts.leadership_ms)
         self._effects.append(effects.TransferLeadership(effect_id, 0, self.job.node_id))
 
     def acquire_lease(self) -> None:
@@ -343,13 +343,11 @@ class Transition:
         effect_id = self._enter_or_retry_step(BackupStep.RESUME)
         self._effects.append(effects.FindLease(effect_id, self.job.epoch, self.job.request.job_id, pause_ms))
 
-    def take_over_lease(self, *, pause_ms: int = 0) -> None:
+    def take_over_lease(self) -> None:
         """Take over the lease. The previous coordinator is refused from then on."""
         effect_id, job = self._enter_or_retry_step(BackupStep.RESUME), self.job
-        self.update_job(requested_mono_ms=self.now.mono_ms + pause_ms)
-        self._effects.append(
-            effects.TakeOver(effect_id, job.epoch, self._build_lease_owner(), job.timeouts.lease_ms, pause_ms)
-        )
+        self.update_job(requested_mono_ms=self.now.mono_ms)
+        self._effects.append(effects.TakeOver(effect_id, job.epoch, self._build_lease_owner(), job.timeouts.lease_ms))
 
     def _enter_or_retry_step(self, step: BackupStep) -> int:
         """Enter a step, or stay in it for another try within its deadline. Return the new effect id."""
@@ -390,10 +388,8 @@ class Transition:
     def record_renewal(self, requested_mono_ms: int) -> None:
         """Record a renewal. The lease lasts for its full time from `requested_mono_ms`, the time of the request."""
         timeouts = self.job.timeouts
-        expires_at, renew_at = (
-            requested_mono_ms + timeouts.lease_ms,
-            requested_mono_ms + timeouts.compute_renew_interval_ms(),
-        )
+        expires_at = requested_mono_ms + timeouts.lease_ms
+        renew_at = requested_mono_ms + timeouts.compute_renew_interval_ms()
         # The renewal in FENCE may finish before an older one. The answer to the older one must not shorten the lease.
         lease = self.job.lease
         self.update_job(lease=HeldLease(self.job.epoch, max(expires_at, lease.expires_at if lease else 0), renew_at))

@@ -15,9 +15,9 @@ import msgspec
 import structlog
 
 from coordinator.repositories.stalls import StallDetector, TrackedStore
-from coordinator.state.documents import DocumentStore, StoredDocument, define_json_class
+from coordinator.state.documents import DocumentStore, StoredDocument, define_json_class, retry_on_conflict
 from quiesce.client import AsyncClient
-from quiesce.errors import DuplicateKey, QuiesceError, StaleVersion
+from quiesce.errors import QuiesceError
 from quiesce_core.base.paths import resolve_shared_repository
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.protection import Protection
@@ -149,11 +149,7 @@ class KnownRepositories:
             QuiesceError: the cluster does not answer.
         """
         async with self._lock:
-            try:
-                await self._write_entry(location, actual, replace=replace, accept=accept)
-            except (DuplicateKey, StaleVersion):
-                # Another coordinator was faster.
-                await self._write_entry(location, actual, replace=replace, accept=accept)
+            await retry_on_conflict(lambda: self._write_entry(location, actual, replace=replace, accept=accept))
 
     async def _write_entry(self, location: str, actual: Protection, *, replace: bool, accept: bool) -> None:
         await self._load_entries()

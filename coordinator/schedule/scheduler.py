@@ -26,7 +26,7 @@ from coordinator.drills.drill import Drill, DrillOutcome
 from coordinator.drills.drills import RestoreDrills
 from coordinator.schedule.policies import BackupPolicy, PolicyRuns, RunKind
 from coordinator.schedule.timetable import CancelRun, RaiseAlarm, ScheduleDecision, Timetable
-from coordinator.state.documents import DocumentStore, StoredDocument, define_json_class
+from coordinator.state.documents import DocumentStore, StoredDocument, define_json_class, retry_on_conflict
 from quiesce.client import AsyncClient
 from quiesce.errors import (
     DrillRunning,
@@ -51,7 +51,6 @@ log = structlog.get_logger("scheduler")
 
 POLICIES = define_json_class(POLICY, BackupPolicy, get_key=lambda policy: policy.spec.name, key=POLICY_KEY)
 MAX_POLICIES = 1_000
-_MAX_ATTEMPTS = 5
 
 
 class PolicyStore(DocumentStore[BackupPolicy]):
@@ -110,19 +109,14 @@ class PolicyStore(DocumentStore[BackupPolicy]):
         Raises:
             UnknownPolicy: no policy has this name.
         """
-        for retries_left in reversed(range(_MAX_ATTEMPTS)):
+
+        async def update() -> StoredDocument[BackupPolicy]:
             entry = await self.find_policy(name)
-            try:
-                await self.compare_and_set(entry, change(entry.value))
-            except UnknownRecord:
-                raise UnknownPolicy(policy=name) from None
-            except StaleVersion:
-                if not retries_left:
-                    raise
-                continue
+            await self.compare_and_set(entry, change(entry.value))
             self.on_changed()
             return entry
-        raise AssertionError
+
+        return await retry_on_conflict(update)
 
     async def delete_policy(self, name: str) -> None:
         """Delete a policy, whatever its state.
@@ -130,17 +124,12 @@ class PolicyStore(DocumentStore[BackupPolicy]):
         Raises:
             UnknownPolicy: no policy has this name.
         """
-        for retries_left in reversed(range(_MAX_ATTEMPTS)):
-            try:
-                await self.remove(await self.find_policy(name))
-            except UnknownRecord:
-                raise UnknownPolicy(policy=name) from None
-            except StaleVersion:
-                if not retries_left:
-                    raise
-                continue
-            self.on_changed()
-            return
+
+        async def delete() -> None:
+            await self.remove(await self.find_policy(name))
+
+        await retry_on_conflict(delete)
+        self.on_changed()
 
 
 async def run_periodically(

@@ -72,13 +72,6 @@ class Schedule:
         """Return the last due time that is not later than `unix_ms`."""
         return self.timing.find_previous_ms(unix_ms - self.offset_ms) + self.offset_ms
 
-    def list_next_times(self, unix_ms: int, count: int) -> list[int]:
-        """Return the next `count` due times."""
-        due_times: list[int] = []
-        for _ in range(count):
-            due_times.append(self.find_next_ms(due_times[-1] if due_times else unix_ms))
-        return due_times
-
 
 @dataclass(frozen=True, slots=True)
 class StartRun:

@@ -6,7 +6,7 @@ All state of the coordinator is stored there, so another coordinator can continu
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Generic, TypeAlias, TypeVar
 
@@ -17,12 +17,14 @@ from quiesce import records
 from quiesce.client import AsyncClient
 from quiesce.errors import (
     DatabaseExists,
+    DuplicateKey,
     InvalidSchemaChange,
     OutcomeUnknown,
     QuiesceError,
     StaleVersion,
     UnknownClass,
     UnknownDatabase,
+    UnknownRecord,
     wrap_errors_after_change,
 )
 from quiesce.records import RID
@@ -32,6 +34,7 @@ from quiesce_core.schema.system import SYSTEM, build_document_class_changes
 log = structlog.get_logger()
 
 Value = TypeVar("Value")
+_CONFLICT_RETRIES = 5
 _LOST_WRITE = "A write got no answer, and may have been applied"
 
 
@@ -188,6 +191,14 @@ class DocumentStore(Generic[Value]):
 
     def _encode_document(self, value: Value) -> dict[str, Any]:
         return {"@class": self._class.name, **self._class.encode(value)}
+
+
+async def retry_on_conflict(read_and_write: Callable[[], Awaitable[Value]]) -> Value:
+    """Repeat a change if another writer has created, changed or removed its document. The last conflict is raised."""
+    for _ in range(_CONFLICT_RETRIES):
+        with contextlib.suppress(DuplicateKey, StaleVersion, UnknownRecord):
+            return await read_and_write()
+    return await read_and_write()
 
 
 async def _ensure_class(client: AsyncClient, name: str, *, key: str) -> None:

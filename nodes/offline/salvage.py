@@ -26,7 +26,7 @@ from nodes.store.engine import FAMILIES
 from nodes.store.keys import get_prefix_end
 from nodes.store.store import Store, find_current_directory
 from quiesce.addresses import to_client_address
-from quiesce.client.calls import CLUSTER_KEY
+from quiesce.client.calls import CLUSTER_ID_KEY
 from quiesce.client.connections import call_unary
 from quiesce.errors import ClusterAlive, DamagedLog, QuiesceError, build_disk_error
 from quiesce.rpc import open_channel
@@ -287,7 +287,7 @@ async def _fetch_status(cluster_id: str, address: str) -> NodeStatus | QuiesceEr
                 operation="asking whether it runs",
                 timeout_s=_STATUS_TIMEOUT_S,
                 credentials=credentials,
-                metadata=((CLUSTER_KEY, cluster_id),),
+                metadata=((CLUSTER_ID_KEY, cluster_id),),
             )
         except QuiesceError as error:
             return error

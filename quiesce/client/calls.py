@@ -430,7 +430,7 @@ REFRESH_S = 5.0
 DRAIN_WAIT_S = 4.0
 # A client without calls for this time stops following drains, so that it costs the nodes nothing.
 IDLE_S = 30.0
-CLUSTER_KEY = "quiesce-cluster-id"
+CLUSTER_ID_KEY = "quiesce-cluster-id"
 
 
 class Discovery:
@@ -587,7 +587,7 @@ class Discovery:
         """
         if self.cluster_id is None:
             self.cluster_id = member_list.cluster_id
-            self._connections.metadata = ((CLUSTER_KEY, member_list.cluster_id),)
+            self._connections.metadata = ((CLUSTER_ID_KEY, member_list.cluster_id),)
         elif member_list.cluster_id != self.cluster_id:
             raise WrongCluster(actual=member_list.cluster_id, expected=self.cluster_id)
         members = tuple((member.node_id, member.address) for member in member_list.members)

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quiesce/v1/latency.proto\x12\nquiesce.v1\"(\n\x17GetClientLatencyRequest\x12\r\n\x05since\x18\x01 \x01(\x04\"\x96\x01\n\x18GetClientLatencyResponse\x12\x0e\n\x06second\x18\x01 \x01(\x04\x12\x0f\n\x07seconds\x18\x02 \x01(\r\x12+\n\x05reads\x18\x03 \x01(\x0b\x32\x1c.quiesce.v1.LatencyHistogram\x12,\n\x06writes\x18\x04 \x01(\x0b\x32\x1c.quiesce.v1.LatencyHistogram\"S\n\x10LatencyHistogram\x12\x10\n\x08upper_us\x18\x01 \x03(\x04\x12\r\n\x05\x63\x61lls\x18\x02 \x03(\x04\x12\x0e\n\x06p50_us\x18\x03 \x01(\x04\x12\x0e\n\x06p99_us\x18\x04 \x01(\x04\"\x8a\x01\n\x0c\x43lientImpact\x12&\n\x06\x62\x65\x66ore\x18\x02 \x01(\x0b\x32\x16.quiesce.v1.ClientWait\x12&\n\x06\x64uring\x18\x03 \x01(\x0b\x32\x16.quiesce.v1.ClientWait\x12*\n\x08timeline\x18\x08 \x03(\x0b\x32\x18.quiesce.v1.LatencyPoint\"J\n\x0cLatencyPoint\x12\r\n\x05\x61t_ms\x18\x01 \x01(\x04\x12\x14\n\x0creads_p99_us\x18\x02 \x01(\x04\x12\x15\n\rwrites_p99_us\x18\x03 \x01(\x04\"\x96\x01\n\nClientWait\x12\x0f\n\x07seconds\x18\x01 \x01(\x04\x12\r\n\x05reads\x18\x02 \x01(\x04\x12\x14\n\x0creads_p50_us\x18\x03 \x01(\x04\x12\x14\n\x0creads_p99_us\x18\x04 \x01(\x04\x12\x0e\n\x06writes\x18\x05 \x01(\x04\x12\x15\n\rwrites_p50_us\x18\x06 \x01(\x04\x12\x15\n\rwrites_p99_us\x18\x07 \x01(\x04\x42\x32\n\nquiesce.v1B\x0cLatencyProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quiesce/v1/latency.proto\x12\nquiesce.v1\"(\n\x17GetClientLatencyRequest\x12\r\n\x05since\x18\x01 \x01(\x04\"\x96\x01\n\x18GetClientLatencyResponse\x12\x0e\n\x06second\x18\x01 \x01(\x04\x12\x0f\n\x07seconds\x18\x02 \x01(\r\x12+\n\x05reads\x18\x03 \x01(\x0b\x32\x1c.quiesce.v1.LatencyHistogram\x12,\n\x06writes\x18\x04 \x01(\x0b\x32\x1c.quiesce.v1.LatencyHistogram\"3\n\x10LatencyHistogram\x12\x10\n\x08upper_us\x18\x01 \x03(\x04\x12\r\n\x05\x63\x61lls\x18\x02 \x03(\x04\"\x8a\x01\n\x0c\x43lientImpact\x12&\n\x06\x62\x65\x66ore\x18\x02 \x01(\x0b\x32\x16.quiesce.v1.ClientWait\x12&\n\x06\x64uring\x18\x03 \x01(\x0b\x32\x16.quiesce.v1.ClientWait\x12*\n\x08timeline\x18\x08 \x03(\x0b\x32\x18.quiesce.v1.LatencyPoint\"J\n\x0cLatencyPoint\x12\r\n\x05\x61t_ms\x18\x01 \x01(\x04\x12\x14\n\x0creads_p99_us\x18\x02 \x01(\x04\x12\x15\n\rwrites_p99_us\x18\x03 \x01(\x04\"\x96\x01\n\nClientWait\x12\x0f\n\x07seconds\x18\x01 \x01(\x04\x12\r\n\x05reads\x18\x02 \x01(\x04\x12\x14\n\x0creads_p50_us\x18\x03 \x01(\x04\x12\x14\n\x0creads_p99_us\x18\x04 \x01(\x04\x12\x0e\n\x06writes\x18\x05 \x01(\x04\x12\x15\n\rwrites_p50_us\x18\x06 \x01(\x04\x12\x15\n\rwrites_p99_us\x18\x07 \x01(\x04\x42\x32\n\nquiesce.v1B\x0cLatencyProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,11 +37,11 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_GETCLIENTLATENCYRESPONSE']._serialized_start=83
   _globals['_GETCLIENTLATENCYRESPONSE']._serialized_end=233
   _globals['_LATENCYHISTOGRAM']._serialized_start=235
-  _globals['_LATENCYHISTOGRAM']._serialized_end=318
-  _globals['_CLIENTIMPACT']._serialized_start=321
-  _globals['_CLIENTIMPACT']._serialized_end=459
-  _globals['_LATENCYPOINT']._serialized_start=461
-  _globals['_LATENCYPOINT']._serialized_end=535
-  _globals['_CLIENTWAIT']._serialized_start=538
-  _globals['_CLIENTWAIT']._serialized_end=688
+  _globals['_LATENCYHISTOGRAM']._serialized_end=286
+  _globals['_CLIENTIMPACT']._serialized_start=289
+  _globals['_CLIENTIMPACT']._serialized_end=427
+  _globals['_LATENCYPOINT']._serialized_start=429
+  _globals['_LATENCYPOINT']._serialized_end=503
+  _globals['_CLIENTWAIT']._serialized_start=506
+  _globals['_CLIENTWAIT']._serialized_end=656
 # @@protoc_insertion_point(module_scope)

@@ -86,10 +86,6 @@ class LatencyHistogram(_message.Message):
 
     UPPER_US_FIELD_NUMBER: _builtins.int
     CALLS_FIELD_NUMBER: _builtins.int
-    P50_US_FIELD_NUMBER: _builtins.int
-    P99_US_FIELD_NUMBER: _builtins.int
-    p50_us: _builtins.int
-    p99_us: _builtins.int
     @_builtins.property
     def upper_us(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The upper limits of the latencies in microseconds, ascending."""
@@ -101,12 +97,10 @@ class LatencyHistogram(_message.Message):
         *,
         upper_us: _abc.Iterable[_builtins.int] | None = ...,
         calls: _abc.Iterable[_builtins.int] | None = ...,
-        p50_us: _builtins.int = ...,
-        p99_us: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "p50_us", b"p50_us", "p99_us", b"p99_us", "upper_us", b"upper_us"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "upper_us", b"upper_us"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -325,7 +325,7 @@ class ExportScanner:
         while True:
             # The fast way, for nearly all records. It stops before a record that is unusual, damaged, or incomplete in
             # the buffer.
-            rows, self._cursor, separated, *_ = cut_records(
+            rows, self._cursor, separated = cut_records(
                 self._data, self._cursor, self._buffer_offset, separated, batch_size, DOCUMENT
             )
             if rows:

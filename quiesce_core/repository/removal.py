@@ -241,7 +241,6 @@ def pin_while_reading(
     *,
     on_pin_failure: Callable[[QuiesceError], None],
     clock: Callable[[], int] = clock_ms,
-    ttl_ms: int = READER_PIN_TTL_MS,
 ) -> Iterator[None]:
     """Protect a snapshot from removal while the block reads it. A thread renews the pin.
 
@@ -253,10 +252,9 @@ def pin_while_reading(
     """
 
     def write_pin() -> str:
-        now_ms = clock()
-        return pin_snapshot(
-            repository, snapshot_id, reason, owner=markers.describe_process(), now_ms=now_ms, until_ms=now_ms + ttl_ms
-        )
+        now_ms, owner = clock(), markers.describe_process()
+        until_ms = now_ms + READER_PIN_TTL_MS
+        return pin_snapshot(repository, snapshot_id, reason, owner=owner, now_ms=now_ms, until_ms=until_ms)
 
     if not repository.needs_pins:
         yield
@@ -271,7 +269,7 @@ def pin_while_reading(
 
     def renew_pin() -> None:
         nonlocal name
-        while not stopped.wait(ttl_ms / 6_000):
+        while not stopped.wait(READER_PIN_TTL_MS / 6_000):
             # If this renewal fails, the old pin still holds for several rounds.
             with contextlib.suppress(QuiesceError):
                 old_name, name = name, write_pin()

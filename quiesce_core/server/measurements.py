@@ -37,12 +37,7 @@ class Latencies:
     def to_proto(self) -> LatencyHistogram:
         """Return the histogram as a message."""
         bounds = sorted(self.counts)
-        return LatencyHistogram(
-            upper_us=bounds,
-            calls=[self.counts[bound] for bound in bounds],
-            p50_us=self.compute_quantile_us(0.5),
-            p99_us=self.compute_quantile_us(0.99),
-        )
+        return LatencyHistogram(upper_us=bounds, calls=[self.counts[bound] for bound in bounds])
 
     @property
     def calls(self) -> int:

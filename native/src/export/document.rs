@@ -25,7 +25,6 @@ pub struct RecordReader<'data> {
     data: &'data [u8],
     pub at: usize,
     out: &'data mut Vec<u8>,
-    pub repeated_types: u64,
 }
 
 /// The values of a record's keys that start with `@`, without quotes.
@@ -53,12 +52,7 @@ fn reject_escaped_key(name: &[u8]) -> Option<()> {
 
 impl<'data> RecordReader<'data> {
     pub fn new(data: &'data [u8], at: usize, out: &'data mut Vec<u8>) -> Self {
-        RecordReader {
-            data,
-            at,
-            out,
-            repeated_types: 0,
-        }
+        RecordReader { data, at, out }
     }
 
     /// Reads a record from its opening brace.
@@ -134,7 +128,6 @@ impl<'data> RecordReader<'data> {
             b"@fieldTypes" => {
                 let later_types = self.read_types()?;
                 if let Some(earlier_types) = keys.types.replace(later_types) {
-                    self.repeated_types += 1;
                     contains_all_entries(later_types, earlier_types).then_some(())?;
                 }
                 Some(())
@@ -201,7 +194,6 @@ impl<'data> RecordReader<'data> {
                 if name == b"@fieldTypes" {
                     let later_types = self.read_types()?;
                     if let Some(earlier_types) = types.replace(later_types) {
-                        self.repeated_types += 1;
                         contains_all_entries(later_types, earlier_types).then_some(())?;
                     }
                 } else {

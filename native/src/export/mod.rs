@@ -27,8 +27,6 @@ struct RecordBatch {
     bodies: Vec<u8>,
     at: usize,
     separated: bool,
-    extra_commas: u64,
-    repeated_types: u64,
 }
 
 /// Reads records from `data`, starting after the opening bracket of the list or after another
@@ -42,8 +40,7 @@ struct RecordBatch {
 /// * `kind`: the kind to put into the rows.
 ///
 /// Returns rows (cluster, position, version, kind, body, byte, flat), the position where it
-/// stopped, whether a comma is directly before that position, the number of extra commas, and the
-/// number of repeated `@fieldTypes`.
+/// stopped, and whether a comma is directly before that position.
 ///
 /// It stops at the end of the list, at a record that is incomplete in `data`, and at everything
 /// that is not a document in the form that engines write.
@@ -81,14 +78,7 @@ pub fn cut_records<'py>(
         );
         rows.append(row)?;
     }
-    (
-        rows,
-        batch.at,
-        batch.separated,
-        batch.extra_commas,
-        batch.repeated_types,
-    )
-        .into_pyobject(py)
+    (rows, batch.at, batch.separated).into_pyobject(py)
 }
 
 fn read_batch(data: &[u8], at: usize, separated: bool, most: usize) -> RecordBatch {
@@ -98,17 +88,17 @@ fn read_batch(data: &[u8], at: usize, separated: bool, most: usize) -> RecordBat
         ..RecordBatch::default()
     };
     while batch.records.len() < most {
-        let mut commas = u64::from(batch.separated);
+        let mut separated = batch.separated;
         let mut offset = batch.at;
         while let Some(byte) = data.get(offset) {
             match byte {
-                b',' => commas += 1,
+                b',' => separated = true,
                 b' ' | b'\t' | b'\r' | b'\n' => {}
                 _ => break,
             }
             offset += 1;
         }
-        if data.get(offset) != Some(&b'{') || commas == 0 {
+        if data.get(offset) != Some(&b'{') || !separated {
             break;
         }
         let bodies_length = batch.bodies.len();
@@ -117,9 +107,7 @@ fn read_batch(data: &[u8], at: usize, separated: bool, most: usize) -> RecordBat
             batch.bodies.truncate(bodies_length);
             break;
         };
-        batch.repeated_types += reader.repeated_types;
         batch.at = reader.at;
-        batch.extra_commas += commas - 1;
         batch.separated = false;
         batch.records.push(document);
     }

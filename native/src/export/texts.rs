@@ -84,7 +84,9 @@ impl RecordTexts {
 impl RecordTexts {
     /// Appends the text of a record. Returns false if the record is left out.
     fn push(&self, py: Python<'_>, record: &Record<'_>, out: &mut Vec<u8>) -> PyResult<bool> {
-        let is_special = self.special_ids.contains(&(record.cluster, record.position));
+        let is_special = self
+            .special_ids
+            .contains(&(record.cluster, record.position));
         let unwanted = |wanted: &Vec<u64>| !wanted.contains(&record.cluster);
         if !is_special && self.wanted.as_ref().is_some_and(unwanted) {
             return Ok(false);

@@ -268,9 +268,7 @@ class World:
                 return h.CheckpointReady(effect_id)
             case e.TakeSnapshot(snapshot_id=snapshot_id):
                 for _ in range(self.random.randrange(5)):
-                    self.later(
-                        self.random.randrange(4_000), lambda: self.tell(h.SnapshotProgressed(effect_id), generation)
-                    )
+                    self.later(self.random.randrange(4_000), lambda: self.tell(h.StepProgressed(effect_id), generation))
                 taken = h.SnapshotUploaded(effect_id, snapshot_id.encode(), content_id="c")
                 read_ms = self.random.randrange(8_000)
                 if self.random.random() < 0.8:
@@ -278,7 +276,7 @@ class World:
                 # The other replicas may take longer.
                 wait_ms = self.random.choice([0, 0, 2_000])
                 self.later(read_ms + wait_ms, lambda: self.tell(taken, generation))
-                return h.SnapshotProgressed(effect_id)
+                return h.StepProgressed(effect_id)
             case e.Publish(draft=draft):
                 held = self.held()
                 assert held is None or held.keep_serving or generation < self.generation, "drained while it publishes"

@@ -271,7 +271,7 @@ def test_order_reader_joins_partial_lines_and_skips_invalid_ones(monkeypatch: py
     heard, throttle = list[int](), YieldingThrottle(0)
     monkeypatch.setattr(throttle, "set_rate", heard.append)
     orders = OrderReader(throttle)
-    assert throttle.has_clients, "a node of an older version never sends this order"
+    assert throttle.has_clients
     text = (
         encode_order(rate_limit=5)
         + encode_order(rate_limit=7)

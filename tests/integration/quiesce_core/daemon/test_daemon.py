@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 from prometheus_client import Metric
 
+from coordinator.monitoring.receiver import AlarmReceiver
 from quiesce.errors import AddressInUse
 from quiesce_core.daemon import metrics, process
-from quiesce_core.daemon.http_client import post_json
 from quiesce_core.daemon.metrics import build_request_metrics, build_unlabeled_gauge, serve_metrics
 from quiesce_core.daemon.process import HeapTrimmer, read_resident_bytes
 from quiesce_core.server.measurements import RequestCounts
@@ -142,9 +142,9 @@ def test_requests_are_shown_as_a_counter_and_a_histogram() -> None:
     assert shown["quiesce_request_duration_seconds_sum", "Records/Get"] == pytest.approx(20.003)
 
 
-def test_post_errors_contain_no_secret() -> None:
+async def test_post_errors_contain_no_secret() -> None:
     with pytest.raises(OSError, match="InvalidURL") as refused:
-        post_json("http://127.0.0.1:9/a secret", b"", timeout_s=1)
+        await AlarmReceiver("http://127.0.0.1:9/a secret").send(b"")
     assert "secret" not in str(refused.value)
 
 

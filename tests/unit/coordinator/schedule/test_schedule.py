@@ -92,6 +92,10 @@ def test_invalid_schedule_is_rejected(make, named):
         make()
 
 
+def list_next_times(schedule: Schedule, after_ms: int, count: int) -> list[int]:
+    return [after_ms := schedule.find_next_ms(after_ms) for _ in range(count)]
+
+
 def test_jitter_offset_is_fixed_per_policy():
     plans = [Schedule(f"policy-{n}", Cron("0 2 * * *"), jitter_ms=30 * MINUTE) for n in range(50)]
     offsets = {plan.offset_ms for plan in plans}
@@ -99,7 +103,7 @@ def test_jitter_offset_is_fixed_per_policy():
     assert all(0 <= offset <= 30 * MINUTE for offset in offsets)
     day = ms("2026-05-01T00:00", ZoneInfo("UTC"))
     plan = plans[0]
-    assert plan.list_next_times(day, 2) == [day + 2 * HOUR + plan.offset_ms, day + 26 * HOUR + plan.offset_ms]
+    assert list_next_times(plan, day, 2) == [day + 2 * HOUR + plan.offset_ms, day + 26 * HOUR + plan.offset_ms]
     assert plan.find_previous_ms(day + 3 * HOUR) == day + 2 * HOUR + plan.offset_ms
 
 
@@ -422,7 +426,7 @@ def test_jitter_moves_every_run_by_the_same_time(zone: str) -> None:
     due, offsets = compute_reference_times("30 2 * * *", zone), set[int]()
     for number in range(20):
         plan = Schedule(f"policy-{number}", Cron("30 2 * * *", zone), jitter_ms=50 * MINUTE)
-        moments = plan.list_next_times(unix_ms(FIRST) - DAY, 360)
+        moments = list_next_times(plan, unix_ms(FIRST) - DAY, 360)
         moments = moments[bisect.bisect_left(moments, due[0]) :]
         offset = moments[0] - due[0]
         assert 0 <= offset <= 50 * MINUTE

@@ -36,16 +36,16 @@ KIND = DOCUMENT
 
 def parse_natively(
     text: str | bytes, *, maximum: int = 100, separated: bool = True
-) -> tuple[list[ExportedRecord], int, bool, int, int]:
+) -> tuple[list[ExportedRecord], int, bool]:
     data = text if isinstance(text, bytes) else text.encode()
-    rows, at, separated, commas, twice = cut_records(data, 0, 1_000, separated, maximum, KIND)
-    return [ExportedRecord._make(one) for one in rows], at, separated, commas, twice
+    rows, at, separated = cut_records(data, 0, 1_000, separated, maximum, KIND)
+    return [ExportedRecord._make(one) for one in rows], at, separated
 
 
 def test_native_parser_accepts_engine_output() -> None:
-    [record], at, separated, commas, twice = parse_natively(RECORD)
+    [record], at, separated = parse_natively(RECORD)
     assert at == len(RECORD.encode())
-    assert (separated, commas, twice) == (False, 0, 2)
+    assert not separated
     assert record[:4] == (14, 0, 2, KIND)
     assert record.offset == 1_000
     assert record.body.decode() == (
@@ -74,12 +74,12 @@ def test_long_lists_of_field_types_take_no_quadratic_time() -> None:
     assert maybe_untyped_links(records, KIND) == []
 
 
-def test_native_parser_counts_extra_commas() -> None:
+def test_native_parser_skips_extra_commas() -> None:
     one = '{"@rid":"#1:1"}'
-    records, at, separated, commas, _ = parse_natively(f"{one},,{one}\n,,,{one} ,")
+    records, at, separated = parse_natively(f"{one},,{one}\n,,,{one} ,")
     assert len(records) == 3
     assert at == len(f"{one},,{one}\n,,,{one}")
-    assert (separated, commas) == (False, 3)
+    assert not separated
     assert len(parse_natively(one + one)[0]) == 1
     assert parse_natively(one, separated=False)[0] == []
     assert len(parse_natively(",".join([one] * 9), maximum=4)[0]) == 4
@@ -88,7 +88,7 @@ def test_native_parser_counts_extra_commas() -> None:
 def test_native_parser_stops_at_truncated_record() -> None:
     data = RECORD.encode()
     for end in range(len(data)):
-        records, at, separated, *_ = parse_natively(data[:end])
+        records, at, separated = parse_natively(data[:end])
         assert (records, at, separated) == ([], 0, True)
 
 

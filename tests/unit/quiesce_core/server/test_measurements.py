@@ -68,7 +68,7 @@ def test_only_the_last_seconds_are_kept() -> None:
     assert (answer.second, answer.seconds) == (199, RETAINED_S)
     assert list(answer.writes.calls) == [RETAINED_S]
     assert list(answer.reads.calls) == []
-    assert 2_000 <= answer.writes.p50_us == answer.writes.p99_us <= 2_125
+    assert 2_000 <= Latencies.from_proto(answer.writes).compute_quantile_us(0.99) <= 2_125
     assert latency.build_latency_response(150, 200.2).seconds == RETAINED_S
     # Without calls the seconds go by all the same.
     later = latency.build_latency_response(199, 205.0)

@@ -294,7 +294,7 @@ def test_impact_is_formatted_as_properties() -> None:
     )
 
 
-def test_latency_budget_in_stored_manifest_is_ignored() -> None:
+def test_client_impact_in_stored_manifest_is_ignored() -> None:
     stored = IMPACT.to_json() | {"budget_ms": 50, "over_budget_ms": 3, "min_rate": 1, "max_rate": 9, "last_rate": 5}
     assert build_impact_properties(stored) == build_impact_properties(IMPACT.to_json())
 

@@ -14,6 +14,12 @@ from msgspec.structs import replace
 
 from coordinator.backup import effects as h
 from coordinator.backup import pacing
+from coordinator.backup.impact import (
+    TIMELINE_POINTS,
+    ImpactTracker,
+    LatencyMonitor,
+    LatencyTimeline,
+)
 from coordinator.backup.jobs import JOBS
 from coordinator.backup.machine import begin_job, step_job
 from coordinator.backup.model import (
@@ -24,12 +30,6 @@ from coordinator.backup.model import (
     ClientLatency,
     ClockReading,
     job_to_message,
-)
-from coordinator.backup.pacing import (
-    TIMELINE_POINTS,
-    ImpactTracker,
-    LatencyMonitor,
-    LatencyTimeline,
 )
 from quiesce import errors
 from quiesce.v1.backup_pb2 import CreateBackupRequest
