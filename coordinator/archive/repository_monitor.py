@@ -386,12 +386,12 @@ def _read_outlines(window: RecoveryWindow, caches: dict[str, dict[Any, Any]]) ->
 
     Only requests to a bucket are worth saving. After damage, a number may belong to another file.
     """
-    is_bucket, kept = window.repository.location.startswith("s3://"), {}
+    is_bucket, reusable_headers = window.repository.location.startswith("s3://"), {}
     for timeline in window.timelines.values():
         timeline.archive.headers = caches.get(timeline.id, {})
         if not timeline.outline.lost_numbers and timeline.outline.spans and is_bucket:
-            kept[timeline.id] = timeline.archive.headers
-    return kept
+            reusable_headers[timeline.id] = timeline.archive.headers
+    return reusable_headers
 
 
 async def _load_document(store: DocumentStore[Document], location: str) -> StoredDocument[Document] | None:

@@ -76,28 +76,27 @@ class LatencyMonitor:
         self._nodes = nodes
         self._since = dict.fromkeys(members, 0)
 
-    async def poll_latencies(self) -> ObservedLatency | None:
-        """Return the latencies since the previous poll, or None if no node answers. Takes one second at most.
+    async def poll_latencies(self) -> ObservedLatency:
+        """Return the latencies since the previous poll; 0 seconds if no node answers. Takes one second at most.
 
         The first poll covers the last ten seconds.
         """
-        results = await asyncio.gather(*map(self._fetch_node_latency, self._since))
-        if not (reports := [report for report in results if report is not None]):
-            return None
+        reports = await asyncio.gather(*map(self._fetch_node_latency, self._since))
         # The nodes report the same period, so their seconds do not add up.
-        return replace(sum(reports, ObservedLatency()), seconds=max(report.seconds for report in reports))
+        seconds = max((report.seconds for report in reports), default=0)
+        return replace(sum(reports, ObservedLatency()), seconds=seconds)
 
-    async def _fetch_node_latency(self, node: int) -> ObservedLatency | None:
+    async def _fetch_node_latency(self, node: int) -> ObservedLatency:
         try:
             response = await self._nodes.get_client_latency(node, since=self._since[node], timeout_s=REQUEST_TIMEOUT_S)
             reads, writes = Latencies.from_proto(response.reads), Latencies.from_proto(response.writes)
         except QuiesceError:
             # The next poll asks for the same seconds again.
-            return None
+            return ObservedLatency()
         except Exception as error:  # noqa: BLE001 — a backup must not fail because of a measurement
             # Without a traceback, because the error may return every second.
             log.warning("a node does not report the latency of clients", node=node, error=repr(error))
-            return None
+            return ObservedLatency()
         self._since[node] = response.second
         return ObservedLatency(response.seconds, reads, writes)
 
@@ -128,7 +127,7 @@ class ImpactTracker:
 
     async def _collect_samples(self, on_impact: Callable[[ClientImpact], None]) -> None:
         while True:
-            if (observed := await self._monitor.poll_latencies()) is not None:
+            if (observed := await self._monitor.poll_latencies()).seconds:
                 self._during += observed
                 self._timeline.add_sample(clock_ms(), observed.reads, observed.writes)
                 on_impact(self.impact)

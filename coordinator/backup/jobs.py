@@ -22,7 +22,6 @@ from coordinator.backup.model import (
     BackupStep,
     ClockReading,
     JobFailure,
-    JobOutcome,
     JobTimeouts,
     build_lease_owner,
     find_recently_failed_nodes,
@@ -323,9 +322,7 @@ class BackupJobManager:
         entries = await self._run_store.list_newest_first()
         await self._run_store.prune(entries)
         await self._repositories.known_repositories.load()
-        was_used = bool(
-            self._repositories.known_repositories.get_expected_protection(repository).id
-        ) or _has_published_snapshot(entries, repository)
+        was_used = bool(self._repositories.known_repositories.get_expected_protection(repository).id)
         request = BackupRequest(
             job_id=job_id,
             repository=repository,
@@ -471,12 +468,6 @@ class BackupJobManager:
 
 def _hash_request(request: CreateBackupRequest) -> str:
     return hashlib.sha256(request.SerializeToString(deterministic=True)).hexdigest()
-
-
-def _has_published_snapshot(entries: Sequence[StoredDocument[BackupJob]], repository: str) -> bool:
-    """Return whether a known job has published a snapshot in a repository."""
-    jobs = (entry.value for entry in entries)
-    return any(job.verdict is JobOutcome.SUCCEEDED and job.request.repository == repository for job in jobs)
 
 
 def _find_last_used_node(entries: Sequence[StoredDocument[BackupJob]]) -> int:

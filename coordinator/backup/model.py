@@ -442,10 +442,7 @@ class ClientImpact:
         return ImpactMessage(
             before=_latency_to_message(self.before),
             during=_latency_to_message(self.during),
-            timeline=[
-                PointMessage(at_ms=point.at_ms, reads_p99_us=point.reads_p99_us, writes_p99_us=point.writes_p99_us)
-                for point in self.timeline
-            ],
+            timeline=[PointMessage(**msgspec.structs.asdict(point)) for point in self.timeline],
         )
 
     def to_json(self) -> dict[str, Any]:

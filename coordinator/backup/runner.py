@@ -293,8 +293,7 @@ class BackupRunner:
                 await self.recorder.wait_latest_state_written()
                 # Measure the latencies before the replica is drained.
                 self._monitor = LatencyMonitor(self._nodes, self.job.voters)
-                observed = await self._monitor.poll_latencies()
-                baseline = observed.summary if observed is not None else None
+                baseline = (await self._monitor.poll_latencies()).summary
                 return effects.LeaseAcquired(effect_id, await self._acquire_lease(effect), baseline)
             case effects.AwaitDrained(node_id=node_id):
                 await cluster.await_drained(self._nodes, node_id, epoch)

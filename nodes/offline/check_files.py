@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -74,15 +74,14 @@ class Findings:
             self.notes.append(text)
 
     @contextmanager
-    def collect_errors(self, location: Path, rewrite_paths: Callable[[str], str] = str) -> Iterator[None]:
-        """Turn a QuiesceError that ends the block into a finding. `rewrite_paths` corrects the paths in its text."""
+    def collect_errors(self, location: Path) -> Iterator[None]:
+        """Turn a QuiesceError that ends the block into a finding."""
         try:
             yield
         except DamagedLog as error:
             self.add(error.fields["file"], error.fields["detail"], int(error.fields["byte"]), log=True)
         except QuiesceError as error:
-            path = rewrite_paths(error.fields.get("path", str(location)))
-            self.add(path, rewrite_paths(error.fields.get("detail", str(error))))
+            self.add(error.fields.get("path", str(location)), error.fields.get("detail", str(error)))
 
 
 @dataclass(slots=True)

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 
+from nodes.data_directory import read_identity
 from quiesce.addresses import join_address, parse_address
 from quiesce.client.connections import split_addresses
 from quiesce.errors import DirectoryNotEmpty, FileUnusable, QuiesceError
@@ -67,6 +68,7 @@ def read_layout(directory: Path) -> ClusterLayout | None:
     """Return the layout of the cluster in a directory; None if the directory is missing or empty.
 
     Raises:
+        DataDirectoryTooOld: an older version wrote it.
         DirectoryNotEmpty: the directory has other files and no cluster.
         FileUnusable: its cluster.json cannot be read, or is damaged. Or its restore is not complete.
     """
@@ -84,6 +86,8 @@ def read_layout(directory: Path) -> ClusterLayout | None:
     except OSError as error:
         raise FileUnusable(file=file, detail=error.strerror or error) from None
     except (msgspec.DecodeError, QuiesceError) as error:
+        # An older version wrote other keys. Its first node shows that, and its error has the remedy.
+        read_identity(directory / "node-1")
         raise FileUnusable(file=file, detail=f"it does not describe a cluster: {error}") from None
     return layout
 

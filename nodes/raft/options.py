@@ -108,8 +108,3 @@ class ConsensusOptions:
         The rest is reserved for catching up afterwards.
         """
         return self.hold_bytes // 4 * 3
-
-    @property
-    def max_log_bytes(self) -> int:
-        """The maximum size of the log on disk, in bytes."""
-        return self.memory_bytes + 2 * self.peer_inbox_bytes

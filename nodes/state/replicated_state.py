@@ -302,7 +302,7 @@ class Checkpoints:
         Raises:
             DiskFailed: a disk operation failed, or the disk is full.
         """
-        directory = self.directory / str(epoch)
+        directory = self.get_path(epoch)
         self._files.remove_tree(directory)
         # The store must not stop for longer. After a power failure, `DataDirectory.find_checkpoint` ignores the
         # checkpoint.

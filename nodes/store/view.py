@@ -49,7 +49,6 @@ from quiesce.v1.record_pb2 import (
     ReadRangesResponse,
     Record,
     RecordId,
-    ScanResponse,
 )
 from quiesce_core._native import pack_records
 from quiesce_core.schema.database_schema import DatabaseSchema
@@ -241,12 +240,6 @@ class StoreView:
                 if remaining_bytes < 0:
                     raise ReadTooLarge(records=len(ids), limit=limit_bytes)
         return records, missing
-
-    def scan_cluster(self, database: str, cluster: int, after: int | None = None) -> Iterator[list[Record]]:
-        """Yield the records of a record cluster as `scan_packed` does, but decoded."""
-        return (
-            list(ScanResponse.FromString(packed.wire).records) for packed in self.scan_packed(database, cluster, after)
-        )
 
     def scan_packed(
         self, database: str, cluster: int, after: int | None = None, limit: int | None = None

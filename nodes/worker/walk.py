@@ -219,12 +219,10 @@ def compute_content_id(walk: CheckpointWalk, log_position: ManifestPosition, dat
 
 
 def compute_store_content_id(
-    source: SnapshotSource,
-    progress: Callable[[SnapshotCounts], None] = lambda _: None,
-    database_names: tuple[str, ...] = (),
+    source: SnapshotSource, progress: Callable[[SnapshotCounts], None] = lambda _: None
 ) -> str:
     """Return the content id of the result of `compute_store_table`."""
-    return compute_table_content_id(compute_store_table(source, progress, database_names))
+    return compute_table_content_id(compute_store_table(source, progress))
 
 
 def compute_store_table(

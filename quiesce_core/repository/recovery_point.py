@@ -372,14 +372,14 @@ class RecoveryPoint:
         except MalformedObject as error:
             raise self.build_segment_error(segment.row, error) from error
 
-    def decode_records(self, segment: Segment, key_prefix: bytes = b"") -> list[tuple[bytes, bytes]]:
-        """Return the records of a segment as a node stores them. Each key is `key_prefix` and the position.
+    def decode_records(self, segment: Segment) -> list[tuple[bytes, bytes]]:
+        """Return the records of a segment as a node stores them. Each key is the position.
 
         Raises:
             DamagedObject: the segment is malformed.
         """
         try:
-            return segment_rows(key_prefix, segment.row.page, segment.raw)
+            return segment_rows(b"", segment.row.page, segment.raw)
         except ValueError as error:
             raise self.build_segment_error(segment.row, error) from error
 

@@ -57,7 +57,9 @@ def validate_and_read_class(body: bytes, where: str) -> str | None:
     # Replicas store the error. Whether the decoder ends at a deep level or at a later fault depends on the Python.
     _check_nesting_depth(body, where)
     class_name = _decode_class(body, where)
-    _check_numbers(body, where)
+    if (number := excessive_number(body)) is not None:
+        detail = f"the number {number} has more than 4,000 characters or an exponent beyond 9,999"
+        raise InvalidDocument(where=where, detail=detail)
     return class_name
 
 
@@ -148,13 +150,6 @@ def _decode_class(body: bytes, where: str) -> str | None:
         return _decode_header(body).class_name
     except (ValueError, msgspec.MsgspecError, RecursionError) as error:
         raise InvalidDocument(where=where, detail=_describe_decode_error(error)) from None
-
-
-def _check_numbers(body: bytes, where: str) -> None:
-    if (number := excessive_number(body)) is not None:
-        raise InvalidDocument(
-            where=where, detail=f"the number {number} has more than 4,000 characters or an exponent beyond 9,999"
-        )
 
 
 def _describe_decode_error(error: Exception) -> str:

@@ -99,3 +99,13 @@ def test_older_data_directory_is_refused_unchanged_and_moves_by_snapshot(tmp_pat
     cluster.nodes[1] = Daemon(node_arguments, tmp_path / "new.log")
     with cluster, cluster.client() as client:
         assert sorted(row["name"] for row in client.query("shop", "SELECT name FROM Person")) == NAMES
+
+
+def test_up_refuses_the_directory_of_an_older_version(tmp_path: Path) -> None:
+    shutil.unpack_archive(ARCHIVE, tmp_path)
+    (tmp_path / "node").rename(tmp_path / "node-1")
+    layout = '{"cluster_id":"shop","members":{"1":"127.0.0.1:7101"},"coordinator":"127.0.0.1:7100","repository":"r"}'
+    (tmp_path / "cluster.json").write_text(layout)
+    before = read_tree(tmp_path)
+    assert quiesce("up", f"--data={tmp_path}").code == DataDirectoryTooOld.exit_code
+    assert read_tree(tmp_path) == before

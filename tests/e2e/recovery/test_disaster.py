@@ -25,6 +25,7 @@ from scripts.harness.daemon import Daemon
 from scripts.harness.paths import ROOT
 from scripts.harness.waiting import until
 from tests.support.e2e.people import DATABASE, advanced, contents, hammer, make_database
+from tests.support.nodes.entries import scan_cluster
 
 _NUMBER = re.compile(rb'"number": ?(\d+)')
 
@@ -62,7 +63,7 @@ def numbers_in(survivor: Survivor) -> set[int]:
     if store is not None:
         with store.open_view() as view:
             for cluster in view.list_class_clusters(DATABASE, "Person"):
-                for batch in view.scan_cluster(DATABASE, cluster):
+                for batch in scan_cluster(view, DATABASE, cluster):
                     found.update(int(_NUMBER.search(record.body)[1]) for record in batch)  # type: ignore[index]
         store.close()
     return found

@@ -21,6 +21,7 @@ from tests.robustness.simulation.operators import initial_members
 from tests.robustness.simulation.schema import BALANCE, DATABASE
 from tests.robustness.simulation.violation import require
 from tests.support.nodes.changes import set_change_log, trim
+from tests.support.nodes.entries import scan_cluster
 
 if TYPE_CHECKING:
     from tests.robustness.simulation.simulator import Simulator
@@ -98,7 +99,7 @@ class Workload:
             (clusters.account, self._plan.accounts, schema.create("Account", balance=BALANCE, note=0)),
         ):
             # An earlier attempt that timed out may have been applied, too. Ignore its additional records.
-            records = list(itertools.islice(itertools.chain(*view.scan_cluster(DATABASE, cluster)), count))
+            records = list(itertools.islice(itertools.chain(*scan_cluster(view, DATABASE, cluster)), count))
             if len(records) < count:
                 self.clients[0].write(_write([operation]), lambda _: self._make_records())
                 return

@@ -3,7 +3,7 @@
 import json
 import shutil
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,6 +13,7 @@ from nodes.state import ReplicatedState
 from nodes.store import keys
 from nodes.store.engine import FAMILIES, PAGES
 from nodes.store.store import Store, StoreFileSystem
+from nodes.store.view import StoreView
 from quiesce.errors import NotApplied, build_error_from_reason
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import node_pb2, peer_pb2, record_pb2
@@ -212,7 +213,7 @@ class Replica:
 
     def read_bodies(self, cluster: int, database: str = "people") -> list[bytes]:
         with self.state.store.open_view() as view:
-            return [record.body for batch in view.scan_cluster(database, cluster) for record in batch]
+            return [record.body for batch in scan_cluster(view, database, cluster) for record in batch]
 
     def read_index(self, name: str, database: str = "people") -> list[tuple[bytes, int, int]]:
         with self.state.store.open_view() as view:
@@ -259,3 +260,11 @@ def read_page_stamps(replica: Replica) -> dict[tuple[int, int], int]:
         _, cluster, page = keys.RECORD.unpack(key)
         found[cluster, page] = keys.STAMP.unpack(value)[0]
     return found
+
+
+def scan_cluster(
+    view: StoreView, database: str, cluster: int, after: int | None = None
+) -> Iterator[list[record_pb2.Record]]:
+    """Return the batches of `scan_packed`, decoded."""
+    batches = view.scan_packed(database, cluster, after)
+    return (list(record_pb2.ScanResponse.FromString(batch.wire).records) for batch in batches)

@@ -183,14 +183,13 @@ async def test_poll_sums_latencies_of_the_nodes_that_answer() -> None:
     nodes = FakeLatencyNodes({1: QUICK, 2: SLOW, 3: DOWN, 4: LATE})
     watch = LatencyMonitor(nodes, tuple(nodes.answers))
     look = await watch.poll_latencies()
-    assert look is not None
     assert look.writes.counts == {QUICK: 500, SLOW: 500}
     assert look.summary == ClientLatency(1, CallLatency(), CallLatency(1_000, QUICK, SLOW))
     nodes.asked.clear()
     await watch.poll_latencies()
     # Each node continues after the last second that it has reported.
     assert nodes.asked == [(1, 7), (2, 7), (3, 0), (4, 0)]
-    assert await LatencyMonitor(FakeLatencyNodes({1: DOWN}), (1,)).poll_latencies() is None
+    assert (await LatencyMonitor(FakeLatencyNodes({1: DOWN}), (1,)).poll_latencies()).summary is None
 
 
 async def test_tracker_sums_samples_and_skips_polls_without_an_answer() -> None:

@@ -39,6 +39,7 @@ from quiesce_core.snapshot.manifest import PolicyDocument, ProtectionDocument
 from quiesce_tools.cli.commands.restore import restore_snapshot
 from quiesce_tools.cli.main import cli, run
 from quiesce_tools.cli.output import Output
+from tests.support.nodes.entries import scan_cluster
 from tests.support.nodes.snapshots import (
     MemoryStore,
     build_sample_store,
@@ -63,7 +64,7 @@ def contents(data: Path) -> dict[tuple[str, int, int], tuple[int, int, bytes]]:
     with store.open_view() as view:
         for database in view.list_databases():
             for cluster in database.clusters:
-                for batch in view.scan_cluster(database.name, cluster.id):
+                for batch in scan_cluster(view, database.name, cluster.id):
                     for record in batch:
                         key = (database.name, record.cluster, record.position)
                         found[key] = (record.version, int(record.kind), record.body)
@@ -381,9 +382,9 @@ def test_policies_and_known_repositories_are_restored(tmp_path: Path, capsys: py
         [system] = [database for database in view.list_databases() if database.name == "system"]
         assert [one.name for one in system.indexes if one.maintained] == ["Policy.name", "Protection.location"]
         [cluster] = next(one.cluster_ids for one in system.classes if one.name == "Policy")
-        records = [record for batch in view.scan_cluster("system", cluster) for record in batch]
+        records = [record for batch in scan_cluster(view, "system", cluster) for record in batch]
         [cluster] = next(one.cluster_ids for one in system.classes if one.name == "Protection")
-        [[remembered]] = view.scan_cluster("system", cluster)
+        [[remembered]] = scan_cluster(view, "system", cluster)
     store.close()
     assert json.loads(remembered.body)["location"] == "/backups"
     assert [json.loads(record.body)["name"] for record in records] == ["nightly", "weekly"]

@@ -27,6 +27,7 @@ from tests.support.nodes.entries import (
     extract_field,
     new_class,
     new_database,
+    scan_cluster,
     write,
 )
 
@@ -59,7 +60,7 @@ def salvage_and_open(old: Path, new: Path) -> ReplicatedState:
 def list_names(state: ReplicatedState) -> list[str]:
     with state.store.open_view() as view:
         (cluster,) = view.list_class_clusters("people", "Person")
-        bodies = [record.body for batch in view.scan_cluster("people", cluster) for record in batch]
+        bodies = [record.body for batch in scan_cluster(view, "people", cluster) for record in batch]
     return extract_field(bodies, "name")
 
 

@@ -23,7 +23,7 @@ from quiesce.records import create_blob
 from quiesce.v1.database_pb2 import DropDatabaseRequest, RecordCluster, SchemaChange
 from quiesce.v1.node_pb2 import SpaceHolder
 from tests.support.nodes.changes import set_change_log, trim
-from tests.support.nodes.entries import Replica, alter, command, new_database, write
+from tests.support.nodes.entries import Replica, alter, command, new_database, scan_cluster, write
 
 RESERVE = 100 * MEBIBYTE
 DROP_DATABASE = command(drop_database=DropDatabaseRequest(name="junk"))
@@ -107,7 +107,7 @@ def test_older_view_is_named_until_it_ends(node: Node) -> None:
         assert node.has_junk()
         [holder] = node.compactor.find_holding_reads().values()
         assert (holder.name, holder.bytes // MEBIBYTE) == ("10.0.0.5:4711", 3)
-        assert sum(map(len, view.scan_cluster("junk", 20))) == 30
+        assert sum(map(len, scan_cluster(view, "junk", 20))) == 30
     assert not node.has_junk()
     assert not node.compactor.find_holding_reads()
 

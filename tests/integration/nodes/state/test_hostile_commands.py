@@ -28,6 +28,7 @@ from tests.support.nodes.entries import (
     new_class,
     new_database,
     new_index,
+    scan_cluster,
     update,
     write,
 )
@@ -44,7 +45,7 @@ def read_all(state: ReplicatedState, keys: list[bytes]) -> None:
     with state.store.open_view() as view:
         for database in view.list_databases():
             for cluster in database.clusters:
-                try_read(lambda c=cluster, d=database: list(view.scan_cluster(d.name, c.id)))
+                try_read(lambda c=cluster, d=database: list(scan_cluster(view, d.name, c.id)))
             for index in database.indexes:
                 try_read(lambda i=index, d=database: list(view.scan_index(d.name, i.name)))
                 for key in keys:
@@ -188,7 +189,7 @@ def test_scan_after_last_position_ends(replica: Replica) -> None:
     replica.apply_ok(command(publish_database=db.PublishDatabaseRequest(name="filling")))
     with replica.state.store.open_view() as view:
         for after, count in ((2**62 - 2, 1), (2**62 - 1, 0), (2**63 - 1, 0), (2**64 - 1, 0)):
-            assert sum(map(len, view.scan_cluster("filling", 3, after))) == count
+            assert sum(map(len, scan_cluster(view, "filling", 3, after))) == count
     # The greatest position that an import may choose leaves the cluster writable.
     replica.apply_ok(write(create_in(3, b"{}"), database="filling"))
 

@@ -39,6 +39,7 @@ from tests.support.nodes.entries import (
     new_index,
     release_lease,
     renew,
+    scan_cluster,
     tick,
     update,
     write,
@@ -165,7 +166,7 @@ def test_crash_between_two_parts_of_an_entry(tmp_path: Path, monkeypatch: pytest
         with state.store.open_view() as view:
             assert view.applied[0] in (2, 3)
             # A view with a part of the entry must not have the index of the state before it.
-            part = {person.body for batch in view.scan_cluster("people", 6) for person in batch}
+            part = {person.body for batch in scan_cluster(view, "people", 6) for person in batch}
             assert view.index == (3 if part or view.get_database("people").indexes else 2)
         state.apply([entry(3, *commands)])
         assert dump_store(state.store, progress=True) == dump_store(whole.store, progress=True), writes

@@ -53,6 +53,7 @@ from tests.support.nodes.entries import (
     new_class,
     new_database,
     new_index,
+    scan_cluster,
     update,
     write,
 )
@@ -92,7 +93,7 @@ def test_get_exceeding_message_limit_is_refused(people: Replica, monkeypatch: py
 def test_view_is_isolated_from_later_writes(people: Replica) -> None:
     people.write(create("Person", name="Ada", city="x"))
     view = people.state.store.open_view()
-    scan = view.scan_cluster("people", 6)
+    scan = scan_cluster(view, "people", 6)
     people.write(delete(6, 0), create("Person", name="Ada", city="y"))
     people.apply_ok(alter(db.SchemaChange(drop_index="Person.city")))
     assert view.applied[0] == people.state.applied[0] - 2
@@ -108,7 +109,7 @@ def test_closed_view_refuses_reads(people: Replica, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr("nodes.store.view.STEP_RECORDS", 2)
     fill(people, 10)
     view = people.state.store.open_view()
-    scan = view.scan_cluster("people", 6)
+    scan = scan_cluster(view, "people", 6)
     next(scan)
     view.close()
     view.close()
@@ -141,9 +142,9 @@ def test_scan_resumes_after_position(people: Replica, monkeypatch: pytest.Monkey
     monkeypatch.setattr("nodes.store.view.STEP_RECORDS", 4)
     fill(people, 10)
     with people.state.store.open_view() as view:
-        batches = list(view.scan_cluster("people", 6, after=3))
+        batches = list(scan_cluster(view, "people", 6, after=3))
         assert [[r.position for r in batch] for batch in batches] == [[4, 5, 6, 7], [8, 9]]
-        assert list(view.scan_cluster("people", 6, after=MAX_POSITION)) == []
+        assert list(scan_cluster(view, "people", 6, after=MAX_POSITION)) == []
         for limit in range(8):
             packed = list(view.scan_packed("people", 6, 3, limit))
             assert sum(one.records for one in packed) == min(limit, 6)
@@ -154,14 +155,14 @@ def test_scan_resumes_after_position(people: Replica, monkeypatch: pytest.Monkey
 def test_scan_steps_are_bounded_in_bytes(people: Replica) -> None:
     people.apply_ok(write(*[create_in(3, body(x="x" * 30_000)) for _ in range(7)]))
     with people.state.store.open_view() as view:
-        assert [len(batch) for batch in view.scan_cluster("people", 3)] == [3, 3, 1]
+        assert [len(batch) for batch in scan_cluster(view, "people", 3)] == [3, 3, 1]
 
 
 @pytest.mark.parametrize(
     ("ask", "error"),
     [
         (lambda view: view.get_database("none"), UnknownDatabase),
-        (lambda view: view.scan_cluster("people", 99), UnknownRecordCluster),
+        (lambda view: scan_cluster(view, "people", 99), UnknownRecordCluster),
         (lambda view: view.lookup("people", "none", [b"[]"], 1), UnknownIndex),
         (lambda view: view.lookup("people", "Person.name", [b"[]"], 1), InvalidRequest),
         (lambda view: view.lookup("people", "Person.name", [b"x"], 1), InvalidRequest),
@@ -192,7 +193,7 @@ def test_views_are_consistent_during_concurrent_writes(people: Replica, monkeypa
     def read() -> None:
         while not ended.is_set():
             with people.state.store.open_view() as view:
-                scanned = [r.body for batch in view.scan_cluster("people", 3) for r in batch]
+                scanned = [r.body for batch in scan_cluster(view, "people", 3) for r in batch]
                 got = [r.body for r in view.get("people", [RecordId(cluster=3, position=n) for n in range(20)])[0]]
                 if len({*scanned, *got, b'{"n":%d}' % (view.applied[0] - base)}) != 1:
                     problems.append(f"{view.applied} {scanned} {got}")
@@ -238,7 +239,7 @@ def test_a_damaged_block_is_never_served(people: Replica) -> None:
     people.state = type(people.state)(people.directory, 1)
     with people.state.store.open_view() as view:
         with pytest.raises(DamagedStore, match="checksum"):
-            for _ in view.scan_cluster("people", 3):
+            for _ in scan_cluster(view, "people", 3):
                 pass
         with pytest.raises(DamagedStore, match="checksum"):
             view.get("people", [RecordId(cluster=3, position=n) for n in range(100)])

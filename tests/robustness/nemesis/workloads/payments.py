@@ -22,6 +22,7 @@ from tests.robustness.nemesis.backup_site import COORDINATOR
 from tests.robustness.nemesis.history import Operation
 from tests.robustness.nemesis.workload_context import Contents, HistoryCut, WorkloadContext
 from tests.robustness.nemesis.workloads.ledger import ACCOUNTS, BALANCE, Ledger, LedgerState
+from tests.support.nodes.entries import scan_cluster
 
 # After this many payments, another ledger is opened, because an audit reads all records of a ledger.
 _MAX_PAYMENTS = 200
@@ -166,7 +167,7 @@ class PaymentWorkload:
         restore_node(directory, self._repository, snapshot_id, 1, uuid.uuid4().hex, {1: "127.0.0.1:1"})
         with contextlib.closing(Store(DataDirectory(directory).store)) as store, store.open_view() as view:
             clusters = [cluster.id for cluster in view.get_database(database).clusters]
-            batches = [batch for cluster in clusters for batch in view.scan_cluster(database, cluster)]
+            batches = [batch for cluster in clusters for batch in scan_cluster(view, database, cluster)]
         shutil.rmtree(directory)
         return {record.rid: record for batch in batches for record in map(Record.from_proto, batch)}
 

@@ -565,6 +565,6 @@ def test_log_limits_match_documentation():
         options.checkpoint_hold_bytes,
         options.hold_bytes,
         options.memory_bytes,
-        options.max_log_bytes,
+        options.memory_bytes + 2 * options.peer_inbox_bytes,
     ):
         assert f"{size >> 20} MiB" in text

@@ -26,6 +26,7 @@ from tests.support.nodes.entries import (
     new_class,
     new_database,
     new_index,
+    scan_cluster,
     update,
     write,
 )
@@ -49,7 +50,7 @@ def replica(tmp_path: Path) -> Replica:
 
 def records(replica: Replica, cluster: int) -> list[tuple[int, int, bytes]]:
     with replica.state.store.open_view() as view:
-        return [(r.position, r.version, r.body) for batch in view.scan_cluster("people", cluster) for r in batch]
+        return [(r.position, r.version, r.body) for batch in scan_cluster(view, "people", cluster) for r in batch]
 
 
 def test_bulk_load_keeps_positions_and_versions(replica: Replica) -> None:
@@ -200,7 +201,7 @@ def test_importing_cluster_is_invisible(merging: Replica) -> None:
     with merging.state.store.open_view() as view:
         assert view.get("people", [RecordId(cluster=FILLED, position=3)])[0] == []
         with pytest.raises(UnknownRecordCluster):
-            view.scan_cluster("people", FILLED)
+            scan_cluster(view, "people", FILLED)
         assert view.list_class_clusters("people", "Person") == [EXISTING]
     changes = update(FILLED, 3, body("Person")), delete(FILLED, 3), create_in(FILLED, body("Person"))
     for change in changes:

@@ -30,6 +30,7 @@ from tests.support.nodes.entries import (
     new_database,
     new_index,
     read_page_stamps,
+    scan_cluster,
     update,
     write,
 )
@@ -439,7 +440,7 @@ def read_state(replica: Replica) -> tuple[dict[tuple[int, int], tuple[int, str]]
         records = {
             (cluster, record.position): (record.version, json.loads(record.body)["name"])
             for cluster in CLUSTERS.values()
-            for batch in view.scan_cluster("people", cluster)
+            for batch in scan_cluster(view, "people", cluster)
             for record in batch
         }
         matches = {}

@@ -21,6 +21,7 @@ from tests.support.nodes.entries import (
     new_class,
     new_database,
     new_index,
+    scan_cluster,
     write,
 )
 
@@ -449,7 +450,7 @@ def test_record_cluster_is_renamed(people: Replica) -> None:
     people.apply_ok(rename("PERSON", "people"))
     with people.state.store.open_view() as view:
         assert [one.name for one in view.get_database("people").clusters if one.id == number] == ["people"]
-        assert sum(len(batch) for batch in view.scan_cluster("people", number)) == 1
+        assert sum(len(batch) for batch in scan_cluster(view, "people", number)) == 1
     people.apply_ok(rename("people", "People"))
     for name, to in (("ghost", "x"), ("People", "named"), ("People", "")):
         assert people.apply_refused(rename(name, to))[0] == REFUSED
