@@ -21,11 +21,11 @@ ROOT = Path(__file__).resolve().parent.parent
 
 # Lower a bound with each deletion. To raise one, give the reason in the commit message.
 MAX_CODE_LINES = {
-    "quiesce_tools": 13_770,
-    "nodes": 18_127,
-    "coordinator": 13_715,
-    "quiesce_core": 20_815,
-    "quiesce": 15_294,
+    "quiesce_tools": 13_623,
+    "nodes": 17_610,
+    "coordinator": 13_257,
+    "quiesce_core": 20_514,
+    "quiesce": 15_211,
 }
 PACKAGES = tuple(MAX_CODE_LINES)
 GENERATED = Path("quiesce/v1")

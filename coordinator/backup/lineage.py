@@ -249,10 +249,8 @@ class LineageChecker:
         def add_confirmation(decisions: LineageDecisions) -> LineageDecisions:
             if abandoned or left_id in decisions.diverged:
                 stored_ids = (timeline.id for timeline in window.list_timelines(lineage.cluster_id))
-                timeline_id, left_ids = (
-                    generate_timeline_id(lineage.cluster_id),
-                    decisions.earlier_timelines | {left_id, *stored_ids},
-                )
+                timeline_id = generate_timeline_id(lineage.cluster_id)
+                left_ids = decisions.earlier_timelines | {left_id, *stored_ids}
                 decisions = replace(decisions, timeline=timeline_id, earlier_timelines=left_ids, diverged={})
             return replace(
                 decisions,

@@ -275,10 +275,8 @@ def _find_exclusion_reason(replica: ReplicaStatus, criteria: ReplicaCriteria) ->
 def _describe_candidate(
     survey: ClusterSurvey, replica: ReplicaStatus, criteria: ReplicaCriteria, *, drain: bool
 ) -> str:
-    lag, leader_text = (
-        survey.compute_lag(replica),
-        "leads; another node would become the leader first" if drain else "leads",
-    )
+    lag = survey.compute_lag(replica)
+    leader_text = "leads; another node would become the leader first" if drain else "leads"
     remarks = [
         leader_text if replica.node_id == survey.leader_id else "does not lead",
         "its last backup failed" if replica.node_id in criteria.failed else "",

@@ -470,10 +470,8 @@ class BackupRunner:
         """Take newly diverged replicas out of service, and return those that agree again. Return notes for the job."""
         comparison, position = upload.compare_with_replicas(node_id), self.job.log_position
         already_diverged = {replica.node_id for replica in upload.replica_content_ids if replica.was_diverged}
-        diverged, cleared = (
-            sorted(set(comparison.diverged) - already_diverged),
-            sorted(already_diverged.intersection(comparison.agreeing)),
-        )
+        diverged = sorted(set(comparison.diverged) - already_diverged)
+        cleared = sorted(already_diverged.intersection(comparison.agreeing))
         if position is None or not (diverged or cleared):
             return ()
         request = RecordVerificationRequest(index=position.index, diverged_nodes=diverged, cleared_nodes=cleared)

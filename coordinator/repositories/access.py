@@ -387,10 +387,8 @@ class Repositories:
             SnapshotExists, SnapshotObjectGone, RepositoryFull, RepositoryUnusable: the manifest was not written.
         """
         policies = await self._try_load_policies()
-        expected, repositories = (
-            self.known_repositories.get_expected_protection(location),
-            self.known_repositories.to_manifest_documents(),
-        )
+        expected = self.known_repositories.get_expected_protection(location)
+        repositories = self.known_repositories.to_manifest_documents()
 
         def write_manifest() -> None:
             manifest = msgspec.structs.replace(decode_draft(draft), **origin.lineage_fields)
