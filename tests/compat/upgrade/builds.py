@@ -40,7 +40,16 @@ class Build:
     def daemon(self, like: Daemon) -> Daemon:
         """Return a process of this version with the arguments and the log of another one."""
         environment = {**os.environ, **self.environment}
-        return Daemon(like.arguments, like.log, directory=self.directory, python=self.python, environment=environment)
+        # A plain daemon is forked from a launcher, which has imported the code of this version already.
+        through = ["env"] if self.environment else []
+        return Daemon(
+            like.arguments,
+            like.log,
+            through=through,
+            directory=self.directory,
+            python=self.python,
+            environment=environment,
+        )
 
 
 def recorded_versions() -> dict[str, tuple[str, int]]:

@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 
 from nodes.store import CheckpointReader, Store, StoreLoader, keys
 from nodes.store.engine import META, PAGES, RECORDS, Engine
+from nodes.store.store import encode_current_file
 from nodes.store.view import pack_record_range
 from quiesce.errors import (
     AnswerTooLarge,
