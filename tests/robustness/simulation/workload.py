@@ -41,6 +41,8 @@ class Workload:
         self._change_log_rng = random.Random(f"{world.plan.seed} change log")
         self.registers: list[Rid] = []
         self.accounts: list[Rid] = []
+        # From this log index on, all accounts exist. A stale read may see an earlier state.
+        self._ready_index = 0
         self.ready = False
         self.over = False
         self._written = 0
@@ -103,6 +105,7 @@ class Workload:
                 self.clients[0].write(_write([operation]), lambda _: self._make_records())
                 return
             rids += [(record.cluster, record.position) for record in records]
+        self._ready_index = view.index
         self._have(rids)
 
     def _have(self, rids: list[Rid]) -> None:
@@ -267,7 +270,8 @@ class Workload:
             for record in records:
                 found[record.cluster, record.position] = record.version, record.body
             self._world.history.read(began, view.applied[0], view.index, found)
-            self._balance({rid: found[rid] for rid in self.accounts})
+            if view.applied[0] >= self._ready_index:
+                self._balance({rid: found[rid] for rid in self.accounts})
             if not stale:
                 judged(found)
                 self._learn(found)
