@@ -95,7 +95,7 @@ def test_node_reports_client_latency(cluster: Cluster) -> None:
                 since[node] = answer.second
                 writes[node] += sum(answer.writes.calls)
                 reads[node] += sum(answer.reads.calls)
-                assert answer.writes.p50_us <= answer.writes.p99_us
+                assert len(answer.writes.upper_us) == len(answer.writes.calls)
             return sum(writes.values()) > 50 and sum(reads.values()) > 50
 
         until(told, 60, "the nodes tell of fifty writes and reads")
