@@ -20,8 +20,8 @@ import click
 
 from benchmarks.recovery import open_bucket
 from benchmarks.report import rows_table, write_json
-from coordinator.archive.repository_monitor import CHECK_INTERVAL_S, MAX_CHECK_INTERVAL_S
-from coordinator.archive.window import WindowPromise, WindowState, assess_window
+from coordinator.upkeep.repository_monitor import CHECK_INTERVAL_S, MAX_CHECK_INTERVAL_S
+from coordinator.upkeep.window import WindowPromise, WindowState, assess_window
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS
 from quiesce_core.repository import Repository, open_repository

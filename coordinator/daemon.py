@@ -14,47 +14,47 @@ from collections.abc import AsyncIterator, Callable
 import structlog
 from prometheus_client import Metric
 
-from coordinator.archive.repository_monitor import RepositoryMonitor
-from coordinator.archive.supervisor import ArchiverSettings, ArchiveSupervisor
-from coordinator.backup.cluster import read_majority_clock_ms
-from coordinator.backup.jobs import BackupJobManager
-from coordinator.backup.lineage import LineageChecker
-from coordinator.backup.model import ClockReading
-from coordinator.backup.service import BACKUPS_SERVICE, BackupsService
+from coordinator.api.backups import BACKUPS_SERVICE, BackupsService
+from coordinator.api.orientdb import ORIENTDB_FILES_SERVICE, OrientDbFilesService
+from coordinator.api.policies import DRILLS_SERVICE, POLICIES_SERVICE, DrillsService, PoliciesService
+from coordinator.api.recoveries import RECOVERIES_SERVICE, RecoveriesService, build_audit_entry
+from coordinator.api.snapshot_records import SNAPSHOT_RECORDS_SERVICE, SnapshotRecordsService
+from coordinator.api.snapshots import RETENTION_SERVICE, SNAPSHOTS_SERVICE, RetentionService, SnapshotsService
 from coordinator.config import CoordinatorConfig
-from coordinator.drills.drill import DrillTimeouts
-from coordinator.drills.drills import RestoreDrills
-from coordinator.drills.temporary_cluster import ScratchDirectory, TemporaryCluster
 from coordinator.health.coordinators import CoordinatorRegistry
-from coordinator.health.monitor import CONDITIONS_SERVICE, HealthMonitor
-from coordinator.health.state import build_archive_status
-from coordinator.monitoring.heartbeats import Heartbeats
-from coordinator.monitoring.metrics import (
+from coordinator.health.heartbeats import Heartbeats
+from coordinator.health.metrics import (
     CoordinatorMetrics,
     FreeSpaceReader,
     MetricsState,
     build_archive_metrics,
     build_condition_metrics,
 )
-from coordinator.monitoring.webhook import Webhook
-from coordinator.orientdb.process import Spool
-from coordinator.orientdb.service import ORIENTDB_FILES_SERVICE, OrientDbFilesService
-from coordinator.recovery.jobs import RecoveryJobs
-from coordinator.recovery.process import RecoveryProcesses
-from coordinator.recovery.service import RECOVERIES_SERVICE, RecoveriesService, build_audit_entry
+from coordinator.health.monitor import CONDITIONS_SERVICE, HealthMonitor
+from coordinator.health.state import build_archive_status
+from coordinator.health.webhook import Webhook
+from coordinator.jobs.backup.cluster import read_majority_clock_ms
+from coordinator.jobs.backup.jobs import BackupJobManager
+from coordinator.jobs.backup.model import ClockReading
+from coordinator.jobs.drill.drill import DrillTimeouts
+from coordinator.jobs.drill.drills import RestoreDrills
+from coordinator.jobs.drill.temporary_cluster import ScratchDirectory, TemporaryCluster
+from coordinator.jobs.recovery.jobs import RecoveryJobs
+from coordinator.jobs.recovery.process import RecoveryProcesses
+from coordinator.policies.scheduler import PolicyStore, Scheduler
 from coordinator.repositories.access import Repositories, RepositoryThreads, resolve_repository
 from coordinator.repositories.known_repositories import KnownRepositories
-from coordinator.retention.pruner import Pruner
-from coordinator.schedule.scheduler import PolicyStore, Scheduler
-from coordinator.schedule.service import DRILLS_SERVICE, POLICIES_SERVICE, DrillsService, PoliciesService
-from coordinator.snapshots.change_copier import ChangeCopier
-from coordinator.snapshots.copier import Copier
-from coordinator.snapshots.records import SNAPSHOT_RECORDS_SERVICE, SnapshotRecordsService
-from coordinator.snapshots.service import RETENTION_SERVICE, SNAPSHOTS_SERVICE, RetentionService, SnapshotsService
-from coordinator.snapshots.statements import StatementSearch
+from coordinator.repositories.lineage import LineageChecker
+from coordinator.repositories.statements import StatementSearch
 from coordinator.state.change_log import fetch_change_log
 from coordinator.state.cluster_watch import watch_cluster_members
 from coordinator.state.leadership import Leadership, run_while_leading
+from coordinator.state.spool import Spool
+from coordinator.upkeep.change_copier import ChangeCopier
+from coordinator.upkeep.copier import Copier
+from coordinator.upkeep.pruner import Pruner
+from coordinator.upkeep.repository_monitor import RepositoryMonitor
+from coordinator.upkeep.supervisor import ArchiverSettings, ArchiveSupervisor
 from quiesce.client import AsyncAdmin, AsyncClient, AsyncUsers
 from quiesce.text import clock_ms
 from quiesce.v1 import (

@@ -12,9 +12,6 @@ from typing import Any
 
 import structlog
 
-from coordinator.archive.model import ArchiveStateStore
-from coordinator.archive.repository_monitor import RepositoryMonitor
-from coordinator.backup.lineage import LineageChecker
 from coordinator.health.conditions import Condition, ConditionKind, Severity
 from coordinator.health.coordinators import CoordinatorRegistry
 from coordinator.health.report import build_report
@@ -28,9 +25,12 @@ from coordinator.health.state import (
     compute_clock_skews,
     fetch_node_state,
 )
-from coordinator.schedule.policies import BackupPolicy, find_continuous_policy
-from coordinator.schedule.scheduler import PolicyStore
+from coordinator.policies.policies import BackupPolicy, find_continuous_policy
+from coordinator.policies.scheduler import PolicyStore
+from coordinator.repositories.lineage import LineageChecker
 from coordinator.state.leadership import Leadership
+from coordinator.upkeep.archive_state import ArchiveStateStore
+from coordinator.upkeep.repository_monitor import RepositoryMonitor
 from quiesce.client import AsyncClient
 from quiesce.errors import QuiesceError, UnknownDatabase
 from quiesce.text import clock_ms

@@ -9,8 +9,8 @@ from coordinator.health.conditions import Condition, Severity
 from coordinator.health.conditions import ConditionKind as Kind
 from coordinator.health.state import OBSERVER, ClockOffset, HealthState, compute_clock_skews, get_cluster_levels
 from coordinator.health.window_rules import check_inventories, check_windows, format_run_command
-from coordinator.schedule.policies import BackupPolicy, RunKind, find_continuous_policy, format_suggested_policy
-from coordinator.schedule.timetable import Schedule
+from coordinator.policies.policies import BackupPolicy, RunKind, find_continuous_policy, format_suggested_policy
+from coordinator.policies.timetable import Schedule
 from quiesce.errors import (
     NotAllowed,
     NotAuthenticated,

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-from coordinator.archive.model import ArchiveState
-from coordinator.schedule.policies import BackupPolicy, find_continuous_policy
+from coordinator.policies.policies import BackupPolicy, find_continuous_policy
+from coordinator.upkeep.archive_state import ArchiveState
 from quiesce.client import AsyncAdmin
 from quiesce.errors import NoAnswer, NotAuthenticated, QuiesceError, Unavailable, WrongCluster
 from quiesce.records.changes import ChangePosition
@@ -22,8 +22,8 @@ from quiesce.v1.snapshot_pb2 import RepositoryStatus
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 
 if TYPE_CHECKING:
-    from coordinator.archive.repository_monitor import RepositoryInventory
-    from coordinator.archive.window import WindowState
+    from coordinator.upkeep.repository_monitor import RepositoryInventory
+    from coordinator.upkeep.window import WindowState
 
 Result = TypeVar("Result")
 NodeStatuses = Sequence[tuple[Member, NodeStatus | QuiesceError]]

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from coordinator.health.conditions import Condition, Severity
 from coordinator.health.conditions import ConditionKind as Kind
 from coordinator.health.state import HealthState, build_archive_status
-from coordinator.schedule.policies import BackupPolicy, find_continuous_policy
+from coordinator.policies.policies import BackupPolicy, find_continuous_policy
 from quiesce.text import format_amount, format_duration, format_time
 
 _ERROR, _WARNING = Severity.ERROR, Severity.WARNING

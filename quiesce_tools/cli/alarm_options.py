@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 import click
 
-from coordinator.backup.model import is_policy_name
 from coordinator.config import parse_heartbeats, parse_secret_url
-from coordinator.schedule.policies import SUGGESTED_NAME
+from coordinator.jobs.backup.model import is_policy_name
+from coordinator.policies.policies import SUGGESTED_NAME
 from quiesce_core.repository.kit_file import KitAlarms
 
 webhook_option = click.option("--webhook", metavar="URL", help="URL for alerts, or a file with it.")

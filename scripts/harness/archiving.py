@@ -78,6 +78,6 @@ def find_archiver(coordinator: Daemon) -> int | None:
     for children in Path(f"/proc/{coordinator.pid}/task").glob("*/children"):
         with contextlib.suppress(OSError):
             for pid in children.read_text().split():
-                if b"coordinator.archive" in Path(f"/proc/{pid}/cmdline").read_bytes():
+                if b"coordinator.upkeep" in Path(f"/proc/{pid}/cmdline").read_bytes():
                     return int(pid)
     return None

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.schedule.policies import format_suggested_policy
+from coordinator.policies.policies import format_suggested_policy
 from scripts.generate_docs import render_limits, render_stale_pages
 from scripts.harness.paths import EXAMPLES, ROOT
 

@@ -18,7 +18,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from coordinator.schedule.policies import format_suggested_policy
+from coordinator.policies.policies import format_suggested_policy
 from quiesce.addresses import parse_cluster_name
 from quiesce.contexts import ClusterContext, read_contexts, write_contexts
 from quiesce.errors import (

@@ -21,7 +21,7 @@ from tests.support.e2e.small_disks import mount_small_disk, use_all_space
 # While the file `bug` exists, the archiver raises an exception that no code expects.
 _PLANT_BUG = """
 import pathlib, sys
-if "coordinator.archive.archiver" in sys.orig_argv:
+if "coordinator.upkeep.archiver" in sys.orig_argv:
     from quiesce_core.base import failpoints
     def fail(name):
         if name == "archive.append.before" and pathlib.Path(__file__).with_name("bug").exists():

@@ -45,7 +45,7 @@ _METRICS_PORT, _WEB_PORT, _PASSWORD = 7200, 2480, "a password of the tests"
 # Python runs this at the start of the coordinators. With the real waits, each case would take a minute more.
 _SHORT_WAITS = """
 from coordinator.health import monitor
-from coordinator.monitoring import alerts, webhook
+from coordinator.health import alerts, webhook
 
 monitor.FULL_REFRESH_INTERVAL_S = 0
 alerts.HOLD_MS = alerts.RESOLVE_MS = webhook.FOLLOWER_DELAY_MS = 1_000

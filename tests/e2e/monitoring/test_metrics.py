@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.monitoring.metrics import build_archive_metrics
+from coordinator.health.metrics import build_archive_metrics
 from quiesce.client import Policies
 from quiesce.errors import AddressInUse, InvalidConfiguration
 from quiesce.v1 import policy_pb2

@@ -45,8 +45,8 @@ real_time_ns = time.time_ns
 time.time_ns = lambda: real_time_ns() + int(pathlib.Path({offset_file!r}).read_bytes()) * 10**9
 time.time = lambda: time.time_ns() / 1e9
 
-from coordinator.monitoring import alerts
-from coordinator.schedule import scheduler
+from coordinator.health import alerts
+from coordinator.policies import scheduler
 
 scheduler.MAX_PAUSE_S = 3
 alerts.RESOLVE_MS = 1_000

@@ -19,15 +19,15 @@ from pathlib import Path
 import pytest
 import structlog
 
-from coordinator.backup import jobs as jobs_module
-from coordinator.backup import pacing
-from coordinator.backup.jobs import BackupJobManager
-from coordinator.backup.model import ClockReading, JobTimeouts
+from coordinator.jobs.backup import impact as impact_module
+from coordinator.jobs.backup import jobs as jobs_module
+from coordinator.jobs.backup.jobs import BackupJobManager
+from coordinator.jobs.backup.model import ClockReading, JobTimeouts
+from coordinator.policies import scheduler as scheduler_module
+from coordinator.policies.policies import EVENT_LIMIT, BackupPolicy, BackupPolicySpec, PolicyEvent
+from coordinator.policies.scheduler import PolicyStore, Scheduler
+from coordinator.policies.timetable import MissedRunMode, OverlapMode
 from coordinator.repositories.access import Repositories
-from coordinator.schedule import scheduler as scheduler_module
-from coordinator.schedule.policies import EVENT_LIMIT, BackupPolicy, BackupPolicySpec, PolicyEvent
-from coordinator.schedule.scheduler import PolicyStore, Scheduler
-from coordinator.schedule.timetable import MissedRunMode, OverlapMode
 from coordinator.state.leadership import Leadership
 from quiesce import errors
 from quiesce_core.repository import open_repository
@@ -196,7 +196,7 @@ def quickly(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(scheduler_module, "MAX_PAUSE_S", 1_800.0)
     monkeypatch.setattr(scheduler_module, "RETRY_PAUSE_S", 600.0)
     # A second in the product: as with renewals, a week of them would take most of the time.
-    monkeypatch.setattr(pacing, "PERIOD_S", 600.0)
+    monkeypatch.setattr(impact_module, "PERIOD_S", 600.0)
     logs = structlog.get_config()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     yield

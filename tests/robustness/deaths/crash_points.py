@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from coordinator.backup import effects
-from coordinator.backup.effects import Abort, BackupEffect
-from coordinator.drills.drill import ARCHIVE_STEPS, DrillStep
+from coordinator.jobs.backup import effects
+from coordinator.jobs.backup.effects import Abort, BackupEffect
+from coordinator.jobs.drill.drill import ARCHIVE_STEPS, DrillStep
 
 # Only after a takeover. So two coordinators must die.
 _AFTER_A_DEATH = (effects.FindLease, effects.TakeOver)

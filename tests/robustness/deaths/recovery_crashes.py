@@ -248,7 +248,9 @@ def _has_hidden_database(client: Client) -> bool:
 def list_recovery_children(pid: int) -> list[int]:
     """Return the processes of recoveries. The archiver is a child, too."""
     children = (child for file in Path(f"/proc/{pid}/task").glob("*/children") for child in file.read_text().split())
-    return [int(child) for child in children if b"coordinator.recovery" in Path(f"/proc/{child}/cmdline").read_bytes()]
+    return [
+        int(child) for child in children if b"coordinator.jobs.recovery" in Path(f"/proc/{child}/cmdline").read_bytes()
+    ]
 
 
 def _is_alive(pid: int) -> bool:

@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager
 from typing import Any
 from unittest.mock import patch
 
-from coordinator.archive.window import describe_timeline
+from coordinator.upkeep.window import describe_timeline
 from quiesce.errors import QuiesceError, SeveralClusters
 from quiesce.records.changes import ChangePosition
 from quiesce.records.recovery_target import parse_target

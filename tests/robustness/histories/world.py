@@ -16,10 +16,10 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from coordinator.backup.lineage import LineageDecisions
-from coordinator.retention import pruner
-from coordinator.schedule.policies import RetentionSettings
+from coordinator.policies.policies import RetentionSettings
+from coordinator.repositories.lineage import LineageDecisions
 from coordinator.state.change_log import has_diverged
+from coordinator.upkeep import pruner
 from nodes.state import change_log
 from nodes.store.change_log import ChangeLogState, build_change_log_status
 from quiesce.errors import DamagedObject

@@ -186,14 +186,14 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "deadlines-run-while-the-coordinator-is-stopped",
         breaks="a coordinator that was stopped for longer than the lease fails its job",
         kill="pytest tests/unit/coordinator/backup/test_job.py -k suspended_coordinator_checks",
-        where="coordinator.backup.machine:_handle_tick",
+        where="coordinator.jobs.backup.machine:_handle_tick",
         changes={"SUSPENSION_THRESHOLD_MS": "now + 1"},
     ),
     Mutant(
         "a-publication-is-not-settled",
         breaks="a job fails after a takeover, although its snapshot is published",
         kill="pytest tests/unit/coordinator/backup/test_job_simulation.py",
-        where="coordinator.backup.transitions:_settle_if_maybe_published",
+        where="coordinator.jobs.backup.transitions:_settle_if_maybe_published",
         changes={"(BackupStep.PUBLISH, BackupStep.SETTLE)": "()"},
     ),
     # P4: Never weaker.
@@ -208,7 +208,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "a-common-bug-stops-all-replicas",
         breaks="a bug in all workers takes replicas out of service",
         kill="pytest tests/unit/coordinator/backup/test_verification.py -k mismatch_names_a_node",
-        where="coordinator.backup.replicas:compare_replicas",
+        where="coordinator.jobs.backup.replicas:compare_replicas",
         changes={"result.mismatched and agreeing": "result.mismatched"},
     ),
     # P5: Verified by replicas.
@@ -216,7 +216,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "a-tie-is-published",
         breaks="a snapshot is published although no majority of the replicas confirms it",
         kill="pytest tests/unit/coordinator/backup/test_verification.py -k refused_without_majority",
-        where="coordinator.backup.replicas:_find_majority_digest",
+        where="coordinator.jobs.backup.replicas:_find_majority_digest",
         changes={"2 * count > votes.total()": "2 * count >= votes.total()"},
     ),
     Mutant(
@@ -268,7 +268,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "drill-ignores-the-content-id",
         breaks="a restore drill verifies a snapshot whose restored records differ",
         kill="pytest tests/unit/coordinator/drills/test_steps.py -k mismatch_is_recorded",
-        where="coordinator.drills.drill:find_check_mismatch",
+        where="coordinator.jobs.drill.drill:find_check_mismatch",
         changes={"check_result.content_id != content_id": "False"},
     ),
     # P9: Safe retention.
@@ -440,7 +440,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "lost-snapshots-are-not-missed",
         breaks="a snapshot disappears, and the coordinator says nothing",
         kill="pytest tests/unit/coordinator/archive/test_repository_monitor.py -k missing_snapshot_is_reported",
-        where="coordinator.archive.repository_monitor:update_inventory",
+        where="coordinator.upkeep.repository_monitor:update_inventory",
         changes={"sorted(missing_ids)": "()"},
     ),
     Mutant(

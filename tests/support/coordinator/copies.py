@@ -8,11 +8,11 @@ from pathlib import Path
 
 import msgspec
 
+from coordinator.policies.policies import BackupPolicy, BackupPolicySpec
+from coordinator.policies.scheduler import PolicyStore
 from coordinator.repositories.access import resolve_repository
 from coordinator.repositories.known_repositories import KnownRepositories
-from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec
-from coordinator.schedule.scheduler import PolicyStore
-from coordinator.snapshots.copier import Copier
+from coordinator.upkeep.copier import Copier
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot import ManifestPosition, decode_manifest
 from tests.support.cluster import InProcessCluster

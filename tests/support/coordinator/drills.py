@@ -7,8 +7,8 @@ import fcntl
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from coordinator.drills.assertions import DrillAssertion
-from coordinator.drills.temporary_cluster import DrillCheckResult
+from coordinator.jobs.drill.assertions import DrillAssertion
+from coordinator.jobs.drill.temporary_cluster import DrillCheckResult
 from nodes.levels import LEVEL
 from quiesce.v1.node_pb2 import RestoreProgress
 from quiesce_core.repository import open_repository

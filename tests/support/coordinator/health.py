@@ -8,7 +8,7 @@ from typing import Any
 from coordinator.health.conditions import Condition
 from coordinator.health.rules import find_conditions
 from coordinator.health.state import HealthState
-from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec, RunKind
+from coordinator.policies.policies import BackupPolicy, BackupPolicySpec, RunKind
 from quiesce.text import DAY_MS
 from quiesce.v1.node_pb2 import SERVING_STATE_SERVING, Member, NodeStatus
 

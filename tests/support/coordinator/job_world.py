@@ -8,10 +8,10 @@ import random
 from collections.abc import Callable
 from dataclasses import replace
 
-from coordinator.backup import effects as e
-from coordinator.backup import effects as h
-from coordinator.backup.machine import begin_job, compute_wake_ms, resume_job, step_job
-from coordinator.backup.model import (
+from coordinator.jobs.backup import effects as e
+from coordinator.jobs.backup import effects as h
+from coordinator.jobs.backup.machine import begin_job, compute_wake_ms, resume_job, step_job
+from coordinator.jobs.backup.model import (
     BackupJob,
     BackupRequest,
     BackupStep,
@@ -22,8 +22,8 @@ from coordinator.backup.model import (
     SnapshotPosition,
     is_lease_of_job,
 )
-from coordinator.backup.replicas import ClusterSurvey, CurrentLease, ReplicaStatus
-from coordinator.backup.transitions import LEASE_HOLDING_STEPS
+from coordinator.jobs.backup.replicas import ClusterSurvey, CurrentLease, ReplicaStatus
+from coordinator.jobs.backup.transitions import LEASE_HOLDING_STEPS
 from quiesce import errors
 
 POLICY = JobTimeouts(lease_ms=3_000, stall_ms=5_000, drain_ms=5_000)

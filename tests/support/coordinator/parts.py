@@ -10,18 +10,18 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
 
-from coordinator.archive.repository_monitor import RepositoryMonitor
-from coordinator.backup.jobs import JOBS, MAX_ENDED_JOBS, BackupJobManager
-from coordinator.backup.lineage import LineageChecker
-from coordinator.backup.model import JobTimeouts
+from coordinator.api.snapshots import SnapshotsService
 from coordinator.daemon import read_clocks
+from coordinator.jobs.backup.jobs import JOBS, MAX_ENDED_JOBS, BackupJobManager
+from coordinator.jobs.backup.model import JobTimeouts
+from coordinator.policies.scheduler import PolicyStore
 from coordinator.repositories.access import Repositories, RepositoryThreads
 from coordinator.repositories.known_repositories import KnownRepositories
-from coordinator.retention.pruner import Pruner
-from coordinator.schedule.scheduler import PolicyStore
-from coordinator.snapshots.service import SnapshotsService
+from coordinator.repositories.lineage import LineageChecker
 from coordinator.state.leadership import Leadership, run_while_leading
 from coordinator.state.runs import RunStore
+from coordinator.upkeep.pruner import Pruner
+from coordinator.upkeep.repository_monitor import RepositoryMonitor
 from nodes.levels import LEVEL
 from quiesce import AsyncClient
 from quiesce.text import DAY_MS

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import msgspec
 
-from coordinator.retention.pruner import DAY_MS
-from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec, CopyState, RetentionSettings
-from coordinator.schedule.scheduler import PolicyStore
+from coordinator.policies.policies import BackupPolicy, BackupPolicySpec, CopyState, RetentionSettings
+from coordinator.policies.scheduler import PolicyStore
+from coordinator.upkeep.pruner import DAY_MS
 from quiesce.client import AsyncSnapshots
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot import ManifestPosition, decode_manifest

@@ -12,17 +12,17 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from coordinator.backup import effects as h
-from coordinator.backup import pacing
-from coordinator.backup.impact import (
+from coordinator.jobs.backup import effects as h
+from coordinator.jobs.backup import impact as impact_module
+from coordinator.jobs.backup.impact import (
     TIMELINE_POINTS,
     ImpactTracker,
     LatencyMonitor,
     LatencyTimeline,
 )
-from coordinator.backup.jobs import JOBS
-from coordinator.backup.machine import begin_job, step_job
-from coordinator.backup.model import (
+from coordinator.jobs.backup.jobs import JOBS
+from coordinator.jobs.backup.machine import begin_job, step_job
+from coordinator.jobs.backup.model import (
     BackupRequest,
     BackupStep,
     CallLatency,
@@ -46,7 +46,7 @@ QUICK, SLOW = 1_000, 200_000
 
 @pytest.fixture(autouse=True)
 def _quickly(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pacing, "PERIOD_S", 0.01)
+    monkeypatch.setattr(impact_module, "PERIOD_S", 0.01)
 
 
 class LoadedCluster(BackupCluster):

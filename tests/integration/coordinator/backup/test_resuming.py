@@ -11,8 +11,8 @@ from unittest.mock import AsyncMock
 import pytest
 from msgspec.structs import replace
 
-from coordinator.backup.jobs import JOBS, MAX_ENDED_JOBS
-from coordinator.backup.model import (
+from coordinator.jobs.backup.jobs import JOBS, MAX_ENDED_JOBS
+from coordinator.jobs.backup.model import (
     BackupJob,
     BackupRequest,
     BackupStep,
@@ -22,7 +22,7 @@ from coordinator.backup.model import (
     JobTimeouts,
     find_recently_failed_nodes,
 )
-from coordinator.backup.runner import BackupRunner
+from coordinator.jobs.backup.runner import BackupRunner
 from coordinator.repositories.access import MAX_THREADS, BackgroundThreads, Repositories
 from coordinator.state.documents import StoredDocument
 from coordinator.state.runs import RunRecorder, RunStore
@@ -240,7 +240,7 @@ async def test_late_write_of_previous_coordinator_leaves_no_orphaned_job(
         await advance(self, entry, value)
 
     monkeypatch.setattr(RunStore, "compare_and_set", overtaken)
-    monkeypatch.setattr("coordinator.backup.jobs.RECOVER_PAUSE_S", 0.01)
+    monkeypatch.setattr("coordinator.jobs.backup.jobs.RECOVER_PAUSE_S", 0.01)
     cluster.worker_may_end.set()
     two = LeadingJobs(cluster, name="two")
     two.start()
@@ -462,7 +462,7 @@ async def test_unrecorded_end_is_written_when_coordinator_leads_again(
     cluster.worker_may_end.clear()
     one, running = await start_job(cluster, new_repository(tmp_path), "snapshot")
     with monkeypatch.context() as unreachable:
-        unreachable.setattr("coordinator.backup.jobs.FLUSH_TIMEOUT_S", 0)
+        unreachable.setattr("coordinator.jobs.backup.jobs.FLUSH_TIMEOUT_S", 0)
         unreachable.setattr(RunStore, "compare_and_set", AsyncMock(side_effect=errors.NoLeader))
         running.cancel("enough")
         await async_until(lambda: not running.job.running)

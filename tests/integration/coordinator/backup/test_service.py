@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from coordinator.backup import jobs
-from coordinator.backup.model import BackupJob
-from coordinator.backup.runner import BackupRunner
-from coordinator.backup.service import BackupsService
+from coordinator.api.backups import BackupsService
+from coordinator.jobs.backup import jobs
+from coordinator.jobs.backup.model import BackupJob
+from coordinator.jobs.backup.runner import BackupRunner
 from coordinator.repositories.access import resolve_repository
 from coordinator.state.runs import BACKLOG, ProgressFeed
 from quiesce import errors

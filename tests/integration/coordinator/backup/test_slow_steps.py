@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from coordinator.backup.model import BackupJob
+from coordinator.jobs.backup.model import BackupJob
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_core.repository import Repository, storage

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 from structlog.testing import capture_logs
 
-from coordinator.monitoring.heartbeats import Heartbeats
+from coordinator.health.heartbeats import Heartbeats
 from scripts.harness.waiting import async_until
 from tests.support.http_receiver import running_receiver
 

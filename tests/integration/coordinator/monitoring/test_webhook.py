@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from coordinator.backup.model import ClockReading
+from coordinator.health import receiver as receiver_module
+from coordinator.health import webhook as webhook_module
+from coordinator.health.alerts import HOLD_MS, REPEAT_MS, AlertTracker
 from coordinator.health.conditions import Condition, ConditionKind, Severity
-from coordinator.monitoring import receiver as receiver_module
-from coordinator.monitoring import webhook as webhook_module
-from coordinator.monitoring.alerts import HOLD_MS, REPEAT_MS, AlertTracker
-from coordinator.monitoring.webhook import FOLLOWER_DELAY_MS, Webhook
+from coordinator.health.webhook import FOLLOWER_DELAY_MS, Webhook
+from coordinator.jobs.backup.model import ClockReading
 from quiesce.errors import NoLeader
 from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster

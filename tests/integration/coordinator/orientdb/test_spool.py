@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.orientdb.process import ImportExportProcess, Spool
+from coordinator.state.spool import ImportExportProcess, Spool
 from quiesce.errors import DirectoryInUse, FileUnusable, InvalidRequest, SpoolFull
 from quiesce.v1.orientdb_pb2 import ImportSettings
 from quiesce_core.orientdb import ImportOptions, OnError

@@ -13,12 +13,12 @@ from typing import Any
 import msgspec
 import pytest
 
+from coordinator.api.policies import PoliciesService, policy_to_message, spec_from_message
+from coordinator.policies.policies import BackupPolicy, BackupPolicySpec, PolicyRuns
+from coordinator.policies.scheduler import POLICIES, PolicyStore, Scheduler
+from coordinator.policies.timetable import MissedRunMode, OverlapMode, Timetable
+from coordinator.policies.timing import Cron
 from coordinator.repositories.access import Repositories, resolve_repository
-from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec, PolicyRuns
-from coordinator.schedule.scheduler import POLICIES, PolicyStore, Scheduler
-from coordinator.schedule.service import PoliciesService, policy_to_message, spec_from_message
-from coordinator.schedule.timetable import MissedRunMode, OverlapMode, Timetable
-from coordinator.schedule.timing import Cron
 from quiesce import errors
 from quiesce.client import AsyncPolicies
 from quiesce.errors import InvalidRequest
@@ -275,7 +275,7 @@ async def test_failed_run_is_retried_then_alarms_until_success(
 async def test_a_run_that_cannot_begin_fails_or_waits(
     running: tuple[Coordinator, AsyncPolicies], cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coordinator.schedule.scheduler.RETRY_PAUSE_S", 0.05)
+    monkeypatch.setattr("coordinator.policies.scheduler.RETRY_PAUSE_S", 0.05)
     coordinator, client = running
     # A run that can never succeed counts as failed.
     wrong = make_policy_spec("wrong")

@@ -14,11 +14,11 @@ from typing import Any, TypeVar, cast
 import pytest
 from msgspec.structs import replace
 
+from coordinator.api import snapshot_records as records
+from coordinator.api.snapshot_records import SnapshotRecordsService
 from coordinator.repositories.access import resolve_repository
 from coordinator.repositories.known_repositories import KnownRepositories
-from coordinator.snapshots import records
-from coordinator.snapshots.records import SnapshotRecordsService
-from coordinator.snapshots.statements import StatementSearch
+from coordinator.repositories.statements import StatementSearch
 from quiesce.client import AsyncSnapshotRecords, ServedDatabase, SnapshotRecords
 from quiesce.errors import (
     DamagedObject,

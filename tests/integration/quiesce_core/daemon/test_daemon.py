@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from prometheus_client import Metric
 
-from coordinator.monitoring.receiver import AlarmReceiver
+from coordinator.health.receiver import AlarmReceiver
 from quiesce.errors import AddressInUse
 from quiesce_core.daemon import metrics, process
 from quiesce_core.daemon.metrics import build_request_metrics, build_unlabeled_gauge, serve_metrics

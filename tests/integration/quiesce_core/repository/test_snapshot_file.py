@@ -20,7 +20,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from coordinator.recovery.model import RecoverySource, RecoveryTask
+from coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from quiesce.errors import (
     DamagedObject,
     DamagedSnapshotFile,
@@ -220,7 +220,7 @@ def test_recovery_refuses_a_file_with_an_invalid_document(tmp_path: Path, body: 
     save(RecoveryPoint(repository, take_snapshot(store, repository, "s1")[0]), path := tmp_path / "forged.snapshot")
     recovery = Recovery(request=RecoverRequest(database="world")).SerializeToString()
     task = msgspec.json.encode(RecoveryTask(["127.0.0.1:1"], RecoverySource(file=str(path)), recovery, None))
-    events = subprocess.check_output([sys.executable, "-m", "coordinator.recovery"], input=task, timeout=60)
+    events = subprocess.check_output([sys.executable, "-m", "coordinator.jobs.recovery"], input=task, timeout=60)
     error = RecoveryEvent.FromString(base64.b64decode(events.splitlines()[-1])).recovery.error
     assert error.reason == DamagedObject.reason()
     assert "#3:0" in str(error)

@@ -13,11 +13,11 @@ from unittest.mock import ANY
 import pytest
 from msgspec.structs import replace
 
-from coordinator.archive import archiver
-from coordinator.archive.archiver import IDLE_PAUSES_S, Archiver
-from coordinator.archive.model import ArchiverReport, ArchiverTask
-from coordinator.archive.window import WindowPromise, WindowState, assess_window, describe_timeline
-from coordinator.backup.lineage import WindowMark
+from coordinator.repositories.lineage import WindowMark
+from coordinator.upkeep import archiver
+from coordinator.upkeep.archive_state import ArchiverReport, ArchiverTask
+from coordinator.upkeep.archiver import IDLE_PAUSES_S, Archiver
+from coordinator.upkeep.window import WindowPromise, WindowState, assess_window, describe_timeline
 from nodes.store.change_log import build_change_log_status
 from quiesce import errors
 from quiesce.records.changes import ChangePosition

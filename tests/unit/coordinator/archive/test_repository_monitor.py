@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.archive.repository_monitor import RepositoryMonitor
+from coordinator.policies.policies import BackupPolicy, BackupPolicySpec
+from coordinator.policies.scheduler import PolicyStore
 from coordinator.repositories.known_repositories import KnownRepositories
-from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec
-from coordinator.schedule.scheduler import PolicyStore
+from coordinator.upkeep.repository_monitor import RepositoryMonitor
 from quiesce_core.repository import open_repository, storage
 from quiesce_core.repository.check import check_repository, repair_repository
 from quiesce_core.repository.copying import copy_snapshot

@@ -7,10 +7,10 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from coordinator.backup import effects as e
-from coordinator.backup import effects as h
-from coordinator.backup.machine import begin_job, compute_wake_ms, resume_job, step_job
-from coordinator.backup.model import (
+from coordinator.jobs.backup import effects as e
+from coordinator.jobs.backup import effects as h
+from coordinator.jobs.backup.machine import begin_job, compute_wake_ms, resume_job, step_job
+from coordinator.jobs.backup.model import (
     BackupJob,
     BackupRequest,
     BackupStep,
@@ -20,7 +20,7 @@ from coordinator.backup.model import (
     JobTimeouts,
     SnapshotPosition,
 )
-from coordinator.backup.replicas import (
+from coordinator.jobs.backup.replicas import (
     LAG_STEP,
     ClusterSurvey,
     CurrentLease,

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from coordinator.backup.model import BackupStep, JobOutcome, build_lease_owner
+from coordinator.jobs.backup.model import BackupStep, JobOutcome, build_lease_owner
 from tests.support.coordinator.job_world import World
 from tests.support.sampling import EXHAUSTIVE
 

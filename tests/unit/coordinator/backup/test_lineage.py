@@ -8,15 +8,15 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from coordinator.backup.lineage import LineageDecisions, OwnLog, find_conflicts, inherit_decisions
-from coordinator.retention.pruner import (
+from coordinator.policies.policies import RetentionSettings
+from coordinator.repositories.lineage import LineageDecisions, OwnLog, find_conflicts, inherit_decisions
+from coordinator.state.cluster_watch import find_replacement_cluster
+from coordinator.upkeep.pruner import (
     CopyConstraints,
     SnapshotOwner,
     plan_repository_retention,
     remove_expired_snapshot,
 )
-from coordinator.schedule.policies import RetentionSettings
-from coordinator.state.cluster_watch import find_replacement_cluster
 from quiesce.errors import LineageConflict, NotAllowed, UnknownSnapshot
 from quiesce.v1.access_pb2 import ROLE_ADMIN
 from quiesce.v1.backup_pb2 import CreateBackupRequest

@@ -1,6 +1,6 @@
 """The classes of the failures of backup jobs."""
 
-from coordinator.backup.model import BackupStep, JobFailure, is_replica_fault
+from coordinator.jobs.backup.model import BackupStep, JobFailure, is_replica_fault
 from quiesce.errors import NoAnswer, NoSpaceOnDevice, RepositoryFull
 
 

@@ -13,12 +13,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from coordinator.backup import effects as e
-from coordinator.backup import effects as h
-from coordinator.backup.cluster import ReplicaVerification
-from coordinator.backup.jobs import JOBS
-from coordinator.backup.machine import begin_job, step_job
-from coordinator.backup.model import (
+from coordinator.jobs.backup import effects as e
+from coordinator.jobs.backup import effects as h
+from coordinator.jobs.backup.cluster import ReplicaVerification
+from coordinator.jobs.backup.jobs import JOBS
+from coordinator.jobs.backup.machine import begin_job, step_job
+from coordinator.jobs.backup.model import (
     BackupJob,
     BackupRequest,
     BackupStep,
@@ -29,7 +29,7 @@ from coordinator.backup.model import (
     find_recently_failed_nodes,
     job_to_message,
 )
-from coordinator.backup.replicas import (
+from coordinator.jobs.backup.replicas import (
     ClusterSurvey,
     ReplicaComparison,
     ReplicaContentId,

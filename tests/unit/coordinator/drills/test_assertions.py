@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from coordinator.drills.assertion_process import check_assertion
-from coordinator.drills.assertions import DrillAssertion, assertions_from_messages
-from coordinator.schedule.policies import BackupPolicySpec
+from coordinator.jobs.drill.assertion_process import check_assertion
+from coordinator.jobs.drill.assertions import DrillAssertion, assertions_from_messages
+from coordinator.policies.policies import BackupPolicySpec
 from quiesce.errors import InvalidDatabaseName, InvalidRequest
 from quiesce.limits import ASSERTIONS
 from quiesce.sql.execution import run_query

@@ -11,20 +11,20 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from coordinator.backup.model import ClockReading
-from coordinator.drills.assertions import DrillAssertion
-from coordinator.drills.drill import DrillOutcome, DrillTimeouts
-from coordinator.drills.drills import HEARTBEAT_TIMEOUT_MS, RestoreDrills
-from coordinator.drills.temporary_cluster import ScratchDirectory
-from coordinator.repositories.access import Repositories
-from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec, DrillSpec
-from coordinator.schedule.scheduler import PolicyStore, Scheduler
-from coordinator.schedule.service import (
+from coordinator.api.policies import (
     DrillsService,
     PoliciesService,
     policy_to_message,
     spec_from_message,
 )
+from coordinator.jobs.backup.model import ClockReading
+from coordinator.jobs.drill.assertions import DrillAssertion
+from coordinator.jobs.drill.drill import DrillOutcome, DrillTimeouts
+from coordinator.jobs.drill.drills import HEARTBEAT_TIMEOUT_MS, RestoreDrills
+from coordinator.jobs.drill.temporary_cluster import ScratchDirectory
+from coordinator.policies.policies import BackupPolicy, BackupPolicySpec, DrillSpec
+from coordinator.policies.scheduler import PolicyStore, Scheduler
+from coordinator.repositories.access import Repositories
 from quiesce import errors
 from quiesce.client import AsyncDrills as Client
 from quiesce.v1 import drill_pb2, drill_pb2_grpc, policy_pb2

@@ -15,10 +15,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordinator.backup.model import ClockReading
 from coordinator.config import get_default_drill_directory
-from coordinator.drills.assertions import DrillAssertion
-from coordinator.drills.drill import (
+from coordinator.jobs.backup.model import ClockReading
+from coordinator.jobs.drill.assertions import DrillAssertion
+from coordinator.jobs.drill.drill import (
     ARCHIVE_STEPS,
     Drill,
     DrillOutcome,
@@ -27,7 +27,7 @@ from coordinator.drills.drill import (
     RunningDrill,
     find_check_mismatch,
 )
-from coordinator.drills.temporary_cluster import DrillCheckResult, ProcessFailed, ScratchDirectory, TemporaryCluster
+from coordinator.jobs.drill.temporary_cluster import DrillCheckResult, ProcessFailed, ScratchDirectory, TemporaryCluster
 from quiesce import errors
 from quiesce.errors import DirectoryInUse, FileUnusable, NoSpaceForDrill
 from quiesce.v1.node_pb2 import RestoreProgress

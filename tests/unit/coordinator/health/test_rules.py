@@ -7,15 +7,15 @@ from typing import Any
 
 import pytest
 
-from coordinator.archive.model import ArchiveProgress, ArchiveState
-from coordinator.archive.repository_monitor import RepositoryInventory
-from coordinator.archive.window import WindowState
 from coordinator.health.conditions import ConditionKind, Severity
 from coordinator.health.coordinators import CoordinatorRecord, is_obsolete
 from coordinator.health.monitor import find_working_buckets
 from coordinator.health.rules import find_conditions
 from coordinator.health.state import ClockOffset, HealthState, build_archive_status
-from coordinator.schedule.policies import CopyState, DrillSpec, RunKind
+from coordinator.policies.policies import CopyState, DrillSpec, RunKind
+from coordinator.upkeep.archive_state import ArchiveProgress, ArchiveState
+from coordinator.upkeep.repository_monitor import RepositoryInventory
+from coordinator.upkeep.window import WindowState
 from quiesce.errors import Unavailable
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS

@@ -11,7 +11,18 @@ import pytest
 from msgspec import structs
 from prometheus_client import Metric
 
-from coordinator.backup.model import (
+from coordinator.health import metrics
+from coordinator.health.metrics import (
+    CoordinatorMetrics,
+    FreeSpaceReader,
+    MetricsState,
+    RepositorySpace,
+    build_job_metrics,
+    build_last_backup_metrics,
+    build_policy_metrics,
+    build_space_metrics,
+)
+from coordinator.jobs.backup.model import (
     BackupJob,
     BackupRequest,
     BackupSize,
@@ -22,19 +33,8 @@ from coordinator.backup.model import (
     JobOutcome,
     JobTimeouts,
 )
-from coordinator.monitoring import metrics
-from coordinator.monitoring.metrics import (
-    CoordinatorMetrics,
-    FreeSpaceReader,
-    MetricsState,
-    RepositorySpace,
-    build_job_metrics,
-    build_last_backup_metrics,
-    build_policy_metrics,
-    build_space_metrics,
-)
-from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec, CopyState, DrillSpec, PolicyRuns, RunKind
-from coordinator.schedule.timetable import Timetable
+from coordinator.policies.policies import BackupPolicy, BackupPolicySpec, CopyState, DrillSpec, PolicyRuns, RunKind
+from coordinator.policies.timetable import Timetable
 from quiesce.errors import NoLeader
 from tests.support.virtual_time import ThreadGate
 

@@ -10,12 +10,12 @@ from typing import Any, cast
 
 import pytest
 
-from coordinator.orientdb.process import Spool
-from coordinator.recovery.jobs import MAX_ATTEMPTS, MAX_ENDED_RECOVERIES, RecoveryJobs
-from coordinator.recovery.model import HIDDEN_TEXT, error_to_message
-from coordinator.recovery.service import RecoveriesService
-from coordinator.recovery.uploads import SnapshotUploads
+from coordinator.api.recoveries import RecoveriesService
+from coordinator.jobs.recovery.jobs import MAX_ATTEMPTS, MAX_ENDED_RECOVERIES, RecoveryJobs
+from coordinator.jobs.recovery.model import HIDDEN_TEXT, error_to_message
+from coordinator.jobs.recovery.uploads import SnapshotUploads
 from coordinator.state.leadership import Leadership
+from coordinator.state.spool import Spool
 from quiesce import errors
 from quiesce.v1 import recovery_pb2 as pb
 from quiesce.v1.access_pb2 import RIGHT_BACKUP, RIGHT_MONITOR, RIGHT_READ, RIGHT_RESTORE

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.repositories.access import MAX_THREADS, Repositories, RepositoryThreads
-from coordinator.retention.pruner import RetentionRoute
+from coordinator.upkeep.pruner import RetentionRoute
 from quiesce.errors import RepositoryBusy, RepositoryMissing, RepositoryStalled
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.removal import read_pin_reasons

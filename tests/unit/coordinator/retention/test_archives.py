@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec, RetentionSettings
-from coordinator.snapshots.change_copier import IDLE_COPY_INTERVAL_MS, ChangeCopier
+from coordinator.policies.policies import BackupPolicy, BackupPolicySpec, RetentionSettings
+from coordinator.upkeep.change_copier import IDLE_COPY_INTERVAL_MS, ChangeCopier
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
 from quiesce.v1.change_pb2 import ChangeLogStatus

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from coordinator.snapshots.service import RetentionService
+from coordinator.api.snapshots import RetentionService
 from quiesce.errors import LastSnapshot, NotAllowed, QuiesceError
 from quiesce.text import DAY_MS
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_BACKUP, ROLE_PURGER

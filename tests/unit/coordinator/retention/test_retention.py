@@ -19,9 +19,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordinator.retention.planning import RetentionCandidate, plan_retention
-from coordinator.retention.pruner import DAY_MS, CopyConstraints, SnapshotOwner, StillRetained, remove_expired_snapshot
-from coordinator.schedule.policies import (
+from coordinator.api.snapshots import RetentionService
+from coordinator.policies.policies import (
     BackupPolicy,
     BackupPolicySpec,
     CopyState,
@@ -29,9 +28,10 @@ from coordinator.schedule.policies import (
     RetentionSettings,
     RunKind,
 )
-from coordinator.schedule.timetable import Timetable
-from coordinator.snapshots.copier import record_copy_success
-from coordinator.snapshots.service import RetentionService
+from coordinator.policies.retention import RetentionCandidate, plan_retention
+from coordinator.policies.timetable import Timetable
+from coordinator.upkeep.copier import record_copy_success
+from coordinator.upkeep.pruner import DAY_MS, CopyConstraints, SnapshotOwner, StillRetained, remove_expired_snapshot
 from quiesce import errors
 from quiesce.client import AsyncRetention, AsyncSnapshots
 from quiesce.errors import InvalidRequest

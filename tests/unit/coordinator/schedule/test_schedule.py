@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordinator.schedule.timetable import (
+from coordinator.policies.timetable import (
     CancelRun,
     MissedRunMode,
     OverlapMode,
@@ -26,7 +26,7 @@ from coordinator.schedule.timetable import (
     StartRun,
     Timetable,
 )
-from coordinator.schedule.timing import Cron, FixedInterval
+from coordinator.policies.timing import Cron, FixedInterval
 from quiesce.errors import InvalidRequest
 from tests.support.sampling import examples, sample
 

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from coordinator.snapshots import copier
+from coordinator.upkeep import copier
 from quiesce.errors import DamagedObject
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys import create_repository, generate_key

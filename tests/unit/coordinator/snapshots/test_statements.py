@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from coordinator.snapshots.statements import StatementSearch
+from coordinator.repositories.statements import StatementSearch
 from quiesce.errors import ArchiveBehind, ChangeLogOff, HistoryTimeout, NoArchive, StatementRunning
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition

@@ -15,7 +15,7 @@ import yaml
 from rich.console import Console
 
 import quiesce
-from coordinator.backup.model import CallLatency, ClientImpact, ClientLatency
+from coordinator.jobs.backup.model import CallLatency, ClientImpact, ClientLatency
 from quiesce.errors import ConfirmationRequired, UnknownDatabase
 from quiesce_core.daemon.process import configure_logs
 from quiesce_tools.cli.formatting import build_impact_properties

@@ -1,0 +1,466 @@
+"""The gRPC services for policies and for restore drills."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
+from dataclasses import replace
+from typing import Any
+
+from coordinator.jobs.backup.replicas import drain_from_message, drain_to_message
+from coordinator.jobs.drill.assertions import assertions_from_messages
+from coordinator.jobs.drill.drill import Drill, RunningDrill, drill_to_message
+from coordinator.jobs.drill.drills import RestoreDrills
+from coordinator.policies.policies import (
+    BackupPolicy,
+    BackupPolicySpec,
+    DrillSpec,
+    RetentionSettings,
+    RunKind,
+    ScheduleSpec,
+)
+from coordinator.policies.scheduler import PolicyStore, Scheduler
+from coordinator.policies.timetable import MissedRunMode, OverlapMode
+from quiesce.errors import DeadlineExceeded, InvalidRequest
+from quiesce.text import DAY_MS, format_amount, format_duration
+from quiesce.v1 import drill_pb2, policy_pb2
+from quiesce.v1.access_pb2 import RIGHT_READ
+from quiesce.v1.drill_pb2_grpc import DrillsServicer
+from quiesce.v1.policy_pb2 import RetentionRules
+from quiesce.v1.policy_pb2_grpc import PoliciesServicer
+from quiesce_core.base.paths import DEFAULT_REPOSITORY
+from quiesce_core.server.access import CALLER
+from quiesce_core.server.admission import paginate
+from quiesce_core.server.calls import Context
+from quiesce_core.snapshot.manifest import LATEST
+
+
+def rules_from_message(message: RetentionRules) -> RetentionSettings:
+    """Return the rules in a message."""
+    return RetentionSettings(
+        last=message.keep_last,
+        hourly=message.hourly,
+        daily=message.daily,
+        weekly=message.weekly,
+        monthly=message.monthly,
+        yearly=message.yearly,
+        within_ms=message.within_ms,
+        minimum=message.minimum or 1,
+    )
+
+
+def rules_to_message(rules: RetentionSettings) -> RetentionRules:
+    """Return the protocol message for rules."""
+    return RetentionRules(
+        keep_last=rules.last,
+        hourly=rules.hourly,
+        daily=rules.daily,
+        weekly=rules.weekly,
+        monthly=rules.monthly,
+        yearly=rules.yearly,
+        within_ms=rules.within_ms,
+        minimum=rules.minimum,
+    )
+
+
+_OVERLAP = {
+    OverlapMode.SKIP: policy_pb2.OVERLAP_SKIP,
+    OverlapMode.WAIT: policy_pb2.OVERLAP_WAIT,
+    OverlapMode.CANCEL: policy_pb2.OVERLAP_CANCEL,
+}
+_MISSED = {MissedRunMode.RUN_ONCE: policy_pb2.MISSED_RUN_ONCE, MissedRunMode.SKIP: policy_pb2.MISSED_SKIP}
+
+
+def spec_from_message(message: policy_pb2.PolicySpec) -> BackupPolicySpec:
+    """Return the settings in a message, with defaults for missing values.
+
+    Raises:
+        InvalidRequest: a value is invalid.
+    """
+    schedule = _schedule_from_message(message.schedule, "UTC", retries=3)
+    has_drill = message.HasField("drill")
+    return BackupPolicySpec(
+        name=message.name,
+        databases=tuple(message.databases),
+        repositories=tuple(
+            "" if name == DEFAULT_REPOSITORY else name for name in (message.repository, *message.copy_to)
+        ),
+        rate_limit=message.rate_limit,
+        lease_ms=message.lease_ms,
+        drain=drain_from_message(message.drain),
+        drill=DrillSpec(**_schedule_from_message(message.drill.schedule, schedule["zone"], retries=0))
+        if has_drill
+        else None,
+        retention=rules_from_message(message.retention),
+        assertions=assertions_from_messages(message.assertions),
+        continuous_ms=message.continuous_ms,
+        **schedule,
+    )
+
+
+def _schedule_from_message(message: policy_pb2.Schedule, zone: str, *, retries: int) -> dict[str, Any]:
+    """Return the settings of a schedule. `zone` and `retries` are defaults."""
+    return {
+        "cron": message.cron,
+        "zone": message.zone or zone,
+        "every_ms": message.every_ms,
+        "jitter_ms": message.jitter_ms,
+        "overlap": next(
+            (option for option, wire_value in _OVERLAP.items() if wire_value == message.overlap), OverlapMode.SKIP
+        ),
+        "missed": next(
+            (option for option, wire_value in _MISSED.items() if wire_value == message.missed), MissedRunMode.RUN_ONCE
+        ),
+        "retries": message.retries if message.HasField("retries") else retries,
+        "retry_pause_ms": message.retry_pause_ms or 60_000,
+    }
+
+
+def apply_spec_update(spec: BackupPolicySpec, request: policy_pb2.UpdatePolicyRequest) -> BackupPolicySpec:
+    """Return the settings with the changes of a request.
+
+    Raises:
+        InvalidRequest: a path does not exist or cannot be changed, or a value is invalid.
+    """
+    message, new_spec = _spec_to_message(spec), policy_pb2.PolicySpec()
+    new_spec.CopyFrom(request.spec)
+    paths = request.fields.paths
+    if not paths or "name" in paths or not request.fields.IsValidForDescriptor(new_spec.DESCRIPTOR):
+        raise InvalidRequest(detail=f"`{', '.join(paths)}` cannot be changed in a policy")
+    for path in paths:
+        parent: Any = new_spec
+        for name in path.split(".")[:-1]:
+            parent = getattr(parent, name)
+            # Set the parent message. Otherwise MergeMessage would skip a field that returns to its default.
+            parent.SetInParent()
+    request.fields.MergeMessage(new_spec, message, True, True)
+    return spec_from_message(message)
+
+
+def _schedule_to_message(spec: ScheduleSpec) -> policy_pb2.Schedule:
+    schedule = policy_pb2.Schedule(
+        zone=spec.zone,
+        jitter_ms=spec.jitter_ms,
+        overlap=_OVERLAP[spec.overlap],
+        missed=_MISSED[spec.missed],
+        retries=spec.retries,
+        retry_pause_ms=spec.retry_pause_ms,
+    )
+    if spec.cron:
+        schedule.cron = spec.cron
+    else:
+        schedule.every_ms = spec.every_ms
+    return schedule
+
+
+def _spec_to_message(spec: BackupPolicySpec) -> policy_pb2.PolicySpec:
+    return policy_pb2.PolicySpec(
+        name=spec.name,
+        schedule=_schedule_to_message(spec),
+        databases=spec.databases,
+        repository=spec.repository_names[0],
+        copy_to=[name or DEFAULT_REPOSITORY for name in spec.repository_names[1:]],
+        rate_limit=spec.rate_limit,
+        lease_ms=spec.lease_ms,
+        drain=drain_to_message(spec.drain),
+        drill=policy_pb2.Drill(schedule=_schedule_to_message(spec.drill)) if spec.drill else None,
+        retention=rules_to_message(spec.retention),
+        assertions=[
+            drill_pb2.Assertion(database=assertion.database, query=assertion.query) for assertion in spec.assertions
+        ],
+        continuous_ms=spec.continuous_ms,
+    )
+
+
+def policy_to_message(policy: BackupPolicy, now_ms: int) -> policy_pb2.Policy:
+    """Return the protocol message for a policy, as of `now_ms`."""
+    backups, drills = policy.backups, policy.drills
+    verified_ms = drills.last_success_ms if drills else 0
+    return policy_pb2.Policy(
+        spec=_spec_to_message(policy.spec),
+        paused=policy.paused,
+        running=backups.table.running,
+        job_id=backups.run_id,
+        next_ms=policy.compute_next_run_ms(RunKind.BACKUP, now_ms),
+        last_success_ms=backups.last_success_ms,
+        failures=backups.table.failures,
+        alarm=policy.alarm,
+        last_error=backups.last_error,
+        events=[policy_pb2.PolicyEvent(at_ms=event.at_ms, text=event.text) for event in policy.events],
+        last_verified_ms=verified_ms,
+        drill=policy_pb2.PolicyDrill(
+            running=drills.table.running,
+            drill_id=drills.run_id,
+            next_ms=policy.compute_next_run_ms(RunKind.DRILL, now_ms),
+            failures=drills.table.failures,
+            last_error=drills.last_error,
+        )
+        if drills is not None
+        else None,
+        verified_age_ms=max(0, now_ms - verified_ms) if verified_ms else None,
+        copies=[
+            policy_pb2.PolicyCopies(
+                repository=repository or DEFAULT_REPOSITORY,
+                behind=policy.is_copy_behind(repository),
+                last_success_ms=state.last_success_ms,
+                failures=state.failures,
+                last_error=state.last_error,
+            )
+            for repository in policy.spec.repository_names[1:]
+            for state in (policy.get_copy_state(repository),)
+        ],
+    )
+
+
+POLICIES_SERVICE = policy_pb2.DESCRIPTOR.services_by_name["Policies"].full_name
+MAX_RUNS = 1_000
+
+
+class PoliciesService(PoliciesServicer):
+    """Implements `Policies` of policy.proto.
+
+    `clock` returns Unix milliseconds; `locate` returns a repository's path. `lock_days` returns for how many days the
+    repository at a path locks its snapshots. New settings are stored inside the context of `admit`.
+    """
+
+    def __init__(
+        self,
+        *,
+        policies: PolicyStore,
+        scheduler: Scheduler,
+        clock: Callable[[], int],
+        locate: Callable[[str], str],
+        lock_days: Callable[[str], Awaitable[int]],
+        admit: Callable[[BackupPolicySpec], AbstractAsyncContextManager[object]] = nullcontext,
+    ) -> None:
+        self._admit = admit
+        self._policies = policies
+        self._scheduler = scheduler
+        self._clock = clock
+        self._locate = locate
+        self._read_lock_days = lock_days
+
+    async def Create(self, request: policy_pb2.CreatePolicyRequest, context: Context) -> policy_pb2.Policy:  # noqa: ARG002, N802
+        """Store a new policy. Its first run starts when it is next due."""
+        now_ms = self._clock()
+        spec = spec_from_message(request.spec)
+        await self._validate_spec(spec)
+        policy = BackupPolicy.from_spec(spec, now_ms).with_event(now_ms, "created")
+        async with self._admit(spec):
+            await self._policies.add_policy(policy)
+        self._scheduler.wake()
+        return await self._to_message_with_warnings(policy)
+
+    async def Update(self, request: policy_pb2.UpdatePolicyRequest, context: Context) -> policy_pb2.Policy:  # noqa: ARG002, N802
+        """Change some settings of a policy."""
+        old_spec = (await self._policies.find_policy(request.name)).value.spec
+        spec = apply_spec_update(old_spec, request)
+        await self._validate_spec(spec)
+        changed_fields = ", ".join(request.fields.paths)
+
+        def apply_update(policy: BackupPolicy) -> BackupPolicy:
+            # Apply the change to the stored policy, because another request may have changed other settings.
+            return policy.with_spec(apply_spec_update(policy.spec, request), self._clock(), changed_fields)
+
+        async with self._admit(spec):
+            entry = await self._policies.update_policy(request.name, apply_update)
+        self._scheduler.wake()
+        message = await self._to_message_with_warnings(entry.value)
+        if spec.continuous_ms < old_spec.continuous_ms:
+            effect = f"shrinks to {format_duration(spec.continuous_ms / 1000)}" if spec.continuous_ms else "ends"
+            message.warnings.append(
+                f"the recovery window of {format_duration(old_spec.continuous_ms / 1000)} {effect}. Retention will "
+                "delete the snapshots and changes that only the window has kept, and their times cannot be restored"
+            )
+        return message
+
+    async def _to_message_with_warnings(self, policy: BackupPolicy) -> policy_pb2.Policy:
+        """Return a policy with warnings about its settings."""
+        message, retention_ms = self._to_message(policy), policy.spec.estimate_retention_ms(self._clock())
+        if policy.spec.assertions and policy.spec.drill is None:
+            message.warnings.append(
+                "only restore drills check assertions, and this policy schedules none. Add --drill-every"
+            )
+        names = policy.spec.repository_names
+        # All at once, because each repository that hangs takes its whole timeout.
+        lock_days = await asyncio.gather(*(self._read_lock_days(self._locate(name)) for name in names))
+        for repository, days in zip(names, lock_days, strict=True):
+            if days and retention_ms > days * DAY_MS:
+                retention_text = (
+                    "for ever"
+                    if retention_ms == math.inf
+                    else f"for {format_amount(math.ceil(retention_ms / DAY_MS), 'days')}"
+                )
+                lock_text = (
+                    f"repository `{repository or DEFAULT_REPOSITORY}` locks it for {format_amount(days, 'days')}"
+                )
+                message.warnings.append(
+                    f"this policy can keep a snapshot {retention_text}, but {lock_text}. After that, "
+                    "an attacker could delete it"
+                )
+        return message
+
+    async def _validate_spec(self, spec: BackupPolicySpec) -> None:
+        """Check the databases and repositories of a policy now, not only at its first run.
+
+        Raises:
+            UnknownDatabase: a database does not exist.
+            UnknownRepository: the coordinator's configuration does not name a repository.
+            InvalidRequest: a database or repository is named twice.
+        """
+        locations = [self._locate(repository) for repository in spec.repository_names]
+        if len(set(locations)) < len(locations):
+            raise InvalidRequest(detail=f"two of the repositories are the same: {', '.join(locations)}")
+        if len(set(spec.databases)) < len(spec.databases):
+            raise InvalidRequest(detail="a database is listed twice")
+        for name in (*spec.databases, *(assertion.database for assertion in spec.assertions)):
+            await self._policies.check_database(name)
+
+    async def List(  # noqa: N802
+        self,
+        request: policy_pb2.ListPoliciesRequest,
+        context: Context,  # noqa: ARG002
+    ) -> policy_pb2.ListPoliciesResponse:
+        """List the policies by name, without their event logs."""
+        policies = [self._to_message(replace(entry.value, events=())) for entry in await self._policies.list_policies()]
+        page_items, token = paginate(request, policies, lambda policy: policy.spec.name)
+        return policy_pb2.ListPoliciesResponse(policies=page_items, next_page_token=token)
+
+    async def Get(self, request: policy_pb2.GetPolicyRequest, context: Context) -> policy_pb2.Policy:  # noqa: ARG002, N802
+        """Return one policy."""
+        return self._to_message((await self._policies.find_policy(request.name)).value)
+
+    async def Pause(self, request: policy_pb2.PausePolicyRequest, context: Context) -> policy_pb2.Policy:  # noqa: ARG002, N802
+        """Start no further runs of a policy."""
+
+        def pause_policy(policy: BackupPolicy) -> BackupPolicy:
+            return policy.with_runs(RunKind.BACKUP, table=policy.backups.table.pause()).with_event(
+                self._clock(), "paused"
+            )
+
+        return self._to_message((await self._policies.update_policy(request.name, pause_policy)).value)
+
+    async def Resume(self, request: policy_pb2.ResumePolicyRequest, context: Context) -> policy_pb2.Policy:  # noqa: ARG002, N802
+        """Start the runs of a paused policy again. After a restore, its repositories may be missing."""
+        for repository in (await self._policies.find_policy(request.name)).value.spec.repository_names:
+            self._locate(repository)
+        entry = await self._policies.update_policy(request.name, lambda policy: policy.resume(self._clock()))
+        self._scheduler.wake()
+        return self._to_message(entry.value)
+
+    async def Run(self, request: policy_pb2.RunPolicyRequest, context: Context) -> policy_pb2.Policy:  # noqa: ARG002, N802
+        """Start a run now."""
+        return self._to_message(await self._scheduler.start_manual_backup(request.name))
+
+    async def Delete(  # noqa: N802
+        self,
+        request: policy_pb2.DeletePolicyRequest,
+        context: Context,  # noqa: ARG002
+    ) -> policy_pb2.DeletePolicyResponse:
+        """Delete a policy."""
+        await self._policies.delete_policy(request.name)
+        return policy_pb2.DeletePolicyResponse()
+
+    async def ListNextRuns(  # noqa: N802
+        self,
+        request: policy_pb2.ListNextRunsRequest,
+        context: Context,  # noqa: ARG002
+    ) -> policy_pb2.ListNextRunsResponse:
+        """Return when the next runs are due."""
+        entries = (
+            [await self._policies.find_policy(request.name)] if request.name else await self._policies.list_policies()
+        )
+        count, now_ms = min(request.count or 10, MAX_RUNS), self._clock()
+        # Compute only the next run of each policy. A thousand runs of each of a thousand policies would take minutes.
+        upcoming = [
+            (
+                policy.compute_backup_due_ms(request.since_ms or now_ms, now_ms),
+                policy.spec.name,
+                policy.get_schedule(RunKind.BACKUP),
+            )
+            for policy in (entry.value for entry in entries)
+            if not policy.paused
+        ]
+        heapq.heapify(upcoming)
+        runs: list[policy_pb2.NextRun] = []
+        while upcoming and len(runs) < count:
+            at_ms, name, schedule = upcoming[0]
+            runs.append(policy_pb2.NextRun(policy=name, at_ms=at_ms))
+            heapq.heapreplace(upcoming, (schedule.find_next_ms(at_ms), name, schedule))
+        return policy_pb2.ListNextRunsResponse(runs=runs)
+
+    def _to_message(self, policy: BackupPolicy) -> policy_pb2.Policy:
+        message, caller = policy_to_message(policy, self._clock()), CALLER.get()
+        for assertion in message.spec.assertions:
+            # A query may quote records.
+            if caller is not None and not (RIGHT_READ in caller.rights and caller.can_use_database(assertion.database)):
+                assertion.query = "hidden"
+        return message
+
+
+DRILLS_SERVICE = drill_pb2.DESCRIPTOR.services_by_name["Drills"].full_name
+_DRILL_START_TIMEOUT_S = 10.0
+_POLL_S = 0.05
+
+
+class DrillsService(DrillsServicer):
+    """Implements `Drills` of drill.proto. `locate` returns the path of the repository that a request names."""
+
+    def __init__(self, *, drills: RestoreDrills, scheduler: Scheduler, locate: Callable[[str], str]) -> None:
+        self._drills = drills
+        self._scheduler = scheduler
+        self._locate = locate
+
+    async def Run(  # noqa: N802
+        self,
+        request: drill_pb2.RunDrillRequest,
+        context: Context,  # noqa: ARG002
+    ) -> AsyncIterator[drill_pb2.DrillProgress]:
+        """Start a drill and follow it to its end."""
+        if request.policy:
+            if request.repository or request.snapshot_id:
+                raise InvalidRequest(detail="a restore drill needs either a policy or a snapshot, not both")
+            if request.assertions:
+                raise InvalidRequest(detail="the restore drill of a policy checks the assertions of the policy")
+            started_drill = await self._wait_for_drill_start(await self._scheduler.start_manual_drill(request.policy))
+        else:
+            snapshot_id = request.snapshot_id or LATEST
+            assertions = assertions_from_messages(request.assertions)
+            started_drill = await self._drills.start(
+                self._locate(request.repository), snapshot_id, assertions=assertions
+            )
+        if isinstance(started_drill, RunningDrill):
+            async for progress in started_drill.feed.subscribe():
+                yield progress
+            drill = started_drill.drill
+        else:
+            drill = started_drill
+            yield drill_pb2.DrillProgress(drill=drill_to_message(drill))
+        error = drill.get_error()
+        if error is not None:
+            raise error
+
+    async def List(self, request: drill_pb2.ListDrillsRequest, context: Context) -> drill_pb2.ListDrillsResponse:  # noqa: ARG002, N802
+        """List drills, newest first."""
+        drills = await self._drills.list(request.limit)
+        page_items, token = paginate(request, map(drill_to_message, drills), lambda drill: drill.id)
+        return drill_pb2.ListDrillsResponse(drills=page_items, next_page_token=token)
+
+    async def _wait_for_drill_start(self, drill_id: str) -> RunningDrill | Drill:
+        """Wait until the scheduler has started a drill. Return its state instead if it has already ended."""
+        deadline = asyncio.get_running_loop().time() + _DRILL_START_TIMEOUT_S
+        while asyncio.get_running_loop().time() < deadline:
+            running = self._drills.get_running_drill(drill_id)
+            if running is not None:
+                return running
+            drill = await self._drills.find(drill_id)
+            if drill is not None and not drill.running:
+                return drill
+            await asyncio.sleep(_POLL_S)
+        # The drill will start when the running drill has ended, or when the cluster answers.
+        raise DeadlineExceeded(
+            operation=f"The start of restore drill {drill_id}", seconds=f"{_DRILL_START_TIMEOUT_S:g}"
+        )

@@ -1,0 +1,237 @@
+"""The gRPC service `quiesce.v1.Recoveries`. The guard has checked the rights for a request: see `Caller`."""
+
+# gRPC determines the names and arguments of the handlers.
+# ruff: noqa: N802, ARG002
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, AsyncIterator
+from pathlib import Path
+
+from coordinator.api.streams import FileCall
+from coordinator.jobs.recovery.jobs import RecoveryJobs
+from coordinator.jobs.recovery.model import RecoveryJob, error_from_message, hide_record_values
+from coordinator.jobs.recovery.process import RecoveryProcesses
+from quiesce.errors import InvalidRequest, UnknownJob
+from quiesce.limits import REQUEST_ID_CHARACTERS, REQUEST_TEXT, UNDO_STATEMENTS, UPLOAD_S
+from quiesce.records.changes import ChangePosition, format_statement_id, format_statement_ids
+from quiesce.text import clock_ms
+from quiesce.v1 import recovery_pb2, recovery_pb2_grpc
+from quiesce.v1.access_pb2 import RIGHT_READ, RIGHT_WRITE
+from quiesce.v1.audit_pb2 import AUDIT_CHAIN_CALLS, AuditEntry
+from quiesce.v1.recovery_pb2 import (
+    ON_CONFLICT_UNSPECIFIED,
+    RECOVERY_STATE_UNSPECIFIED,
+    ListRecoveriesRequest,
+    ListRecoveriesResponse,
+    OnConflict,
+    RecoverRequest,
+    Recovery,
+    RecoveryEvent,
+    RecoveryRequest,
+    UploadRequest,
+    UploadResponse,
+)
+from quiesce_core.recovery.hidden import get_target_database, is_whole_database
+from quiesce_core.schema.changes import check_database_name
+from quiesce_core.schema.system import SYSTEM
+from quiesce_core.server.access import CALLER, require_right
+from quiesce_core.server.admission import paginate
+from quiesce_core.server.calls import Context
+
+RECOVERIES_SERVICE = recovery_pb2.DESCRIPTOR.services_by_name["Recoveries"].full_name
+
+
+class RecoveriesService(recovery_pb2_grpc.RecoveriesServicer):
+    """Implements `Recoveries` of recovery.proto."""
+
+    def __init__(self, jobs: RecoveryJobs, processes: RecoveryProcesses) -> None:
+        self._jobs = jobs
+        self._processes = processes
+
+    async def Run(self, request: RecoverRequest, context: Context) -> AsyncIterator[RecoveryEvent]:
+        """Start a recovery and follow it to its end, or make a dry run."""
+        _validate_request(request)
+        user = _get_user_name()
+        events = (
+            self._run_dry(request, user) if request.dry_run else self._follow(await self._jobs.start(request, user))
+        )
+        async with contextlib.aclosing(events):
+            async for event in events:
+                yield event
+
+    async def Upload(self, request_iterator: object, context: Context) -> None:  # type: ignore[override]
+        """Receive a snapshot file, and keep it until a job takes it or the call ends."""
+        require_right(RIGHT_WRITE)
+        self._jobs.check_is_leader()
+        call = FileCall(context, self._processes.stall_s)
+        header: UploadRequest.Header = await call.read_header()
+        if header.ByteSize() > REQUEST_TEXT:
+            raise InvalidRequest(detail=f"the name and the passphrase of the file have more than {REQUEST_TEXT} bytes")
+        with self._processes.uploads.create(
+            _get_user_name(), header.file_name or "the file", header.passphrase
+        ) as upload:
+            await call.receive_file(upload.directory, Path(upload.source.file), UploadResponse)
+            await call.send(UploadResponse(upload_id=upload.id))
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(UPLOAD_S):
+                    await upload.taken_by_job.wait()
+
+    async def Watch(self, request: RecoveryRequest, context: Context) -> AsyncIterator[RecoveryEvent]:
+        """Follow a recovery from its current state to its end."""
+        await self._find_visible(request.job_id)
+        async for event in self._follow(request.job_id):
+            yield event
+
+    async def Cancel(self, request: RecoveryRequest, context: Context) -> Recovery:
+        """Cancel a recovery, and answer when it has ended."""
+        job = await self._find_visible(request.job_id)
+        async for state in self._jobs.follow(job.id, cancel=True):
+            job = state
+        return _redact(job)
+
+    async def Get(self, request: RecoveryRequest, context: Context) -> Recovery:
+        """Return a recovery."""
+        return _redact(await self._find_visible(request.job_id))
+
+    async def List(self, request: ListRecoveriesRequest, context: Context) -> ListRecoveriesResponse:
+        """List the recoveries of the caller's databases, newest first."""
+        jobs = list(filter(_is_visible, await self._jobs.list()))[: request.limit or None]
+        recoveries, token = paginate(request, map(_redact, jobs), lambda recovery: recovery.id)
+        return ListRecoveriesResponse(recoveries=recoveries, next_page_token=token)
+
+    async def _find_visible(self, job_id: str) -> RecoveryJob:
+        job = await self._jobs.find(job_id)
+        if not _is_visible(job):
+            raise UnknownJob(job_id=job_id)
+        return job
+
+    async def _follow(self, job_id: str) -> AsyncGenerator[RecoveryEvent, None]:
+        """Yield the states of a job until it has ended. Then raise its error, if it has one."""
+        recovery = Recovery()
+        async for job in self._jobs.follow(job_id):
+            recovery = _redact(job)
+            yield RecoveryEvent(recovery=recovery)
+        if recovery.HasField("error"):
+            raise error_from_message(recovery.error)
+
+    async def _run_dry(self, request: RecoverRequest, user: str) -> AsyncGenerator[RecoveryEvent, None]:
+        """Yield the events of a dry run. Its process waits while the caller does not read."""
+        async with self._jobs.admit_dry_run(request, user) as first_state:
+            events = self._processes.run(first_state, None, asyncio.Event())
+            async with contextlib.aclosing(events):
+                async for event in events:
+                    if event.HasField("changes"):
+                        if _may_read():
+                            yield event
+                        continue
+                    recovery = _redact(RecoveryJob(first_state).merge(event.recovery))
+                    if event.recovery.state != RECOVERY_STATE_UNSPECIFIED:
+                        recovery.ended_ms = clock_ms()
+                    yield RecoveryEvent(recovery=recovery)
+                    if recovery.HasField("error"):
+                        raise error_from_message(recovery.error)
+
+
+def build_audit_entry(recovery: Recovery) -> AuditEntry:
+    """Return the entry for the end of a job. Its call has one, too, but may end earlier or die with its coordinator."""
+    request = recovery.request
+    subject = {
+        "job_id": recovery.id,
+        "snapshot_id": request.snapshot_id,
+        "position": str(ChangePosition.from_message(request.point.position)) if request.HasField("point") else "",
+        "undo": format_statement_ids(request.undo.resolved.ids),
+        "statement": format_statement_id(statement_id) if (statement_id := recovery.report.statement_id) else "",
+        "database": request.database,
+        "target": get_target_database(request),
+        "records": str(recovery.report.records or ""),
+        "replaced": recovery.report.whole_database.replaced_database,
+    }
+    return AuditEntry(
+        chain=AUDIT_CHAIN_CALLS,
+        time_ms=recovery.ended_ms,
+        user=recovery.user,
+        call="Recoveries/Job",
+        subject={name: value for name, value in subject.items() if value},
+        result=recovery.error.reason or "OK",
+        count=1,
+    )
+
+
+def _validate_request(request: RecoverRequest) -> None:
+    """Check the form of a request. The engines check it against the snapshot and the cluster."""
+    if request.HasField("undo"):
+        _validate_undo(request)
+    elif not request.database:
+        raise InvalidRequest(detail="the database name is missing")
+    else:
+        check_database_name(get_target_database(request))
+    if SYSTEM in (request.database, request.target_database):
+        raise InvalidRequest(detail=f"database `{SYSTEM}` belongs to the coordinators, and cannot be recovered")
+    if len(request.request_id) > REQUEST_ID_CHARACTERS:
+        raise InvalidRequest(detail=f"request_id is longer than {REQUEST_ID_CHARACTERS} characters")
+    if request.upload_id and (request.repository or request.source_cluster or request.HasField("at")):
+        raise InvalidRequest(detail="a file has one snapshot, so it takes no repository, no cluster id and no target")
+    if request.on_conflict not in OnConflict.values():
+        raise InvalidRequest(detail=f"on_conflict has the unknown value {request.on_conflict}")
+    if request.HasField("selection") and request.replace:
+        raise InvalidRequest(detail="`replace` is for a whole database. For a part, use `on_conflict`")
+    if is_whole_database(request) and request.on_conflict != ON_CONFLICT_UNSPECIFIED:
+        raise InvalidRequest(detail="`on_conflict` is for a part of a database. For a whole one, use `replace`")
+    # A newer client may mean something else, such as another time, by a field that this version does not know.
+    size = request.ByteSize()
+    request.DiscardUnknownFields()
+    if request.ByteSize() != size:
+        raise InvalidRequest(detail="the request has an unknown field: the client is newer than this coordinator")
+
+
+def _validate_undo(request: RecoverRequest) -> None:
+    undo = request.undo
+    if bool(undo.statement_ids) == bool(undo.since_ms) or (undo.until_ms and not undo.since_ms):
+        raise InvalidRequest(detail="an undo needs either statement ids, or --since and perhaps --until")
+    # Without an end, a repeated command would also undo all that the application has written meanwhile.
+    if undo.since_ms and not (undo.user or (request.database and undo.until_ms)):
+        raise InvalidRequest(detail="--since needs --user. For the statements of all users, add --database and --until")
+    if 0 < undo.until_ms < undo.since_ms:
+        raise InvalidRequest(detail="--since is later than --until")
+    if (count := len(undo.statement_ids)) > UNDO_STATEMENTS:
+        raise InvalidRequest(detail=f"the undo has {count:,} statements, and the limit is {UNDO_STATEMENTS:,}")
+    undo.ClearField("resolved")
+    for field, _ in request.ListFields():
+        if field.name in (
+            "snapshot_id",
+            "target_database",
+            "replace",
+            "selection",
+            "source_cluster",
+            "upload_id",
+            "at",
+        ):
+            raise InvalidRequest(detail=f"an undo takes no `{field.name}`")
+
+
+def _get_user_name() -> str:
+    caller = CALLER.get()
+    return "" if caller is None else caller.name
+
+
+def _may_read() -> bool:
+    caller = CALLER.get()
+    return caller is None or RIGHT_READ in caller.rights
+
+
+def _is_visible(job: RecoveryJob) -> bool:
+    caller, request = CALLER.get(), job.message.request
+    return caller is None or all(map(caller.can_use_database, (request.database, get_target_database(request))))
+
+
+def _redact(job: RecoveryJob) -> Recovery:
+    """Return a job as the caller may see it, with the text of its error."""
+    recovery = job.with_fields().message
+    if not _may_read():
+        hide_record_values(recovery)
+    if recovery.HasField("error"):
+        recovery.error.message = error_from_message(recovery.error).message()
+    return recovery

@@ -1,0 +1,486 @@
+"""The gRPC services for snapshots and their retention."""
+
+# gRPC determines the names and arguments of the handlers.
+# ruff: noqa: N802, ARG002
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+
+import msgspec
+
+from coordinator.api.restore import (
+    build_node_exclusions,
+    check_awaiting_restore,
+    check_members,
+    plan_restore,
+    restore_cluster,
+)
+from coordinator.policies.retention import SnapshotDecision
+from coordinator.repositories.access import Repositories, require_snapshot_id
+from coordinator.repositories.lineage import LineageChecker
+from coordinator.state.runs import ProgressFeed
+from coordinator.upkeep.pruner import Pruner
+from coordinator.upkeep.repository_monitor import RepositoryMonitor
+from quiesce.addresses import to_client_address
+from quiesce.client import AsyncAdmin
+from quiesce.errors import DamagedObject, InvalidRequest, LastSnapshot, QuiesceError, UnknownPolicy, UnknownSnapshot
+
+# gRPC determines the names and arguments of the handlers.
+# ruff: noqa: N802, ARG002
+from quiesce.limits import RESPONSE_BYTES
+from quiesce.records.changes import ChangePosition
+from quiesce.v1 import node_pb2, retention_pb2, snapshot_pb2, snapshot_pb2_grpc
+from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_PURGE, RIGHT_READ
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce.v1.retention_pb2_grpc import RetentionServicer
+from quiesce_core.repository import Repository, VerifyProgress, markers
+from quiesce_core.repository.protection import Protection
+from quiesce_core.repository.removal import (
+    build_min_redundancy_check,
+    pin_snapshot,
+    read_pin_reasons,
+    remove_snapshot,
+    unpin_snapshot,
+)
+from quiesce_core.repository.restore_check import check_restorable
+from quiesce_core.repository.targets import check_no_later_changes, find_snapshot
+from quiesce_core.server.access import CALLER, require_right
+from quiesce_core.server.admission import paginate
+from quiesce_core.server.calls import Context
+from quiesce_core.snapshot import Manifest
+from quiesce_core.snapshot.lineage import generate_cluster_id
+from quiesce_core.snapshot.manifest import LATEST, PolicyDocument, decode_manifest, encode_manifest
+
+SNAPSHOTS_SERVICE = snapshot_pb2.DESCRIPTOR.services_by_name["Snapshots"].full_name
+RETENTION_SERVICE = retention_pb2.DESCRIPTOR.services_by_name["Retention"].full_name
+MAX_REASON_CHARACTERS = 1_000
+# An answer names at most this many other clusters, and as many of their policies.
+MAX_LISTED_OTHERS = 100
+
+
+class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
+    """Implements `Snapshots` of snapshot.proto.
+
+    Args:
+        repositories: the repositories.
+        pruner: the retention of snapshots.
+        monitor: knows the snapshots that have disappeared, and the recovery windows.
+        lineage_checker: the decisions about snapshots of other lineages.
+        locate: returns the path of the repository that a request names.
+        clock: returns Unix milliseconds.
+        connect: opens a client to new nodes, for a restore.
+        idle_s: maximum time without progress of a node during a restore.
+    """
+
+    def __init__(
+        self,
+        *,
+        repositories: Repositories,
+        pruner: Pruner,
+        monitor: RepositoryMonitor,
+        lineage_checker: LineageChecker,
+        locate: Callable[[str], str],
+        clock: Callable[[], int],
+        connect: Callable[[list[str]], contextlib.AbstractAsyncContextManager[AsyncAdmin]],
+        idle_s: float,
+    ) -> None:
+        self._repositories = repositories
+        self._pruner = pruner
+        self._monitor = monitor
+        self._lineage_checker = lineage_checker
+        # The number of restores that run.
+        self.running_restores = 0
+        self._threads = pruner.threads
+        self._locate = locate
+        self._clock = clock
+        self._connect = connect
+        self._idle_s = idle_s
+
+    async def List(
+        self, request: snapshot_pb2.ListSnapshotsRequest, context: Context
+    ) -> snapshot_pb2.ListSnapshotsResponse:
+        """List the snapshots of a repository, oldest first. Those that are damaged or missing come before them."""
+        location = self._locate(request.repository)
+        summaries = await self._repositories.list_snapshots(location)
+        summaries = self._monitor.list_missing(location, {summary.id for summary in summaries}) + summaries
+        page_items, token = paginate(request, summaries, lambda summary: summary.id)
+        return snapshot_pb2.ListSnapshotsResponse(snapshots=page_items, next_page_token=token)
+
+    async def Get(self, request: snapshot_pb2.GetSnapshotRequest, context: Context) -> snapshot_pb2.SnapshotDetails:
+        """Return one snapshot, or the one from which a target is restored."""
+        location, snapshot_id = self._locate(request.repository), require_snapshot_id(request.snapshot_id)
+        if not request.HasField("at"):
+            details = await self._repositories.get_snapshot_details(
+                location, snapshot_id, request.source_cluster, with_window=request.with_window
+            )
+        else:
+            point = await self._repositories.resolve_target(
+                location, request.at, snapshot_id=snapshot_id, source_cluster=request.source_cluster
+            )
+            details = await self._repositories.get_snapshot_details(location, point.snapshot_id)
+            details.point.CopyFrom(point)
+        details.manifest = _hide_policy_settings(details.manifest)
+        return details
+
+    async def Verify(
+        self, request: snapshot_pb2.VerifySnapshotRequest, context: Context
+    ) -> AsyncIterator[snapshot_pb2.VerifyProgress]:
+        """Check every object of a snapshot."""
+        location, snapshot_id = self._locate(request.repository), require_snapshot_id(request.snapshot_id)
+        loop, feed, cancelled = asyncio.get_running_loop(), ProgressFeed[VerifyProgress](), asyncio.Event()
+        reported_at = 0.0
+
+        def report_progress(step: VerifyProgress) -> None:
+            # Called on the working thread after each segment. Inform the event loop four times per second at most.
+            nonlocal reported_at
+            if cancelled.is_set():
+                raise _VerifyCancelled
+            if step.pages_done == step.pages_total or loop.time() - reported_at >= 0.25:
+                reported_at = loop.time()
+                loop.call_soon_threadsafe(feed.publish, step)
+
+        verify_task = asyncio.create_task(self._repositories.verify_snapshot(location, snapshot_id, report_progress))
+        verify_task.add_done_callback(lambda _: feed.close())
+        last_step = VerifyProgress(0, 0, 0)
+        try:
+            async for last_step in feed.subscribe():
+                yield _build_verify_progress(last_step, done=False)
+            await verify_task
+            yield _build_verify_progress(last_step, done=True)
+        finally:
+            cancelled.set()
+            verify_task.cancel()
+            with contextlib.suppress(asyncio.CancelledError, Exception):
+                await verify_task
+
+    async def Restore(
+        self, request: snapshot_pb2.RestoreSnapshotRequest, context: Context
+    ) -> AsyncIterator[node_pb2.RestoreProgress]:
+        """Restore a snapshot into new nodes."""
+        location, manifest, plan = await self._plan_restore(request)
+        exclusions = build_node_exclusions(request, plan)
+        node_request = node_pb2.RestoreNodeRequest(
+            repository=self._repositories.known_repositories.add_profile(location),
+            protection=await self._repositories.read_protection(location),
+            snapshot_id=manifest.snapshot_id,
+            cluster_id=generate_cluster_id(),
+            members=request.members,
+            exclusions=exclusions,
+            with_users=plan.with_users,
+            until=request.until if request.HasField("until") else None,
+        )
+        snapshot_pin = self._repositories.pin_temporarily(
+            location, node_request.snapshot_id, f"cluster {node_request.cluster_id} is restored from it"
+        )
+        async with (
+            snapshot_pin,
+            self._connect([to_client_address(member.address) for member in request.members]) as nodes,
+        ):
+            self.running_restores += 1
+            try:
+                async with contextlib.aclosing(restore_cluster(nodes, node_request, idle_s=self._idle_s)) as progresses:  # type: ignore[type-var]
+                    async for progress in progresses:
+                        progress.plan.CopyFrom(plan)
+                        progress.point_manifest = _hide_policy_settings(progress.point_manifest)
+                        yield progress
+            finally:
+                self.running_restores -= 1
+
+    async def PlanRestore(self, request: snapshot_pb2.RestoreSnapshotRequest, context: Context) -> node_pb2.RestorePlan:
+        """Check the nodes and the snapshot of a restore, and change nothing."""
+        location, manifest, plan = await self._plan_restore(request)
+        exclusions = build_node_exclusions(request, plan)
+        until = ChangePosition.from_until(request)
+        described = await self._threads.run_with_repository(
+            location, lambda repository: check_restorable(repository, manifest, exclusions, until)
+        )
+        if described is not manifest:
+            plan.point_manifest = _hide_policy_settings(encode_manifest(described))
+        return plan
+
+    async def _plan_restore(
+        self, request: snapshot_pb2.RestoreSnapshotRequest
+    ) -> tuple[str, Manifest, node_pb2.RestorePlan]:
+        """Check that all members wait. Return the location of the repository, the snapshot, and the plan."""
+        location = self._locate(request.repository)
+        check_members(request.members)
+        # Resolve `latest` once, because every node must load the same snapshot.
+        manifest = await self._repositories.find_manifest(location, require_snapshot_id(request.snapshot_id))
+        if request.snapshot_id == LATEST and request.HasField("until"):
+            raise InvalidRequest(detail="`until` needs the id of the snapshot that Get returns for the target")
+        if request.snapshot_id == LATEST:
+            target = RecoveryTarget(end=True)
+            end = await self._repositories.resolve_target(location, target, snapshot_id=manifest.snapshot_id)
+            check_no_later_changes(manifest, end)
+        async with self._connect([to_client_address(member.address) for member in request.members]) as nodes:
+            statuses = await check_awaiting_restore(nodes, request.members)
+        return location, manifest, plan_restore(request, manifest, statuses)
+
+    async def ConfirmNewLineage(
+        self, request: snapshot_pb2.ConfirmNewLineageRequest, context: Context
+    ) -> snapshot_pb2.OtherSnapshots:
+        """Let the cluster back up although the repository has snapshots of its name from another lineage."""
+        location = self._locate(request.repository)
+        manifests, has_diverged = await self._lineage_checker.confirm_new_lineage(
+            location, self._threads, dry_run=request.dry_run
+        )
+        response = _build_other_snapshots_message(manifests)
+        response.archive_diverged = has_diverged
+        window = (await self._monitor.load_windows()).get(location)
+        response.window_short = bool(window and (window.gap or window.loss))
+        if response.window_short and not request.dry_run:
+            await self._lineage_checker.accept_window_loss(location)
+        self._monitor.wake()
+        return response
+
+    async def HandOver(
+        self, request: snapshot_pb2.HandOverSnapshotsRequest, context: Context
+    ) -> snapshot_pb2.OtherSnapshots:
+        """Let the policies of this cluster apply their rules to the snapshots of another one."""
+        location = self._locate(request.repository)
+        manifests, is_own_lineage = await self._lineage_checker.find_other_cluster_snapshots(
+            location, self._threads, request.source_cluster
+        )
+        if not is_own_lineage:
+            # This cluster never had their data, so the data can be lost completely.
+            require_right(RIGHT_PURGE)
+        if not request.dry_run:
+            await self._lineage_checker.adopt_snapshots(manifests)
+            self._monitor.wake()
+        return _build_other_snapshots_message(manifests)
+
+    async def Explain(
+        self, request: snapshot_pb2.ExplainSnapshotRequest, context: Context
+    ) -> snapshot_pb2.SnapshotExplanation:
+        """Explain why a snapshot is kept or will be removed."""
+        location, now_ms = self._locate(request.repository), self._clock()
+        manifest = await self._repositories.find_manifest(location, require_snapshot_id(request.snapshot_id))
+        decision: SnapshotDecision | None = None
+        if manifest.policy:
+            try:
+                decision = await self._pruner.explain_snapshot(manifest.policy, location, manifest)
+            except UnknownPolicy:
+                fallback_reason = f"its policy {manifest.policy} no longer exists: only an operator deletes it"
+            else:
+                fallback_reason = (
+                    f"its policy {manifest.policy} belongs to another cluster, {manifest.cluster_id}: "
+                    "see `quiesce snapshots hand-over --help`"
+                )
+                if await self._lineage_checker.is_abandoned(manifest, with_changes=True):
+                    fallback_reason = "its cluster was set back after it: only an operator deletes it"
+        else:
+            fallback_reason = "no policy created it: only an operator deletes it"
+        if decision is None:
+            pins = await self._threads.run_with_repository(
+                location, lambda repository: read_pin_reasons(repository, now_ms, manifest.snapshot_id)
+            )
+            reasons = (*(f"pinned: {reason}" for reason in pins.values()), fallback_reason)
+            decision = SnapshotDecision(manifest.snapshot_id, manifest.log_position.time_ms, keep=True, reasons=reasons)
+        return snapshot_pb2.SnapshotExplanation(decision=decision_to_message(decision), policy=manifest.policy)
+
+    async def Delete(
+        self, request: snapshot_pb2.DeleteSnapshotRequest, context: Context
+    ) -> snapshot_pb2.DeleteSnapshotResponse:
+        """Remove one snapshot. With `force`, one that has disappeared is no longer reported.
+
+        `force` needs the right `delete_unchecked` only if the deletion would be refused without it.
+        """
+        location, now_ms = self._locate(request.repository), self._clock()
+        snapshot_id = require_snapshot_id(request.snapshot_id)
+
+        def delete_checked(repository: Repository) -> bool:
+            repository.read_manifest(snapshot_id)
+            return remove_snapshot(repository, snapshot_id, build_min_redundancy_check(repository), now_ms=now_ms)
+
+        def delete_unchecked(repository: Repository) -> bool:
+            return remove_snapshot(repository, snapshot_id, lambda _: None, now_ms=now_ms)
+
+        try:
+            existed = await self._threads.run_with_repository(location, delete_checked)
+        except (LastSnapshot, DamagedObject, UnknownSnapshot):
+            # A snapshot that cannot be read, or has disappeared, may be the last one too.
+            if not request.force:
+                raise
+            require_right(RIGHT_PURGE)
+            existed = await self._threads.run_with_repository(location, delete_unchecked)
+        self._monitor.wake()
+        if not existed:
+            if not any(summary.id == request.snapshot_id for summary in self._monitor.list_missing(location, ())):
+                raise UnknownSnapshot(snapshot_id=request.snapshot_id, repository=location)
+            # If this fails, the next look finds the deletion.
+            with contextlib.suppress(QuiesceError):
+                await self._monitor.check_repository(location)
+        return snapshot_pb2.DeleteSnapshotResponse(snapshot_id=request.snapshot_id)
+
+    async def Pin(self, request: snapshot_pb2.PinSnapshotRequest, context: Context) -> snapshot_pb2.PinSnapshotResponse:
+        """Protect a snapshot from removal."""
+        if not request.reason or len(request.reason) > MAX_REASON_CHARACTERS:
+            raise InvalidRequest(detail=f"a pin needs a reason of 1 to {MAX_REASON_CHARACTERS} characters")
+        now_ms, author = self._clock(), request.by or markers.describe_process()
+        if (caller := CALLER.get()) is not None and RIGHT_COORDINATE not in caller.rights:
+            # A user cannot pin in the name of another one.
+            author = caller.name
+
+        def pin_in_repository(repository: Repository) -> str:
+            snapshot_id = find_snapshot(repository, require_snapshot_id(request.snapshot_id)).snapshot_id
+            pin_snapshot(repository, snapshot_id, request.reason, owner=author, now_ms=now_ms)
+            return snapshot_id
+
+        location = self._locate(request.repository)
+        snapshot_id = await self._threads.run_with_repository(location, pin_in_repository)
+        await self._pruner.copy_pins(location)
+        return snapshot_pb2.PinSnapshotResponse(snapshot_id=snapshot_id)
+
+    async def Unpin(
+        self, request: snapshot_pb2.UnpinSnapshotRequest, context: Context
+    ) -> snapshot_pb2.UnpinSnapshotResponse:
+        """Remove the protection of a snapshot."""
+        location = self._locate(request.repository)
+        count = await self._threads.run_with_repository(
+            location, lambda repository: unpin_snapshot(repository, require_snapshot_id(request.snapshot_id))
+        )
+        await self._pruner.copy_pins(location)
+        return snapshot_pb2.UnpinSnapshotResponse(pins=count)
+
+    async def ListRepositories(
+        self, request: snapshot_pb2.ListRepositoriesRequest, context: Context
+    ) -> snapshot_pb2.ListRepositoriesResponse:
+        """Return the protection of the repositories."""
+        statuses = await self.list_repositories(self._locate(request.repository) if request.repository else None)
+        if request.measure:
+            usable = (status for status in statuses if not status.error_reason)
+            await asyncio.gather(*map(self._repositories.add_stored_bytes, usable))
+        page_items, token = paginate(request, statuses, lambda status: status.name)
+        return snapshot_pb2.ListRepositoriesResponse(repositories=page_items, next_page_token=token)
+
+    async def list_repositories(
+        self, location: str | None = None, *, skipped: Collection[str] = ()
+    ) -> list[snapshot_pb2.RepositoryStatus]:
+        """Return the state of all repositories, or of those at one address, except the `skipped` names.
+
+        Raises:
+            QuiesceError: the cluster does not answer.
+        """
+        known_repositories = self._repositories.known_repositories
+        await known_repositories.load()
+        routes = await self._pruner.list_copy_routes()
+        statuses = (
+            self._repositories.get_status(name, address, [source for source, target in routes if target == address])
+            for name, address in known_repositories.configured.items()
+            if location in (None, address) and name not in skipped
+        )
+        return await asyncio.gather(*statuses)
+
+    async def AcceptRepository(
+        self, request: snapshot_pb2.AcceptRepositoryRequest, context: Context
+    ) -> snapshot_pb2.RepositoryStatus:
+        """Make the cluster remember the repository that is at an address now."""
+        if not request.id:
+            raise InvalidRequest(detail="the id of the repository is missing; ListRepositories returns it")
+        location = self._locate(request.repository)
+        await self._repositories.accept_repository(
+            location, Protection(request.id, request.encrypted, request.lock_days)
+        )
+        return await self._repositories.get_status(request.repository, location)
+
+
+def _build_other_snapshots_message(manifests: Sequence[Manifest]) -> snapshot_pb2.OtherSnapshots:
+    return snapshot_pb2.OtherSnapshots(
+        count=len(manifests),
+        cluster_ids=sorted({manifest.cluster_id for manifest in manifests})[:MAX_LISTED_OTHERS],
+        newest_snapshot_id=manifests[-1].snapshot_id if manifests else "",
+        policies=sorted({manifest.policy for manifest in manifests} - {""})[:MAX_LISTED_OTHERS],
+    )
+
+
+class _VerifyCancelled(Exception):
+    pass
+
+
+def _build_verify_progress(step: VerifyProgress, *, done: bool) -> snapshot_pb2.VerifyProgress:
+    return snapshot_pb2.VerifyProgress(
+        pages_total=step.pages_total, pages_done=step.pages_done, bytes_read=step.bytes_read, done=done
+    )
+
+
+class RetentionService(RetentionServicer):
+    """Implements `Retention` of retention.proto. `locate` returns the path of the repository that a request names."""
+
+    def __init__(self, *, pruner: Pruner, locate: Callable[[str], str]) -> None:
+        self._pruner = pruner
+        self._locate = locate
+
+    async def Plan(
+        self, request: retention_pb2.PlanRetentionRequest, context: Context
+    ) -> retention_pb2.PlanRetentionResponse:
+        """Return what the rules of a policy would do."""
+        decisions = await self._pruner.plan_retention(request.policy, after_next_run=request.after_next_run)
+        page_items, token = paginate(
+            request,
+            map(decision_to_message, decisions),
+            lambda decision: f"{decision.repository}/{decision.snapshot_id}",
+        )
+        return retention_pb2.PlanRetentionResponse(decisions=page_items, next_page_token=token)
+
+    async def Apply(
+        self, request: retention_pb2.ApplyRetentionRequest, context: Context
+    ) -> retention_pb2.ApplyRetentionResponse:
+        """Remove the snapshots that no rule of a policy keeps."""
+        result = await self._pruner.apply_retention(request.policy)
+        response = retention_pb2.ApplyRetentionResponse(
+            decisions=map(decision_to_message, result.decisions),
+            removed=result.removed,
+            removed_change_files=result.removed_change_files,
+            refused=[
+                retention_pb2.RefusedRemoval(snapshot_id=snapshot_id, reason=reason)
+                for snapshot_id, reason in result.refused.items()
+            ],
+        )
+        # The snapshots are deleted, so the call must not fail.
+        for field_name in ("decisions", "refused", "removed"):
+            if response.ByteSize() > RESPONSE_BYTES:
+                response.ClearField(field_name)
+        return response
+
+    async def Collect(
+        self, request: retention_pb2.CollectGarbageRequest, context: Context
+    ) -> retention_pb2.CollectGarbageResponse:
+        """Remove objects that no snapshot needs."""
+        grace_ms = request.grace_ms if request.HasField("grace_ms") else None
+        if grace_ms is not None and grace_ms < self._pruner.grace_ms and not request.dry_run:
+            # With a shorter grace period, callers could delete files that a running backup or restore still needs.
+            require_right(RIGHT_PURGE)
+        result = await self._pruner.collect_garbage(
+            self._locate(request.repository), grace_ms=grace_ms, dry_run=request.dry_run
+        )
+        return retention_pb2.CollectGarbageResponse(
+            removed=len(result.removed),
+            removed_bytes=result.removed_bytes,
+            waiting=result.waiting,
+            waiting_bytes=result.waiting_bytes,
+            superseded=result.superseded,
+        )
+
+
+def decision_to_message(decision: SnapshotDecision) -> retention_pb2.RetentionDecision:
+    """Return the protocol message for a decision."""
+    return retention_pb2.RetentionDecision(
+        snapshot_id=decision.snapshot_id,
+        at_ms=decision.at_ms,
+        keep=decision.keep,
+        reasons=decision.reasons,
+        repository=decision.repository,
+    )
+
+
+def _hide_policy_settings(encoded_manifest: bytes) -> bytes:
+    """Return a manifest as the caller may see it. The assertions of its policies may quote records of any database."""
+    caller = CALLER.get()
+    if not encoded_manifest or caller is None or (RIGHT_READ in caller.rights and not caller.databases):
+        return encoded_manifest
+    manifest = decode_manifest(encoded_manifest)
+    policies = manifest.policies and [PolicyDocument(policy.name, "{}") for policy in manifest.policies]
+    return encode_manifest(msgspec.structs.replace(manifest, policies=policies))

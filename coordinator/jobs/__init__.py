@@ -1,0 +1,1 @@
+"""Backups, recoveries and drills: work that has a document, and outlives its caller and its coordinator."""

@@ -1,0 +1,134 @@
+"""Measures what a backup costs clients: the latencies of their calls before it, and each second while it runs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import dataclass, field, replace
+
+import structlog
+
+from coordinator.jobs.backup.model import CallLatency, ClientImpact, ClientLatency, LatencyPoint
+from quiesce.client import AsyncAdmin
+from quiesce.errors import QuiesceError
+from quiesce.text import clock_ms
+from quiesce_core.server.measurements import Latencies
+
+log = structlog.get_logger()
+
+# Time between two samples.
+PERIOD_S = 1.0
+REQUEST_TIMEOUT_S = 0.8
+# An even number. A job is stored with its points, and a chart needs no more.
+TIMELINE_POINTS = 120
+
+
+class LatencyTimeline:
+    """The p99 latencies over time. With too many points, two neighbours become one with the higher latencies."""
+
+    def __init__(self) -> None:
+        self.points: list[LatencyPoint] = []
+        # The number of samples that a point has, and that the last point has.
+        self._samples_per_point, self._last_point_samples = 1, 1
+
+    def add_sample(self, at_ms: int, reads: Latencies, writes: Latencies) -> None:
+        """Add a sample."""
+        point = LatencyPoint(at_ms, reads.compute_quantile_us(0.99), writes.compute_quantile_us(0.99))
+        if self._last_point_samples < self._samples_per_point:
+            self.points[-1] = self.points[-1].merge(point)
+            self._last_point_samples += 1
+            return
+        if len(self.points) == TIMELINE_POINTS:
+            self.points = [
+                earlier.merge(later) for earlier, later in zip(self.points[::2], self.points[1::2], strict=True)
+            ]
+            self._samples_per_point *= 2
+        self.points.append(point)
+        self._last_point_samples = 1
+
+
+@dataclass(frozen=True, slots=True)
+class ObservedLatency:
+    """The latencies of client calls on all nodes, over `seconds`."""
+
+    seconds: int = 0
+    reads: Latencies = field(default_factory=Latencies)
+    writes: Latencies = field(default_factory=Latencies)
+
+    def __add__(self, later: ObservedLatency) -> ObservedLatency:
+        return ObservedLatency(self.seconds + later.seconds, self.reads + later.reads, self.writes + later.writes)
+
+    @property
+    def summary(self) -> ClientLatency | None:
+        """The summary, or None if no node has reported a complete second."""
+        if not self.seconds:
+            return None
+        return ClientLatency(
+            self.seconds, CallLatency.from_histogram(self.reads), CallLatency.from_histogram(self.writes)
+        )
+
+
+class LatencyMonitor:
+    """Asks nodes for their latencies repeatedly, and counts each second of each node once."""
+
+    def __init__(self, nodes: AsyncAdmin, members: Sequence[int]) -> None:
+        self._nodes = nodes
+        self._since = dict.fromkeys(members, 0)
+
+    async def poll_latencies(self) -> ObservedLatency:
+        """Return the latencies since the previous poll; 0 seconds if no node answers. Takes one second at most.
+
+        The first poll covers the last ten seconds.
+        """
+        reports = await asyncio.gather(*map(self._fetch_node_latency, self._since))
+        # The nodes report the same period, so their seconds do not add up.
+        seconds = max((report.seconds for report in reports), default=0)
+        return replace(sum(reports, ObservedLatency()), seconds=seconds)
+
+    async def _fetch_node_latency(self, node: int) -> ObservedLatency:
+        try:
+            response = await self._nodes.get_client_latency(node, since=self._since[node], timeout_s=REQUEST_TIMEOUT_S)
+            reads, writes = Latencies.from_proto(response.reads), Latencies.from_proto(response.writes)
+        except QuiesceError:
+            # The next poll asks for the same seconds again.
+            return ObservedLatency()
+        except Exception as error:  # noqa: BLE001 — a backup must not fail because of a measurement
+            # Without a traceback, because the error may return every second.
+            log.warning("a node does not report the latency of clients", node=node, error=repr(error))
+            return ObservedLatency()
+        self._since[node] = response.second
+        return ObservedLatency(response.seconds, reads, writes)
+
+
+class ImpactTracker:
+    """Adds up the latencies since the previous poll of `monitor`. `before` has those before the backup, if known."""
+
+    def __init__(self, monitor: LatencyMonitor, before: ClientLatency | None) -> None:
+        self._monitor = monitor
+        self._before = before
+        self._during = ObservedLatency()
+        self._timeline = LatencyTimeline()
+
+    @property
+    def impact(self) -> ClientImpact:
+        """The impact on clients so far."""
+        return ClientImpact(self._before, self._during.summary, tuple(self._timeline.points))
+
+    @contextlib.asynccontextmanager
+    async def measure(self, on_impact: Callable[[ClientImpact], None]) -> AsyncIterator[None]:
+        """Poll the nodes while the block runs, and call `on_impact` after each sample."""
+        task = asyncio.create_task(self._collect_samples(on_impact))
+        try:
+            yield
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+
+    async def _collect_samples(self, on_impact: Callable[[ClientImpact], None]) -> None:
+        while True:
+            if (observed := await self._monitor.poll_latencies()).seconds:
+                self._during += observed
+                self._timeline.add_sample(clock_ms(), observed.reads, observed.writes)
+                on_impact(self.impact)
+            await asyncio.sleep(PERIOD_S)

@@ -1,0 +1,72 @@
+"""The child process that checks the assertions of a drill, with limited memory. SQL never runs in a daemon.
+
+It reads an `AssertionTask` from standard input, and writes one line of JSON for each assertion: why it has failed, or
+an empty text.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from coordinator.jobs.drill.assertions import DrillAssertion
+from quiesce.client import Client
+from quiesce.errors import QuiesceError
+from quiesce.limits import ASSERTION_MEMORY_BYTES, ASSERTION_S
+from quiesce.text import format_size
+from quiesce_core.daemon.child_process import limit_own_memory
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
+
+if TYPE_CHECKING:
+    from quiesce.sql.rows import Row
+
+
+class AssertionTask(msgspec.Struct, frozen=True):
+    """The input of the child process. `address` is that of the temporary node."""
+
+    address: str
+    assertions: Sequence[DrillAssertion]
+
+
+def _judge_rows(rows: Iterable[Row]) -> str:
+    problem = "it returns no row"
+    for row in rows:
+        values = [value for _, value in row.items()]
+        if not values or not all(isinstance(value, bool) for value in values):
+            return "it returns other values than true and false. An example is `SELECT count(*) > 0 FROM V`"
+        if not all(values):
+            return "it is false"
+        problem = ""
+    return problem
+
+
+def check_assertion(client: Client, assertion: DrillAssertion) -> str:
+    """Return why an assertion fails, or an empty string. The text has no values of records."""
+    try:
+        with contextlib.closing(client.query(assertion.database, assertion.query)) as rows:  # type: ignore[type-var]
+            return _judge_rows(rows)
+    except MemoryError:
+        return f"it needs more than {format_size(ASSERTION_MEMORY_BYTES)} of memory"
+    except QuiesceError as error:
+        # Users without the right `read` see the result, and the message of an error can quote records.
+        return f"it fails with {type(error).__name__}. To see the whole error, run it in a console on the snapshot"
+
+
+def main() -> None:
+    """Check the assertions on standard input."""
+    limit_own_memory(ASSERTION_MEMORY_BYTES)
+    task = msgspec.json.decode(sys.stdin.buffer.read(), type=AssertionTask)
+    # Lines of the log must not get between the results.
+    results, sys.stdout = sys.stdout.buffer, sys.stderr
+    with Client([task.address], timeout_s=ASSERTION_S, **get_daemon_credentials()) as client:
+        for assertion in task.assertions:
+            results.write(msgspec.json.encode(check_assertion(client, assertion)) + b"\n")
+            results.flush()
+
+
+if __name__ == "__main__":
+    main()

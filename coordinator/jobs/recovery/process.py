@@ -1,0 +1,223 @@
+"""Runs one attempt of a recovery, or one dry run, in a child process that is bounded in memory and time."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import signal
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from pathlib import Path
+
+import msgspec
+import structlog
+
+from coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
+from coordinator.jobs.recovery.uploads import SnapshotUploads
+from coordinator.repositories.access import Repositories
+from coordinator.repositories.lineage import LineageChecker
+from coordinator.repositories.statements import StatementSearch
+from coordinator.state.spool import Spool
+from quiesce.errors import PartOfOtherDatabase, RecoveryInterrupted, RecoveryTooLarge, SeveralClusters
+from quiesce.limits import RECOVERIES, RECOVERY_S
+from quiesce.records import RID
+from quiesce.text import format_duration
+from quiesce.v1.recovery_pb2 import RECOVERY_STATE_UNSPECIFIED, RecoverRequest, Recovery, RecoveryEvent
+from quiesce_core.base.failpoints import get_failpoint_environment
+from quiesce_core.daemon.child_process import ChildCommand, describe_exit_code
+from quiesce_core.repository.protection import Protection
+from quiesce_core.server.daemon_certificate import ON_BEHALF_OF_VARIABLE
+from quiesce_core.server.shares import AdmissionController
+from quiesce_core.snapshot.lineage import Lineage
+from quiesce_core.snapshot.manifest import LATEST, Manifest
+
+log = structlog.get_logger("recovery")
+
+# One for each job and each dry run, also if one caller has started them all.
+_MAX_DIRECTORIES = 2 * RECOVERIES + 2
+_MAX_UPLOADS = 6
+# A short `stall_timeout` is meant for repositories. On a busy machine, the start of Python may take longer.
+_MIN_START_TIMEOUT_S = 120.0
+
+
+class RecoveryProcesses:
+    """Finds the snapshots of recoveries, and starts their processes.
+
+    Args:
+        cluster: the addresses of the nodes.
+        repositories: the repositories.
+        lineage_checker: knows which snapshots are no earlier states of the cluster.
+        statements: finds the statement of an undo.
+        locate: returns the address of the repository that a request names.
+        directory: gets a directory for each process, and the uploaded files.
+        max_bytes: the maximum size of all uploaded files.
+        stall_s: the maximum time without progress.
+    """
+
+    def __init__(
+        self,
+        *,
+        cluster: Sequence[str],
+        repositories: Repositories,
+        lineage_checker: LineageChecker,
+        statements: StatementSearch,
+        locate: Callable[[str], str],
+        directory: Path,
+        admission: AdmissionController,
+        max_bytes: int,
+        stall_s: float,
+    ) -> None:
+        self._cluster = list(cluster)
+        self._repositories = repositories
+        self._lineage_checker = lineage_checker
+        self._statements = statements
+        self._locate = locate
+        self._spool = Spool(
+            directory / "processes", admission, "recovery", max_bytes=0, max_directories=_MAX_DIRECTORIES
+        )
+        self.uploads = SnapshotUploads(
+            Spool(directory / "uploads", admission, "upload", max_bytes=max_bytes, max_directories=_MAX_UPLOADS)
+        )
+        self.stall_s = stall_s
+
+    async def choose_snapshot(self, request: RecoverRequest, lineage: Lineage, user: str) -> None:
+        """Put the id of its snapshot into a request. `latest` means this cluster, if the repository has its snapshots.
+
+        A request with a target or an undo also gets `point`, so that all attempts recover the same state.
+
+        Raises:
+            OutsideRecoveryWindow: the archive does not have the target.
+            UnknownRepository, UnknownSnapshot, SeveralClusters, UploadGone: there is nothing to recover.
+            PartOfOtherDatabase: the request is for a part, and the cluster was set back to before the snapshot.
+        """
+        request.ClearField("point")
+        if request.upload_id:
+            # Only the child process reads a file, because it may be hostile.
+            self.uploads.find_source(request.upload_id, user)
+            return
+        location, snapshot_id = self._locate(request.repository), request.snapshot_id or LATEST
+        if request.HasField("undo"):
+            await self._statements.resolve_undo(location, request)
+            return
+        if request.HasField("at"):
+            point = await self._statements.resolve_target(
+                location,
+                request.at,
+                snapshot_id=snapshot_id,
+                source_cluster=request.source_cluster,
+                lineage=lineage,
+                database=request.database,
+            )
+            request.point.CopyFrom(point)
+            manifest = await self._repositories.find_manifest(location, point.snapshot_id)
+        elif snapshot_id == LATEST and not request.source_cluster:
+            manifest = await self._repositories.find_manifest(location, LATEST, lineage=lineage)
+            if manifest.cluster_id != lineage.cluster_id and not request.HasField("selection"):
+                manifest = await self._choose_latest_of_ancestor(location, lineage, manifest)
+        else:
+            manifest = await self._repositories.find_manifest(location, snapshot_id, request.source_cluster)
+        if request.HasField("selection") and await self._lineage_checker.is_abandoned(
+            manifest, with_changes=request.HasField("at")
+        ):
+            detail = "the cluster was set back to a state before the snapshot"
+            raise PartOfOtherDatabase(database=request.database, detail=detail)
+        request.snapshot_id = manifest.snapshot_id
+
+    async def _choose_latest_of_ancestor(self, location: str, lineage: Lineage, restored: Manifest) -> Manifest:
+        """Return what `latest` means if this cluster comes from `restored`, and its source may have continued since."""
+        source_name = restored.cluster_name
+        newest = await self._repositories.find_manifest(location, LATEST, source_name)
+        # A copy, such as staging, wants the newest data. But a cluster may have been restored to get rid of them.
+        if newest.snapshot_id != restored.snapshot_id and source_name == lineage.name:
+            choices = (
+                f"snapshot {restored.snapshot_id} (the last before the restore of this cluster), "
+                f"or snapshot {newest.snapshot_id} (the newest of the old cluster)"
+            )
+            raise SeveralClusters(repository=location, clusters=choices)
+        return newest
+
+    async def run(
+        self, recovery: Recovery, document: RID | None, stop: asyncio.Event
+    ) -> AsyncGenerator[RecoveryEvent, None]:
+        """Run a process, and yield its events. The last one has a final state. The process is dead afterwards.
+
+        Args:
+            recovery: the state of the job or the dry run.
+            document: the record of the job. None: a dry run.
+            stop: kills the process. The events that it has written until then still arrive.
+
+        Raises:
+            RecoveryInterrupted: the process has ended without a result, or has made no progress.
+            RecoveryTooLarge: it has run for too long.
+            QuiesceError: the snapshot cannot be pinned, or the directory cannot be created.
+        """
+        async with self._hold_source(recovery) as source:
+            with self._spool.allocate_directory() as directory:
+                task = RecoveryTask(self._cluster, source, recovery.SerializeToString(), document)
+                child = await _start_child(task, directory.path, recovery.user)
+                stopper = asyncio.create_task(_kill_when_set(child, stop))
+                try:
+                    async for event in self._read_events(child):
+                        yield event
+                finally:
+                    stopper.cancel()
+                    with contextlib.suppress(TimeoutError):
+                        await child.kill()
+
+    @contextlib.asynccontextmanager
+    async def _hold_source(self, recovery: Recovery) -> AsyncIterator[RecoverySource]:
+        """Keep the snapshot from being deleted while the block runs."""
+        request = recovery.request
+        if request.upload_id:
+            yield self.uploads.find_source(request.upload_id, recovery.user)
+            return
+        location = self._locate(request.repository)
+        if request.HasField("undo") and recovery.attempts > 1:
+            # Only the archive tells the writes of the earlier attempts from conflicts.
+            await self._statements.wait_after_takeover(location)
+        protection = Protection.from_message(await self._repositories.read_protection(location))
+        reason = f"recovery {recovery.id} reads it" if recovery.id else "the dry run of a recovery reads it"
+        async with self._repositories.pin_temporarily(location, request.snapshot_id, reason):
+            yield RecoverySource(self._repositories.known_repositories.add_profile(location), protection)
+
+    async def _read_events(self, child: ChildCommand) -> AsyncIterator[RecoveryEvent]:
+        lines, deadline_s = child.read_lines(), time.monotonic() + RECOVERY_S
+        timeout_s = max(self.stall_s, _MIN_START_TIMEOUT_S)
+        while time.monotonic() < deadline_s:
+            try:
+                async with asyncio.timeout(timeout_s):
+                    line = await anext(lines, b"")
+                    # A killed process may leave half a line.
+                    if not line.endswith(b"\n"):
+                        ending = describe_exit_code(await child.wait())
+                        log.warning("the process of a recovery has ended", how=ending, log=child.read_last_log_line())
+                        raise RecoveryInterrupted(detail=f"its process {ending}")
+            except TimeoutError:
+                raise RecoveryInterrupted(detail=f"it made no progress for {format_duration(timeout_s)}") from None
+            event, timeout_s = RecoveryEvent.FromString(base64.b64decode(line)), self.stall_s
+            yield event
+            if event.recovery.state != RECOVERY_STATE_UNSPECIFIED:
+                return
+        raise RecoveryTooLarge(limit=format_duration(RECOVERY_S))
+
+
+async def _start_child(task: RecoveryTask, directory: Path, user: str) -> ChildCommand:
+    try:
+        return await ChildCommand.start(
+            [],
+            module=__package__,
+            directory=directory,
+            log_path=directory / "log",
+            capture_stdout=True,
+            # Other users can read the arguments of a process, and the task may have a passphrase.
+            stdin=msgspec.json.encode(task),
+            variables={"GRPC_ENABLE_FORK_SUPPORT": "0", ON_BEHALF_OF_VARIABLE: user, **get_failpoint_environment()},
+        )
+    except OSError as error:
+        raise RecoveryInterrupted(detail=f"no process could be started: {error}") from error
+
+
+async def _kill_when_set(child: ChildCommand, stop: asyncio.Event) -> None:
+    await stop.wait()
+    child.send_signal(signal.SIGKILL)

@@ -1,1 +1,0 @@
-"""Reports the state of backups: metrics, webhook, heartbeats, and missing snapshots. It never changes a repository."""

@@ -1,0 +1,183 @@
+"""Searches the archive of this cluster for `quiesce history` and `quiesce undo`.
+
+A user asks right after a mistake, when the archive is seconds behind. So each search first waits until the archive has
+all writes that were confirmed before the call (neondatabase/neon#2579).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+import time
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from coordinator.repositories.access import RepositoryThreads
+from coordinator.repositories.lineage import LineageChecker
+from coordinator.state.change_log import fetch_change_log
+from quiesce.client import AsyncClient
+from quiesce.errors import (
+    ArchiveBehind,
+    ArchiveDiverged,
+    ChangeLogOff,
+    HistoryTimeout,
+    NoArchive,
+    OutsideRecoveryWindow,
+    QuiesceError,
+    RecoveryTooLarge,
+    StatementRunning,
+)
+from quiesce.limits import ARCHIVE_WAIT_S, RECOVERY_S, SNAPSHOT_READ_S
+from quiesce.records.changes import ChangePosition, format_statement_id
+from quiesce.text import clock_ms, format_duration, format_time
+from quiesce.v1.change_pb2 import ChangeLogStatus
+from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, StatementSummary
+from quiesce.v1.recovery_pb2 import RecoverRequest
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
+from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
+from quiesce_core.recovery.history import read_history
+from quiesce_core.recovery.undo_selection import resolve_undo
+from quiesce_core.repository.archive import Archive
+from quiesce_core.repository.targets import resolve_target
+from quiesce_core.server.access import CALLER
+
+Result = TypeVar("Result")
+_POLL_S = 0.25
+_ARCHIVER_START_S = 105
+# Nothing marks the last write of a statement. One that has not written for this long counts as ended.
+_QUIET_S = 2.0
+# With the wait for the archive, this is below the time of a call. So the caller gets the error that helps.
+_HISTORY_S = SNAPSHOT_READ_S - ARCHIVE_WAIT_S - 5
+
+
+class StatementSearch:
+    """Finds statements and times in the archive of the running cluster. Searches raise ChangeLogOff and NoArchive."""
+
+    def __init__(self, client: AsyncClient, threads: RepositoryThreads, lineage_checker: LineageChecker) -> None:
+        self._client = client
+        self._threads = threads
+        self._lineage_checker = lineage_checker
+
+    async def resolve_target(self, location: str, target: RecoveryTarget, **options: Any) -> ResolvedTarget:
+        """Return what `targets.resolve_target` does, also for a target that the archive has not reached yet."""
+
+        async def resolve(live_log: tuple[str, ChangeLogStatus] | None) -> ResolvedTarget:
+            return await self._threads.run_with_repository(
+                location, lambda repository: resolve_target(repository, target, live_log=live_log, **options)
+            )
+
+        try:
+            return await resolve(None)
+        except OutsideRecoveryWindow:
+            if target.before_statement or 0 < target.time_ms <= clock_ms() + CLOCK_TOLERANCE_MS:
+                with contextlib.suppress(ChangeLogOff, NoArchive, ArchiveBehind, ArchiveDiverged):
+                    timeline_id = await self._lineage_checker.check_archive(location, self._threads)
+                    await self._wait_for_log_time(target.time_ms)
+                    return await resolve(
+                        (timeline_id, await self._wait_for_archive(location, timeline_id, target.time_ms))
+                    )
+            raise
+
+    async def _wait_for_log_time(self, time_ms: int) -> None:
+        """Wait until no more changes can get this time. The time of an idle log advances every two seconds."""
+        deadline_s = time.monotonic() + ARCHIVE_WAIT_S
+        while (await self._fetch_change_log()).time_ms <= time_ms and time.monotonic() < deadline_s:  # noqa: ASYNC110 — it asks the nodes
+            await asyncio.sleep(_POLL_S)
+
+    async def read_history(self, location: str, request: GetHistoryRequest) -> GetHistoryResponse:
+        """Answer a request. If the archive stays behind, the answer has a warning. Raises HistoryTimeout."""
+        warnings, timeline_id = [], await self._lineage_checker.fetch_timeline_id()
+        try:
+            await self._wait_for_archive(location, timeline_id, request.until_ms)
+        except ArchiveBehind as error:
+            warnings.append(error.message())
+        timeout = HistoryTimeout(seconds=_HISTORY_S)
+        response = await self._search(
+            location, timeline_id, lambda archive: read_history(archive, request, _HISTORY_S / 2), _HISTORY_S, timeout
+        )
+        response.warnings.extend(warnings)
+        return response
+
+    async def resolve_undo(self, location: str, request: RecoverRequest) -> None:
+        """Put the statements, their database and the recovery point before them into a request.
+
+        Raises:
+            ArchiveBehind: the archive may lack a part of a statement, or later writes.
+            StatementRunning: a statement still writes.
+            QuiesceError: the errors of `resolve_undo`. Statements in databases of other users are unknown.
+        """
+        timeline_id = await self._lineage_checker.check_archive(location, self._threads)
+        now_ms = (await self._wait_for_archive(location, timeline_id)).time_ms
+        total = await self._find_statements(location, timeline_id, request)
+        if now_ms - total.last_ms < _QUIET_S * 1000:
+            last = ChangePosition.from_message(total.last)
+            await asyncio.sleep(_QUIET_S)
+            await self._wait_for_archive(location, timeline_id)
+            if ChangePosition.from_message((await self._find_statements(location, timeline_id, request)).last) != last:
+                raise StatementRunning(statement=format_statement_id(request.undo.resolved.ids[-1]))
+
+    async def wait_after_takeover(self, location: str) -> None:
+        """Wait until the archive has all writes so far, although its archiver starts again. Raises ArchiveBehind."""
+        await self._wait_for_archive(
+            location, await self._lineage_checker.fetch_timeline_id(), extra_s=_ARCHIVER_START_S
+        )
+
+    async def _find_statements(self, location: str, timeline_id: str, request: RecoverRequest) -> StatementSummary:
+        caller = CALLER.get()
+
+        def is_allowed(database: str) -> bool:
+            return caller is None or caller.can_use_database(database)
+
+        timeout = RecoveryTooLarge(limit=format_duration(RECOVERY_S))
+        await self._search(
+            location, timeline_id, lambda archive: resolve_undo(archive, request, is_allowed), RECOVERY_S, timeout
+        )
+        return request.undo.resolved.total
+
+    async def _wait_for_archive(
+        self, location: str, timeline_id: str, until_ms: int = 0, *, extra_s: float = 0
+    ) -> ChangeLogStatus:
+        """Wait until the archive has the cluster's last change, or is past `until_ms`. Return the change log."""
+        wait_s = ARCHIVE_WAIT_S + extra_s
+        change_log, deadline_s = await self._fetch_change_log(), time.monotonic() + wait_s
+        last = ChangePosition.from_message(change_log.last)
+        while True:
+            end = await self._threads.run_with_repository(
+                location, lambda repository: Archive(repository, timeline_id).read_end()
+            )
+            if end is None:
+                raise NoArchive(repository=location)
+            if end.position >= last or 0 < until_ms < end.time_ms:
+                return change_log
+            if time.monotonic() > deadline_s:
+                raise ArchiveBehind(repository=location, time=format_time(end.time_ms), seconds=wait_s)
+            await asyncio.sleep(_POLL_S)
+
+    async def _fetch_change_log(self) -> ChangeLogStatus:
+        change_log = await fetch_change_log(self._client)
+        if not change_log.enabled:
+            raise ChangeLogOff
+        return change_log
+
+    async def _search(
+        self,
+        location: str,
+        timeline_id: str,
+        search: Callable[[Archive], Result],
+        timeout_s: float,
+        timeout: QuiesceError,
+    ) -> Result:
+        """Run a search in a thread. It stops at its next file after the deadline, or after the caller has gone."""
+        deadline_s, is_abandoned = time.monotonic() + timeout_s, threading.Event()
+
+        def check_deadline() -> None:
+            if is_abandoned.is_set() or time.monotonic() > deadline_s:
+                raise timeout
+
+        try:
+            return await self._threads.run_with_repository(
+                location, lambda repository: search(Archive(repository, timeline_id, on_read=check_deadline))
+            )
+        finally:
+            is_abandoned.set()

@@ -1,1 +1,0 @@
-"""Published snapshots: their gRPC services, and their copies in other repositories."""
