@@ -16,7 +16,8 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
 import quiesce.v1
-from coordinator.backup import pacing, transitions
+from coordinator.backup import impact as impact_module
+from coordinator.backup import transitions
 from coordinator.orientdb.service import CHUNK_BYTES
 from coordinator.schedule import policies, service
 from coordinator.snapshots.service import MAX_LISTED_OTHERS
@@ -56,7 +57,7 @@ LIMITS = {
     "ApplyRetentionResponse.refused": 0,
     "ApplyRetentionResponse.removed": 0,
     "BackupPreview.candidates": NODES,
-    "ClientImpact.timeline": pacing.TIMELINE_POINTS,
+    "ClientImpact.timeline": impact_module.TIMELINE_POINTS,
     "NextRun.policy": 64,
     "ResolvedTarget.warnings": 6,
     # It names at most 1,000 databases and 1,000 indexes.

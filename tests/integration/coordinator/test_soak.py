@@ -19,8 +19,8 @@ from pathlib import Path
 import pytest
 import structlog
 
+from coordinator.backup import impact as impact_module
 from coordinator.backup import jobs as jobs_module
-from coordinator.backup import pacing
 from coordinator.backup.jobs import BackupJobManager
 from coordinator.backup.model import ClockReading, JobTimeouts
 from coordinator.repositories.access import Repositories
@@ -196,7 +196,7 @@ def quickly(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(scheduler_module, "MAX_PAUSE_S", 1_800.0)
     monkeypatch.setattr(scheduler_module, "RETRY_PAUSE_S", 600.0)
     # A second in the product: as with renewals, a week of them would take most of the time.
-    monkeypatch.setattr(pacing, "PERIOD_S", 600.0)
+    monkeypatch.setattr(impact_module, "PERIOD_S", 600.0)
     logs = structlog.get_config()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     yield

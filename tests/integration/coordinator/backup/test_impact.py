@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from coordinator.backup import effects as h
-from coordinator.backup import pacing
+from coordinator.backup import impact as impact_module
 from coordinator.backup.impact import (
     TIMELINE_POINTS,
     ImpactTracker,
@@ -46,7 +46,7 @@ QUICK, SLOW = 1_000, 200_000
 
 @pytest.fixture(autouse=True)
 def _quickly(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pacing, "PERIOD_S", 0.01)
+    monkeypatch.setattr(impact_module, "PERIOD_S", 0.01)
 
 
 class LoadedCluster(BackupCluster):
