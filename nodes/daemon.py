@@ -19,8 +19,19 @@ from typing import Any
 import structlog
 from prometheus_client import Metric
 
+from nodes.api.audit import AuditService
+from nodes.api.changes import ChangeLogTrimmer, ChangesService
+from nodes.api.databases import DatabasesService, run_index_builds
+from nodes.api.node import NodeService, build_node_metrics
+from nodes.api.records import RecordsService
+from nodes.api.users import UsersService
+from nodes.api.views import READ_THREADS, ReadScheduler
 from nodes.config import NodeConfig
 from nodes.data_directory import DataDirectory, NodeIdentity, read_bootstrap_record, read_identity
+from nodes.disk.ballast import Ballast, free_space_for_start, wait_for_free_space
+from nodes.disk.compactor import Compactor
+from nodes.disk.free_space import FreeSpaceMonitor
+from nodes.disk.watermark import Watermark
 from nodes.levels import LEVEL
 from nodes.membership.addresses import AddressReconciler
 from nodes.membership.bootstrap import (
@@ -30,22 +41,16 @@ from nodes.membership.bootstrap import (
     create_initial_member,
 )
 from nodes.membership.join import become_voter, check_join_config, is_voter, join_cluster
+from nodes.membership.members import ClusterMembers
 from nodes.raft import Consensus, ConsensusOptions
 from nodes.raft.disk import mark_rollback_and_exit
 from nodes.raft.options import HOLD_BYTES
 from nodes.raft.transport import PeerServer, check_own_certificate
 from nodes.restore_mode import needs_restore, serve_until_restored
 from nodes.scrub.scheduler import Scrubber
-from nodes.service.audit import AuditService
-from nodes.service.ballast import Ballast, free_space_for_start, wait_for_free_space
-from nodes.service.changes import ChangeLogTrimmer, ChangesService
-from nodes.service.compactor import Compactor
-from nodes.service.databases import DatabasesService, run_index_builds
-from nodes.service.free_space import FreeSpaceMonitor
-from nodes.service.members import ClusterMembers
-from nodes.service.node import NodeService, build_node_metrics
-from nodes.service.records import RecordsService
-from nodes.service.requests import (
+from nodes.serving.control import ServingControl
+from nodes.serving.gate import GateState, ServingGate
+from nodes.serving.requests import (
     CLIENT_SERVICES,
     NODE,
     RECORDS,
@@ -55,16 +60,11 @@ from nodes.service.requests import (
     UserTokens,
     ViewProvider,
 )
-from nodes.service.serving import GateState, ServingGate
-from nodes.service.serving_control import ServingControl
-from nodes.service.snapshots import SnapshotRunner, VerificationWorker
-from nodes.service.users import UsersService
-from nodes.service.views import READ_THREADS, ReadScheduler
-from nodes.service.watermark import Watermark
 from nodes.state import ReplicatedState
 from nodes.state.leases import LeaseId
 from nodes.store.engine import FULL_WORKSPACE_BYTES
 from nodes.store.store import StoreFileSystem
+from nodes.worker.runner import SnapshotRunner, VerificationWorker
 from quiesce import __version__
 from quiesce.addresses import format_members, to_client_address, to_internal_address
 from quiesce.client import AsyncClient

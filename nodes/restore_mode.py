@@ -19,9 +19,9 @@ from nodes.config import NodeConfig
 from nodes.data_directory import DataDirectory, NodeIdentity, require_identity
 from nodes.levels import LEVEL
 from nodes.membership.addresses import resolve_initial_members
-from nodes.service.members import build_member_message
-from nodes.service.requests import start_rejecting_server
-from nodes.service.serving import GateState
+from nodes.membership.members import build_member_message
+from nodes.serving.gate import GateState
+from nodes.serving.requests import start_rejecting_server
 from quiesce import __version__
 from quiesce.addresses import format_members, parse_node_address, to_client_address
 from quiesce.client import AsyncClient

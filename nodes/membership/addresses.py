@@ -17,7 +17,7 @@ import structlog
 
 from nodes.data_directory import NodeIdentity, write_identity
 from nodes.raft import Consensus
-from nodes.service.requests import CLUSTER_ID_KEY, Proposer
+from nodes.serving.requests import CLUSTER_ID_KEY, Proposer
 from nodes.state import ReplicatedState
 from quiesce.addresses import format_members
 from quiesce.client.connections import call_unary as call_node

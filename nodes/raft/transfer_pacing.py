@@ -6,7 +6,7 @@ much as the round has sent, the leader halves the write rate. So the next round 
 amount of writes. The lowest rate leaves time to send everything in one round, which is the last one.
 
 A faulty follower must not slow the cluster. So a follower earns the time in which writes are slowed: each byte that it
-receives adds to its credit. And the leader gives up after the last round. nodes/service/pacing.py delays the writes.
+receives adds to its credit. And the leader gives up after the last round. nodes/serving/pacing.py delays the writes.
 """
 
 from __future__ import annotations

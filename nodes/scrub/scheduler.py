@@ -15,8 +15,8 @@ import structlog
 from msgspec.structs import replace
 
 from nodes.data_directory import DataDirectory, NodeIdentity
+from nodes.disk.watermark import Watermark
 from nodes.scrub.progress import NORMAL_RATE, RATE_DURING_BACKUP, ScrubProgress, ScrubReport
-from nodes.service.watermark import Watermark
 from nodes.state import ReplicatedState
 from nodes.state.divergence import list_diverged_members
 from nodes.state.membership import list_voter_ids

@@ -13,7 +13,7 @@ import pytest
 
 from nodes import daemon
 from nodes.config import parse_node_config
-from nodes.service import serving
+from nodes.serving import gate
 from nodes.state import ReplicatedState, user_work
 from quiesce import AsyncClient, create
 from quiesce.errors import BatchTooLarge
@@ -51,7 +51,7 @@ async def test_burst_is_throttled_and_stalled_node_is_not_ready(
 ) -> None:
     monkeypatch.setattr(write_budget, "WRITE_WORK", 1_000_000)
     monkeypatch.setattr(user_work, "UNAPPLIED_WORK", 5_000_000)
-    monkeypatch.setattr(serving, "APPLY_STALL_S", 0.3)
+    monkeypatch.setattr(gate, "APPLY_STALL_S", 0.3)
     apply_entries, apply_lock = ReplicatedState.apply, threading.Lock()
 
     def apply_under_lock(*arguments: Any, **options: Any) -> Any:

@@ -156,8 +156,8 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "a-returning-node-refuses-reads",
         breaks="reads fail while a replica returns to service after a backup",
-        kill="pytest tests/unit/nodes/service/test_draining.py -k soft_drain_neither",
-        where="nodes.service.serving:ServingGate.try_begin_read",
+        kill="pytest tests/unit/nodes/serving/test_draining.py -k soft_drain_neither",
+        where="nodes.serving.gate:ServingGate.try_begin_read",
         changes={"not self.admits_reads": "not self.admits_reads or self.state is GateState.CATCHING_UP"},
     ),
     Mutant(
@@ -350,8 +350,8 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "tokens-are-trusted-for-ever",
         breaks="a node that is cut off accepts a revoked token",
-        kill="pytest tests/unit/nodes/service/test_users.py -k cut_off",
-        where="nodes.service.requests:UserTokens.find_cached_caller",
+        kill="pytest tests/unit/nodes/api/test_users.py -k cut_off",
+        where="nodes.serving.requests:UserTokens.find_cached_caller",
         changes={"time.monotonic() - self._confirmed_at_s > TOKEN_TRUST_S": "False"},
     ),
     Mutant(
@@ -409,7 +409,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "watch-skips-trimmed-changes",
         breaks="a watch, and so the archive, lacks changes without a word",
-        kill="pytest tests/integration/nodes/service/test_changes.py -k trimmed_position",
+        kill="pytest tests/integration/nodes/api/test_changes.py -k trimmed_position",
         where="nodes.store.change_log:ChangeLogView.read_changes",
         changes={"after < state.complete_after": "False"},
     ),
@@ -476,8 +476,8 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "apply-time-is-free",
         breaks="one user keeps the apply busy all the time",
-        kill="pytest tests/unit/nodes/service/test_pacing.py -k flooding_users",
-        where="nodes.service.pacing:ProposalPacer._compute_delay_s",
+        kill="pytest tests/unit/nodes/serving/test_pacing.py -k flooding_users",
+        where="nodes.serving.pacing:ProposalPacer._compute_delay_s",
         changes={"account.paid_at_s - _BURST_S - now_s": "0.0"},
     ),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING
 
-from nodes.service.serving import MemberProgress, check_learner_caught_up, check_majority_reachable
+from nodes.serving.gate import MemberProgress, check_learner_caught_up, check_majority_reachable
 from nodes.state import membership
 from quiesce.errors import QuiesceError
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER

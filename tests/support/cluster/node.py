@@ -9,22 +9,22 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from concurrent.futures import Executor, Future
 from typing import Any, NoReturn
 
+from nodes.api.changes import ChangesService
+from nodes.api.databases import DatabasesService, run_index_builds
+from nodes.api.node import NodeService
+from nodes.api.records import RecordsService
+from nodes.api.views import ReadScheduler
 from nodes.daemon import run_until_first_completes
 from nodes.data_directory import DataDirectory, NodeIdentity
-from nodes.service.ballast import Ballast
-from nodes.service.changes import ChangesService
-from nodes.service.compactor import Compactor
-from nodes.service.databases import DatabasesService, run_index_builds
-from nodes.service.members import ClusterMembers
-from nodes.service.node import NodeService
-from nodes.service.records import RecordsService
-from nodes.service.requests import ClientCalls, LogClock, Proposer, ViewProvider
-from nodes.service.serving import CaughtUp, GateState, ServingGate
-from nodes.service.serving_control import ServingControl
-from nodes.service.snapshots import SnapshotRunner, VerificationWorker
-from nodes.service.views import ReadScheduler
-from nodes.service.watermark import Watermark
+from nodes.disk.ballast import Ballast
+from nodes.disk.compactor import Compactor
+from nodes.disk.watermark import Watermark
+from nodes.membership.members import ClusterMembers
+from nodes.serving.control import ServingControl
+from nodes.serving.gate import CaughtUp, GateState, ServingGate
+from nodes.serving.requests import ClientCalls, LogClock, Proposer, ViewProvider
 from nodes.state.leases import LeaseId
+from nodes.worker.runner import SnapshotRunner, VerificationWorker
 from quiesce import __version__
 from quiesce.limits import CHANGE_LOG_BYTES
 from quiesce.text import clock_ms

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
-from nodes.service.records import RecordsService
-from nodes.service.requests import ClientCalls
-from nodes.service.serving import CaughtUp, ServingGate
-from nodes.service.views import ReadScheduler
+from nodes.api.records import RecordsService
+from nodes.api.views import ReadScheduler
+from nodes.serving.gate import CaughtUp, ServingGate
+from nodes.serving.requests import ClientCalls
 from nodes.store import StoreView
 from quiesce.v1 import record_pb2
 from quiesce.v1.record_pb2 import RecordId

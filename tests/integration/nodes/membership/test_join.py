@@ -10,9 +10,9 @@ import pytest
 from nodes.config import parse_node_config
 from nodes.data_directory import DataDirectory, read_identity
 from nodes.membership.join import build_identity_if_added, check_join_config, join_cluster
+from nodes.membership.members import build_member_message
 from nodes.raft.log import LogPosition
 from nodes.raft.startup import recover_log
-from nodes.service.members import build_member_message
 from quiesce.errors import (
     InvalidConfiguration,
     NodeBelowLevel,

@@ -6,7 +6,7 @@ import pytest
 
 from nodes.raft import peers
 from nodes.raft.node import RaftNode
-from nodes.service.serving import MAX_LEARNER_LAG, MemberProgress, check_learner_caught_up, check_majority_reachable
+from nodes.serving.gate import MAX_LEARNER_LAG, MemberProgress, check_learner_caught_up, check_majority_reachable
 from quiesce.errors import (
     MembershipChangeRefused,
     MembershipChanging,

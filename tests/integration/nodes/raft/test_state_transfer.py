@@ -14,7 +14,7 @@ import structlog
 
 from nodes.raft.applier import CheckpointMetadata
 from nodes.raft.checkpoint_receiver import CheckpointWriter
-from nodes.service.pacing import ProposalPacer
+from nodes.serving.pacing import ProposalPacer
 from quiesce.errors import DiskFull, NodeOverloaded, UserThrottled
 from quiesce.v1.peer_pb2 import StateChunk
 from scripts.harness.waiting import async_until

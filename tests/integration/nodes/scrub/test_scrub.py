@@ -16,13 +16,13 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from nodes.data_directory import DataDirectory, NodeIdentity
+from nodes.disk.watermark import Watermark
 from nodes.offline.check_content import ContentCheck
 from nodes.offline.check_files import Findings
 from nodes.scrub import scheduler, worker
 from nodes.scrub.progress import ScrubPosition, ScrubProgress, ScrubReport, ScrubStage
 from nodes.scrub.scheduler import Scrubber
 from nodes.scrub.worker import run_scrub_step
-from nodes.service.watermark import Watermark
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS, Batch, Engine
 from quiesce.errors import DiskFailed
 from quiesce.text import DAY_MS

@@ -17,11 +17,11 @@ from typing import Any
 
 import pytest
 
-from nodes.service.snapshots import CheckpointDigests
 from nodes.store import Store
 from nodes.worker.messages import OrderReader, encode_order, parse_content_id_line, parse_snapshot_line
 from nodes.worker.priority import ProcessorShare, YieldingThrottle
 from nodes.worker.process import SNAPSHOT, WorkerProcess
+from nodes.worker.runner import CheckpointDigests
 from quiesce import __version__
 from quiesce.errors import (
     DamagedStore,

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from nodes.service.validation import validate_ranges_request
+from nodes.api.validation import validate_ranges_request
 from nodes.store.engine import Cursor
 from quiesce.client import statements as client_statements
 from quiesce.errors import (

@@ -157,7 +157,7 @@ async def test_all_conflicts_with_existing_keys_are_reported(
     )
     before = capture_database(cluster, "x")
     # An answer holds one record, and says of the other key that there is more.
-    monkeypatch.setattr("nodes.service.records.READ_RESPONSE_BYTES", 1)
+    monkeypatch.setattr("nodes.api.records.READ_RESPONSE_BYTES", 1)
     with pytest.raises(DuplicateKeyInExport) as caught:
         await import_database(cluster.async_client, path, "x", MERGE)
     assert caught.value.fields["count"] == "3"

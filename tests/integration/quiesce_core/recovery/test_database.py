@@ -116,7 +116,7 @@ class RecoveredHistories(histories.OriginalAndRestored):
         # During the recovery, the cluster fills the unfinished indexes of the original.
         original = describe_database(replica, "people")
         # The random commands have not passed a service, which would refuse some of their preserved sections.
-        with mock.patch("nodes.service.databases.validate_alter_request"):
+        with mock.patch("nodes.api.databases.validate_alter_request"):
             recover_whole(cluster, RecoveryPoint(self.repository, manifest), target_database="copy")
         copy = describe_database(replica, "copy")
         former = FormerDatabases.FromString(replica.state.store.engine.get(META, keys.FORMER_DATABASES) or b"")

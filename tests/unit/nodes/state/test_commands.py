@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from nodes import levels
-from nodes.service.validation import validate_alter_request
+from nodes.api.validation import validate_alter_request
 from nodes.state import commands, databases
 from quiesce.errors import InvalidRequest, Scope, UpgradeRequired
 from quiesce.limits import DEFINITION_BYTES, DEFINITIONS_BYTES, MESSAGE_BYTES

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from nodes.service import validation
+from nodes.api import validation
 from nodes.state import writes
 from quiesce.errors import QuiesceError
 from quiesce.v1 import record_pb2

@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 
-from nodes.service.databases import DatabasesService
+from nodes.api.databases import DatabasesService
 from quiesce.errors import InvalidSchemaChange
 from quiesce.limits import PATTERN_STEPS
 from quiesce.v1 import database_pb2 as db

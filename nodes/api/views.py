@@ -1,0 +1,264 @@
+"""What each read gets: a view, and a fair turn on the event loop or in a thread.
+
+Clients keep views open, so that several reads see one state. See docs/decisions/0045-queries-read-one-view.md.
+A view exists as long as the call `OpenView`. So it needs no lease, and a client that dies leaves no view behind.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+import time
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable
+from concurrent.futures import Executor, Future
+from typing import Any, NoReturn, TypeVar
+
+from nodes.api.validation import validate_database_name
+from nodes.serving.requests import ClientCalls, ViewProvider
+from nodes.store import StoreView
+from nodes.store.engine import INDEXES, RECORDS
+from quiesce.errors import DatabaseImporting, DeadlineExceeded, MaxResponseBytesExceeded, ScanStalled, ViewClosed
+from quiesce.limits import VIEW_S
+from quiesce.records.changes import WatchToken
+from quiesce.v1 import change_pb2, database_pb2, record_pb2
+from quiesce_core.server.admission import get_max_response_bytes
+from quiesce_core.server.calls import Context
+from quiesce_core.server.measurements import record_first_answer
+from quiesce_core.server.shares import PRINCIPAL, Principal
+
+ReadRequest = (
+    record_pb2.GetRequest
+    | record_pb2.LookupRequest
+    | record_pb2.ReadRangesRequest
+    | record_pb2.ScanRequest
+    | record_pb2.ScanIndexRequest
+)
+# The part of the store that a request scans. A view can run one scan of each at a time.
+_SCANNED_FAMILIES = {
+    record_pb2.ScanRequest: RECORDS,
+    record_pb2.ScanIndexRequest: INDEXES,
+    record_pb2.LookupRequest: INDEXES,
+    record_pb2.ReadRangesRequest: INDEXES,
+}
+_STREAMING_REQUESTS = (record_pb2.ScanRequest, record_pb2.ScanIndexRequest)
+Result = TypeVar("Result")
+
+# More threads would only wait for the interpreter lock.
+READ_THREADS = 4
+# Only for calls without an earlier deadline.
+_THREAD_TIMEOUT_S = 60.0
+# The processor time for which the reads of one caller may keep the event loop, before others get as much.
+_INLINE_S = 0.02
+# Receiving a request takes about as long, so this much causes no delay.
+_ORDINARY_READ_S = 0.0002
+
+
+class ReadScheduler:
+    """Decides when a read of the current principal runs. `threads` has READ_THREADS threads."""
+
+    def __init__(self, calls: ClientCalls, threads: Executor) -> None:
+        self._threads = threads
+        self._thread_slots = calls.create_pool("read_threads", READ_THREADS)
+        # When each principal will have left the event loop to others for as long as it has used it.
+        self._paid_at_s = defaultdict[Principal, float](float)
+        self._turns = defaultdict[Principal, asyncio.Lock](asyncio.Lock)
+
+    async def submit(self, work: Callable[[], Result]) -> Future[Result]:
+        """Wait for a thread, and start `work` in it. The slot stays taken until the work ends.
+
+        Raises:
+            NodeOverloaded: the principal got no thread.
+        """
+        slot = await self._thread_slots.wait_and_acquire(PRINCIPAL.get(), _THREAD_TIMEOUT_S)
+        loop, future = asyncio.get_running_loop(), self._threads.submit(work)
+        future.add_done_callback(lambda _: loop.call_soon_threadsafe(slot.release))
+        return future
+
+    @contextlib.asynccontextmanager
+    async def run_inline(self, view: StoreView, requests: int = 1) -> AsyncIterator[None]:
+        """Wait for the principal's turn on the event loop, and limit the time of the view. The block must not await."""
+        principal, clock = PRINCIPAL.get(), asyncio.get_running_loop().time
+        if self._paid_at_s[principal] > clock() + _INLINE_S:
+            async with self._turns[principal]:
+                await asyncio.sleep(self._paid_at_s[principal] - clock())
+        started_at_s, thread_started_s = clock(), time.thread_time()
+        view.limit_time(_INLINE_S)
+        try:
+            yield
+        finally:
+            if (excess_s := time.thread_time() - thread_started_s - requests * _ORDINARY_READ_S) > 0:
+                self._paid_at_s[principal] = max(self._paid_at_s[principal], started_at_s) + 2 * excess_s
+
+
+class OpenViews:
+    """Provides the view for each read, and keeps the views that clients hold.
+
+    Args:
+        stall_s: a view ends if no read has used it for this many seconds.
+    """
+
+    def __init__(self, calls: ClientCalls, reads: ViewProvider, scheduler: ReadScheduler, *, stall_s: float) -> None:
+        self._calls = calls
+        self._reads = reads
+        self._scheduler = scheduler
+        self._stall_s = stall_s
+        self._shared_views: dict[int, SharedView] = {}
+
+    async def keep_view_open(self, request: record_pb2.OpenViewRequest, context: Context) -> None:
+        """Keep a view open until the call ends. It counts as a running scan.
+
+        Raises:
+            ScanStalled: no read has used the view for `stall_s` seconds.
+            DeadlineExceeded: the view was open for VIEW_S seconds.
+            MaxResponseBytesExceeded: the definition of the database is too large for the caller.
+        """
+        validate_database_name(request.database)
+        async with self._calls.admit_scan(context) as timeout_s:
+            view = await self._reads.open_view(request.consistency, timeout_s, request.min_index)
+            shared_view = SharedView(view, request.database)
+            # Random, so that an id from before a restart never names a new view.
+            view_id = 1 + secrets.randbelow((1 << 63) - 1)
+            try:
+                async with self._scheduler.run_inline(view):
+                    database = get_online_database(view, request.database)
+                response = record_pb2.OpenViewResponse(
+                    index=view.index,
+                    view=view_id,
+                    database=database,
+                    watch_token=self.build_watch_token(view),
+                    definition_digest=view.get_schema(request.database).digest,
+                )
+                if response.ByteSize() > (limit := get_max_response_bytes(request)):
+                    raise MaxResponseBytesExceeded(limit=limit)
+                self._shared_views[view_id] = shared_view
+                await send_stream_message(context, response, self._stall_s)
+                await shared_view.wait_until_expired(self._stall_s)
+            finally:
+                self._shared_views.pop(view_id, None)
+                shared_view.close()
+
+    def build_watch_token(self, view: StoreView) -> change_pb2.WatchToken | None:
+        """Return the token from which a watch continues after a view, or None if the change log is off."""
+        position = view.watch_position
+        return None if position is None else WatchToken(self._calls.cluster_id, position).to_message()
+
+    @contextlib.asynccontextmanager
+    async def acquire_view(self, request: ReadRequest, context: Context) -> AsyncIterator[StoreView]:
+        """Admit a read, and provide its view: the one that it names, or a new one. The caller must close the view.
+
+        Raises:
+            ViewClosed: the request names a view that is not open on this node, or belongs to another database.
+        """
+        if not request.view:
+            admit = self._calls.admit_scan if isinstance(request, _STREAMING_REQUESTS) else self._calls.admit_read
+            async with admit(context) as timeout_s:
+                yield await self._reads.open_view(request.consistency, timeout_s, request.min_index)
+            return
+        async with self._calls.admit_read_in_view(context):
+            shared_view = self._shared_views.get(request.view)
+            if shared_view is None or shared_view.database != request.database:
+                raise ViewClosed(view=request.view, database=request.database)
+            try:
+                async with asyncio.timeout(None) as scope:
+                    yield await shared_view.share(_SCANNED_FAMILIES.get(type(request)), scope)
+            except TimeoutError:
+                raise ViewClosed(view=request.view, database=request.database) from None
+
+
+async def send_stream_message(context: Context, message: Any, stall_s: float) -> None:
+    """Send one message of a stream.
+
+    Raises:
+        ScanStalled: the client read nothing for `stall_s` seconds.
+    """
+    record_first_answer()
+    try:
+        async with asyncio.timeout(stall_s):
+            await context.write(message)
+    except TimeoutError:
+        raise ScanStalled(seconds=f"{stall_s:g}") from None
+
+
+class SharedView:
+    """A view that several reads use. It is closed when it has ended and the last read has returned it."""
+
+    def __init__(self, view: StoreView, database: str) -> None:
+        self.database = database
+        self._view = view
+        self._scan_locks = {RECORDS: asyncio.Lock(), INDEXES: asyncio.Lock()}
+        # The running reads, by the timeout that can end them.
+        self._reads: set[asyncio.Timeout] = set()
+        self._ended = False
+        self._loop = asyncio.get_running_loop()
+        self._last_used_s = self._loop.time()
+
+    async def share(self, scanned_family: str | None, scope: asyncio.Timeout) -> StoreView:
+        """Return a view of the same state for one read, which must close it. If it scans, wait for its turn."""
+        self._reads.add(scope)
+        scan_lock = self._scan_locks.get(scanned_family or "")
+        try:
+            if scan_lock is not None:
+                await scan_lock.acquire()
+        except BaseException:
+            self._release_read(scope, None)
+            raise
+
+        def release_on_loop() -> None:
+            # A thread may close the view.
+            self._loop.call_soon_threadsafe(self._release_read, scope, scan_lock)
+
+        return self._view.share(release_on_loop)
+
+    async def wait_until_expired(self, stall_s: float) -> NoReturn:
+        """Wait until the view must end.
+
+        Raises:
+            ScanStalled: no read has used it for `stall_s` seconds.
+            DeadlineExceeded: it was open for VIEW_S seconds.
+        """
+        deadline_s = self._last_used_s + VIEW_S
+        while (now_s := self._loop.time()) < deadline_s:
+            remaining_s = stall_s if self._reads else self._last_used_s + stall_s - now_s
+            if remaining_s <= 0:
+                raise ScanStalled(seconds=f"{stall_s:g}")
+            await asyncio.sleep(min(remaining_s, deadline_s - now_s))
+        raise DeadlineExceeded(operation="The query", seconds=VIEW_S)
+
+    def close(self) -> None:
+        """End the running reads. The last one closes the view."""
+        self._ended = True
+        for scope in self._reads:
+            with contextlib.suppress(RuntimeError):
+                # The read has finished, but its thread has not.
+                scope.reschedule(self._loop.time())
+        self._close_if_unused()
+
+    def _release_read(self, scope: asyncio.Timeout, scan_lock: asyncio.Lock | None) -> None:
+        self._reads.discard(scope)
+        self._last_used_s = self._loop.time()
+        if scan_lock is not None:
+            scan_lock.release()
+        self._close_if_unused()
+
+    def _close_if_unused(self) -> None:
+        if self._ended and not self._reads:
+            self._view.close()
+
+
+def get_online_database(view: StoreView, name: str) -> database_pb2.Database:
+    """Return a database that may be read, without the record clusters that a merge is filling.
+
+    Raises:
+        UnknownDatabase: no database has this name.
+        DatabaseImporting: its import is not complete.
+    """
+    database = view.get_database(name)
+    if database.state == database_pb2.DATABASE_STATE_IMPORTING:
+        raise DatabaseImporting(database=name)
+    visible_clusters = [cluster for cluster in database.clusters if not cluster.importing]
+    if len(visible_clusters) < len(database.clusters):
+        del database.clusters[:]
+        database.clusters.extend(visible_clusters)
+    return database

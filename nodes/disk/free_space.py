@@ -1,0 +1,205 @@
+"""Keeps a reserve of free space on the disk. Compactions, backups and elections need it while nothing else may grow.
+
+A node with a full disk accepts no writes of clients, and leadership moves to a node with more free space.
+`watermark.py` has the thresholds, and `compactor.py` frees the space of dropped data.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Collection, Iterator
+from pathlib import Path
+
+import structlog
+
+from nodes.disk.compactor import Compactor
+from nodes.disk.watermark import Watermark
+from nodes.raft import Consensus
+from nodes.raft.peers import DiskState
+from nodes.serving.control import ServingControl
+from quiesce.errors import ClusterDegraded, DiskFull, QuiesceError
+from quiesce.text import format_node_ids, format_size
+
+_SLOW_INTERVAL_S, _FAST_INTERVAL_S = 1.0, 0.1
+# Closer to its threshold than this, the disk is measured at the fast interval.
+_NEAR_BYTES = 1 << 30
+_CONSENSUS_TIMEOUT_S = 2.0
+_RETRY_MS = 500
+_log = structlog.get_logger("disk")
+
+
+class FreeSpaceMonitor:
+    """Measures the disk, and admits the commands that need space. `run` must run as long as the node.
+
+    Args:
+        count_dropped_databases: returns how many databases were ever dropped in the applied state.
+        change_log_limit_bytes: reported to the other nodes with the state of the disk.
+    """
+
+    def __init__(
+        self,
+        *,
+        node_id: int,
+        path: Path,
+        watermark: Watermark,
+        compactor: Compactor,
+        consensus: Consensus,
+        serving_control: ServingControl,
+        count_dropped_databases: Callable[[], int],
+        change_log_limit_bytes: int = 0,
+    ) -> None:
+        self._node_id = node_id
+        self._path = path
+        self._watermark = watermark
+        self._compactor = compactor
+        self._consensus = consensus
+        self._serving_control = serving_control
+        self._count_dropped_databases = count_dropped_databases
+        self._change_log_limit_bytes = change_log_limit_bytes
+        # The voters whose full disks keep a majority from storing writes, as text. Empty: there are none.
+        self._full_majority = ""
+        # Likewise, for the commands that may use the reserve.
+        self._exhausted_majority = ""
+
+    async def run(self) -> None:
+        """Check the disk regularly. Runs until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._monitor_disk())
+            tasks.create_task(self._step_back_while_full())
+            while True:
+                self.exchange_disk_state()
+                await asyncio.sleep(_FAST_INTERVAL_S)
+
+    @contextlib.contextmanager
+    def admit_command(self, size_bytes: int, may_use_reserve: bool) -> Iterator[None]:
+        """Count a command against the free space while the block proposes it.
+
+        Raises:
+            NotLeader, NoLeader, NodeOverloaded: this node accepts no proposals anyway. Another leader may have free
+                space.
+            DiskFull: the disk of this node is full, or so many others are that the command cannot be committed.
+        """
+        watermark = self._watermark
+        if not watermark.accepts_write(size_bytes, may_use_reserve=may_use_reserve):
+            self._consensus.check_can_propose()
+            raise self._build_disk_full_error(str(self._path), watermark.free)
+        if full_disks := self._exhausted_majority if may_use_reserve else self._full_majority:
+            self._consensus.check_can_propose()
+            raise self._build_disk_full_error(full_disks, None)
+        watermark.pending_bytes += size_bytes
+        try:
+            yield
+        finally:
+            watermark.pending_bytes -= size_bytes
+            watermark.count_written_bytes(size_bytes)
+
+    def refuses_writes(self) -> bool:
+        """Return whether this node refuses the writes of clients, because its disk or those of a majority are full."""
+        return self._watermark.full or bool(self._full_majority)
+
+    def exchange_disk_state(self) -> None:
+        """Report the state of this disk to the other nodes, and apply what they have reported."""
+        watermark, dropped_databases = self._watermark, self._count_dropped_databases()
+        self._full_majority = self._describe_full_majority(self._consensus.get_peers_with_full_disk())
+        self._exhausted_majority = self._describe_full_majority(self._consensus.get_peers_without_reserve())
+        is_exhausted = watermark.free < watermark.floor
+        self._consensus.report_disk_state(
+            DiskState(
+                watermark.full, self.refuses_writes(), dropped_databases, is_exhausted, self._change_log_limit_bytes
+            )
+        )
+        # A follower spends its reserve only on a backlog that has stopped growing, or that leads to a drop.
+        leader = self._consensus.get_leader_disk_state()
+        watermark.awaits_drop = leader.dropped_databases > dropped_databases
+        watermark.may_use_reserve = leader.refuses_writes or watermark.awaits_drop
+
+    async def _monitor_disk(self) -> None:
+        watermark, was_full = self._watermark, False
+        while True:
+            await asyncio.to_thread(self._measure_disk)
+            if watermark.full != was_full:
+                was_full = self._serving_control.avoids_leadership = watermark.full
+                self._log_disk_state()
+            is_near = watermark.free < watermark.write_threshold + _NEAR_BYTES
+            await asyncio.sleep(_FAST_INTERVAL_S if is_near else _SLOW_INTERVAL_S)
+
+    def _measure_disk(self) -> None:
+        self._watermark.measure_free_space()
+        self._compactor.limit_compactions()
+        self._compactor.adjust_ballast()
+
+    async def _step_back_while_full(self) -> None:
+        while True:
+            if self._watermark.full and not await self._release_state_transfers():
+                await self._transfer_leadership()
+                await self._stop_serving_if_behind()
+            await asyncio.sleep(_SLOW_INTERVAL_S)
+
+    async def _release_state_transfers(self) -> bool:
+        """Free the old tables of state transfers, if that ends a full disk. Return whether there were any.
+
+        A new leader would begin the transfer again, until its own disk is full.
+        """
+        released = False
+        for checkpoint_id in self._compactor.list_blocking_state_transfers():
+            released |= await self._consensus.release_outgoing_checkpoint(checkpoint_id)
+        return released
+
+    def _describe_full_majority(self, full_peers: Collection[int]) -> str:
+        """Name the full disks, if the voters that answer and have free space are no majority. Otherwise return "".
+
+        If the answering voters are no majority even with free space, the disks are not the reason: then this node loses
+        leadership within an election timeout.
+        """
+        if not full_peers:
+            return ""
+        voters = self._serving_control.get_voter_progress()
+        reachable = {node for node, voter in voters.items() if voter.active}
+        full_voters = reachable & set(full_peers)
+        majority = len(voters) // 2 + 1
+        if not len(reachable) - len(full_voters) < majority <= len(reachable):
+            return ""
+        location = f"{format_node_ids(full_voters)}, which a majority needs"
+        if unreachable := voters.keys() - reachable:
+            location += f" while {format_node_ids(unreachable)} cannot be reached"
+        return f"{location},"
+
+    def _build_disk_full_error(self, location: str, free_bytes: int | None) -> DiskFull:
+        return DiskFull(
+            node_id=self._node_id,
+            path=location,
+            free="too little" if free_bytes is None else format_size(free_bytes),
+            reserve=format_size(self._watermark.write_threshold),
+            retry_ms=_RETRY_MS,
+        )
+
+    def _log_disk_state(self) -> None:
+        watermark = self._watermark
+        fields = {"path": str(self._path), "free": watermark.free, "reserve": watermark.write_threshold}
+        if watermark.full:
+            _log.warning("disk full: writes are refused", **fields)
+        else:
+            _log.info("enough free space: writes are accepted again", **fields)
+
+    async def _transfer_leadership(self) -> None:
+        """Hand leadership to a node with free space, if this one is the leader and such a node exists."""
+        if not self._consensus.is_leader:
+            return
+        control = self._serving_control
+        # Each of these nodes would hand leadership on at once.
+        excluded = (control.drained_node_id, *control.diverged_node_ids, *self._consensus.get_peers_with_full_disk())
+        try:
+            leader = await self._consensus.transfer_leadership(without=excluded, timeout_s=_CONSENSUS_TIMEOUT_S)
+            _log.info("leadership moved to a node with free space", to=leader)
+        except ClusterDegraded:
+            return
+        except QuiesceError as error:
+            _log.info("leadership transfer failed", error=str(error))
+
+    async def _stop_serving_if_behind(self) -> None:
+        """Stop serving if this node can no longer follow the log. Until then it continues to serve reads."""
+        try:
+            await self._consensus.await_read_barrier(timeout_s=_CONSENSUS_TIMEOUT_S)
+        except QuiesceError:
+            self._serving_control.suspend_until_caught_up("the disk is full")

@@ -1,0 +1,331 @@
+"""Lists and changes the members of the cluster. The leader checks each change before it proposes it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+
+import structlog
+
+from nodes.levels import compute_next_level
+from nodes.raft import Consensus
+from nodes.serving.control import ServingControl
+from nodes.serving.gate import MemberProgress, check_learner_caught_up, check_majority_reachable, check_voter_removal
+from nodes.serving.requests import Proposer
+from nodes.state import ReplicatedState, membership
+from nodes.state.leases import get_drained_node_id
+from quiesce import __version__, errors
+from quiesce.addresses import split_address, to_client_address, to_internal_address
+from quiesce.errors import (
+    ClusterDegraded,
+    InvalidRequest,
+    MembershipChangeRefused,
+    NoLeader,
+    NotLeader,
+    QuiesceError,
+)
+from quiesce.v1 import node_pb2
+from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange, Outcome
+from quiesce_core.snapshot.lineage import Lineage
+
+_TIMEOUT_S = 1.0
+_POLL_INTERVAL_S = 0.05
+_LEVEL_POLL_INTERVAL_S = 0.2
+_log = structlog.get_logger("members")
+
+
+class ClusterMembers:
+    """The members as this node knows them. Only the leader can change them."""
+
+    def __init__(
+        self,
+        *,
+        node_id: int,
+        lineage: Lineage,
+        backup_priority: int,
+        nobackup: bool,
+        consensus: Consensus,
+        state: ReplicatedState,
+        proposals: Proposer,
+        serving_control: ServingControl,
+    ) -> None:
+        self._node_id = node_id
+        self._lineage = lineage
+        self._backup_priority = backup_priority
+        self._nobackup = nobackup
+        self._consensus = consensus
+        self._state = state
+        self._proposals = proposals
+        self._serving_control = serving_control
+
+    def build_member_list(self) -> node_pb2.MemberList:
+        """Return the members of the cluster. The leader adds the progress of each."""
+        current, progress, addresses = (
+            self._state.membership,
+            self._serving_control.get_member_progress(),
+            self._consensus.get_member_addresses(),
+        )
+        if current is None:
+            learners, ids = set[int](), sorted(addresses)
+        else:
+            learners, ids = set(membership.list_learner_ids(current)), [node.node_id for node in current.nodes]
+            # Consensus learns of a new member a moment after the state. A joining node needs its address at once.
+            addresses = {node.node_id: node.address for node in current.nodes} | dict(addresses)
+        members = []
+        for node in ids:
+            member = build_member_message(node, addresses[node])
+            member.learner = node in learners
+            if node in progress:
+                member.match_index, member.active = progress[node].match_index, progress[node].active
+            if node == self._node_id:
+                member.backup_priority, member.nobackup = self._backup_priority, self._nobackup
+            members.append(member)
+        store_state = self._state.store.state
+        return node_pb2.MemberList(
+            members=members,
+            leader_id=self._consensus.get_status().leader_id,
+            cluster_id=self._lineage.cluster_id,
+            cluster_name=self._lineage.name,
+            ancestors=[
+                node_pb2.ClusterAncestor(
+                    cluster_id=ancestor.cluster_id, index=ancestor.index, end_index=ancestor.end_index
+                )
+                for ancestor in self._lineage.ancestors
+            ],
+            removed_node_ids=current.removed if current is not None else (),
+            level=self._state.level,
+            drained_node_id=get_drained_node_id(store_state.lease),
+            applied_index=store_state.applied[0],
+        )
+
+    def get_voters_as_leader(self) -> dict[int, MemberProgress]:
+        """Return the voters as this leader sees them.
+
+        Raises:
+            NotLeader, NoLeader: this node is not the leader.
+        """
+        if voters := self._serving_control.get_voter_progress():
+            return voters
+        leader = self._consensus.get_status().leader_id
+        if leader in (0, self._node_id):
+            raise NoLeader
+        raise NotLeader(
+            node_id=self._node_id, leader_address=self._consensus.get_client_addresses().get(leader, "unknown")
+        )
+
+    async def add(self, request: node_pb2.AddNodeRequest, timeout_s: float) -> node_pb2.MemberList:
+        """Add a learner. Without an id, it gets a new one, and replaces a dead member that has its address.
+
+        Raises:
+            NotLeader, NoLeader, MembershipChanging: the call may succeed later or on another node.
+            NodeIdTaken, InvalidRequest, MembershipChangeRefused: the node cannot be added.
+        """
+        self.get_voters_as_leader()
+        if not request.node_id:
+            return await self._add_without_id(request.address, timeout_s)
+        new_node = Membership.Node(node_id=request.node_id, address=request.address, learner=True)
+        current = self._state.membership
+        if current is not None and new_node in current.nodes:
+            # The answer to an earlier attempt was lost.
+            return self.build_member_list()
+        return await self._propose_membership_change(MembershipChange(add=new_node), timeout_s)
+
+    async def _add_without_id(self, address: str, timeout_s: float) -> node_pb2.MemberList:
+        """Add a node that has no data. After a crash between the two changes, the next call only adds it."""
+        current = self._state.membership
+        for old_node in current.nodes if current is not None else ():
+            if to_client_address(old_node.address) == to_client_address(address):
+                await self._check_replacement(old_node)
+                progress = self._serving_control.get_member_progress().get(old_node.node_id)
+                if old_node.learner and progress is not None and not progress.match_index:
+                    # An earlier call has added it, and it has not started yet.
+                    return self.build_member_list()
+                # Without a dead voter, the others need no more votes than before.
+                await self._propose_membership_change(MembershipChange(remove=old_node.node_id), timeout_s)
+        new_node = Membership.Node(
+            node_id=membership.find_unused_node_id(self._state.membership), address=address, learner=True
+        )
+        return await self._propose_membership_change(MembershipChange(add=new_node), timeout_s)
+
+    async def promote(self, node_id: int, timeout_s: float) -> node_pb2.MemberList:
+        """Turn a learner that has caught up into a voter. A voter stays as it is.
+
+        Raises:
+            NotLeader, NoLeader, MembershipChanging: nothing has changed. The call may succeed later or on another node.
+            UnknownNode, MembershipChangeRefused: the node cannot become a voter, or not yet.
+        """
+        voters, change = self.get_voters_as_leader(), MembershipChange(promote=node_id)
+        if node_id in voters:
+            return self.build_member_list()
+        membership.apply_change(self._state.membership, change)
+
+        def check_promotable(progress: Mapping[int, MemberProgress], _is_last_attempt: bool) -> None:
+            check_learner_caught_up(node_id, progress.get(node_id), self._consensus.get_status().last_index)
+            check_majority_reachable(self._list_voters_after(change), progress)
+
+        await self._retry_check(check_promotable)
+        return await self._propose_membership_change(change, timeout_s)
+
+    async def remove(self, node_id: int, timeout_s: float, *, force: bool = False) -> node_pb2.MemberList:
+        """Remove a node. A node that was already removed is no error. A leader hands over leadership and refuses.
+
+        Raises:
+            NotLeader, NoLeader, MembershipChanging: nothing has changed. The call may succeed later or on another node.
+            UnknownNode, MembershipChangeRefused: the node cannot be removed, or only with `force`.
+        """
+        self.get_voters_as_leader()
+        current, change = self._state.membership, MembershipChange(remove=node_id)
+        if current is not None and node_id in current.removed:
+            return self.build_member_list()
+        membership.apply_change(current, change)
+        if current is not None and node_id in membership.list_voter_ids(current):
+            await self._check_removal(change, force=force)
+        if node_id == self._node_id:
+            await self._transfer_leadership(timeout_s)
+        return await self._propose_membership_change(change, timeout_s)
+
+    async def change_address(self, request: node_pb2.ChangeNodeAddressRequest, timeout_s: float) -> node_pb2.MemberList:
+        """Change the address of a node.
+
+        Raises:
+            NotLeader, NoLeader: nothing has changed. The call may succeed on another node.
+            UnknownNode, InvalidRequest, MembershipChangeRefused: the address cannot be changed.
+        """
+        self.get_voters_as_leader()
+        new_addresses = Membership(nodes=[Membership.Node(node_id=request.node_id, address=request.address)])
+        membership.change_addresses(self._state.membership, new_addresses)
+        await self._proposals.propose(timeout_s=timeout_s, change_addresses=new_addresses)
+        return self.build_member_list()
+
+    async def hold_level(self, request: node_pb2.HoldLevelRequest, timeout_s: float) -> node_pb2.ClusterLevel:
+        """Hold the level of the cluster, or let it rise again.
+
+        Raises:
+            NotLeader, NoLeader: nothing has changed. The call may succeed on another node.
+        """
+        await self._proposals.propose(timeout_s=timeout_s, hold_level=request)
+        return self._state.level
+
+    async def raise_level_when_supported(self) -> None:
+        """Raise the level of the cluster as soon as all members support it, while this node is the leader."""
+        while True:
+            current, current_level = self._state.membership, self._state.level
+            if current is not None and self._consensus.is_leader:
+                supported = self._consensus.get_supported_levels()
+                level = compute_next_level(current_level, [node.node_id for node in current.nodes], supported)
+                if level is not None:
+                    await self._raise_level(node_pb2.ClusterLevel(level=level, version=__version__))
+            await asyncio.sleep(_LEVEL_POLL_INTERVAL_S)
+
+    async def _raise_level(self, level: node_pb2.ClusterLevel) -> None:
+        try:
+            await self._proposals.propose(timeout_s=_TIMEOUT_S, raise_level=level)
+            _log.info("the level of the cluster has risen", to=level.level)
+        except QuiesceError as error:
+            _log.info("the level of the cluster has not risen yet", error=str(error))
+
+    async def _propose_membership_change(self, change: MembershipChange, timeout_s: float) -> node_pb2.MemberList:
+        # Check this first, so that a change that the state machine would refuse does not get into the log.
+        membership.apply_change(self._state.membership, change)
+        outcome: Outcome = await self._consensus.propose(Command(change_membership=change), timeout_s=timeout_s)
+        if outcome.HasField("failure"):
+            raise errors.build_error_from_reason(outcome.failure.reason, dict(outcome.failure.fields))
+        kind = str(change.WhichOneof("change"))
+        _log.info("members changed", change=kind, of=change.add.node_id or change.promote or change.remove)
+        return self.build_member_list()
+
+    def _list_voters_after(self, change: MembershipChange) -> list[int]:
+        """Return the future voters. Call it for each check, because another change may end while this one waits."""
+        return membership.list_voter_ids(membership.apply_change(self._state.membership, change))
+
+    async def _check_removal(self, change: MembershipChange, *, force: bool) -> None:
+        """Check that the cluster can do without a voter.
+
+        Raises:
+            MembershipChangeRefused: too few of the remaining voters answer.
+        """
+
+        def check_removable(progress: Mapping[int, MemberProgress], is_last_attempt: bool) -> None:
+            # Only the whole wait proves that a node is dead.
+            dead = is_last_attempt and not (change.remove in progress and progress[change.remove].active)
+            check_voter_removal(
+                change.remove, self._list_voters_after(change), progress, require_spare=not (dead or force)
+            )
+
+        await self._retry_check(check_removable)
+
+    async def _check_replacement(self, old_node: Membership.Node) -> None:
+        """Check that a member is dead, and that the cluster can do without it.
+
+        Raises:
+            MembershipChangeRefused: it answers, or too few of the remaining voters do.
+        """
+        change = MembershipChange(remove=old_node.node_id)
+
+        def check_replaceable(progress: Mapping[int, MemberProgress], is_last_attempt: bool) -> None:
+            # Only the whole wait proves that a node is dead.
+            if not is_last_attempt or (old_node.node_id in progress and progress[old_node.node_id].active):
+                raise MembershipChangeRefused(
+                    detail=f"node {old_node.node_id} runs at {old_node.address}. Stop it, "
+                    "or give the new node another address"
+                )
+            check_voter_removal(old_node.node_id, self._list_voters_after(change), progress, require_spare=False)
+
+        await self._retry_check(check_replaceable)
+
+    async def _transfer_leadership(self, timeout_s: float) -> None:
+        """Hand over leadership, because the next leader must remove this node.
+
+        Raises:
+            NotLeader: another node is the leader now. The error names it.
+            MembershipChangeRefused: no other node can lead.
+            DeadlineExceeded: no other node took over in time. The call may be repeated.
+        """
+        avoid, diverged = (self._serving_control.drained_node_id,), self._serving_control.diverged_node_ids
+        try:
+            leader = await self._consensus.transfer_leadership(avoid=avoid, without=diverged, timeout_s=timeout_s)
+        except ClusterDegraded as error:
+            detail = f"node {self._node_id} is the leader, and no other node can take over"
+            raise MembershipChangeRefused(detail=detail) from error
+        raise NotLeader(
+            node_id=self._node_id, leader_address=self._consensus.get_client_addresses().get(leader, "unknown")
+        )
+
+    async def _retry_check(self, check: Callable[[Mapping[int, MemberProgress], bool], None]) -> None:
+        """Repeat a check for up to _TIMEOUT_S, until it succeeds. Only nodes that send a message from now on count.
+
+        A node that has just died still counts as active for up to an election timeout. That is too long for a change
+        that cannot be undone. Also, a new leader must first hear from the other nodes.
+
+        Args:
+            check: called with the nodes, and with whether this is the last attempt.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + _TIMEOUT_S
+        start_tick = self._consensus.get_status().tick
+        while True:
+            # Raises an error if this node is no longer the leader.
+            self.get_voters_as_leader()
+            is_last_attempt = loop.time() >= deadline
+            try:
+                return check(self._serving_control.get_member_progress_since(start_tick), is_last_attempt)
+            except MembershipChangeRefused:
+                if is_last_attempt:
+                    raise
+            await asyncio.sleep(_POLL_INTERVAL_S)
+
+
+def build_member_message(node_id: int, address: str) -> node_pb2.Member:
+    """Return a member as clients get it, with the two parts of its address."""
+    _, internal_port = split_address(to_internal_address(address))
+    return node_pb2.Member(node_id=node_id, address=to_client_address(address), internal_port=internal_port)
+
+
+def check_drainable(node_id: int, current_membership: Membership | None) -> None:
+    """Check that a node is not a learner. Learners are never drained.
+
+    Raises:
+        InvalidRequest: the node is a learner.
+    """
+    if current_membership is not None and node_id in membership.list_learner_ids(current_membership):
+        raise InvalidRequest(detail=f"node {node_id} has no vote yet; only voting nodes can be drained")

@@ -1,0 +1,391 @@
+"""Users in the replicated state, and what slows down guesses of a password."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import threading
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+from unittest import mock
+from unittest.mock import Mock
+
+import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from nodes.api import users
+from nodes.api.databases import filter_visible_databases
+from nodes.api.users import UsersService
+from nodes.serving import requests
+from nodes.serving.requests import ViewProvider
+from quiesce.errors import (
+    InvalidRequest,
+    LogInFailed,
+    NoLeader,
+    NotAllowed,
+    SessionExpired,
+    TooManyLogIns,
+    UnknownUser,
+    UserExists,
+)
+from quiesce.limits import LOG_INS
+from quiesce.rpc.credentials import AUTHORIZATION, BEARER
+from quiesce.v1 import access_pb2, change_pb2, snapshot_pb2  # noqa: F401 - they define the rights of their methods
+from quiesce.v1.access_pb2 import (
+    RIGHT_PUBLIC,
+    ROLE_ADMIN,
+    ROLE_BACKUP,
+    ROLE_PURGER,
+    ROLE_READER,
+    CreateTokenRequest,
+    CreateUserRequest,
+    ListUsersRequest,
+    LogInRequest,
+    RevokeTokensRequest,
+    SetPasswordRequest,
+    UpdateUserRequest,
+    User,
+    WhoAmIRequest,
+)
+from quiesce.v1.audit_pb2 import ListAuditEntriesRequest
+from quiesce.v1.database_pb2 import ClassDefinition, Database, RecordCluster
+from quiesce.v1.peer_pb2 import Account, ChangeAccount, Command
+from quiesce.v1.record_pb2 import OpenSessionRequest, WriteRequest
+from quiesce_core.schema.system import SYSTEM
+from quiesce_core.server.access import (
+    ALL_RIGHTS,
+    CALLER,
+    ROLE_RIGHTS,
+    Authorizer,
+    Caller,
+    MethodAccess,
+    get_required_right,
+    hash_token,
+)
+from quiesce_core.server.shares import AdmissionController, Principal
+from scripts.harness.waiting import async_until
+from tests.support.nodes.entries import Replica, command
+from tests.support.nodes.records_node import FakeCallContext
+from tests.support.sampling import examples
+
+
+def change(name: str, expected: int, *, delete: bool = False, locked: bool = False) -> Command:
+    account = Account(user=User(name=name, locked=locked))
+    return command(change_account={"account": account, "expected_version": expected, "delete": delete})
+
+
+def test_a_change_of_an_account_that_has_changed_is_refused(tmp_path: Path) -> None:
+    replica = Replica(tmp_path)
+    replica.apply_ok(change("ada", 0))
+    version = replica.state.store.state.accounts["ada"].version
+    assert version == replica.state.applied[0]
+    assert replica.apply_refused(change("ada", 0))[0] == "USER_CHANGED"
+    # Two changes in one entry: the second one has not seen the first.
+    first, second = replica(change("ada", version, locked=True), change("ada", version))
+    assert (first.HasField("done"), second.failure.reason) == (True, "USER_CHANGED")
+    assert replica.state.store.state.accounts["ada"].user.locked
+
+
+def test_accounts_survive_a_restart_and_a_deleted_one_does_not_return(tmp_path: Path) -> None:
+    replica = Replica(tmp_path)
+    replica.apply_ok(change("ada", 0))
+    replica.apply_ok(change("bob", 0))
+    replica.apply_ok(change("ada", replica.state.store.state.accounts["ada"].version, delete=True))
+    replica.state.close()
+    again = Replica(tmp_path)
+    assert list(again.state.store.state.accounts) == ["bob"]
+
+
+class FakeLeader:
+    """The calls and the proposals of a node that leads."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self.admission = AdmissionController("")
+
+    def check_cluster_id(self, _: object) -> None:
+        pass
+
+    def check_accepts_writes(self) -> None:
+        pass
+
+    async def propose(self, *, change_account: ChangeAccount, timeout_s: float) -> None:
+        self._replica.apply_ok(command(change_account=change_account))
+
+
+class FakeContext:
+    def invocation_metadata(self) -> tuple[()]:
+        return ()
+
+    def peer(self) -> str:
+        return "ipv4:127.0.0.1:50000"
+
+    def time_remaining(self) -> float:
+        return 5.0
+
+
+async def test_old_password_is_rejected_if_changed_during_verification(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replica = Replica(tmp_path)
+    replica.apply_ok(change("ada", 0))
+
+    def change_password(*_: object) -> None:
+        # The administrator is faster.
+        replica.apply_ok(command(change_account={"account": account, "expected_version": account.version}))
+
+    monkeypatch.setattr(users, "Argon2id", Mock(wraps=users.Argon2id, verify_phc_encoded=change_password))
+    leader: Any = FakeLeader(replica)
+    service, context = UsersService(leader, leader, leader, replica.state), cast("Any", FakeContext())
+    CALLER.set(Caller("ada", ALL_RIGHTS))
+    for number, call in enumerate((service.LogIn, service.SetPassword)):
+        account = Account()
+        account.CopyFrom(replica.state.store.state.accounts["ada"])
+        account.password_hash = f"new {number}"
+        request: Any = (LogInRequest, SetPasswordRequest)[number](name="ada", password="old enough")  # noqa: S106
+        with pytest.raises(LogInFailed):
+            await call(request, context)
+        held = replica.state.store.state.accounts["ada"]
+        assert (held.password_hash, len(held.user.tokens)) == (f"new {number}", 0)
+
+
+async def test_no_answer_has_the_hash_of_a_token_and_ids_revoke(tmp_path: Path) -> None:
+    replica = Replica(tmp_path)
+    replica.apply_ok(change("ada", 0))
+    leader: Any = FakeLeader(replica)
+    service, context = UsersService(leader, leader, leader, replica.state), cast("Any", FakeContext())
+    CALLER.set(Caller("ada", ALL_RIGHTS))
+    first, second = [await service.CreateToken(CreateTokenRequest(user="ada"), context) for _ in range(2)]
+    answers = [
+        first,
+        await service.List(ListUsersRequest(), context),
+        await service.WhoAmI(WhoAmIRequest(), context),
+        await service.Update(UpdateUserRequest(name="ada", fields={"paths": ["locked"]}), context),
+    ]
+    for answer in answers:
+        assert first.info.id in str(answer)
+        assert hash_token(first.token) not in str(answer)
+    stored_ids = [info.id for info in replica.state.store.state.accounts["ada"].user.tokens]
+    assert stored_ids == [hash_token(first.token), hash_token(second.token)]
+    for token_id in (first.info.id, hash_token(second.token)):
+        await service.RevokeTokens(RevokeTokensRequest(user="ada", id=token_id), context)
+    assert not replica.state.store.state.accounts["ada"].user.tokens
+
+
+async def test_a_session_belongs_to_the_user_who_has_opened_it(tmp_path: Path) -> None:
+    replica, nothing = Replica(tmp_path), cast("Any", None)
+    reads = ViewProvider(nothing, replica.state)
+    opened = [
+        replica.apply_ok(command(open_session={}, session_owner=owner))[0].open_session.session_id
+        for owner in ("ada", "")
+    ]
+    replica.reopen()
+    for name in ("ada", "bob"):
+        CALLER.set(Caller(name, ALL_RIGHTS))
+        reads.check_session_owner(WriteRequest(session_id=opened[1]))
+        reads.check_session_owner(WriteRequest())
+    with pytest.raises(SessionExpired):
+        reads.check_session_owner(WriteRequest(session_id=opened[0]))
+    CALLER.set(Caller("ada", ALL_RIGHTS))
+    reads.check_session_owner(WriteRequest(session_id=opened[0]))
+
+
+async def test_session_that_is_not_opened_yet_is_refused_after_the_node_has_caught_up(tmp_path: Path) -> None:
+    replica, context = Replica(tmp_path), cast("Any", FakeCallContext())
+    opening = command(open_session=OpenSessionRequest(client="ada\nshop"))
+    next_id = replica.apply_ok(opening)[0].open_session.session_id + (1 << 16)
+    consensus = mock.Mock(await_read_barrier=mock.AsyncMock(side_effect=lambda **_: replica.apply_ok(opening)))
+    reads = ViewProvider(consensus, replica.state)
+    CALLER.set(Caller("ada", ALL_RIGHTS))
+    with pytest.raises(SessionExpired):
+        reads.check_session_owner(WriteRequest(session_id=next_id))
+    for _ in range(2):
+        await reads.wait_for_session(next_id, context)
+        reads.check_session_owner(WriteRequest(session_id=next_id))
+    assert consensus.await_read_barrier.await_count == 1
+
+
+_SCOPES = st.lists(st.sampled_from(["a", "b", "c"]), unique=True)
+_USERS = st.builds(User, roles=st.lists(st.sampled_from(sorted(ROLE_RIGHTS)), unique=True), databases=_SCOPES)
+_ADMINS = st.builds(
+    User,
+    name=st.just("limited"),
+    roles=st.sampled_from([[ROLE_ADMIN], [ROLE_ADMIN, ROLE_PURGER]]),
+    databases=_SCOPES.filter(bool),
+)
+
+
+def list_permissions(user: User) -> set[tuple[int, str]]:
+    """Return each right of a user with each database. The name `later` stands for those that will be created."""
+    caller = Caller.from_user(user)
+    return {
+        (right, name) for right in caller.rights for name in ("a", "b", "c", "later") if caller.can_use_database(name)
+    }
+
+
+class AccountsInMemory(FakeLeader):
+    """A leader whose state has only accounts."""
+
+    def __init__(self, *initial_users: User) -> None:
+        self.accounts = {user.name: Account(user=user) for user in initial_users}
+        self.store = SimpleNamespace(state=self)
+        self.admission = AdmissionController("")
+
+    async def propose(self, *, change_account: ChangeAccount, timeout_s: float) -> None:
+        name = change_account.account.user.name
+        self.accounts = self.accounts | {name: change_account.account}
+        if change_account.delete:
+            del self.accounts[name]
+
+
+@settings(max_examples=examples(200), deadline=None)
+@given(admin=_ADMINS, other=_USERS, wanted=_USERS, fields=st.sets(st.sampled_from(["roles", "databases", "locked"])))
+@example(
+    admin=User(name="limited", roles=[ROLE_ADMIN], databases=["a"]),
+    other=User(roles=[ROLE_ADMIN]),
+    wanted=User(databases=["a"]),
+    fields={"databases"},
+)
+def test_limited_administrator_reaches_nothing_beyond_its_own_permissions(
+    admin: User, other: User, wanted: User, fields: set[str]
+) -> None:
+    other.name = "other"
+    other.tokens.add(id="1")
+
+    async def try_method(method: Any, name: str) -> None:
+        leader: Any = AccountsInMemory(admin, other)
+        before, request_type = leader.accounts, getattr(access_pb2, method.input_type.name)
+        values = {"name": name, "user": wanted if method.name == "Update" else name, "password": "long enough"}
+        values |= {"roles": wanted.roles, "databases": wanted.databases, "fields": {"paths": ["locked", *fields]}}
+        request = request_type(**{key: values[key] for key in values if key in method.input_type.fields_by_name})
+        CALLER.set(Caller.from_user(admin))
+        try:
+            await getattr(UsersService(leader, leader, leader, leader), method.name)(request, FakeContext())
+        except (UnknownUser, UserExists):
+            return
+        except NotAllowed:
+            assert leader.accounts == before
+            # It manages all users within its own permissions.
+            assert not list_permissions(other) | list_permissions(wanted) <= list_permissions(admin)
+        for account in (before.get(name), leader.accounts.get(name)):
+            if account is not None and leader.accounts is not before:
+                assert list_permissions(account.user) <= list_permissions(admin), (method.name, name)
+
+    async def try_all() -> None:
+        for method in access_pb2.DESCRIPTOR.services_by_name["Users"].methods:
+            if get_required_right(f"/quiesce.v1.Users/{method.name}") != RIGHT_PUBLIC:
+                for name in ("limited", "other", "new"):
+                    await try_method(method, name)
+
+    async def hash_quickly(_hasher: object, password: str, *_: object) -> str:
+        return password
+
+    with mock.patch.object(users.PasswordHasher, "validate_and_hash", hash_quickly):
+        asyncio.run(try_all())
+
+
+@pytest.mark.parametrize("name", ["coordinator", "Coordinator-2", "node-1", "daemon", "first-admin"])
+async def test_user_cannot_have_the_name_of_a_daemon(name: str) -> None:
+    leader: Any = AccountsInMemory()
+    with pytest.raises(InvalidRequest, match="reserved"):
+        await UsersService(leader, leader, leader, leader).Create(CreateUserRequest(name=name), leader)
+
+
+async def test_node_that_is_cut_off_stops_trusting_its_tokens(monkeypatch: pytest.MonkeyPatch) -> None:
+    node: Any = AccountsInMemory(User(name="ada", roles=[ROLE_ADMIN], tokens=[{"id": hash_token("secret")}]))
+    now_s, has_majority = 0.0, True
+
+    async def open_view(*_: object) -> io.BytesIO:
+        if not has_majority:
+            raise NoLeader
+        return io.BytesIO()
+
+    async def is_admitted(method: str) -> bool:
+        context: Any = SimpleNamespace(invocation_metadata=lambda: [(AUTHORIZATION, f"{BEARER}secret")])
+        try:
+            await MethodAccess(guard, f"/quiesce.v1.{method}").authorize_call(context)
+        except NoLeader:
+            return False
+        return True
+
+    monkeypatch.setattr(requests, "time", SimpleNamespace(monotonic=lambda: now_s))
+    node.open_view, guard = open_view, Authorizer(lambda: b"")
+    guard.authenticate_user = requests.UserTokens(node, node).authenticate
+    assert await is_admitted("Records/Scan")
+    now_s, has_majority = requests.TOKEN_TRUST_S, False
+    assert await is_admitted("Records/Scan")
+    now_s += 1
+    for method in ("Records/Scan", "Records/Get", "Records/OpenView", "Records/Combine", "Changes/Watch", "Users/List"):
+        assert not await is_admitted(method)
+    for method in ("Node/GetStatus", "Node/ReleaseSpace", "Backups/List", "Snapshots/Restore"):
+        assert await is_admitted(method)
+    has_majority = True
+    assert await is_admitted("Records/Scan")
+
+
+def test_a_list_has_only_the_databases_of_the_caller() -> None:
+    clusters = [RecordCluster(id=9, name="v", records=70)]
+    databases = [
+        Database(name=name, classes=[ClassDefinition(name="V")], clusters=clusters) for name in ("a", "b", SYSTEM)
+    ]
+
+    def seen(*roles: Any, only: tuple[str, ...] = ()) -> dict[str, int]:
+        caller = Caller.from_user(User(name="ada", roles=roles, databases=only))
+        return {database.name: len(database.classes) for database in filter_visible_databases(caller, databases)}
+
+    assert seen() == {}
+    assert seen(ROLE_READER) == {"a": 1, "b": 1}
+    assert seen(ROLE_READER, only=("b",)) == {"b": 1}
+    assert seen(ROLE_BACKUP) == {"a": 0, "b": 0}
+    # Who watches the cluster sees how much there is, but not what.
+    backup = Caller.from_user(User(name="ada", roles=[ROLE_BACKUP]))
+    assert list(filter_visible_databases(backup, databases)[0].clusters) == [RecordCluster(id=9, records=70)]
+    assert (
+        len(filter_visible_databases(Caller("coordinator", ALL_RIGHTS), databases))
+        == len(filter_visible_databases(None, databases))
+        == 3
+    )
+
+
+async def test_cancelled_log_in_keeps_its_slot_until_its_hash_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    admission, hashed, finish = AdmissionController(""), list[str](), threading.Event()
+    hasher, context = users.PasswordHasher(admission), cast("Any", FakeCallContext())
+
+    def verify_slowly(password: bytes, _hash: str) -> None:
+        hashed.append(password.decode())
+        finish.wait(60)
+
+    monkeypatch.setattr(users, "Argon2id", Mock(verify_phc_encoded=verify_slowly))
+
+    async def log_in(address: str) -> asyncio.Task[bool]:
+        task = asyncio.create_task(hasher.verify(address, "", Principal.from_address(address), context))
+        await asyncio.sleep(0)
+        return task
+
+    try:
+        for _ in range(5):
+            (task := await log_in("flood")).cancel()
+            await asyncio.wait([task])
+        flood = [await log_in("flood") for _ in range(2 * LOG_INS)]
+        other = await log_in("other")
+        await async_until(lambda: "other" in hashed)
+        assert sorted(hashed) == ["flood", "other"]
+    finally:
+        finish.set()
+    assert await other
+    results = await asyncio.gather(*flood, return_exceptions=True)
+    assert 0 < results.count(True) < LOG_INS
+    assert all(result is True or isinstance(result, TooManyLogIns) for result in results)
+    await async_until(lambda: not any(pool.used for pool in admission))
+
+
+async def test_limited_administrator_sees_no_names_of_other_databases() -> None:
+    admin = User(name="limited", roles=[ROLE_ADMIN], databases=["mine"])
+    leader: Any = AccountsInMemory(admin, User(name="all"), User(name="both", databases=["mine", "other"]))
+    CALLER.set(caller := Caller.from_user(admin))
+    listed = await UsersService(leader, leader, leader, leader).List(ListUsersRequest(), FakeContext())
+    assert [user.name for user in listed.users] == ["limited"]
+    with pytest.raises(NotAllowed):
+        caller.authorize_request(ListAuditEntriesRequest(), get_required_right("/quiesce.v1.Audit/List"))

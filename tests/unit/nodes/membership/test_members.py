@@ -1,0 +1,235 @@
+"""Which nodes can be removed: the check on the leader, while nodes, members and the leader change."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from nodes.membership.members import ClusterMembers
+from nodes.serving.gate import MemberProgress
+from nodes.state import membership
+from nodes.store.metadata import StoreState
+from quiesce.errors import MembershipChangeRefused, NoLeader, NotLeader, UnknownNode
+from quiesce.v1.node_pb2 import AddNodeRequest, ClusterLevel
+from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange, Outcome
+from quiesce_core.snapshot.lineage import Lineage
+from tests.support.virtual_time import in_virtual_time
+
+LEADER = 1
+
+
+class FakeLeader:
+    """Node 1 as the leader. The test says which nodes are `dead`. `slow` nodes answer only at the end of the wait."""
+
+    def __init__(self, voters: int, *, dead: Iterable[int] = (), learners: Iterable[int] = ()) -> None:
+        nodes = [Membership.Node(node_id=node, address=f"h:{node}") for node in range(1, voters + 1)]
+        nodes += [Membership.Node(node_id=node, address=f"h:{node}", learner=True) for node in learners]
+        self.membership = Membership(nodes=nodes)
+        self.level = ClusterLevel(level=1)
+        self.store = SimpleNamespace(state=StoreState())
+        self.dead = set(dead)
+        self.leads = True
+        # Learners that have never received anything.
+        self.empty: set[int] = set()
+        self.refuses = False
+        self.heard: Callable[[], set[int]] = set
+        status = SimpleNamespace(tick=1, leader_id=LEADER, last_index=9)
+        self.members = ClusterMembers(
+            node_id=LEADER, lineage=Lineage("c", "shop"), backup_priority=0, nobackup=False,
+            consensus=SimpleNamespace(
+                get_status=lambda: status, get_client_addresses=dict, get_member_addresses=dict,
+                propose=self._propose, transfer_leadership=self._transfer_leadership,
+            ),
+            state=self, proposals=None, serving_control=self,
+        )  # type: ignore[arg-type]  # fmt: skip
+
+    async def _propose(self, command: Command, *, timeout_s: float) -> Outcome:
+        await asyncio.sleep(0)
+        if self.refuses and command.change_membership.HasField("add"):
+            raise NoLeader
+        self.membership = membership.apply_change(self.membership, command.change_membership)
+        return Outcome(membership=self.membership)
+
+    async def _transfer_leadership(self, *, avoid: Any, without: Any, timeout_s: float) -> int:
+        assert without == self.diverged_node_ids
+        self.leads = False
+        return 2
+
+    # What `ServingControl` offers.
+    drained_node_id = None
+    diverged_node_ids = (3,)
+
+    def get_voter_progress(self) -> dict[int, MemberProgress]:
+        return (
+            {node: MemberProgress(9, True) for node in membership.list_voter_ids(self.membership)} if self.leads else {}
+        )
+
+    def get_member_progress(self) -> dict[int, MemberProgress]:
+        return {n.node_id: MemberProgress(0 if n.node_id in self.empty else 9, True) for n in self.membership.nodes}
+
+    def get_member_progress_since(self, _tick: int) -> dict[int, MemberProgress]:
+        silent = self.dead | self.heard()
+        return {node: MemberProgress(9, node not in silent) for node in self.get_member_progress()}
+
+    async def remove(self, node: int, *, force: bool = False) -> list[int]:
+        answer = await self.members.remove(node, 2, force=force)
+        return [member.node_id for member in answer.members]
+
+    async def add_without_id(self, address: str) -> list[int]:
+        answer = await self.members.add(AddNodeRequest(address=address), 2)
+        return [member.node_id for member in answer.members]
+
+
+@pytest.mark.parametrize(
+    ("voters", "dead", "removed", "without_force", "with_force"),
+    [
+        # The last voter.
+        (1, [], 1, False, False),
+        # From two to one: the remaining node has no spare. If one is dead, there is no leader to ask.
+        (2, [], 2, False, True),
+        (3, [], 3, False, True),
+        (3, [3], 3, True, True),
+        (3, [3], 2, False, False),
+        (4, [], 4, True, True),
+        (4, [4], 4, True, True),
+        # Two of three would answer.
+        (4, [4], 3, False, True),
+        (5, [], 5, True, True),
+        (5, [5], 5, True, True),
+        (5, [5], 4, False, True),
+        # Three of four would answer. Then the second dead one can go as well.
+        (5, [4, 5], 5, True, True),
+        (5, [4, 5], 3, False, False),
+    ],
+)
+@pytest.mark.parametrize("force", [False, True])
+@in_virtual_time
+async def test_voter_removal_depends_on_remaining_majority(
+    voters: int, dead: list[int], removed: int, without_force: bool, with_force: bool, force: bool
+) -> None:
+    leader = FakeLeader(voters, dead=dead)
+    if with_force if force else without_force:
+        assert await leader.remove(removed, force=force) == [n for n in range(1, voters + 1) if n != removed]
+        return
+    with pytest.raises(MembershipChangeRefused):
+        await leader.remove(removed, force=force)
+    assert len(leader.membership.nodes) == voters
+
+
+@in_virtual_time
+async def test_a_new_member_has_its_address_at_once() -> None:
+    """Consensus does not know the address yet. A node that joined without it would end."""
+    found = FakeLeader(1, learners=[2]).members.build_member_list().members
+    assert [(member.address, member.learner) for member in found] == [("h:1", False), ("h:2", True)]
+
+
+@in_virtual_time
+async def test_a_refusal_names_the_remedy() -> None:
+    with pytest.raises(MembershipChangeRefused, match=r"node 1 or 2 would stop all writes. Add another node"):
+        await FakeLeader(3).remove(3)
+    with pytest.raises(MembershipChangeRefused, match="Start or remove node 4 first"):
+        await FakeLeader(4, dead=[4]).remove(3)
+
+
+@in_virtual_time
+async def test_learner_can_always_be_removed() -> None:
+    leader = FakeLeader(3, dead=[3], learners=[4, 5])
+    assert await leader.remove(4) == [1, 2, 3, 5]
+    # Repeated after a lost answer.
+    assert await leader.remove(4) == [1, 2, 3, 5]
+    with pytest.raises(UnknownNode):
+        await leader.remove(9)
+
+
+@in_virtual_time
+async def test_slow_node_is_not_considered_dead() -> None:
+    leader = FakeLeader(3)
+    looks = iter(range(100))
+    leader.heard = lambda: {3} if next(looks) < 2 else set()
+    with pytest.raises(MembershipChangeRefused, match="node 3 runs"):
+        await leader.remove(3)
+
+
+@in_virtual_time
+async def test_leader_transfers_leadership_before_its_removal() -> None:
+    leader = FakeLeader(4)
+    with pytest.raises(NotLeader):
+        await leader.remove(LEADER)
+    assert len(leader.membership.nodes) == 4
+    # It is checked first, so that leadership does not move in vain.
+    leader = FakeLeader(3)
+    with pytest.raises(MembershipChangeRefused):
+        await leader.remove(LEADER)
+    assert leader.leads
+
+
+@in_virtual_time
+async def test_leadership_is_lost_during_the_check() -> None:
+    leader = FakeLeader(3)
+    removal = asyncio.create_task(leader.remove(3))
+    await asyncio.sleep(0.02)
+    leader.leads = False
+    with pytest.raises(NoLeader):
+        await removal
+
+
+@in_virtual_time
+async def test_removal_check_sees_concurrent_removal() -> None:
+    """Of four nodes, one can go. While the second removal waits, the first one ends."""
+    leader = FakeLeader(4)
+    late = {3}
+    leader.heard = lambda: late
+    removal = asyncio.create_task(leader.remove(4))
+    await asyncio.sleep(0.02)
+    leader.membership = membership.apply_change(leader.membership, MembershipChange(remove=3))
+    late.clear()
+    with pytest.raises(MembershipChangeRefused, match="node 4 runs"):
+        await removal
+
+
+@in_virtual_time
+async def test_a_node_without_data_replaces_the_dead_one_at_its_address() -> None:
+    leader = FakeLeader(3, dead=[3])
+    assert await leader.add_without_id("h:3") == [1, 2, 4]
+    assert membership.list_voter_ids(leader.membership) == [1, 2]
+    # It has not started yet, so it keeps its id.
+    leader.dead, leader.empty = {4}, {4}
+    assert await leader.add_without_id("h:3") == [1, 2, 4]
+    # It has received data, and loses its volume again.
+    leader.empty.clear()
+    assert await leader.add_without_id("h:3") == [1, 2, 5]
+    # A new address.
+    assert await leader.add_without_id("h:9") == [1, 2, 5, 6]
+
+
+@pytest.mark.parametrize("voters", [3, 5])
+@in_virtual_time
+async def test_a_running_node_is_never_replaced(voters: int) -> None:
+    leader = FakeLeader(voters, learners=[voters + 1])
+    for address in ("h:1", f"h:{voters}", f"h:{voters + 1}"):
+        with pytest.raises(MembershipChangeRefused, match="runs at"):
+            await leader.add_without_id(address)
+    assert len(leader.membership.nodes) == voters + 1
+
+
+@in_virtual_time
+async def test_no_node_is_replaced_without_a_majority_of_the_others() -> None:
+    leader = FakeLeader(5, dead=[3, 4, 5])
+    with pytest.raises(MembershipChangeRefused, match=r"A majority needs 3\. Start these nodes first"):
+        await leader.add_without_id("h:5")
+    assert len(leader.membership.nodes) == 5
+
+
+@in_virtual_time
+async def test_a_replacement_continues_after_the_leader_failed_in_the_middle() -> None:
+    leader = FakeLeader(3, dead=[3])
+    leader.refuses = True
+    with pytest.raises(NoLeader):
+        await leader.add_without_id("h:3")
+    assert membership.list_voter_ids(leader.membership) == [1, 2]
+    leader.refuses = False
+    assert await leader.add_without_id("h:3") == [1, 2, 4]
