@@ -391,7 +391,7 @@ async def test_lease_is_recovered_after_lost_drain_response(
     running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
 ) -> None:
     _, client = running
-    cluster.fail["drain_answer"] = [errors.OutcomeUnknown(detail="the connection broke")]
+    cluster.fail["acquire_lease_answer"] = [errors.OutcomeUnknown(detail="the connection broke")]
     assert (await collect(client.create()))[-1].job.state == backup_pb2.JOB_STATE_SUCCEEDED
     assert cluster.lease is None
 

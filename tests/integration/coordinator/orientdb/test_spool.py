@@ -89,7 +89,7 @@ def test_leftovers_are_removed_unless_spool_is_locked(tmp_path: Path) -> None:
     (path / "other").mkdir()
     spool = Spool(path, ADMISSION, "transfer", max_bytes=100, max_directories=1)
     with spool.allocate_directory() as place:
-        assert sorted(one.name for one in path.iterdir()) == ["other", place.path.name, "spool.lock"]
+        assert sorted(one.name for one in path.iterdir()) == [place.path.name, "other", "spool.lock"]
         with (
             pytest.raises(DirectoryInUse),
             Spool(path, ADMISSION, "transfer", max_bytes=100, max_directories=1).allocate_directory(),
