@@ -42,8 +42,7 @@ from coordinator.jobs.drill.temporary_cluster import ScratchDirectory, Temporary
 from coordinator.jobs.recovery.jobs import RecoveryJobs
 from coordinator.jobs.recovery.process import RecoveryProcesses
 from coordinator.policies.scheduler import PolicyStore, Scheduler
-from coordinator.repositories.access import Repositories, RepositoryThreads, resolve_repository
-from coordinator.repositories.known_repositories import KnownRepositories
+from coordinator.repositories.access import Repositories, resolve_repository
 from coordinator.repositories.lineage import LineageChecker
 from coordinator.repositories.statements import StatementSearch
 from coordinator.state.change_log import fetch_change_log
@@ -220,12 +219,14 @@ async def _serve_cluster(
         return resolve_repository(repository, config.repositories)
 
     async with AsyncClient(config.cluster, name="coordinator", **get_daemon_credentials()) as client:
-        known_repositories = KnownRepositories(
-            client, config.repositories, config.profiled_addresses, config.timeouts.stall_ms / 1000
-        )
-        threads = RepositoryThreads(known_repositories)
         policies = PolicyStore(client)
-        repositories = Repositories(threads, policies.build_manifest_documents)
+        repositories = Repositories(
+            client,
+            config.repositories,
+            config.profiled_addresses,
+            config.timeouts.stall_ms / 1000,
+            policies.build_manifest_documents,
+        )
         address, holder = config.advertise or config.listen, _get_own_name(config)
         leadership = Leadership(client, holder=holder, address=address, clock_ms=lambda: read_clocks().mono_ms)
         jobs = BackupJobManager(
@@ -237,8 +238,7 @@ async def _serve_cluster(
             addresses=", ".join(config.cluster),
             leadership=leadership,
         )
-        # A search may take long. With threads of its own, it delays no backup.
-        statements = StatementSearch(client, RepositoryThreads(known_repositories), jobs.lineage_checker)
+        statements = StatementSearch(client, jobs.lineage_checker)
         server = RpcServer(config.listen)
         if server.authorizer is not None:
             callers = CallerCache(client.users)
@@ -253,7 +253,7 @@ async def _serve_cluster(
             policies=policies,
             clock=clock_ms,
             locate=locate_repository,
-            find_stall=repositories.find_stall,
+            find_stall=lambda location: repositories.get(location).find_stall(),
         )
         drill_pb2_grpc.add_DrillsServicer_to_server(
             DrillsService(drills=drills, scheduler=scheduler, locate=locate_repository), server.grpc
@@ -262,7 +262,7 @@ async def _serve_cluster(
             policies=policies,
             cluster_id=lambda: client.cluster_id,
             load_decisions=jobs.lineage_checker.load_decisions,
-            threads=threads,
+            repositories=repositories,
             clock=clock_ms,
             cluster_clock=lambda: read_majority_clock_ms(client.admin),
             locate=locate_repository,
@@ -270,7 +270,7 @@ async def _serve_cluster(
             grace_ms=config.garbage_grace_ms,
         )
         copier = Copier(
-            known_repositories=known_repositories,
+            repositories=repositories,
             policies=policies,
             cluster_id=lambda: client.cluster_id,
             lineage_checker=jobs.lineage_checker,
@@ -280,7 +280,7 @@ async def _serve_cluster(
         )
         checks = RepositoryMonitor(
             client,
-            known_repositories,
+            repositories,
             jobs.lineage_checker,
             clock=clock_ms,
             start_backup=scheduler.start_manual_backup,
@@ -305,13 +305,13 @@ async def _serve_cluster(
                 scheduler=scheduler,
                 clock=clock_ms,
                 locate=locate_repository,
-                lock_days=repositories.read_lock_days,
+                lock_days=lambda location: repositories.get(location).read_lock_days(),
                 admit=archive.admit_policy,
             ),
             server.grpc,
         )
         change_copier = ChangeCopier(
-            known_repositories=known_repositories,
+            repositories=repositories,
             policies=policies,
             lineage_checker=jobs.lineage_checker,
             on_stored=checks.add_file,
@@ -331,15 +331,12 @@ async def _serve_cluster(
 
         scheduler.on_success = wake_after_backup
         scheduler.on_published = heartbeats.report_snapshot
-        retention_pb2_grpc.add_RetentionServicer_to_server(
-            RetentionService(pruner=pruner, locate=locate_repository), server.grpc
-        )
+        retention_pb2_grpc.add_RetentionServicer_to_server(RetentionService(pruner=pruner), server.grpc)
         snapshots = SnapshotsService(
             repositories=repositories,
             pruner=pruner,
             monitor=checks,
             lineage_checker=jobs.lineage_checker,
-            locate=locate_repository,
             clock=clock_ms,
             connect=_connect_to_restore_targets,
             idle_s=config.timeouts.stall_ms / 1000,
@@ -347,8 +344,7 @@ async def _serve_cluster(
         snapshot_pb2_grpc.add_SnapshotsServicer_to_server(snapshots, server.grpc)
         snapshot_records_pb2_grpc.add_SnapshotRecordsServicer_to_server(
             SnapshotRecordsService(
-                known_repositories=known_repositories,
-                locate=locate_repository,
+                repositories=repositories,
                 fetch_members=client.admin.members,
                 statements=statements,
                 admission=server.admission,

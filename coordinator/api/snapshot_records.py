@@ -22,8 +22,12 @@ from typing import NamedTuple, Protocol, TypeVar
 import msgspec
 from google.protobuf.message import Message
 
-from coordinator.repositories.access import Repositories, RepositoryThreads, require_snapshot_id
-from coordinator.repositories.known_repositories import KnownRepositories
+from coordinator.repositories.access import (
+    Lane,
+    Repositories,
+    RepositoryHandle,
+    require_snapshot_id,
+)
 from coordinator.repositories.statements import StatementSearch
 from quiesce.errors import (
     DamagedObject,
@@ -106,8 +110,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
     """Implements `SnapshotRecords` of snapshot_records.proto.
 
     Args:
-        known_repositories: opens the repositories.
-        locate: returns the address of the repository that a request names.
+        repositories: opens the repositories.
         fetch_members: asks the cluster for its members, name and ancestors.
         statements: searches the archive.
         admission: gets a pool for each repository.
@@ -116,16 +119,12 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
     def __init__(
         self,
         *,
-        known_repositories: KnownRepositories,
-        locate: Callable[[str], str],
+        repositories: Repositories,
         fetch_members: Callable[[], Awaitable[MemberList]],
         statements: StatementSearch,
         admission: AdmissionController,
     ) -> None:
-        # Readers have threads of their own, so that they cannot delay retention, drills or the commands of operators.
-        self._threads = RepositoryThreads(known_repositories)
-        self._repositories = Repositories(self._threads)
-        self._locate = locate
+        self._repositories = repositories
         self._fetch_members = fetch_members
         self._statements = statements
         # A service lives no longer than its cluster, so this never changes.
@@ -139,13 +138,14 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         self, request: messages.ListRepositoryNamesRequest, context: Context
     ) -> messages.ListRepositoryNamesResponse:
         """Return the names of the repositories."""
-        return messages.ListRepositoryNamesResponse(names=list(self._threads.known_repositories.configured))
+        return messages.ListRepositoryNamesResponse(names=list(self._repositories.configured))
 
     async def List(
         self, request: messages.ListReadableSnapshotsRequest, context: Context
     ) -> messages.ListReadableSnapshotsResponse:
         """List the snapshots of this cluster, with the databases that the caller may read."""
-        location, lineage, caller = self._locate(request.repository), await self._fetch_lineage(), CALLER.get()
+        repository = self._repositories.get(request.repository, Lane.READERS)
+        lineage, caller = await self._fetch_lineage(), CALLER.get()
 
         def list_readable(repository: Repository) -> messages.ListReadableSnapshotsResponse:
             # A snapshot with a damaged manifest cannot be read. `Snapshots.List` reports it.
@@ -157,30 +157,28 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
             page_items, token = paginate(request, readable, lambda snapshot: snapshot.id)
             return messages.ListReadableSnapshotsResponse(snapshots=page_items, next_page_token=token)
 
-        return await self._run_for_caller(location, lambda: self._threads.run_with_repository(location, list_readable))
+        return await self._run_for_caller(repository, lambda: repository.run(list_readable))
 
     async def Open(
         self, request: messages.OpenSnapshotDatabaseRequest, context: Context
     ) -> messages.OpenSnapshotDatabaseResponse:
         """Find a snapshot, and return the definition of a database."""
-        location, lineage = self._locate(request.repository), await self._fetch_lineage()
+        repository, lineage = self._repositories.get(request.repository, Lane.READERS), await self._fetch_lineage()
         snapshot_id, point = require_snapshot_id(request.snapshot_id), None
         if request.HasField("at"):
             resolve = partial(
                 self._statements.resolve_target,
-                location,
+                repository,
                 request.at,
                 snapshot_id=snapshot_id,
                 source_cluster=request.source_cluster,
                 lineage=lineage,
                 database=request.database,
             )
-            point = await self._run_for_caller(location, resolve)
+            point = await self._run_for_caller(repository, resolve)
             snapshot_id = point.snapshot_id
-        find_manifest = partial(
-            self._repositories.find_manifest, location, snapshot_id, request.source_cluster, lineage
-        )
-        request.snapshot_id, caller = (await self._run_for_caller(location, find_manifest)).snapshot_id, CALLER.get()
+        find_manifest = partial(repository.find_manifest, snapshot_id, request.source_cluster, lineage)
+        request.snapshot_id, caller = (await self._run_for_caller(repository, find_manifest)).snapshot_id, CALLER.get()
         return await self._read(
             request,
             lambda opened: messages.OpenSnapshotDatabaseResponse(
@@ -255,8 +253,8 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
 
     async def GetHistory(self, request: GetHistoryRequest, context: Context) -> GetHistoryResponse:
         """Return the newest statements of a database, or the newest versions of a record."""
-        location = self._locate(request.repository)
-        history = await self._run_for_caller(location, lambda: self._statements.read_history(location, request))
+        repository = self._repositories.get(request.repository, Lane.READERS)
+        history = await self._run_for_caller(repository, lambda: self._statements.read_history(repository, request))
         entries = history.versions or history.statements
         while len(entries) > 1 and history.ByteSize() > get_max_response_bytes(request):
             del entries[len(entries) * 3 // 4 :]
@@ -273,7 +271,10 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         Raises:
             SnapshotDeleted: the snapshot does not exist after the read.
         """
-        location, snapshot_id = self._locate(request.repository), require_snapshot_id(request.snapshot_id)
+        repository, snapshot_id = (
+            self._repositories.get(request.repository, Lane.READERS),
+            require_snapshot_id(request.snapshot_id),
+        )
         if snapshot_id == LATEST:
             raise InvalidRequest(detail="`latest` can change between two calls; use the snapshot id that Open returns")
         if not request.database:
@@ -287,19 +288,21 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
 
         async def open_and_read() -> Result:
             try:
-                opened = await self._open_database(_DatabaseKey(location, snapshot_id, until, request.database))
+                opened = await self._open_database(
+                    repository, _DatabaseKey(repository.location, snapshot_id, until, request.database)
+                )
             except UnknownSnapshot:
-                raise SnapshotDeleted(snapshot_id=snapshot_id, repository=location) from None
-            return await self._threads.run(location, lambda: read_and_check(opened))
+                raise SnapshotDeleted(snapshot_id=snapshot_id, repository=repository.location) from None
+            return await repository.run_blocking(lambda: read_and_check(opened))
 
-        return await self._run_for_caller(location, open_and_read)
+        return await self._run_for_caller(repository, open_and_read)
 
-    async def _open_database(self, key: _DatabaseKey) -> _OpenDatabase:
+    async def _open_database(self, repository: RepositoryHandle, key: _DatabaseKey) -> _OpenDatabase:
         """Return an open database, if the caller may read its recovery point. Raises NotAllowed."""
         # The databases of one point share its page table and its changes.
         points = (other.point for other_key, other in self._open_databases.items() if other_key[:3] == key[:3])
         point = next(points, None)
-        manifest = point.snapshot if point else await self._repositories.find_manifest(key.location, key.snapshot_id)
+        manifest = point.snapshot if point else await repository.find_manifest(key.snapshot_id)
         _authorize_snapshot(await self._fetch_lineage(), manifest, key.until)
 
         def open_in_repository(repository: Repository) -> _OpenDatabase:
@@ -311,7 +314,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         if (opened := self._open_databases.get(key)) is None:
             # Reading the changes may take longer than a call. Its repetition must not begin again.
             if key not in self._openings:
-                opening = self._threads.run_with_repository(key.location, open_in_repository)
+                opening = repository.run(open_in_repository)
                 self._openings[key] = asyncio.ensure_future(opening)
                 self._openings[key].add_done_callback(lambda _: self._openings.pop(key))
             opened = await self._openings[key]
@@ -329,17 +332,16 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         if opened is not None and opened.idle_timer is not None:
             opened.idle_timer.cancel()
 
-    async def _run_for_caller(self, location: str, work: Callable[[], Awaitable[Result]]) -> Result:
+    async def _run_for_caller(self, repository: RepositoryHandle, work: Callable[[], Awaitable[Result]]) -> Result:
         """Run `work` in a slot. Its errors have the repository's address only if the caller may list the addresses."""
         try:
-            return await self._run_in_slot(location, work)
+            return await self._run_in_slot(repository, work)
         except QuiesceError as error:
             if (caller := CALLER.get()) is None or RIGHT_MONITOR in caller.rights:
                 raise
-            names = {address: name for name, address in self._threads.known_repositories.configured.items()}
-            raise _hide_address(error, location, names[location]) from None
+            raise _hide_address(error, repository.location, repository.name) from None
 
-    async def _run_in_slot(self, location: str, work: Callable[[], Awaitable[Result]]) -> Result:
+    async def _run_in_slot(self, repository: RepositoryHandle, work: Callable[[], Awaitable[Result]]) -> Result:
         """Wait for one of the repository's slots, and return the result of `work`.
 
         Raises:
@@ -347,9 +349,9 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
             SnapshotReadTimeout: the work takes too long.
         """
         try:
-            slot = await self._slots[location].wait_and_acquire(PRINCIPAL.get(), QUEUE_S)
+            slot = await self._slots[repository.location].wait_and_acquire(PRINCIPAL.get(), QUEUE_S)
         except ServerOverloaded:
-            self._threads.check_not_stalled(location)
+            repository.check_not_stalled()
             raise
 
         def release_slot(ended: asyncio.Future[Result]) -> None:
@@ -362,7 +364,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         task = asyncio.ensure_future(work())
         task.add_done_callback(release_slot)
         if not (await asyncio.wait([task], timeout=SNAPSHOT_READ_S))[0]:
-            raise SnapshotReadTimeout(repository=location, seconds=SNAPSHOT_READ_S)
+            raise SnapshotReadTimeout(repository=repository.location, seconds=SNAPSHOT_READ_S)
         return task.result()
 
     async def _fetch_lineage(self) -> Lineage:

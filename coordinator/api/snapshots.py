@@ -19,7 +19,7 @@ from coordinator.api.restore import (
     restore_cluster,
 )
 from coordinator.policies.retention import SnapshotDecision
-from coordinator.repositories.access import Repositories, require_snapshot_id
+from coordinator.repositories.access import Repositories, RepositoryHandle, require_snapshot_id
 from coordinator.repositories.lineage import LineageChecker
 from coordinator.state.runs import ProgressFeed
 from coordinator.upkeep.pruner import Pruner
@@ -69,7 +69,6 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         pruner: the retention of snapshots.
         monitor: knows the snapshots that have disappeared, and the recovery windows.
         lineage_checker: the decisions about snapshots of other lineages.
-        locate: returns the path of the repository that a request names.
         clock: returns Unix milliseconds.
         connect: opens a client to new nodes, for a restore.
         idle_s: maximum time without progress of a node during a restore.
@@ -82,7 +81,6 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         pruner: Pruner,
         monitor: RepositoryMonitor,
         lineage_checker: LineageChecker,
-        locate: Callable[[str], str],
         clock: Callable[[], int],
         connect: Callable[[list[str]], contextlib.AbstractAsyncContextManager[AsyncAdmin]],
         idle_s: float,
@@ -93,8 +91,6 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         self._lineage_checker = lineage_checker
         # The number of restores that run.
         self.running_restores = 0
-        self._threads = pruner.threads
-        self._locate = locate
         self._clock = clock
         self._connect = connect
         self._idle_s = idle_s
@@ -103,24 +99,24 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         self, request: snapshot_pb2.ListSnapshotsRequest, context: Context
     ) -> snapshot_pb2.ListSnapshotsResponse:
         """List the snapshots of a repository, oldest first. Those that are damaged or missing come before them."""
-        location = self._locate(request.repository)
-        summaries = await self._repositories.list_snapshots(location)
-        summaries = self._monitor.list_missing(location, {summary.id for summary in summaries}) + summaries
+        repository = self._repositories.get(request.repository)
+        summaries = await repository.list_snapshots()
+        summaries = self._monitor.list_missing(repository.location, {summary.id for summary in summaries}) + summaries
         page_items, token = paginate(request, summaries, lambda summary: summary.id)
         return snapshot_pb2.ListSnapshotsResponse(snapshots=page_items, next_page_token=token)
 
     async def Get(self, request: snapshot_pb2.GetSnapshotRequest, context: Context) -> snapshot_pb2.SnapshotDetails:
         """Return one snapshot, or the one from which a target is restored."""
-        location, snapshot_id = self._locate(request.repository), require_snapshot_id(request.snapshot_id)
+        repository, snapshot_id = self._repositories.get(request.repository), require_snapshot_id(request.snapshot_id)
         if not request.HasField("at"):
-            details = await self._repositories.get_snapshot_details(
-                location, snapshot_id, request.source_cluster, with_window=request.with_window
+            details = await repository.get_snapshot_details(
+                snapshot_id, request.source_cluster, with_window=request.with_window
             )
         else:
-            point = await self._repositories.resolve_target(
-                location, request.at, snapshot_id=snapshot_id, source_cluster=request.source_cluster
+            point = await repository.resolve_target(
+                request.at, snapshot_id=snapshot_id, source_cluster=request.source_cluster
             )
-            details = await self._repositories.get_snapshot_details(location, point.snapshot_id)
+            details = await repository.get_snapshot_details(point.snapshot_id)
             details.point.CopyFrom(point)
         details.manifest = _hide_policy_settings(details.manifest)
         return details
@@ -129,7 +125,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         self, request: snapshot_pb2.VerifySnapshotRequest, context: Context
     ) -> AsyncIterator[snapshot_pb2.VerifyProgress]:
         """Check every object of a snapshot."""
-        location, snapshot_id = self._locate(request.repository), require_snapshot_id(request.snapshot_id)
+        repository, snapshot_id = self._repositories.get(request.repository), require_snapshot_id(request.snapshot_id)
         loop, feed, cancelled = asyncio.get_running_loop(), ProgressFeed[VerifyProgress](), asyncio.Event()
         reported_at = 0.0
 
@@ -142,7 +138,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
                 reported_at = loop.time()
                 loop.call_soon_threadsafe(feed.publish, step)
 
-        verify_task = asyncio.create_task(self._repositories.verify_snapshot(location, snapshot_id, report_progress))
+        verify_task = asyncio.create_task(repository.verify_snapshot(snapshot_id, report_progress))
         verify_task.add_done_callback(lambda _: feed.close())
         last_step = VerifyProgress(0, 0, 0)
         try:
@@ -160,11 +156,11 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         self, request: snapshot_pb2.RestoreSnapshotRequest, context: Context
     ) -> AsyncIterator[node_pb2.RestoreProgress]:
         """Restore a snapshot into new nodes."""
-        location, manifest, plan = await self._plan_restore(request)
+        repository, manifest, plan = await self._plan_restore(request)
         exclusions = build_node_exclusions(request, plan)
         node_request = node_pb2.RestoreNodeRequest(
-            repository=self._repositories.known_repositories.add_profile(location),
-            protection=await self._repositories.read_protection(location),
+            repository=repository.address_with_profile,
+            protection=await repository.read_protection(),
             snapshot_id=manifest.snapshot_id,
             cluster_id=generate_cluster_id(),
             members=request.members,
@@ -172,8 +168,8 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             with_users=plan.with_users,
             until=request.until if request.HasField("until") else None,
         )
-        snapshot_pin = self._repositories.pin_temporarily(
-            location, node_request.snapshot_id, f"cluster {node_request.cluster_id} is restored from it"
+        snapshot_pin = repository.pin_temporarily(
+            node_request.snapshot_id, f"cluster {node_request.cluster_id} is restored from it"
         )
         async with (
             snapshot_pin,
@@ -191,48 +187,44 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
 
     async def PlanRestore(self, request: snapshot_pb2.RestoreSnapshotRequest, context: Context) -> node_pb2.RestorePlan:
         """Check the nodes and the snapshot of a restore, and change nothing."""
-        location, manifest, plan = await self._plan_restore(request)
+        repository, manifest, plan = await self._plan_restore(request)
         exclusions = build_node_exclusions(request, plan)
         until = ChangePosition.from_until(request)
-        described = await self._threads.run_with_repository(
-            location, lambda repository: check_restorable(repository, manifest, exclusions, until)
-        )
+        described = await repository.run(lambda opened: check_restorable(opened, manifest, exclusions, until))
         if described is not manifest:
             plan.point_manifest = _hide_policy_settings(encode_manifest(described))
         return plan
 
     async def _plan_restore(
         self, request: snapshot_pb2.RestoreSnapshotRequest
-    ) -> tuple[str, Manifest, node_pb2.RestorePlan]:
-        """Check that all members wait. Return the location of the repository, the snapshot, and the plan."""
-        location = self._locate(request.repository)
+    ) -> tuple[RepositoryHandle, Manifest, node_pb2.RestorePlan]:
+        """Check that all members wait. Return the repository, the snapshot, and the plan."""
+        repository = self._repositories.get(request.repository)
         check_members(request.members)
         # Resolve `latest` once, because every node must load the same snapshot.
-        manifest = await self._repositories.find_manifest(location, require_snapshot_id(request.snapshot_id))
+        manifest = await repository.find_manifest(require_snapshot_id(request.snapshot_id))
         if request.snapshot_id == LATEST and request.HasField("until"):
             raise InvalidRequest(detail="`until` needs the id of the snapshot that Get returns for the target")
         if request.snapshot_id == LATEST:
             target = RecoveryTarget(end=True)
-            end = await self._repositories.resolve_target(location, target, snapshot_id=manifest.snapshot_id)
+            end = await repository.resolve_target(target, snapshot_id=manifest.snapshot_id)
             check_no_later_changes(manifest, end)
         async with self._connect([to_client_address(member.address) for member in request.members]) as nodes:
             statuses = await check_awaiting_restore(nodes, request.members)
-        return location, manifest, plan_restore(request, manifest, statuses)
+        return repository, manifest, plan_restore(request, manifest, statuses)
 
     async def ConfirmNewLineage(
         self, request: snapshot_pb2.ConfirmNewLineageRequest, context: Context
     ) -> snapshot_pb2.OtherSnapshots:
         """Let the cluster back up although the repository has snapshots of its name from another lineage."""
-        location = self._locate(request.repository)
-        manifests, has_diverged = await self._lineage_checker.confirm_new_lineage(
-            location, self._threads, dry_run=request.dry_run
-        )
+        repository = self._repositories.get(request.repository)
+        manifests, has_diverged = await self._lineage_checker.confirm_new_lineage(repository, dry_run=request.dry_run)
         response = _build_other_snapshots_message(manifests)
         response.archive_diverged = has_diverged
-        window = (await self._monitor.load_windows()).get(location)
+        window = (await self._monitor.load_windows()).get(repository.location)
         response.window_short = bool(window and (window.gap or window.loss))
         if response.window_short and not request.dry_run:
-            await self._lineage_checker.accept_window_loss(location)
+            await self._lineage_checker.accept_window_loss(repository.location)
         self._monitor.wake()
         return response
 
@@ -240,9 +232,9 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         self, request: snapshot_pb2.HandOverSnapshotsRequest, context: Context
     ) -> snapshot_pb2.OtherSnapshots:
         """Let the policies of this cluster apply their rules to the snapshots of another one."""
-        location = self._locate(request.repository)
+        repository = self._repositories.get(request.repository)
         manifests, is_own_lineage = await self._lineage_checker.find_other_cluster_snapshots(
-            location, self._threads, request.source_cluster
+            repository, request.source_cluster
         )
         if not is_own_lineage:
             # This cluster never had their data, so the data can be lost completely.
@@ -256,12 +248,12 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         self, request: snapshot_pb2.ExplainSnapshotRequest, context: Context
     ) -> snapshot_pb2.SnapshotExplanation:
         """Explain why a snapshot is kept or will be removed."""
-        location, now_ms = self._locate(request.repository), self._clock()
-        manifest = await self._repositories.find_manifest(location, require_snapshot_id(request.snapshot_id))
+        repository, now_ms = self._repositories.get(request.repository), self._clock()
+        manifest = await repository.find_manifest(require_snapshot_id(request.snapshot_id))
         decision: SnapshotDecision | None = None
         if manifest.policy:
             try:
-                decision = await self._pruner.explain_snapshot(manifest.policy, location, manifest)
+                decision = await self._pruner.explain_snapshot(manifest.policy, repository.location, manifest)
             except UnknownPolicy:
                 fallback_reason = f"its policy {manifest.policy} no longer exists: only an operator deletes it"
             else:
@@ -274,9 +266,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         else:
             fallback_reason = "no policy created it: only an operator deletes it"
         if decision is None:
-            pins = await self._threads.run_with_repository(
-                location, lambda repository: read_pin_reasons(repository, now_ms, manifest.snapshot_id)
-            )
+            pins = await repository.run(lambda opened: read_pin_reasons(opened, now_ms, manifest.snapshot_id))
             reasons = (*(f"pinned: {reason}" for reason in pins.values()), fallback_reason)
             decision = SnapshotDecision(manifest.snapshot_id, manifest.log_position.time_ms, keep=True, reasons=reasons)
         return snapshot_pb2.SnapshotExplanation(decision=decision_to_message(decision), policy=manifest.policy)
@@ -288,7 +278,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
 
         `force` needs the right `delete_unchecked` only if the deletion would be refused without it.
         """
-        location, now_ms = self._locate(request.repository), self._clock()
+        repository, now_ms = self._repositories.get(request.repository), self._clock()
         snapshot_id = require_snapshot_id(request.snapshot_id)
 
         def delete_checked(repository: Repository) -> bool:
@@ -299,20 +289,22 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             return remove_snapshot(repository, snapshot_id, lambda _: None, now_ms=now_ms)
 
         try:
-            existed = await self._threads.run_with_repository(location, delete_checked)
+            existed = await repository.run(delete_checked)
         except (LastSnapshot, DamagedObject, UnknownSnapshot):
             # A snapshot that cannot be read, or has disappeared, may be the last one too.
             if not request.force:
                 raise
             require_right(RIGHT_PURGE)
-            existed = await self._threads.run_with_repository(location, delete_unchecked)
+            existed = await repository.run(delete_unchecked)
         self._monitor.wake()
         if not existed:
-            if not any(summary.id == request.snapshot_id for summary in self._monitor.list_missing(location, ())):
-                raise UnknownSnapshot(snapshot_id=request.snapshot_id, repository=location)
+            if not any(
+                summary.id == request.snapshot_id for summary in self._monitor.list_missing(repository.location, ())
+            ):
+                raise UnknownSnapshot(snapshot_id=request.snapshot_id, repository=repository.location)
             # If this fails, the next look finds the deletion.
             with contextlib.suppress(QuiesceError):
-                await self._monitor.check_repository(location)
+                await self._monitor.check_repository(repository.location)
         return snapshot_pb2.DeleteSnapshotResponse(snapshot_id=request.snapshot_id)
 
     async def Pin(self, request: snapshot_pb2.PinSnapshotRequest, context: Context) -> snapshot_pb2.PinSnapshotResponse:
@@ -329,30 +321,30 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             pin_snapshot(repository, snapshot_id, request.reason, owner=author, now_ms=now_ms)
             return snapshot_id
 
-        location = self._locate(request.repository)
-        snapshot_id = await self._threads.run_with_repository(location, pin_in_repository)
-        await self._pruner.copy_pins(location)
+        repository = self._repositories.get(request.repository)
+        snapshot_id = await repository.run(pin_in_repository)
+        await self._pruner.copy_pins(repository.location)
         return snapshot_pb2.PinSnapshotResponse(snapshot_id=snapshot_id)
 
     async def Unpin(
         self, request: snapshot_pb2.UnpinSnapshotRequest, context: Context
     ) -> snapshot_pb2.UnpinSnapshotResponse:
         """Remove the protection of a snapshot."""
-        location = self._locate(request.repository)
-        count = await self._threads.run_with_repository(
-            location, lambda repository: unpin_snapshot(repository, require_snapshot_id(request.snapshot_id))
-        )
-        await self._pruner.copy_pins(location)
+        repository = self._repositories.get(request.repository)
+        count = await repository.run(lambda opened: unpin_snapshot(opened, require_snapshot_id(request.snapshot_id)))
+        await self._pruner.copy_pins(repository.location)
         return snapshot_pb2.UnpinSnapshotResponse(pins=count)
 
     async def ListRepositories(
         self, request: snapshot_pb2.ListRepositoriesRequest, context: Context
     ) -> snapshot_pb2.ListRepositoriesResponse:
         """Return the protection of the repositories."""
-        statuses = await self.list_repositories(self._locate(request.repository) if request.repository else None)
+        statuses = await self.list_repositories(
+            self._repositories.get(request.repository).location if request.repository else None
+        )
         if request.measure:
             usable = (status for status in statuses if not status.error_reason)
-            await asyncio.gather(*map(self._repositories.add_stored_bytes, usable))
+            await asyncio.gather(*(self._repositories.get(status.name).add_stored_bytes(status) for status in usable))
         page_items, token = paginate(request, statuses, lambda status: status.name)
         return snapshot_pb2.ListRepositoriesResponse(repositories=page_items, next_page_token=token)
 
@@ -364,12 +356,11 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         Raises:
             QuiesceError: the cluster does not answer.
         """
-        known_repositories = self._repositories.known_repositories
-        await known_repositories.load()
+        await self._repositories.known.load()
         routes = await self._pruner.list_copy_routes()
         statuses = (
-            self._repositories.get_status(name, address, [source for source, target in routes if target == address])
-            for name, address in known_repositories.configured.items()
+            self._repositories.get(name).get_status(name, [source for source, target in routes if target == address])
+            for name, address in self._repositories.configured.items()
             if location in (None, address) and name not in skipped
         )
         return await asyncio.gather(*statuses)
@@ -380,11 +371,9 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         """Make the cluster remember the repository that is at an address now."""
         if not request.id:
             raise InvalidRequest(detail="the id of the repository is missing; ListRepositories returns it")
-        location = self._locate(request.repository)
-        await self._repositories.accept_repository(
-            location, Protection(request.id, request.encrypted, request.lock_days)
-        )
-        return await self._repositories.get_status(request.repository, location)
+        repository = self._repositories.get(request.repository)
+        await repository.accept(Protection(request.id, request.encrypted, request.lock_days))
+        return await repository.get_status(request.repository)
 
 
 def _build_other_snapshots_message(manifests: Sequence[Manifest]) -> snapshot_pb2.OtherSnapshots:
@@ -407,11 +396,10 @@ def _build_verify_progress(step: VerifyProgress, *, done: bool) -> snapshot_pb2.
 
 
 class RetentionService(RetentionServicer):
-    """Implements `Retention` of retention.proto. `locate` returns the path of the repository that a request names."""
+    """Implements `Retention` of retention.proto."""
 
-    def __init__(self, *, pruner: Pruner, locate: Callable[[str], str]) -> None:
+    def __init__(self, *, pruner: Pruner) -> None:
         self._pruner = pruner
-        self._locate = locate
 
     async def Plan(
         self, request: retention_pb2.PlanRetentionRequest, context: Context
@@ -453,9 +441,7 @@ class RetentionService(RetentionServicer):
         if grace_ms is not None and grace_ms < self._pruner.grace_ms and not request.dry_run:
             # With a shorter grace period, callers could delete files that a running backup or restore still needs.
             require_right(RIGHT_PURGE)
-        result = await self._pruner.collect_garbage(
-            self._locate(request.repository), grace_ms=grace_ms, dry_run=request.dry_run
-        )
+        result = await self._pruner.collect_garbage(request.repository, grace_ms=grace_ms, dry_run=request.dry_run)
         return retention_pb2.CollectGarbageResponse(
             removed=len(result.removed),
             removed_bytes=result.removed_bytes,

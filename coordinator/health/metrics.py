@@ -16,7 +16,7 @@ from coordinator.health.conditions import Condition, Severity
 from coordinator.health.state import RepositorySpace
 from coordinator.jobs.backup.model import BackupJob, JobOutcome, find_diverged_nodes
 from coordinator.policies.policies import BackupPolicy, RunKind
-from coordinator.repositories.access import BackgroundThreads
+from coordinator.repositories.threads import BackgroundThreads
 from quiesce import __version__
 from quiesce.errors import QuiesceError, RepositoryBusy
 from quiesce.v1.health_pb2 import ArchiveStatus

@@ -8,7 +8,7 @@ from http.client import HTTPException
 from typing import Any
 from urllib.parse import urlsplit
 
-from coordinator.repositories.access import BackgroundThreads
+from coordinator.repositories.threads import BackgroundThreads
 from quiesce import __version__
 from quiesce.errors import RepositoryBusy
 

@@ -1,6 +1,7 @@
-"""The coordinator's access to repositories. Each call runs in its own thread, because file systems may hang.
+"""The coordinator's access to repositories. `Repositories.get` returns a handle, and all calls go through that handle.
 
-Each repository has its own threads and deadlines. So a repository that hangs fails alone, as with any other error.
+The handle adds the profile, checks the protection that the cluster remembers, and runs each call in a thread with
+deadlines. Each repository has its own threads, so a repository that hangs fails alone, as with any other error.
 """
 
 from __future__ import annotations
@@ -11,13 +12,18 @@ import shlex
 import threading
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from enum import Enum, auto
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 import structlog
 
 from coordinator.repositories.known_repositories import KnownRepositories
+from coordinator.repositories.stalls import StallDetector, TrackedStore
+from coordinator.repositories.threads import BackgroundThreads, run_detached
+from quiesce.client import AsyncClient
 from quiesce.errors import (
     DamagedObject,
     InvalidRequest,
@@ -32,9 +38,15 @@ from quiesce.rpc.tls import read_file
 from quiesce.v1 import snapshot_pb2
 from quiesce.v1.node_pb2 import RepositoryProtection
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
-from quiesce_core.base.paths import DEFAULT_REPOSITORY, parse_repository_address, strip_profile
-from quiesce_core.repository import Repository, VerifyProgress, verify_snapshot
+from quiesce_core.base.paths import (
+    DEFAULT_REPOSITORY,
+    parse_repository_address,
+    resolve_shared_repository,
+    strip_profile,
+)
+from quiesce_core.repository import Repository, VerifyProgress, open_repository, verify_snapshot
 from quiesce_core.repository.archive import list_archived_timelines
+from quiesce_core.repository.copying import open_copy_target
 from quiesce_core.repository.protection import (
     ANY_PROTECTION,
     Protection,
@@ -55,7 +67,6 @@ from quiesce_core.repository.summary import (
 from quiesce_core.repository.targets import find_snapshot, resolve_target
 from quiesce_core.repository.window import compute_window
 from quiesce_core.server.daemon_certificate import get_process_certificate
-from quiesce_core.server.shares import PRINCIPAL, AdmissionController
 from quiesce_core.snapshot import Manifest, decode_manifest
 from quiesce_core.snapshot.containers import MalformedObject
 from quiesce_core.snapshot.lineage import Lineage
@@ -63,9 +74,7 @@ from quiesce_core.snapshot.manifest import PolicyDocument
 
 log = structlog.get_logger()
 
-# A file system that hangs must not block an unlimited number of threads.
-MAX_THREADS = 16
-_RETRY_MS = 1_000
+Result = TypeVar("Result")
 _STALL_POLL_S = 1.0
 # A repository that takes longer to open counts as stalled. The first step of a backup has the same limit.
 _PROBE_TIMEOUT_S = 15.0
@@ -76,124 +85,20 @@ _LOCK_DAYS_TIMEOUT_S = 6.0
 _MEASURE_TIMEOUT_S = 10.0
 
 
-class _ThreadCancelled(Exception):
-    """Another coordinator leads now, or this one ends. Raised in the thread that copies or scrubs."""
+class Lane(Enum):
+    """A kind of work with its own threads in each repository, so that many slow calls of one kind fail no other."""
 
-
-@contextlib.contextmanager
-def stop_on_exit() -> Iterator[Callable[[int, int], None]]:
-    """Yield a callback for the progress of a thread. After the block, it ends the thread with _ThreadCancelled."""
-    stopped = threading.Event()
-
-    def check_stopped(_done: int, _total: int) -> None:
-        if stopped.is_set():
-            raise _ThreadCancelled
-
-    try:
-        yield check_stopped
-    finally:
-        stopped.set()
-
-
-class BackgroundThreads:
-    """Runs each call that may hang in its own thread. These threads do not keep the process from ending."""
-
-    def __init__(self, limit: int = MAX_THREADS) -> None:
-        self.slots = AdmissionController("").create_pool("threads", limit)
-
-    async def run(self, repository: str, call: Callable[[], Result]) -> Result:
-        """Return the result of `call`. A cancellation stops the waiting, but not the call.
-
-        Raises:
-            RepositoryBusy: too many earlier calls are still running.
-        """
-        if (slot := self.slots.try_acquire(PRINCIPAL.get())) is None:
-            raise RepositoryBusy(repository=repository, running=self.slots.used, retry_ms=_RETRY_MS)
-        loop = asyncio.get_running_loop()
-        future: asyncio.Future[Result] = loop.create_future()
-
-        def resolve_future(result: Result | None, error: BaseException | None) -> None:
-            slot.release()
-            if future.done():
-                return
-            if error is not None:
-                future.set_exception(error)
-            else:
-                future.set_result(result)  # type: ignore[arg-type]
-
-        def run_call() -> None:
-            result, error = None, None
-            try:
-                result = call()
-            except BaseException as raised:  # noqa: BLE001 — `run` raises it again
-                error = raised
-            if not loop.is_closed():
-                loop.call_soon_threadsafe(resolve_future, result, error)
-
-        threading.Thread(target=run_call, name="background", daemon=True).start()
-        return await future
-
-
-class RepositoryThreads:
-    """`MAX_THREADS` threads for each repository. They open only the repositories that the cluster remembers."""
-
-    def __init__(self, known_repositories: KnownRepositories) -> None:
-        self.known_repositories = known_repositories
-        self._stalls = known_repositories.stalls
-        self._threads = defaultdict[str, BackgroundThreads](BackgroundThreads)
-
-    async def run(self, location: str, call: Callable[[], Result], *, source: str = "") -> Result:
-        """Return the result of a call that uses the repository at `location`, and perhaps reads the one at `source`.
-
-        Raises:
-            RepositoryStalled: a repository hangs. The call continues if the repository answers again.
-            RepositoryBusy: too many earlier calls to this repository are still running.
-        """
-        started_s, suspects = time.monotonic(), list[str]()
-        task = asyncio.ensure_future(self._threads[location].run(location, call))
-        try:
-            while not (await asyncio.wait([task], timeout=min(_STALL_POLL_S, self._stalls.timeout_s)))[0]:
-                # Older operations do not count: they may hang for ever on a mount that was replaced.
-                stalled = [address for address in (location, source) if self._stalls.is_stalled(address, started_s)]
-                # Look twice, because all deadlines have passed after this process was suspended.
-                if stalled and stalled == suspects:
-                    raise RepositoryStalled(repository=stalled[0], seconds=f"{self._stalls.timeout_s:g}")
-                suspects = stalled
-            if isinstance(task.exception(), RepositoryBusy):
-                self.check_not_stalled(location)
-            return task.result()
-        finally:
-            task.cancel()
-
-    def check_not_stalled(self, location: str) -> None:
-        """Raise RepositoryStalled if any operation on a repository has passed its deadline, and still runs."""
-        if self._stalls.is_stalled(location):
-            raise RepositoryStalled(repository=location, seconds=f"{self._stalls.timeout_s:g}")
-
-    async def run_with_repository(
-        self,
-        location: str,
-        call: Callable[[Repository], Result],
-        *,
-        source: str = "",
-        on_progress: Callable[[], None] = lambda: None,
-    ) -> Result:
-        """Call `call` with the repository at a location, and return its result.
-
-        Raises:
-            RepositoryChanged: it is not the repository that the cluster remembers.
-            RepositoryStalled, RepositoryBusy: as in `run`.
-        """
-        await self.known_repositories.refresh()
-        expected = self.known_repositories.get_expected_protection(location)
-        return await self.run(
-            location,
-            lambda: call(self.known_repositories.open_repository(location, expected, on_progress=on_progress)),
-            source=source,
-        )
-
-
-Result = TypeVar("Result")
+    BACKUP = auto()
+    # Retention, copies and checks.
+    UPKEEP = auto()
+    # Commands of operators, drills and recoveries.
+    REQUESTS = auto()
+    # Users who read records from snapshots.
+    READERS = auto()
+    # Searches in the archive, which may take long.
+    SEARCHES = auto()
+    # Monitors ask all the time, also while a repository hangs.
+    PROBES = auto()
 
 
 class SnapshotOrigin(NamedTuple):
@@ -215,35 +120,181 @@ class _Inspection(NamedTuple):
 
 
 class Repositories:
-    """The snapshots in repositories.
+    """The repositories of the configuration, and what their handles share.
 
     Args:
-        threads: runs calls to repositories, except for those that a running backup makes.
-        load_policies: returns the cluster's policies, which become part of the manifests.
+        client: the cluster, which remembers the protection of each repository.
+        configured: the addresses by name.
+        profiled_addresses: for each address, the address with its profile.
+        stall_s: the deadline of a small storage operation.
+        load_policies: returns the cluster's policies, for the manifests.
+        list_authority_fingerprints: returns the certificate authorities that the cluster trusts, for the manifests.
     """
 
     def __init__(
         self,
-        threads: RepositoryThreads,
+        client: AsyncClient,
+        configured: Mapping[str, str],
+        profiled_addresses: Mapping[str, str] | None = None,
+        stall_s: float = 120.0,
         load_policies: Callable[[], Awaitable[list[PolicyDocument]]] | None = None,
+        list_authority_fingerprints: Callable[[], list[str]] = list,
     ) -> None:
-        self._threads = threads
-        self.known_repositories = threads.known_repositories
-        self._open_repository = threads.known_repositories.open_repository
-        # Many slow calls of clients must not make a backup fail. So backups have threads of their own.
-        self._backup_threads = RepositoryThreads(self.known_repositories)
-        self._load_policies = load_policies
-        # Monitors ask all the time. If a repository hangs, their calls must not take its other threads.
-        self._status_threads = RepositoryThreads(self.known_repositories)
-        self._running_probes: set[asyncio.Task[_Inspection | QuiesceError]] = set()
+        self.configured = configured
+        self.profiled_addresses = profiled_addresses or {}
+        self.known = KnownRepositories(client, configured)
+        self.stalls = StallDetector(stall_s)
+        self.load_policies = load_policies
+        self.list_authority_fingerprints = list_authority_fingerprints
+        # By lane, and by the locations that a call uses.
+        self.threads = defaultdict[tuple[Lane, tuple[str, ...]], BackgroundThreads](BackgroundThreads)
+        self.running_probes: set[asyncio.Task[_Inspection | QuiesceError]] = set()
         # By location: the result of the probe that has ended last.
-        self._probe_results: dict[str, _Inspection | QuiesceError] = {}
-        # Called after an administrator has accepted a repository.
+        self.probe_results: dict[str, _Inspection | QuiesceError] = {}
         self.on_accepted: Callable[[], None] = lambda: None
-        # Returns the certificate authorities that the cluster trusts, for the manifests.
-        self.list_authority_fingerprints: Callable[[], list[str]] = list
 
-    async def check_writable(self, location: str, *, create: bool = True) -> None:
+    def get(self, name: str, lane: Lane = Lane.REQUESTS) -> RepositoryHandle:
+        """Return the repository with a name or an address; see `resolve_repository`. Raises UnknownRepository."""
+        return RepositoryHandle(self, resolve_repository(name, self.configured), lane)
+
+    def find_location(self, name: str) -> str:
+        """Return the address of a repository, or an empty text if the configuration does not name it."""
+        try:
+            return self.get(name).location
+        except UnknownRepository:
+            return ""
+
+
+class RepositoryHandle:
+    """One repository. `location` is its address without the profile, as documents and messages have it."""
+
+    def __init__(self, owner: Repositories, location: str, lane: Lane) -> None:
+        self.location = location
+        self._owner = owner
+        self._known = owner.known
+        self._stalls = owner.stalls
+        self._lane = lane
+
+    @property
+    def name(self) -> str:
+        """Its first name in the configuration."""
+        names = (name for name, address in self._owner.configured.items() if address == self.location)
+        return next(names, self.location)
+
+    @property
+    def address_with_profile(self) -> str:
+        """The address for a node or a child process. Never store it: the next coordinator may have another profile."""
+        return self._owner.profiled_addresses.get(self.location, self.location)
+
+    @property
+    def expected_protection(self) -> Protection:
+        """What the cluster remembers about the repository. Without an id, the cluster has never used it."""
+        return self._known.get_expected_protection(self.location)
+
+    def in_lane(self, lane: Lane) -> RepositoryHandle:
+        """Return a handle that uses the threads of another lane."""
+        return RepositoryHandle(self._owner, self.location, lane)
+
+    async def run(
+        self,
+        call: Callable[[Repository], Result],
+        *,
+        source: RepositoryHandle | None = None,
+        on_progress: Callable[[], None] = lambda: None,
+    ) -> Result:
+        """Open the repository in a thread, and call `call` with it. `on_progress` follows each storage operation.
+
+        Raises:
+            RepositoryChanged: it is not the repository that the cluster remembers.
+            RepositoryStalled, RepositoryBusy: as in `run_blocking`.
+        """
+        await self._known.refresh()
+        expected = self.expected_protection
+        return await self.run_blocking(lambda: call(self._open(expected, on_progress=on_progress)), source=source)
+
+    async def run_copy(self, source: RepositoryHandle, call: Callable[[Repository, Repository], Result]) -> Result:
+        """Like `run`, for a call that gets `source` and then this repository."""
+        original = await source.run(lambda repository: repository)
+        return await self.run(partial(call, original), source=source)
+
+    async def run_blocking(self, call: Callable[[], Result], *, source: RepositoryHandle | None = None) -> Result:
+        """Return the result of a call that uses what `run` has opened, and perhaps reads `source`.
+
+        Raises:
+            RepositoryStalled: a repository hangs. The call continues if the repository answers again.
+            RepositoryBusy: too many earlier calls to this repository are still running.
+        """
+        started_s, suspects = time.monotonic(), list[str]()
+        # A pair has its own threads, because a source that hangs must not use up those of the target.
+        locations = (self.location, source.location) if source else (self.location,)
+        task = asyncio.ensure_future(self._owner.threads[self._lane, locations].run(self.location, call))
+        try:
+            while not (await asyncio.wait([task], timeout=min(_STALL_POLL_S, self._stalls.timeout_s)))[0]:
+                # Older operations do not count: they may hang for ever on a mount that was replaced.
+                stalled = [address for address in locations if self._stalls.is_stalled(address, started_s)]
+                # Look twice, because all deadlines have passed after this process was suspended.
+                if stalled and stalled == suspects:
+                    raise RepositoryStalled(repository=stalled[0], seconds=f"{self._stalls.timeout_s:g}")
+                suspects = stalled
+            if isinstance(task.exception(), RepositoryBusy):
+                self.check_not_stalled()
+            return task.result()
+        finally:
+            task.cancel()
+
+    def check_not_stalled(self) -> None:
+        """Raise RepositoryStalled if any operation on a repository has passed its deadline, and still runs."""
+        if self._stalls.is_stalled(self.location):
+            raise RepositoryStalled(repository=self.location, seconds=f"{self._stalls.timeout_s:g}")
+
+    def _open(
+        self, expected: Protection, *, create: bool = False, on_progress: Callable[[], None] = lambda: None
+    ) -> Repository:
+        """Open the repository, which blocks. Raises UnsupportedAddress if other machines cannot use the address."""
+        address = resolve_shared_repository(self.address_with_profile)
+        wrap_store = partial(TrackedStore, self._stalls, self.location, on_progress=on_progress)
+        return open_repository(address, create=create, expected=expected, wrap_store=wrap_store)
+
+    def _build_lost_error(self, expected: Protection) -> RepositoryMissing:
+        """Return the error for a missing repository that the cluster has used. Its remedy keeps the protection."""
+        location = self.address_with_profile
+        detail = (
+            "this cluster has used a repository there. If a file system is not mounted, mount it. To begin a new "
+            f"repository, run `{format_init_command(parse_repository_address(location), expected)}`, and then "
+            f"`quiesce repository accept {shlex.quote(location)}`"
+        )
+        if expected.id and expected.lock_days:
+            detail += ". Its locked snapshots can still be read with `--bucket-time` and a time before the loss"
+        return RepositoryMissing(repository=location, detail=detail)
+
+    async def check_copy_target(self, source: RepositoryHandle, *, is_first_copy: bool) -> None:
+        """Check that this repository may get copies from `source`. The first copy to a new address creates it.
+
+        Raises:
+            RepositoryUnusable: a repository is missing or has changed, or this one is less protected than the source.
+        """
+        await self._known.load()
+        source_protection, expected = await source.read_protection(), self.expected_protection
+        lock_days = 0 if self._known.is_accepted(self.location) else source_protection.lock_days
+        create = is_first_copy and not expected.id
+        remedy = f"let an administrator run `quiesce repository accept {shlex.quote(self.location)}`"
+
+        def open_own(_address: str, **options: Any) -> Repository:
+            return self._open(**options)
+
+        def open_target() -> Protection:
+            try:
+                return open_copy_target(
+                    self.location, lock_days, create=create, remedy=remedy, expected=expected, opener=open_own
+                ).protection
+            except RepositoryMissing:
+                if create:
+                    raise
+                raise self._build_lost_error(expected._replace(lock_days=max(expected.lock_days, lock_days))) from None
+
+        await self._known.store_protection(self.location, await self.run_blocking(open_target))
+
+    async def check_writable(self, *, create: bool = True) -> None:
         """Check that a repository is the known one and is writable. The cluster remembers a new repository.
 
         With `create`, a missing repository is created, with at least the protection that the cluster expects there.
@@ -253,58 +304,57 @@ class Repositories:
             RepositoryChanged, RepositoryNotEncrypted: it lacks the expected protection.
             RepositoryUnusable, RepositoryFull: it is not writable.
         """
-        await self.known_repositories.load()
-        expected = self.known_repositories.get_expected_protection(location)
+        await self._known.load()
+        expected = self.expected_protection
 
         def open_and_check() -> tuple[Protection, bool]:
             try:
-                repository, created = self._open_repository(location, expected), False
+                repository, created = self._open(expected), False
             except RepositoryMissing:
                 if not create or (expected.id and expected.encrypted):
-                    raise build_lost_repository_error(self.known_repositories.add_profile(location), expected) from None
-                repository, created = self._open_repository(location, expected._replace(id=""), create=True), True
+                    raise self._build_lost_error(expected) from None
+                repository, created = self._open(expected._replace(id=""), create=True), True
             repository.objects.check_writable()
             return repository.protection, created
 
-        actual, created = await self._backup_threads.run(location, open_and_check)
-        await self.known_repositories.store_protection(location, actual, replace=created)
+        actual, created = await self.in_lane(Lane.BACKUP).run_blocking(open_and_check)
+        await self._known.store_protection(self.location, actual, replace=created)
 
-    async def find_stall(self, location: str) -> RepositoryStalled | None:
+    async def find_stall(self) -> RepositoryStalled | None:
         """Open a repository, and return the error if it hangs. Other errors count as an answer."""
         try:
             async with asyncio.timeout(_PROBE_TIMEOUT_S):
                 with contextlib.suppress(QuiesceError):
-                    await self._threads.run(location, lambda: self._open_repository(location, ANY_PROTECTION))
+                    await self.run_blocking(lambda: self._open(ANY_PROTECTION))
         except TimeoutError:
-            return RepositoryStalled(repository=location, seconds=f"{_PROBE_TIMEOUT_S:g}")
+            return RepositoryStalled(repository=self.location, seconds=f"{_PROBE_TIMEOUT_S:g}")
         return None
 
-    async def get_status(self, name: str, location: str, sources: Sequence[str] = ()) -> snapshot_pb2.RepositoryStatus:
+    async def get_status(self, name: str, sources: Sequence[str] = ()) -> snapshot_pb2.RepositoryStatus:
         """Return the expected and the actual protection of a repository, and the error if it is refused.
 
         `sources` are the repositories whose copies it gets. If it is missing, the remedy has their locks.
         """
-        expected = self.known_repositories.get_expected_protection(location)
-        status = snapshot_pb2.RepositoryStatus(name=name, address=location, expected=expected.to_message())
-        status.address_with_profile = self.known_repositories.add_profile(location)
+        expected = self.expected_protection
+        status = snapshot_pb2.RepositoryStatus(name=name, address=self.location, expected=expected.to_message())
+        status.address_with_profile = self.address_with_profile
         try:
             try:
-                actual, kits = await self._probe_repository(location)
+                actual, kits = await self._probe_repository()
             except RepositoryMissing:
                 if expected.id:
-                    raise build_lost_repository_error(self.known_repositories.add_profile(location), expected) from None
-                repository_address = parse_repository_address(self.known_repositories.add_profile(location))
+                    raise self._build_lost_error(expected) from None
+                repository_address = parse_repository_address(self.address_with_profile)
                 status.expected.encrypted |= needs_encryption(repository_address)
                 lock_days = max(
-                    self.known_repositories.get_expected_protection(address).lock_days
-                    for address in (location, *sources)
+                    self._known.get_expected_protection(address).lock_days for address in (self.location, *sources)
                 )
                 raise build_missing_repository_error(
                     repository_address, expected._replace(lock_days=lock_days)
                 ) from None
             status.actual.CopyFrom(actual.to_message())
             status.kits.CopyFrom(kits)
-            check_protection(parse_repository_address(location), actual, expected)
+            check_protection(parse_repository_address(self.location), actual, expected)
         except QuiesceError as error:
             status.error_reason = error.reason()
             status.error_fields.update(error.fields)
@@ -314,9 +364,9 @@ class Repositories:
         """Set the size in the status of a repository, unless the listing fails or takes too long."""
         with contextlib.suppress(TimeoutError, QuiesceError):
             async with asyncio.timeout(_MEASURE_TIMEOUT_S):
-                status.stored_bytes = await self._threads.run_with_repository(status.address, measure_stored_bytes)
+                status.stored_bytes = await self.run(measure_stored_bytes)
 
-    async def _probe_repository(self, location: str) -> _Inspection:
+    async def _probe_repository(self) -> _Inspection:
         """Inspect a repository. If that is slow, it continues, and the previous result counts meanwhile.
 
         So a distant repository or a busy machine causes no alarm, and a repository that hangs delays no answer.
@@ -329,48 +379,47 @@ class Repositories:
             result: _Inspection | QuiesceError
             try:
                 async with asyncio.timeout(_PROBE_TIMEOUT_S):
-                    result = await self._status_threads.run(location, lambda: self._inspect_repository(location))
+                    result = await self.in_lane(Lane.PROBES).run_blocking(self._inspect_repository)
             except (TimeoutError, RepositoryBusy):
-                result = RepositoryStalled(repository=location, seconds=f"{_PROBE_TIMEOUT_S:g}")
+                result = RepositoryStalled(repository=self.location, seconds=f"{_PROBE_TIMEOUT_S:g}")
             except QuiesceError as error:
                 result = error
-            self._probe_results[location] = result
+            self._owner.probe_results[self.location] = result
             return result
 
         # Reads may work while writes hang.
-        self._status_threads.check_not_stalled(location)
+        self.check_not_stalled()
         probe = asyncio.create_task(run_probe())
-        self._running_probes.add(probe)
-        probe.add_done_callback(self._running_probes.discard)
-        await asyncio.wait([probe], timeout=_PROBE_WAIT_S if location in self._probe_results else None)
-        result = probe.result() if probe.done() else self._probe_results[location]
-        is_known = bool(self.known_repositories.get_expected_protection(location).id)
+        self._owner.running_probes.add(probe)
+        probe.add_done_callback(self._owner.running_probes.discard)
+        await asyncio.wait([probe], timeout=_PROBE_WAIT_S if self.location in self._owner.probe_results else None)
+        result = probe.result() if probe.done() else self._owner.probe_results[self.location]
+        is_known = bool(self.expected_protection.id)
         if isinstance(result, RepositoryMissing) and is_known and not probe.done():
             # It may have been created or mounted since that result, and then `repository init` is dangerous advice.
-            raise RepositoryStalled(repository=location, seconds=f"{_PROBE_WAIT_S:g}")
+            raise RepositoryStalled(repository=self.location, seconds=f"{_PROBE_WAIT_S:g}")
         if isinstance(result, QuiesceError):
             raise result
         return result
 
-    def _inspect_repository(self, location: str) -> _Inspection:
-        repository, certificate = self._open_repository(location, ANY_PROTECTION), get_process_certificate()
+    def _inspect_repository(self) -> _Inspection:
+        repository, certificate = self._open(ANY_PROTECTION), get_process_certificate()
         trusted_certificates = read_file(certificate.authorities.path) if certificate else b""
-        return _Inspection(repository.protection, check_receipts(repository, location, trusted_certificates))
+        return _Inspection(repository.protection, check_receipts(repository, self.location, trusted_certificates))
 
-    async def accept_repository(self, location: str, actual: Protection) -> None:
+    async def accept(self, actual: Protection) -> None:
         """Make the cluster remember the repository that is at an address now.
 
         Raises:
             RepositoryChanged: its protection is not `actual`.
             RepositoryUnusable: the coordinator cannot open it.
         """
-        await self._threads.run(location, lambda: self._open_repository(location, actual))
-        await self.known_repositories.store_protection(location, actual, accept=True)
-        self.on_accepted()
+        await self.run_blocking(lambda: self._open(actual))
+        await self._known.store_protection(self.location, actual, accept=True)
+        self._owner.on_accepted()
 
     async def publish_snapshot(
         self,
-        location: str,
         draft: bytes,
         epoch: int,
         impact: Mapping[str, Any],
@@ -387,8 +436,8 @@ class Repositories:
             SnapshotExists, SnapshotObjectGone, RepositoryFull, RepositoryUnusable: the manifest was not written.
         """
         policies = await self._try_load_policies()
-        expected = self.known_repositories.get_expected_protection(location)
-        repositories = self.known_repositories.to_manifest_documents()
+        expected = self.expected_protection
+        repositories = self._known.to_manifest_documents()
 
         def write_manifest() -> None:
             manifest = msgspec.structs.replace(decode_draft(draft), **origin.lineage_fields)
@@ -397,7 +446,7 @@ class Repositories:
             position = manifest.log_position
             content_ids = {str(node): content_id for node, content_id in replica_content_ids.items()}
             manifest = msgspec.structs.replace(manifest, repositories=repositories)
-            self._open_repository(location, expected, on_progress=on_progress).publish_manifest(
+            self._open(expected, on_progress=on_progress).publish_manifest(
                 msgspec.structs.replace(
                     manifest,
                     log_position=msgspec.structs.replace(position, time_ms=origin.taken_ms or position.time_ms),
@@ -407,46 +456,44 @@ class Repositories:
                     policy=origin.policy,
                     manual_run=origin.manual_run,
                     policies=policies,
-                    authority_fingerprints=self.list_authority_fingerprints(),
+                    authority_fingerprints=self._owner.list_authority_fingerprints(),
                 ),
                 on_locked=on_progress,
             )
 
-        await self._backup_threads.run(location, write_manifest)
+        await self.in_lane(Lane.BACKUP).run_blocking(write_manifest)
 
     async def _try_load_policies(self) -> list[PolicyDocument] | None:
-        if self._load_policies is None:
+        if self._owner.load_policies is None:
             return None
         try:
-            return await self._load_policies()
+            return await self._owner.load_policies()
         except QuiesceError as error:
             # A snapshot without the policies is better than none.
             log.warning("the snapshot is published without the policies", error=error.message())
             return None
 
-    async def withdraw_snapshot(self, location: str, snapshot_id: str, reason: str) -> bool:
+    async def withdraw_snapshot(self, snapshot_id: str, reason: str) -> bool:
         """Make sure that a snapshot will never be published. Return False if it is published already.
 
         Raises:
             RepositoryFull, RepositoryUnusable: it is unknown whether the snapshot is published.
         """
-        expected = self.known_repositories.get_expected_protection(location)
-        return await self._backup_threads.run(
-            location, lambda: self._open_repository(location, expected).withdraw_snapshot(snapshot_id, reason)
+        expected = self.expected_protection
+        return await self.in_lane(Lane.BACKUP).run_blocking(
+            lambda: self._open(expected).withdraw_snapshot(snapshot_id, reason)
         )
 
-    async def list_snapshots(self, location: str) -> list[snapshot_pb2.SnapshotSummary]:
+    async def list_snapshots(self) -> list[snapshot_pb2.SnapshotSummary]:
         """Return the snapshots, oldest first. Those with a damaged manifest come before them."""
 
         def warn_damaged_drill(damage: DamagedObject) -> None:
             log.warning("the record of a restore drill cannot be read", error=damage.message())
 
-        return await self._threads.run_with_repository(
-            location, lambda repository: summarise_all_snapshots(repository, warn_damaged_drill)
-        )
+        return await self.run(lambda repository: summarise_all_snapshots(repository, warn_damaged_drill))
 
     async def get_snapshot_details(
-        self, location: str, snapshot_id: str, source_cluster: str = "", *, with_window: bool = False
+        self, snapshot_id: str, source_cluster: str = "", *, with_window: bool = False
     ) -> snapshot_pb2.SnapshotDetails:
         """Return a snapshot with its manifest; see `find_snapshot`."""
 
@@ -457,52 +504,46 @@ class Repositories:
             end_ms = compute_window(repository).find_sole_base_end_ms(manifest) if with_window else 0
             return snapshot_pb2.SnapshotDetails(summary=summary, manifest=data, sole_base_end_ms=end_ms)
 
-        return await self._threads.run_with_repository(location, read_details)
+        return await self.run(read_details)
 
     async def find_manifest(
-        self, location: str, snapshot_id: str, source_cluster: str = "", lineage: Lineage | None = None
+        self, snapshot_id: str, source_cluster: str = "", lineage: Lineage | None = None
     ) -> Manifest:
         """Return the manifest of a snapshot; see `find_snapshot`."""
-        return await self._threads.run_with_repository(
-            location, lambda repository: find_snapshot(repository, snapshot_id, source_cluster, lineage)
-        )
+        return await self.run(lambda repository: find_snapshot(repository, snapshot_id, source_cluster, lineage))
 
-    async def has_archive(self, location: str, cluster_id: str) -> bool:
+    async def has_archive(self, cluster_id: str) -> bool:
         """Return whether a repository may have change files of a cluster."""
-        return cluster_id in await self._threads.run_with_repository(location, list_archived_timelines)
+        return cluster_id in await self.run(list_archived_timelines)
 
-    async def resolve_target(self, location: str, target: RecoveryTarget, **options: Any) -> ResolvedTarget:
+    async def resolve_target(self, target: RecoveryTarget, **options: Any) -> ResolvedTarget:
         """Return what a target means. `quiesce_core.repository.targets.resolve_target` has the options and errors."""
-        return await self._threads.run_with_repository(
-            location, lambda repository: resolve_target(repository, target, **options)
-        )
+        return await self.run(lambda repository: resolve_target(repository, target, **options))
 
-    async def read_protection(self, location: str) -> RepositoryProtection:
+    async def read_protection(self) -> RepositoryProtection:
         """Check a repository, and return its protection. A node that restores from it must find the same."""
-        return await self._threads.run_with_repository(location, lambda repository: repository.protection.to_message())
+        return await self.run(lambda repository: repository.protection.to_message())
 
-    async def read_lock_days(self, location: str) -> int:
+    async def read_lock_days(self) -> int:
         """Return for how many days a repository locks its snapshots; 0: for none.
 
         If the repository does not answer, this is the value that the cluster remembers.
         """
         try:
             async with asyncio.timeout(_LOCK_DAYS_TIMEOUT_S):
-                return (await self._probe_repository(location)).protection.lock_days
+                return (await self._probe_repository()).protection.lock_days
         except (QuiesceError, TimeoutError):
-            return self.known_repositories.get_expected_protection(location).lock_days
+            return self.expected_protection.lock_days
 
-    async def put_drill_record(self, location: str, record: DrillRecord) -> None:
+    async def put_drill_record(self, record: DrillRecord) -> None:
         """Store the record of a drill beside its snapshot.
 
         Raises:
             RepositoryFull, RepositoryUnusable: it was not written.
         """
-        await self._threads.run_with_repository(location, lambda repository: put_drill_record(repository, record))
+        await self.run(lambda repository: put_drill_record(repository, record))
 
-    async def verify_snapshot(
-        self, location: str, snapshot_id: str, on_progress: Callable[[VerifyProgress], None]
-    ) -> None:
+    async def verify_snapshot(self, snapshot_id: str, on_progress: Callable[[VerifyProgress], None]) -> None:
         """Check every object of a snapshot. `on_progress` runs on the working thread, and may raise an error to stop.
 
         Raises:
@@ -514,10 +555,10 @@ class Repositories:
             with pin_while_reading(repository, resolved_id, "it is being checked", on_pin_failure=_warn_unpinned):
                 verify_snapshot(repository, resolved_id, on_progress)
 
-        await self._threads.run_with_repository(location, pin_and_verify)
+        await self.run(pin_and_verify)
 
     @contextlib.asynccontextmanager
-    async def pin_temporarily(self, location: str, snapshot_id: str, reason: str) -> AsyncIterator[None]:
+    async def pin_temporarily(self, snapshot_id: str, reason: str) -> AsyncIterator[None]:
         """Protect a snapshot from removal while the block runs.
 
         Raises:
@@ -536,19 +577,19 @@ class Repositories:
                 pin.close()
 
         try:
-            await self._threads.run_with_repository(location, acquire_pin)
+            await self.run(acquire_pin)
         except BaseException:
             # After a cancellation or a stall, the other thread may still create the pin.
-            threading.Thread(target=release_pin, daemon=True).start()
+            run_detached(release_pin)
             raise
         try:
             yield
         finally:
             try:
-                await self._threads.run(location, release_pin)
+                await self.run_blocking(release_pin)
             except (RepositoryBusy, RepositoryStalled):
                 # The pin must not stay because of other calls.
-                threading.Thread(target=release_pin, daemon=True).start()
+                run_detached(release_pin)
 
 
 def decode_draft(draft: bytes) -> Manifest:
@@ -557,18 +598,6 @@ def decode_draft(draft: bytes) -> Manifest:
         return decode_manifest(draft)
     except MalformedObject as error:
         raise QuiesceError(detail=f"the worker sent an invalid manifest: {error}") from error
-
-
-def build_lost_repository_error(location: str, expected: Protection) -> RepositoryMissing:
-    """Return the error for a missing repository that the cluster has used. Its remedy keeps the protection."""
-    detail = (
-        "this cluster has used a repository there. If a file system is not mounted, mount it. To begin a new "
-        f"repository, run `{format_init_command(parse_repository_address(location), expected)}`, and then "
-        f"`quiesce repository accept {shlex.quote(location)}`"
-    )
-    if expected.id and expected.lock_days:
-        detail += ". Its locked snapshots can still be read with `--bucket-time` and a time before the loss"
-    return RepositoryMissing(repository=location, detail=detail)
 
 
 def _warn_unpinned(error: QuiesceError) -> None:

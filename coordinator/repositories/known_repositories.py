@@ -8,18 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Mapping
 
 import msgspec
 import structlog
 
-from coordinator.repositories.stalls import StallDetector, TrackedStore
 from coordinator.state.documents import DocumentStore, StoredDocument, define_json_class, retry_on_conflict
 from quiesce.client import AsyncClient
 from quiesce.errors import QuiesceError
-from quiesce_core.base.paths import resolve_shared_repository
-from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.protection import Protection
 from quiesce_core.schema.system import PROTECTION, PROTECTION_KEY
 from quiesce_core.snapshot.manifest import MAX_KNOWN_REPOSITORIES, ProtectionDocument
@@ -53,18 +49,10 @@ _DOCUMENTS = define_json_class(PROTECTION, KnownRepository, lambda repository: r
 
 
 class KnownRepositories:
-    """Reads and changes what the cluster remembers. The other arguments are those of `CoordinatorConfig`."""
+    """Reads and changes what the cluster remembers. `configured` has the addresses by name."""
 
-    def __init__(
-        self,
-        client: AsyncClient,
-        repositories: Mapping[str, str],
-        profiled_addresses: Mapping[str, str] | None = None,
-        stall_s: float = 120.0,
-    ) -> None:
-        self.stalls = StallDetector(stall_s)
-        self.configured = repositories
-        self._profiled_addresses = profiled_addresses or {}
+    def __init__(self, client: AsyncClient, configured: Mapping[str, str]) -> None:
+        self._configured = configured
         self._store = DocumentStore(client, _DOCUMENTS)
         self._entries: dict[str, StoredDocument[KnownRepository]] = {}
         # A slow read must not replace the result of a later write.
@@ -102,33 +90,6 @@ class KnownRepositories:
             encrypted=any(repository.encrypted for repository in previous),
             lock_days=max((repository.lock_days for repository in previous), default=0),
         )
-
-    def add_profile(self, location: str) -> str:
-        """Return an address with its configured profile. Use it to open the repository, here or on a node.
-
-        The result must never be stored: the next coordinator may have another profile.
-        """
-        return self._profiled_addresses.get(location, location)
-
-    def open_repository(
-        self,
-        location: str,
-        expected: Protection,
-        *,
-        create: bool = False,
-        on_progress: Callable[[], None] = lambda: None,
-    ) -> Repository:
-        """Open a repository with its configured profile. This blocks, so call it in a thread.
-
-        `on_progress` is called after each operation of its storage.
-
-        Raises:
-            UnsupportedAddress: its address has another meaning on other machines.
-            QuiesceError: as in `quiesce_core.repository.open_repository`.
-        """
-        address = resolve_shared_repository(self.add_profile(location))
-        wrap_store = partial(TrackedStore, self.stalls, location, on_progress=on_progress)
-        return open_repository(address, create=create, expected=expected, wrap_store=wrap_store)
 
     def is_accepted(self, location: str) -> bool:
         """Return whether an administrator has accepted the protection of a repository."""
@@ -177,7 +138,7 @@ class KnownRepositories:
         return [ProtectionDocument(**_DOCUMENTS.encode(entry.value)) for entry in entries]
 
     def _find_names(self, location: str) -> tuple[str, ...]:
-        return tuple(sorted(name for name, address in self.configured.items() if address == location))
+        return tuple(sorted(name for name, address in self._configured.items() if address == location))
 
     def _find_predecessors(self, location: str) -> list[StoredDocument[KnownRepository]]:
         """Return the documents of the other addresses that had a name of this address."""

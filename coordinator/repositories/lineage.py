@@ -10,14 +10,12 @@ import contextlib
 import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial
 
 import msgspec
 from msgspec.structs import replace
 
 from coordinator.jobs.backup.model import BackupJob
-from coordinator.repositories.access import RepositoryThreads
-from coordinator.repositories.known_repositories import KnownRepositories
+from coordinator.repositories.access import RepositoryHandle
 from coordinator.state.change_log import fetch_change_log, has_diverged
 from coordinator.state.documents import DocumentStore, define_json_class, retry_on_conflict
 from coordinator.state.runs import RunStore
@@ -151,11 +149,10 @@ class LineageChecker:
     The methods raise the errors of the cluster and of the repository.
     """
 
-    def __init__(self, client: AsyncClient, jobs: RunStore[BackupJob], known_repositories: KnownRepositories) -> None:
+    def __init__(self, client: AsyncClient, jobs: RunStore[BackupJob]) -> None:
         self._client = client
         self._jobs = jobs
         self._store = DocumentStore(client, _DECISIONS)
-        self._threads = RepositoryThreads(known_repositories)
 
     async def load_decisions(self) -> LineageDecisions:
         """Return what operators have decided."""
@@ -176,27 +173,23 @@ class LineageChecker:
         """Refuse all backups until an operator has confirmed a new lineage."""
         await self._update_decisions(lambda decisions: replace(decisions, diverged={timeline_id: location}))
 
-    async def check_archive(
-        self, location: str, threads: RepositoryThreads, on_progress: Callable[[], None] = lambda: None
-    ) -> str:
+    async def check_archive(self, repository: RepositoryHandle, on_progress: Callable[[], None] = lambda: None) -> str:
         """Return the present timeline. Raise ArchiveDiverged if its archive has other changes than the cluster."""
-        timeline_id, run = await self.fetch_timeline_id(), partial(threads.run, location)
-        archive = await threads.run_with_repository(
-            location, lambda repository: Archive(repository, timeline_id), on_progress=on_progress
-        )
+        timeline_id, run = await self.fetch_timeline_id(), repository.run_blocking
+        archive = await repository.run(lambda opened: Archive(opened, timeline_id), on_progress=on_progress)
         # An archive that cannot be read must not stop the backups, which are then the only protection.
         with contextlib.suppress(DamagedObject):
-            if (end := await threads.run(location, archive.read_end)) is not None:
+            if (end := await repository.run_blocking(archive.read_end)) is not None:
                 change_log = await fetch_change_log(self._client)
                 if await has_diverged(self._client, self._client.cluster_id or "", change_log, archive, end, run):
-                    await self.record_divergence(timeline_id, location)
-                    raise ArchiveDiverged(repository=location)
+                    await self.record_divergence(timeline_id, repository.location)
+                    raise ArchiveDiverged(repository=repository.location)
         return timeline_id
 
     async def check_lineage_conflicts(
-        self, location: str, threads: RepositoryThreads | None = None, on_progress: Callable[[], None] = lambda: None
+        self, repository: RepositoryHandle, on_progress: Callable[[], None] = lambda: None
     ) -> None:
-        """Check that the cluster may add snapshots to a repository. Callers other than backups bring their `threads`.
+        """Check that the cluster may add snapshots to a repository.
 
         This reads all manifests. Other threads call `on_progress` whenever the repository has answered.
 
@@ -204,8 +197,8 @@ class LineageChecker:
             LineageConflict: it has snapshots of this name from another lineage.
             ArchiveDiverged: an archive has changes that the cluster lacks.
         """
-        await self.check_archive(location, threads or self._threads, on_progress)
-        lineage, conflicts = await self._find_repository_conflicts(location, threads or self._threads, on_progress)
+        await self.check_archive(repository, on_progress)
+        lineage, conflicts = await self._find_repository_conflicts(repository, on_progress)
         if not conflicts:
             return
         newest = max(conflicts, key=lambda manifest: (manifest.complete, manifest.log_position.time_ms))
@@ -215,10 +208,10 @@ class LineageChecker:
             detail = f"is of another cluster with the same name, with the id {newest.cluster_id}"
         raise LineageConflict(
             cluster_name=lineage.name,
-            repository=location,
+            repository=repository.location,
             snapshot_id=newest.snapshot_id,
             detail=detail,
-            option=f"--repository {shlex.quote(location)}",
+            option=f"--repository {shlex.quote(repository.location)}",
         )
 
     async def is_abandoned(self, manifest: Manifest, *, with_changes: bool) -> bool:
@@ -230,18 +223,16 @@ class LineageChecker:
         is_own = manifest.cluster_id == (await self.fetch_lineage()).cluster_id
         return is_own and (await self._read_own_log()).lacks_snapshot(manifest)
 
-    async def confirm_new_lineage(
-        self, location: str, threads: RepositoryThreads, *, dry_run: bool
-    ) -> tuple[list[Manifest], bool]:
+    async def confirm_new_lineage(self, repository: RepositoryHandle, *, dry_run: bool) -> tuple[list[Manifest], bool]:
         """Accept what `check_lineage_conflicts` refuses, and the strangers. Nothing in the repository is changed.
 
         Return these snapshots, and whether an archive has diverged.
         """
         with contextlib.suppress(ArchiveDiverged):
-            await self.check_archive(location, threads)
-        lineage, conflicts = await self._find_repository_conflicts(location, threads)
-        window, known = await threads.run_with_repository(location, compute_window), await self.load_decisions()
-        conflicts += await threads.run(location, lambda: known.list_strangers(window, lineage))
+            await self.check_archive(repository)
+        lineage, conflicts = await self._find_repository_conflicts(repository)
+        window, known = await repository.run(compute_window), await self.load_decisions()
+        conflicts += await repository.run_blocking(lambda: known.list_strangers(window, lineage))
         unrelated = {manifest.cluster_id for manifest in conflicts} - {lineage.cluster_id}
         abandoned = {manifest.snapshot_id for manifest in conflicts if manifest.cluster_id == lineage.cluster_id}
         left_id = known.get_timeline_id(lineage.cluster_id)
@@ -269,7 +260,7 @@ class LineageChecker:
         await self._update_decisions(lambda old: replace(old, accepted_losses=old.accepted_losses | accepted))
 
     async def find_other_cluster_snapshots(
-        self, location: str, threads: RepositoryThreads, selector: str
+        self, repository: RepositoryHandle, selector: str
     ) -> tuple[list[Manifest], bool]:
         """Return the snapshots of one other cluster, and whether all of them are in the lineage of this one.
 
@@ -280,7 +271,7 @@ class LineageChecker:
         """
         if not selector:
             raise InvalidRequest(detail="the id of the other cluster is missing; `quiesce snapshots` shows the ids")
-        manifests, lineage = await _read_manifests(location, threads), await self.fetch_lineage()
+        manifests, lineage = await _read_manifests(repository), await self.fetch_lineage()
         others = [
             manifest
             for manifest in select_cluster_snapshots(manifests, selector)
@@ -288,12 +279,12 @@ class LineageChecker:
         ]
         cluster_ids = sorted({manifest.cluster_id for manifest in others})
         if not cluster_ids:
-            raise UnknownSnapshot(snapshot_id=f"of another cluster {selector}", repository=location)
+            raise UnknownSnapshot(snapshot_id=f"of another cluster {selector}", repository=repository.location)
         if len(cluster_ids) > 1:
             choices = ", or ".join(
                 f"--source-cluster {build_exact_selector(manifests, cluster_id)}" for cluster_id in cluster_ids
             )
-            raise SeveralClusters(repository=location, clusters=choices)
+            raise SeveralClusters(repository=repository.location, clusters=choices)
         return others, all(map(lineage.includes, others))
 
     async def adopt_snapshots(self, manifests: Sequence[Manifest]) -> None:
@@ -327,10 +318,10 @@ class LineageChecker:
         return Lineage.from_member_list(await self._client.admin.members())
 
     async def _find_repository_conflicts(
-        self, location: str, threads: RepositoryThreads, on_progress: Callable[[], None] = lambda: None
+        self, repository: RepositoryHandle, on_progress: Callable[[], None] = lambda: None
     ) -> tuple[Lineage, list[Manifest]]:
         # Read the repository first. Then the log that is read next has the jobs and positions of all own snapshots.
-        manifests, lineage = await _read_manifests(location, threads, on_progress), await self.fetch_lineage()
+        manifests, lineage = await _read_manifests(repository, on_progress), await self.fetch_lineage()
         decisions = await self._update_decisions(lambda stored: inherit_decisions(stored, manifests, lineage))
         return lineage, find_conflicts(manifests, lineage, await self._read_own_log(), decisions)
 
@@ -357,9 +348,7 @@ class LineageChecker:
 
 
 async def _read_manifests(
-    location: str, threads: RepositoryThreads, on_progress: Callable[[], None] = lambda: None
+    repository: RepositoryHandle, on_progress: Callable[[], None] = lambda: None
 ) -> list[Manifest]:
     # The cluster of a damaged manifest is unknown. Backups must continue, because they repair the repository.
-    return await threads.run_with_repository(
-        location, lambda repository: repository.list_snapshots(lambda _: None), on_progress=on_progress
-    )
+    return await repository.run(lambda opened: opened.list_snapshots(lambda _: None), on_progress=on_progress)

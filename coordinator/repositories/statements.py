@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from coordinator.repositories.access import RepositoryThreads
+from coordinator.repositories.access import Lane, RepositoryHandle
 from coordinator.repositories.lineage import LineageChecker
 from coordinator.state.change_log import fetch_change_log
 from quiesce.client import AsyncClient
@@ -54,17 +54,18 @@ _HISTORY_S = SNAPSHOT_READ_S - ARCHIVE_WAIT_S - 5
 class StatementSearch:
     """Finds statements and times in the archive of the running cluster. Searches raise ChangeLogOff and NoArchive."""
 
-    def __init__(self, client: AsyncClient, threads: RepositoryThreads, lineage_checker: LineageChecker) -> None:
+    def __init__(self, client: AsyncClient, lineage_checker: LineageChecker) -> None:
         self._client = client
-        self._threads = threads
         self._lineage_checker = lineage_checker
 
-    async def resolve_target(self, location: str, target: RecoveryTarget, **options: Any) -> ResolvedTarget:
+    async def resolve_target(
+        self, repository: RepositoryHandle, target: RecoveryTarget, **options: Any
+    ) -> ResolvedTarget:
         """Return what `targets.resolve_target` does, also for a target that the archive has not reached yet."""
 
         async def resolve(live_log: tuple[str, ChangeLogStatus] | None) -> ResolvedTarget:
-            return await self._threads.run_with_repository(
-                location, lambda repository: resolve_target(repository, target, live_log=live_log, **options)
+            return await repository.in_lane(Lane.SEARCHES).run(
+                lambda opened: resolve_target(opened, target, live_log=live_log, **options)
             )
 
         try:
@@ -72,10 +73,10 @@ class StatementSearch:
         except OutsideRecoveryWindow:
             if target.before_statement or 0 < target.time_ms <= clock_ms() + CLOCK_TOLERANCE_MS:
                 with contextlib.suppress(ChangeLogOff, NoArchive, ArchiveBehind, ArchiveDiverged):
-                    timeline_id = await self._lineage_checker.check_archive(location, self._threads)
+                    timeline_id = await self._lineage_checker.check_archive(repository)
                     await self._wait_for_log_time(target.time_ms)
                     return await resolve(
-                        (timeline_id, await self._wait_for_archive(location, timeline_id, target.time_ms))
+                        (timeline_id, await self._wait_for_archive(repository, timeline_id, target.time_ms))
                     )
             raise
 
@@ -85,21 +86,21 @@ class StatementSearch:
         while (await self._fetch_change_log()).time_ms <= time_ms and time.monotonic() < deadline_s:  # noqa: ASYNC110 — it asks the nodes
             await asyncio.sleep(_POLL_S)
 
-    async def read_history(self, location: str, request: GetHistoryRequest) -> GetHistoryResponse:
+    async def read_history(self, repository: RepositoryHandle, request: GetHistoryRequest) -> GetHistoryResponse:
         """Answer a request. If the archive stays behind, the answer has a warning. Raises HistoryTimeout."""
         warnings, timeline_id = [], await self._lineage_checker.fetch_timeline_id()
         try:
-            await self._wait_for_archive(location, timeline_id, request.until_ms)
+            await self._wait_for_archive(repository, timeline_id, request.until_ms)
         except ArchiveBehind as error:
             warnings.append(error.message())
         timeout = HistoryTimeout(seconds=_HISTORY_S)
         response = await self._search(
-            location, timeline_id, lambda archive: read_history(archive, request, _HISTORY_S / 2), _HISTORY_S, timeout
+            repository, timeline_id, lambda archive: read_history(archive, request, _HISTORY_S / 2), _HISTORY_S, timeout
         )
         response.warnings.extend(warnings)
         return response
 
-    async def resolve_undo(self, location: str, request: RecoverRequest) -> None:
+    async def resolve_undo(self, repository: RepositoryHandle, request: RecoverRequest) -> None:
         """Put the statements, their database and the recovery point before them into a request.
 
         Raises:
@@ -107,23 +108,28 @@ class StatementSearch:
             StatementRunning: a statement still writes.
             QuiesceError: the errors of `resolve_undo`. Statements in databases of other users are unknown.
         """
-        timeline_id = await self._lineage_checker.check_archive(location, self._threads)
-        now_ms = (await self._wait_for_archive(location, timeline_id)).time_ms
-        total = await self._find_statements(location, timeline_id, request)
+        timeline_id = await self._lineage_checker.check_archive(repository)
+        now_ms = (await self._wait_for_archive(repository, timeline_id)).time_ms
+        total = await self._find_statements(repository, timeline_id, request)
         if now_ms - total.last_ms < _QUIET_S * 1000:
             last = ChangePosition.from_message(total.last)
             await asyncio.sleep(_QUIET_S)
-            await self._wait_for_archive(location, timeline_id)
-            if ChangePosition.from_message((await self._find_statements(location, timeline_id, request)).last) != last:
+            await self._wait_for_archive(repository, timeline_id)
+            if (
+                ChangePosition.from_message((await self._find_statements(repository, timeline_id, request)).last)
+                != last
+            ):
                 raise StatementRunning(statement=format_statement_id(request.undo.resolved.ids[-1]))
 
-    async def wait_after_takeover(self, location: str) -> None:
+    async def wait_after_takeover(self, repository: RepositoryHandle) -> None:
         """Wait until the archive has all writes so far, although its archiver starts again. Raises ArchiveBehind."""
         await self._wait_for_archive(
-            location, await self._lineage_checker.fetch_timeline_id(), extra_s=_ARCHIVER_START_S
+            repository, await self._lineage_checker.fetch_timeline_id(), extra_s=_ARCHIVER_START_S
         )
 
-    async def _find_statements(self, location: str, timeline_id: str, request: RecoverRequest) -> StatementSummary:
+    async def _find_statements(
+        self, repository: RepositoryHandle, timeline_id: str, request: RecoverRequest
+    ) -> StatementSummary:
         caller = CALLER.get()
 
         def is_allowed(database: str) -> bool:
@@ -131,27 +137,25 @@ class StatementSearch:
 
         timeout = RecoveryTooLarge(limit=format_duration(RECOVERY_S))
         await self._search(
-            location, timeline_id, lambda archive: resolve_undo(archive, request, is_allowed), RECOVERY_S, timeout
+            repository, timeline_id, lambda archive: resolve_undo(archive, request, is_allowed), RECOVERY_S, timeout
         )
         return request.undo.resolved.total
 
     async def _wait_for_archive(
-        self, location: str, timeline_id: str, until_ms: int = 0, *, extra_s: float = 0
+        self, repository: RepositoryHandle, timeline_id: str, until_ms: int = 0, *, extra_s: float = 0
     ) -> ChangeLogStatus:
         """Wait until the archive has the cluster's last change, or is past `until_ms`. Return the change log."""
         wait_s = ARCHIVE_WAIT_S + extra_s
         change_log, deadline_s = await self._fetch_change_log(), time.monotonic() + wait_s
         last = ChangePosition.from_message(change_log.last)
         while True:
-            end = await self._threads.run_with_repository(
-                location, lambda repository: Archive(repository, timeline_id).read_end()
-            )
+            end = await repository.in_lane(Lane.SEARCHES).run(lambda opened: Archive(opened, timeline_id).read_end())
             if end is None:
-                raise NoArchive(repository=location)
+                raise NoArchive(repository=repository.location)
             if end.position >= last or 0 < until_ms < end.time_ms:
                 return change_log
             if time.monotonic() > deadline_s:
-                raise ArchiveBehind(repository=location, time=format_time(end.time_ms), seconds=wait_s)
+                raise ArchiveBehind(repository=repository.location, time=format_time(end.time_ms), seconds=wait_s)
             await asyncio.sleep(_POLL_S)
 
     async def _fetch_change_log(self) -> ChangeLogStatus:
@@ -162,7 +166,7 @@ class StatementSearch:
 
     async def _search(
         self,
-        location: str,
+        repository: RepositoryHandle,
         timeline_id: str,
         search: Callable[[Archive], Result],
         timeout_s: float,
@@ -176,8 +180,8 @@ class StatementSearch:
                 raise timeout
 
         try:
-            return await self._threads.run_with_repository(
-                location, lambda repository: search(Archive(repository, timeline_id, on_read=check_deadline))
+            return await repository.in_lane(Lane.SEARCHES).run(
+                lambda opened: search(Archive(opened, timeline_id, on_read=check_deadline))
             )
         finally:
             is_abandoned.set()

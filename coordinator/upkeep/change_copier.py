@@ -14,9 +14,12 @@ import structlog
 
 from coordinator.policies.policies import BackupPolicy, RunKind
 from coordinator.policies.scheduler import PolicyStore, run_periodically
-from coordinator.repositories.access import RepositoryThreads, stop_on_exit
-from coordinator.repositories.known_repositories import KnownRepositories
+from coordinator.repositories.access import (
+    Lane,
+    Repositories,
+)
 from coordinator.repositories.lineage import LineageChecker
+from coordinator.repositories.threads import stop_on_exit
 from coordinator.upkeep.copier import record_copy_failure
 from quiesce.errors import ArchiveDiverged, QuiesceError, UnknownPolicy
 from quiesce.records.changes import ChangePosition
@@ -51,7 +54,7 @@ class ChangeCopier:
     """Copies change files to the repositories that have a snapshot of the policy. A failure counts as a failed copy.
 
     Args:
-        known_repositories: what the cluster remembers about its repositories.
+        repositories: what the cluster remembers about its repositories.
         policies: the policies of the cluster.
         lineage_checker: knows the present timeline of the cluster.
         on_stored: gets the address of a repository, and the header of each file that was copied to it.
@@ -64,7 +67,7 @@ class ChangeCopier:
     def __init__(
         self,
         *,
-        known_repositories: KnownRepositories,
+        repositories: Repositories,
         policies: PolicyStore,
         lineage_checker: LineageChecker,
         on_stored: Callable[[str, ChangeFileHeader], None],
@@ -80,8 +83,7 @@ class ChangeCopier:
         self._clock = clock
         self._locate = locate
         self._throttle = throttle
-        # The copy of a large snapshot must not delay the changes.
-        self._threads = RepositoryThreads(known_repositories)
+        self._repositories = repositories
         # By the name of the target, and the id that it had when it got its snapshots.
         self._progress: dict[tuple[str, str], _CopyProgress] = {}
         self._wake_event = asyncio.Event()
@@ -159,7 +161,7 @@ class ChangeCopier:
         """Copy all missing files, and return the position that the target has reached."""
         source, target = self._locate(policy.spec.repository_names[0]), self._locate(repository)
         timeline_id, loop = await self._lineage_checker.fetch_timeline_id(), asyncio.get_running_loop()
-        original = await self._threads.run_with_repository(source, lambda opened: Archive(opened, timeline_id))
+        original = await self._repositories.get(source, Lane.UPKEEP).run(lambda opened: Archive(opened, timeline_id))
 
         def copy_new_files(opened: Repository) -> ChangePosition | None:
             copy = Archive(opened, timeline_id)
@@ -168,7 +170,9 @@ class ChangeCopier:
 
         with stop_on_exit() as check_stopped:
             try:
-                return await self._threads.run_with_repository(target, copy_new_files, source=source)
+                return await self._repositories.get(target, Lane.UPKEEP).run(
+                    copy_new_files, source=self._repositories.get(source)
+                )
             except ArchiveDiverged:
                 # The first repository was set back with the nodes, so only the copy has the lost writes.
                 await self._lineage_checker.record_divergence(timeline_id, target)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import shlex
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -17,14 +16,16 @@ import structlog
 
 from coordinator.policies.policies import BackupPolicy, CopyState, RunKind
 from coordinator.policies.scheduler import PolicyStore, run_periodically
-from coordinator.repositories.access import RepositoryThreads, build_lost_repository_error, stop_on_exit
-from coordinator.repositories.known_repositories import KnownRepositories
+from coordinator.repositories.access import (
+    Lane,
+    Repositories,
+)
 from coordinator.repositories.lineage import LineageChecker
+from coordinator.repositories.threads import stop_on_exit
 from coordinator.upkeep.pruner import SnapshotOwner
 from quiesce.errors import (
     DamagedObject,
     QuiesceError,
-    RepositoryMissing,
     SnapshotBeingRemoved,
     SnapshotExists,
     UnknownPolicy,
@@ -35,8 +36,7 @@ from quiesce.text import format_amount
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository
-from quiesce_core.repository.copying import copy_snapshot, open_copy_target
-from quiesce_core.repository.protection import Protection
+from quiesce_core.repository.copying import copy_snapshot
 from quiesce_core.repository.removal import copy_pins
 
 log = structlog.get_logger("copies")
@@ -76,7 +76,7 @@ class Copier:
     """Copies the snapshots of policies after each backup. A failure does not affect the backup, and is tried again.
 
     Args:
-        known_repositories: what the cluster remembers about its repositories.
+        repositories: what the cluster remembers about its repositories.
         policies: the policies of the cluster.
         cluster_id: returns the cluster's id, or None before the cluster was reached.
         lineage_checker: says whether the cluster may add snapshots to a repository.
@@ -88,7 +88,7 @@ class Copier:
     def __init__(
         self,
         *,
-        known_repositories: KnownRepositories,
+        repositories: Repositories,
         policies: PolicyStore,
         cluster_id: Callable[[], str | None],
         lineage_checker: LineageChecker,
@@ -96,15 +96,13 @@ class Copier:
         locate: Callable[[str], str],
         rate_limit: int = 0,
     ) -> None:
-        self._known_repositories = known_repositories
         self._policies = policies
         self._cluster_id = cluster_id
         self._lineage_checker = lineage_checker
         self._clock = clock
         self._locate = locate
         self.throttle = Throttle(rate_limit)
-        # A slow site must not take the threads of backups.
-        self._threads = RepositoryThreads(known_repositories)
+        self._repositories = repositories
         # One copy at a time for each source and target, so that a site that hangs does not delay the others.
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}
         # When to try again after a failure, by policy and repository.
@@ -160,7 +158,7 @@ class Copier:
         """Return whether the cluster knows another repository under this name than the one that got the copies."""
         try:
             return policy.get_copy_state(repository).is_for_other_repository(
-                self._known_repositories.get_expected_protection(self._locate(repository)).id
+                self._repositories.get(self._locate(repository), Lane.UPKEEP).expected_protection.id
             )
         except UnknownRepository:
             return False
@@ -197,36 +195,6 @@ class Copier:
             del self._tasks[source, repository]
             self.wake()
 
-    async def _check_source_and_target(
-        self, source: str, target: str, *, is_first_copy: bool
-    ) -> tuple[Protection, Protection]:
-        """Check both repositories, and return their protection. The first copy to a new address creates the target.
-
-        Raises:
-            RepositoryUnusable: a repository is missing or has changed, or the target is less protected than the source.
-        """
-        await self._known_repositories.load()
-        source_protection = await self._threads.run_with_repository(source, lambda repository: repository.protection)
-        expected = self._known_repositories.get_expected_protection(target)
-        lock_days = 0 if self._known_repositories.is_accepted(target) else source_protection.lock_days
-        create = is_first_copy and not expected.id
-        remedy = f"let an administrator run `quiesce repository accept {shlex.quote(target)}`"
-
-        def open_target() -> Protection:
-            try:
-                opener = self._known_repositories.open_repository
-                return open_copy_target(
-                    target, lock_days, create=create, remedy=remedy, expected=expected, opener=opener
-                ).protection
-            except RepositoryMissing:
-                if create:
-                    raise
-                minimum = expected._replace(lock_days=max(expected.lock_days, lock_days))
-                raise build_lost_repository_error(self._known_repositories.add_profile(target), minimum) from None
-
-        await self._known_repositories.store_protection(target, await self._threads.run(target, open_target))
-        return source_protection, self._known_repositories.get_expected_protection(target)
-
     async def _copy_missing_snapshots(self, policy: BackupPolicy, repository: str) -> tuple[CopyState, int]:
         """Return the new state, and the number of copied snapshots.
 
@@ -237,21 +205,19 @@ class Copier:
         """
         state = policy.get_copy_state(repository)
         source, target = self._locate(policy.spec.repository_names[0]), self._locate(repository)
-        source_protection, target_protection = await self._check_source_and_target(
-            source, target, is_first_copy=not state.snapshot_id
-        )
+        handle, original = self._repositories.get(target, Lane.UPKEEP), self._repositories.get(source, Lane.UPKEEP)
+        await handle.check_copy_target(original, is_first_copy=not state.snapshot_id)
+        target_protection = handle.expected_protection
         if state.is_for_other_repository(target_protection.id):
             state = CopyState(repository)
-        await self._lineage_checker.check_lineage_conflicts(target, self._threads)
+        await self._lineage_checker.check_lineage_conflicts(self._repositories.get(target, Lane.UPKEEP))
         # Snapshots that were handed over are not copied: their log indexes are those of another log.
         decisions = msgspec.structs.replace(await self._lineage_checker.load_decisions(), handed_over={})
         owner = SnapshotOwner(self._cluster_id() or "", policy.spec.name, policy.spec.rules, decisions)
         errors, log_indexes, count = dict[str, QuiesceError](), dict[str, int](), 0
 
-        def copy_next_snapshot() -> tuple[str, int]:
+        def copy_next_snapshot(source_repository: Repository, target_repository: Repository) -> tuple[str, int]:
             """Copy the newest missing snapshot, and return its id. If none is missing, return the newest log index."""
-            source_repository = self._known_repositories.open_repository(source, source_protection)
-            target_repository = self._known_repositories.open_repository(target, target_protection)
             for snapshot_id in find_uncopied_snapshots(
                 source_repository, target_repository, owner, state.index, log_indexes
             ):
@@ -279,7 +245,7 @@ class Copier:
 
         with stop_on_exit() as check_stopped:
             # List again after each snapshot: if a backup has succeeded in the meantime, its snapshot is the next one.
-            while (result := await self._threads.run(target, copy_next_snapshot, source=source))[0]:
+            while (result := await handle.run_copy(original, copy_next_snapshot))[0]:
                 count += 1
                 log.info("snapshot copied", policy=policy.spec.name, snapshot=result[0], to=target)
         for error in errors.values():

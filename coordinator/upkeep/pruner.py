@@ -19,7 +19,10 @@ import structlog
 from coordinator.policies.policies import BackupPolicy, RetentionSettings, RunKind
 from coordinator.policies.retention import RetentionCandidate, SnapshotDecision, plan_retention
 from coordinator.policies.scheduler import PolicyStore, run_periodically
-from coordinator.repositories.access import RepositoryThreads
+from coordinator.repositories.access import (
+    Lane,
+    Repositories,
+)
 from coordinator.repositories.lineage import LineageDecisions
 from quiesce.errors import (
     QuiesceError,
@@ -242,7 +245,7 @@ class Pruner:
         policies: the policies of the cluster.
         cluster_id: returns the cluster's id, or None before the cluster was reached.
         load_decisions: returns what operators have decided about snapshots of other lineages.
-        threads: runs calls to repositories.
+        repositories: the repositories.
         clock: returns Unix milliseconds.
         cluster_clock: returns the Unix milliseconds that the clocks of most nodes have reached; 0: unknown.
         locate: returns the path of a repository that a policy names.
@@ -256,7 +259,7 @@ class Pruner:
         policies: PolicyStore,
         cluster_id: Callable[[], str | None],
         load_decisions: Callable[[], Awaitable[LineageDecisions]],
-        threads: RepositoryThreads,
+        repositories: Repositories,
         clock: Callable[[], int],
         cluster_clock: Callable[[], Awaitable[int]],
         locate: Callable[[str], str],
@@ -266,7 +269,7 @@ class Pruner:
         self._policies = policies
         self._cluster_id = cluster_id
         self._load_decisions = load_decisions
-        self.threads = threads
+        self._repositories = repositories
         self._clock = clock
         self._cluster_clock = cluster_clock
         self._locate = locate
@@ -388,8 +391,8 @@ class Pruner:
             await self._build_owner(policy),
             await self._load_copy_constraints(location, policy, now_ms),
         )
-        return await self.threads.run_with_repository(
-            location, lambda repository: plan_repository_retention(repository, owner, constraints, now_ms, upcoming)
+        return await self._repositories.get(location, Lane.UPKEEP).run(
+            lambda repository: plan_repository_retention(repository, owner, constraints, now_ms, upcoming)
         )
 
     async def _load_copy_constraints(self, location: str, policy: BackupPolicy, now_ms: int) -> CopyConstraints:
@@ -398,8 +401,8 @@ class Pruner:
         if location == self._locate(primary):
             return CopyConstraints({name or DEFAULT_REPOSITORY: policy.get_copy_state(name).index for name in targets})
         return CopyConstraints(
-            pins=await self.threads.run_with_repository(
-                self._locate(primary), lambda source: read_pin_reasons(source, now_ms)
+            pins=await self._repositories.get(self._locate(primary), Lane.UPKEEP).run(
+                lambda source: read_pin_reasons(source, now_ms)
             )
         )
 
@@ -416,9 +419,12 @@ class Pruner:
             log.warning("pins are not copied yet", repository=location, error=repr(error))
 
     async def _copy_pins_to_target(self, source: str, target: str) -> None:
-        now_ms, original = self._clock(), await self.threads.run_with_repository(source, lambda repository: repository)
-        await self.threads.run_with_repository(
-            target, lambda repository: copy_pins(original, repository, now_ms), source=source
+        now_ms, original = (
+            self._clock(),
+            await self._repositories.get(source, Lane.UPKEEP).run(lambda repository: repository),
+        )
+        await self._repositories.get(target, Lane.UPKEEP).run(
+            lambda repository: copy_pins(original, repository, now_ms), source=self._repositories.get(source)
         )
 
     async def list_copy_routes(self) -> set[tuple[str, str]]:
@@ -504,8 +510,8 @@ class Pruner:
             if not decision.keep:
                 await self._prune_snapshot(location, policy, decision.snapshot_id, kept_ids, now_ms, result)
         owner = await self._build_owner(policy)
-        result.removed_change_files += await self.threads.run_with_repository(
-            location, lambda opened: prune_change_files(opened, owner, now_ms)
+        result.removed_change_files += await self._repositories.get(location, Lane.UPKEEP).run(
+            lambda opened: prune_change_files(opened, owner, now_ms)
         )
 
     async def _prune_snapshot(
@@ -522,8 +528,7 @@ class Pruner:
                 await self._build_owner(policy),
                 await self._load_copy_constraints(location, policy, now_ms),
             )
-            if await self.threads.run_with_repository(
-                location,
+            if await self._repositories.get(location, Lane.UPKEEP).run(
                 lambda repository: remove_expired_snapshot(
                     repository, owner, constraints, snapshot_id, kept_ids, now_ms
                 ),
@@ -543,9 +548,9 @@ class Pruner:
         self, location: str, *, grace_ms: int | None = None, dry_run: bool = False
     ) -> CollectionResult:
         """Record unused objects of a repository, and remove those that were recorded a grace time ago."""
+        location = self._locate(location)
         now_ms, effective_grace_ms = self._clock(), self.grace_ms if grace_ms is None else grace_ms
-        result = await self.threads.run_with_repository(
-            location,
+        result = await self._repositories.get(location, Lane.UPKEEP).run(
             lambda repository: collect_garbage(repository, now_ms, grace_ms=effective_grace_ms, dry_run=dry_run),
         )
         if not dry_run:

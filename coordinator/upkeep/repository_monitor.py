@@ -25,9 +25,13 @@ from msgspec.structs import replace
 
 from coordinator.policies.policies import BackupPolicy, find_continuous_policy
 from coordinator.policies.scheduler import PolicyStore, run_periodically
-from coordinator.repositories.access import RepositoryThreads, resolve_repository, stop_on_exit
-from coordinator.repositories.known_repositories import KnownRepositories
+from coordinator.repositories.access import (
+    Lane,
+    Repositories,
+    resolve_repository,
+)
 from coordinator.repositories.lineage import LineageChecker, WindowMark
+from coordinator.repositories.threads import stop_on_exit
 from coordinator.state.documents import DocumentStore, StoredDocument, define_json_class
 from coordinator.upkeep.archive_state import ArchiveStateStore
 from coordinator.upkeep.window import WindowPromise, WindowState, assess_window, describe_timeline
@@ -130,7 +134,7 @@ class RepositoryMonitor:
 
     Args:
         client: the cluster.
-        known_repositories: the repositories. The cluster learns the protection of each at the first check.
+        repositories: the repositories. The cluster learns the protection of each at the first check.
         lineage_checker: the lineage of the cluster, and the decisions of operators.
         clock: returns Unix milliseconds.
         start_backup: gets the name of a policy, and the reason for a backup.
@@ -141,7 +145,7 @@ class RepositoryMonitor:
     def __init__(
         self,
         client: AsyncClient,
-        known_repositories: KnownRepositories,
+        repositories: Repositories,
         lineage_checker: LineageChecker,
         *,
         clock: Callable[[], int],
@@ -153,16 +157,14 @@ class RepositoryMonitor:
         self._windows = DocumentStore(client, define_json_class("Window", WindowState, _get_location))
         self._archives = ArchiveStateStore(client)
         self._policies = PolicyStore(client)
-        self._known_repositories = known_repositories
-        self._repositories = known_repositories.configured
         self._lineage_checker = lineage_checker
         self._clock = clock
         self._start_backup = start_backup
         self._throttle = throttle
         self._scrub_period_ms = scrub_period_ms
         self._max_interval_s = min(MAX_CHECK_INTERVAL_S, scrub_period_ms / 4_000 or math.inf)
-        self._threads = RepositoryThreads(known_repositories)
-        self._watches = {location: _Watch(location) for location in self._repositories.values()}
+        self._repositories = repositories
+        self._watches = {location: _Watch(location) for location in self._repositories.configured.values()}
         self._is_running = False
         self._missing: dict[str, dict[str, int]] = {}
         # By policy: the cause of the last backup that this process has started, and when it may repeat that.
@@ -238,7 +240,7 @@ class RepositoryMonitor:
         lineage, decisions = await self._lineage_checker.fetch_lineage(), await self._lineage_checker.load_decisions()
         continuous, archive = find_continuous_policy(policies), await self._archives.load_state()
         timeline_id, since_ms = decisions.get_timeline_id(lineage.cluster_id), archive.since_ms if archive else 0
-        await self._known_repositories.load()
+        await self._repositories.known.load()
 
         def read_window(repository: Repository) -> tuple[RecoveryWindow, RepositoryInventory, list[ArchiveStatus]]:
             window = compute_window(repository)
@@ -267,8 +269,8 @@ class RepositoryMonitor:
             return window, inventory, [status for status in earlier if status.snapshot_id][:_MAX_EARLIER_WINDOWS]
 
         watch.timeline = None
-        window, inventory, earlier = await self._threads.run_with_repository(watch.location, read_window)
-        await self._known_repositories.store_protection(watch.location, window.repository.protection)
+        window, inventory, earlier = await self._repositories.get(watch.location, Lane.UPKEEP).run(read_window)
+        await self._repositories.known.store_protection(watch.location, window.repository.protection)
         await self._inventories.put(entry, inventory)
         self._missing[watch.location] = inventory.missing
         if continuous is not None:
@@ -294,7 +296,7 @@ class RepositoryMonitor:
         locations = [""] * len(policy.spec.repository_names)
         for index, name in enumerate(policy.spec.repository_names):
             with contextlib.suppress(UnknownRepository):
-                locations[index] = resolve_repository(name, self._repositories)
+                locations[index] = resolve_repository(name, self._repositories.configured)
         return locations
 
     async def _store_window(self, watch: _Watch) -> None:
@@ -339,11 +341,16 @@ class RepositoryMonitor:
             try:
                 if period_ms and abs(now_ms - since_ms) >= 500 * min(CHECK_INTERVAL_S, self._max_interval_s):
                     scrub = partial(scrub_repository, window, since_ms, until_ms, period_ms, check_stopped)
-                    has_changed, watch.scrubbed_ms = await self._threads.run(watch.location, scrub), until_ms
+                    has_changed, watch.scrubbed_ms = (
+                        await self._repositories.get(watch.location, Lane.UPKEEP).run_blocking(scrub),
+                        until_ms,
+                    )
                 for source in sources if has_holes or inventory.damaged or inventory.missing else ():
-                    original = await self._threads.run_with_repository(source, lambda repository: repository)
+                    original = await self._repositories.get(source, Lane.UPKEEP).run(lambda repository: repository)
                     heal = partial(heal_copy, original, window, inventory.missing, check_stopped, self._throttle)
-                    if count := await self._threads.run(watch.location, heal, source=source):
+                    if count := await self._repositories.get(watch.location, Lane.UPKEEP).run_blocking(
+                        heal, source=self._repositories.get(source)
+                    ):
                         log.warning(
                             "a copy had lost objects, and is repaired", repository=watch.location, repairs=count
                         )
@@ -360,7 +367,7 @@ class RepositoryMonitor:
         self._missing = {location: inventory.missing for location, inventory in inventories.items()}
         return {
             name: inventories.get(address) or RepositoryInventory(address, "", [], {})
-            for name, address in self._repositories.items()
+            for name, address in self._repositories.configured.items()
         }
 
     async def load_windows(self) -> dict[str, WindowState]:
@@ -368,12 +375,14 @@ class RepositoryMonitor:
         archive = await self._archives.load_state()
         states = (entry.value for entry in await self._windows.load_all())
         windows = {state.location: state for state in states if state.since_ms == (archive.since_ms if archive else 0)}
-        return windows | {name: windows[address] for name, address in self._repositories.items() if address in windows}
+        return windows | {
+            name: windows[address] for name, address in self._repositories.configured.items() if address in windows
+        }
 
     def list_missing(self, location: str, present_ids: Collection[str]) -> list[SnapshotSummary]:
         """Return the missing snapshots of a repository, except `present_ids`, without asking the cluster."""
         # With an address, a command would not ask the coordinator, and would need the repository's key.
-        name = next((name for name, address in self._repositories.items() if address == location), location)
+        name = next((name for name, address in self._repositories.configured.items() if address == location), location)
         return [
             SnapshotSummary(id=snapshot_id, damage=_format_missing_message(snapshot_id, name, since_ms))
             for snapshot_id, since_ms in self._missing.get(location, {}).items()

@@ -19,7 +19,10 @@ from msgspec.structs import replace
 
 from coordinator.policies.policies import BackupPolicy, BackupPolicySpec, find_continuous_policy
 from coordinator.policies.scheduler import PolicyStore, run_periodically
-from coordinator.repositories.access import Repositories, RepositoryThreads
+from coordinator.repositories.access import (
+    Lane,
+    Repositories,
+)
 from coordinator.repositories.lineage import LineageChecker
 from coordinator.state.leadership import Leadership
 from coordinator.state.spool import Spool
@@ -86,7 +89,6 @@ class ArchiveSupervisor:
             client=client,
             leadership=leadership,
             repositories=repositories,
-            threads=RepositoryThreads(repositories.known_repositories),
             lineage_checker=lineage_checker,
             settings=settings,
             spool=Spool(settings.directory, AdmissionController(""), "archiver", max_bytes=0, max_directories=1),
@@ -210,7 +212,6 @@ class _ArchiverRunner:
         client: AsyncClient,
         leadership: Leadership,
         repositories: Repositories,
-        threads: RepositoryThreads,
         lineage_checker: LineageChecker,
         settings: ArchiverSettings,
         spool: Spool,
@@ -221,7 +222,6 @@ class _ArchiverRunner:
         self._states = ArchiveStateStore(client)
         self._leadership = leadership
         self._repositories = repositories
-        self._threads = threads
         self._lineage_checker = lineage_checker
         self._settings = settings
         self._spool = spool
@@ -248,19 +248,19 @@ class _ArchiverRunner:
     async def _run_archiver(self) -> None:
         """Run one archiver to its end. It is dead afterwards."""
         self._leadership.check_is_leader()
-        location, known_repositories = self.state.location, self._repositories.known_repositories
+        location = self.state.location
         # If the repository is away, the changes must already be collected.
         change_log = await self._compare_clocks(self._client.admin.set_change_log(enabled=True))
         if await self._lineage_checker.fetch_timeline_id() != self.state.timeline_id:
             return
-        await known_repositories.load()
+        await self._repositories.known.load()
         if not self._is_repository_checked:
             # Threads that hang cannot be killed, so later attempts leave the repository to the child.
-            self._threads.check_not_stalled(location)
+            self._repositories.get(location, Lane.UPKEEP).check_not_stalled()
             # A known repository that is missing may only wait for its mount.
-            is_new = not known_repositories.get_expected_protection(location).id
-            await self._repositories.check_writable(location, create=is_new)
-            await self._lineage_checker.check_lineage_conflicts(location, self._threads)
+            is_new = not self._repositories.get(location, Lane.UPKEEP).expected_protection.id
+            await self._repositories.get(location, Lane.UPKEEP).check_writable(create=is_new)
+            await self._lineage_checker.check_lineage_conflicts(self._repositories.get(location, Lane.UPKEEP))
             self._is_repository_checked = True
         with self._spool.allocate_directory() as directory:
             child = await self._start_child(change_log, directory.path)
@@ -279,12 +279,12 @@ class _ArchiverRunner:
         return change_log
 
     async def _start_child(self, change_log: ChangeLogStatus, directory: Path) -> ChildCommand:
-        location, known_repositories = self.state.location, self._repositories.known_repositories
+        location = self.state.location
         task = ArchiverTask(
             cluster=list(self._settings.cluster),
             cluster_id=self.state.cluster_id,
-            repository=known_repositories.add_profile(location),
-            protection=known_repositories.get_expected_protection(location),
+            repository=self._repositories.get(location, Lane.UPKEEP).address_with_profile,
+            protection=self._repositories.get(location, Lane.UPKEEP).expected_protection,
             change_log=change_log.SerializeToString(),
             stall_s=self._settings.stall_s,
             last_end=self.state.progress.end if self.state.progress else None,

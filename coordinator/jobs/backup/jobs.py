@@ -90,7 +90,7 @@ class BackupJobManager:
         self._client = client
         self._nodes = client.admin
         self._run_store = RunStore(client, JOBS, max_ended=MAX_ENDED_JOBS)
-        self.lineage_checker = LineageChecker(client, self._run_store, repositories.known_repositories)
+        self.lineage_checker = LineageChecker(client, self._run_store)
         self._repositories = repositories
         self._leadership = leadership
         self._timeouts = timeouts
@@ -126,7 +126,7 @@ class BackupJobManager:
         while True:
             try:
                 # No job, retention or copy runs before this coordinator knows which repositories to expect.
-                await self._repositories.known_repositories.load()
+                await self._repositories.known.load()
                 await self._run_store.ensure_class()
                 entries = await self._run_store.list_newest_first()
                 await self._run_store.prune(entries)
@@ -321,8 +321,8 @@ class BackupJobManager:
     ) -> tuple[BackupJob, list[BackupEffect]]:
         entries = await self._run_store.list_newest_first()
         await self._run_store.prune(entries)
-        await self._repositories.known_repositories.load()
-        was_used = bool(self._repositories.known_repositories.get_expected_protection(repository).id)
+        await self._repositories.known.load()
+        was_used = bool(self._repositories.get(repository).expected_protection.id)
         request = BackupRequest(
             job_id=job_id,
             repository=repository,

@@ -35,7 +35,7 @@ from coordinator.jobs.backup.model import (
     job_to_message,
 )
 from coordinator.jobs.backup.replicas import ClusterSurvey, CurrentLease, ReplicaContentId
-from coordinator.repositories.access import Repositories, SnapshotOrigin, decode_draft
+from coordinator.repositories.access import Lane, Repositories, SnapshotOrigin, decode_draft
 from coordinator.repositories.lineage import LineageChecker
 from coordinator.state.documents import StoredDocument
 from coordinator.state.runs import ProgressFeed, RunRecorder, RunStore
@@ -273,12 +273,12 @@ class BackupRunner:
         effect_id, epoch = effect.effect_id, effect.epoch
         match effect:
             case effects.CheckRepository(repository=repository, create=create, node_id=node_id):
-                await self._repositories.check_writable(repository, create=create)
+                await self._repositories.get(repository).check_writable(create=create)
                 await self._lineage_checker.check_lineage_conflicts(
-                    repository, on_progress=self._make_progress_callback(effect)
+                    self._repositories.get(repository, Lane.BACKUP), on_progress=self._make_progress_callback(effect)
                 )
-                protection = self._repositories.known_repositories.get_expected_protection(repository).to_message()
-                address = self._repositories.known_repositories.add_profile(repository)
+                protection = self._repositories.get(repository).expected_protection.to_message()
+                address = self._repositories.get(repository).address_with_profile
                 refused = await cluster.find_nodes_without_access(self._nodes, address, protection, node_id)
                 return effects.RepositoryReady(
                     effect_id, tuple((node, JobFailure.from_error(error)) for node, error in refused)
@@ -337,7 +337,7 @@ class BackupRunner:
             case effects.Withdraw(repository=repository, snapshot_id=snapshot_id, pause_ms=pause_ms):
                 await asyncio.sleep(pause_ms / 1000)
                 reason = f"job {self.job.id} went on without it"
-                withdrawn = await self._repositories.withdraw_snapshot(repository, snapshot_id, reason)
+                withdrawn = await self._repositories.get(repository).withdraw_snapshot(snapshot_id, reason)
                 return effects.PublicationSettled(effect_id, not withdrawn, self._new_snapshot_id())
             case effects.Publish(repository=repository, draft=draft):
                 # A coordinator that takes over the job must know that the snapshot may already be published.
@@ -347,8 +347,8 @@ class BackupRunner:
                 taken_ms = position.time_ms if position else 0
                 lineage_fields = await self._lineage_checker.build_manifest_fields()
                 origin = SnapshotOrigin(request.policy, request.manual_run, taken_ms, lineage_fields)
-                await self._repositories.publish_snapshot(
-                    repository, draft, epoch, impact, replica_content_ids, origin, self._make_progress_callback(effect)
+                await self._repositories.get(repository).publish_snapshot(
+                    draft, epoch, impact, replica_content_ids, origin, self._make_progress_callback(effect)
                 )
                 return effects.SnapshotPublished(effect_id)
             case effects.ReleaseLease():
@@ -462,7 +462,7 @@ class BackupRunner:
         timeout_s = self.job.timeouts.check_ms / 1000
         try:
             async with asyncio.timeout(timeout_s):
-                await self._repositories.check_writable(location, create=False)
+                await self._repositories.get(location).check_writable(create=False)
         except TimeoutError:
             raise RepositoryStalled(repository=location, seconds=f"{timeout_s:g}") from None
 
@@ -489,8 +489,8 @@ class BackupRunner:
         request = TakeSnapshotRequest(
             epoch=effect.epoch,
             snapshot_id=effect.snapshot_id,
-            repository=self._repositories.known_repositories.add_profile(effect.repository),
-            protection=self._repositories.known_repositories.get_expected_protection(effect.repository).to_message(),
+            repository=self._repositories.get(effect.repository).address_with_profile,
+            protection=self._repositories.get(effect.repository).expected_protection.to_message(),
             databases=effect.databases,
             rate_limit=effect.rate_limit,
             fence=self._get_fence(effect.epoch),

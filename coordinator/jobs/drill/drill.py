@@ -274,8 +274,8 @@ class RunningDrill:
         cluster, repository = self._cluster, self.drill.repository
         manifest, has_archive = await self._run_step(DrillStep.CHOOSE, self._choose())
         self._update_drill(content_id=manifest.content_id, bytes_raw=manifest.totals.bytes_raw)
-        protection = self._repositories.known_repositories.get_expected_protection(repository).to_message()
-        address = self._repositories.known_repositories.add_profile(repository)
+        protection = self._repositories.get(repository).expected_protection.to_message()
+        address = self._repositories.get(repository).address_with_profile
         await self._run_step(DrillStep.START, cluster.start(manifest))
         try:
             restored = await self._run_step(
@@ -302,17 +302,17 @@ class RunningDrill:
         return has_archive
 
     async def _choose(self) -> tuple[Manifest, bool]:
-        manifest = await self._repositories.find_manifest(self.drill.repository, self.drill.snapshot_id)
-        return manifest, manifest.complete and await self._repositories.has_archive(
-            self.drill.repository, manifest.timeline_id
+        manifest = await self._repositories.get(self.drill.repository).find_manifest(self.drill.snapshot_id)
+        return manifest, manifest.complete and await self._repositories.get(self.drill.repository).has_archive(
+            manifest.timeline_id
         )
 
     async def _test_archive(self) -> None:
         """Perform the ARCHIVE_STEPS."""
-        known_repositories, repository = self._repositories.known_repositories, self.drill.repository
+        repository = self.drill.repository
         task = ProofTask(
-            known_repositories.add_profile(repository),
-            known_repositories.get_expected_protection(repository),
+            self._repositories.get(repository).address_with_profile,
+            self._repositories.get(repository).expected_protection,
             self.drill.snapshot_id,
         )
         result = await self._run_step(DrillStep.PROVE, self._cluster.prove_archive(task, self._report_progress))
@@ -322,7 +322,7 @@ class RunningDrill:
 
     async def _restore_end(self, source: ProofTask, end: ResolvedTarget) -> None:
         """Restore the end of the archive in place of the snapshot. The node compares it with the checksums there."""
-        base = await self._repositories.find_manifest(self.drill.repository, end.snapshot_id)
+        base = await self._repositories.get(self.drill.repository).find_manifest(end.snapshot_id)
         if (
             base.snapshot_id == source.snapshot_id
             and end.position == ChangePosition(base.log_position.index).to_message()
@@ -364,7 +364,7 @@ class RunningDrill:
 
     async def _store_result_in_repository(self, error: QuiesceError | None) -> None:
         record = build_drill_record(self.drill, error, self._clock().unix_ms)
-        await self._run_step(DrillStep.RECORD, self._repositories.put_drill_record(self.drill.repository, record))
+        await self._run_step(DrillStep.RECORD, self._repositories.get(self.drill.repository).put_drill_record(record))
 
     async def _remove_temporary_cluster(self) -> None:
         try:

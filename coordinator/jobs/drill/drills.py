@@ -147,7 +147,9 @@ class RestoreDrills:
             if snapshot_id == LATEST:
                 # If `latest` cannot be resolved the request fails. That must not count as a failed drill.
                 lineage = Lineage.from_member_list(await self._client.admin.members())
-                snapshot_id = (await self._repositories.find_manifest(repository, LATEST, lineage=lineage)).snapshot_id
+                snapshot_id = (
+                    await self._repositories.get(repository).find_manifest(LATEST, lineage=lineage)
+                ).snapshot_id
             self._running = await self._create_drill(drill_id, repository, snapshot_id, policy, assertions)
         finally:
             self._starting_id = ""

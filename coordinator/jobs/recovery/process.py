@@ -98,11 +98,11 @@ class RecoveryProcesses:
             return
         location, snapshot_id = self._locate(request.repository), request.snapshot_id or LATEST
         if request.HasField("undo"):
-            await self._statements.resolve_undo(location, request)
+            await self._statements.resolve_undo(self._repositories.get(location), request)
             return
         if request.HasField("at"):
             point = await self._statements.resolve_target(
-                location,
+                self._repositories.get(location),
                 request.at,
                 snapshot_id=snapshot_id,
                 source_cluster=request.source_cluster,
@@ -110,13 +110,13 @@ class RecoveryProcesses:
                 database=request.database,
             )
             request.point.CopyFrom(point)
-            manifest = await self._repositories.find_manifest(location, point.snapshot_id)
+            manifest = await self._repositories.get(location).find_manifest(point.snapshot_id)
         elif snapshot_id == LATEST and not request.source_cluster:
-            manifest = await self._repositories.find_manifest(location, LATEST, lineage=lineage)
+            manifest = await self._repositories.get(location).find_manifest(LATEST, lineage=lineage)
             if manifest.cluster_id != lineage.cluster_id and not request.HasField("selection"):
                 manifest = await self._choose_latest_of_ancestor(location, lineage, manifest)
         else:
-            manifest = await self._repositories.find_manifest(location, snapshot_id, request.source_cluster)
+            manifest = await self._repositories.get(location).find_manifest(snapshot_id, request.source_cluster)
         if request.HasField("selection") and await self._lineage_checker.is_abandoned(
             manifest, with_changes=request.HasField("at")
         ):
@@ -127,7 +127,7 @@ class RecoveryProcesses:
     async def _choose_latest_of_ancestor(self, location: str, lineage: Lineage, restored: Manifest) -> Manifest:
         """Return what `latest` means if this cluster comes from `restored`, and its source may have continued since."""
         source_name = restored.cluster_name
-        newest = await self._repositories.find_manifest(location, LATEST, source_name)
+        newest = await self._repositories.get(location).find_manifest(LATEST, source_name)
         # A copy, such as staging, wants the newest data. But a cluster may have been restored to get rid of them.
         if newest.snapshot_id != restored.snapshot_id and source_name == lineage.name:
             choices = (
@@ -175,11 +175,11 @@ class RecoveryProcesses:
         location = self._locate(request.repository)
         if request.HasField("undo") and recovery.attempts > 1:
             # Only the archive tells the writes of the earlier attempts from conflicts.
-            await self._statements.wait_after_takeover(location)
-        protection = Protection.from_message(await self._repositories.read_protection(location))
+            await self._statements.wait_after_takeover(self._repositories.get(location))
+        protection = Protection.from_message(await self._repositories.get(location).read_protection())
         reason = f"recovery {recovery.id} reads it" if recovery.id else "the dry run of a recovery reads it"
-        async with self._repositories.pin_temporarily(location, request.snapshot_id, reason):
-            yield RecoverySource(self._repositories.known_repositories.add_profile(location), protection)
+        async with self._repositories.get(location).pin_temporarily(request.snapshot_id, reason):
+            yield RecoverySource(self._repositories.get(location).address_with_profile, protection)
 
     async def _read_events(self, child: ChildCommand) -> AsyncIterator[RecoveryEvent]:
         lines, deadline_s = child.read_lines(), time.monotonic() + RECOVERY_S

@@ -27,7 +27,6 @@ from coordinator.policies import scheduler as scheduler_module
 from coordinator.policies.policies import EVENT_LIMIT, BackupPolicy, BackupPolicySpec, PolicyEvent
 from coordinator.policies.scheduler import PolicyStore, Scheduler
 from coordinator.policies.timetable import MissedRunMode, OverlapMode
-from coordinator.repositories.access import Repositories
 from coordinator.state.leadership import Leadership
 from quiesce import errors
 from quiesce_core.repository import open_repository
@@ -36,7 +35,7 @@ from quiesce_core.snapshot import build_snapshot_id
 from scripts.harness.waiting import async_until
 from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.drills import NoRuns
-from tests.support.coordinator.parts import new_repository, new_threads
+from tests.support.coordinator.parts import AnyRepositories, new_repository
 
 VIRTUAL_TIME = True
 MINUTE = 60_000
@@ -131,7 +130,7 @@ async def simulate_week(
     )
     jobs = BackupJobManager(
         client=cluster.async_client,
-        repositories=Repositories(new_threads()),
+        repositories=AnyRepositories(),
         timeouts=DEADLINES,
         clock=lambda: ClockReading(unix_ms() - START, unix_ms()),
         new_snapshot_id=lambda: build_snapshot_id(unix_ms(), next(numbers) % 2**24),

@@ -10,8 +10,7 @@ import msgspec
 
 from coordinator.policies.policies import BackupPolicy, BackupPolicySpec
 from coordinator.policies.scheduler import PolicyStore
-from coordinator.repositories.access import resolve_repository
-from coordinator.repositories.known_repositories import KnownRepositories
+from coordinator.repositories.access import Repositories, resolve_repository
 from coordinator.upkeep.copier import Copier
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot import ManifestPosition, decode_manifest
@@ -32,10 +31,10 @@ class CopierFixture:
         self.policies = PolicyStore(cluster.async_client)
         self.lineage_checker = make_lineage_checker(cluster)
         names = {"default": str(self.here), "offsite": str(self.there)}
-        self.known = KnownRepositories(cluster.async_client, names)
+        self.known = Repositories(cluster.async_client, names)
         self.locate = partial(resolve_repository, repositories=names)
         self.copier = Copier(
-            known_repositories=self.known,
+            repositories=self.known,
             policies=self.policies,
             cluster_id=lambda: "c1",
             lineage_checker=self.lineage_checker,

@@ -15,8 +15,7 @@ from coordinator.daemon import read_clocks
 from coordinator.jobs.backup.jobs import JOBS, MAX_ENDED_JOBS, BackupJobManager
 from coordinator.jobs.backup.model import JobTimeouts
 from coordinator.policies.scheduler import PolicyStore
-from coordinator.repositories.access import Repositories, RepositoryThreads
-from coordinator.repositories.known_repositories import KnownRepositories
+from coordinator.repositories.access import Lane, Repositories, RepositoryHandle
 from coordinator.repositories.lineage import LineageChecker
 from coordinator.state.leadership import Leadership, run_while_leading
 from coordinator.state.runs import RunStore
@@ -77,9 +76,14 @@ def make_snapshot_id_generator(name: str = "one") -> Callable[[], str]:
     return lambda: build_snapshot_id(1_795_000_000_000, seed + next(numbers))
 
 
-def new_threads(cluster: InProcessCluster | None = None) -> RepositoryThreads:
-    """Return the threads of a coordinator that keeps the known repositories in `cluster`, or in one of its own."""
-    return RepositoryThreads(KnownRepositories((cluster or InProcessCluster()).async_client, {}))
+class AnyRepositories(Repositories):
+    """Accepts every address, as if the configuration had it. Their protection is kept in a cluster of its own."""
+
+    def __init__(self, default: str = "", **options: Any) -> None:
+        super().__init__(InProcessCluster().async_client, {"default": default} if default else {}, **options)
+
+    def get(self, name: str, lane: Lane = Lane.REQUESTS) -> RepositoryHandle:
+        return RepositoryHandle(self, self.configured.get(name or "default", name), lane)
 
 
 def new_repository(path: Path) -> str:
@@ -90,11 +94,10 @@ def make_lineage_checker(cluster: InProcessCluster) -> LineageChecker:
     return LineageChecker(
         cluster.async_client,
         RunStore(cluster.async_client, JOBS, max_ended=MAX_ENDED_JOBS),
-        new_threads().known_repositories,
     )
 
 
-def make_monitor(cluster: InProcessCluster, known: KnownRepositories, clock: Callable[[], int]) -> RepositoryMonitor:
+def make_monitor(cluster: InProcessCluster, known: Repositories, clock: Callable[[], int]) -> RepositoryMonitor:
     return RepositoryMonitor(
         cluster.async_client,
         known,
@@ -118,7 +121,7 @@ def make_pruner(
         policies=PolicyStore(cluster.async_client),
         cluster_id=lambda: "c1",
         load_decisions=make_lineage_checker(cluster).load_decisions,
-        threads=new_threads(),
+        repositories=AnyRepositories(repository),
         clock=clock,
         cluster_clock=ask_nodes,
         locate=lambda name: name or repository,
@@ -137,11 +140,10 @@ def make_snapshots_service(pruner: Pruner, repository: str, clock: Callable[[], 
         yield cluster.async_client
 
     return SnapshotsService(
-        repositories=Repositories(pruner.threads),
+        repositories=AnyRepositories(repository),
         pruner=pruner,
-        monitor=make_monitor(cluster, KnownRepositories(cluster.async_client, {"default": repository}), clock),
+        monitor=make_monitor(cluster, Repositories(cluster.async_client, {"default": repository}), clock),
         lineage_checker=make_lineage_checker(cluster),
-        locate=lambda name: name or repository,
         clock=clock,
         connect=connect,
         idle_s=1.0,
@@ -167,7 +169,7 @@ class LeadingJobs:
             clock_ms=lambda: read_clocks().mono_ms,
             ttl_ms=ttl_ms,
         )
-        self.snapshots = Repositories(new_threads())
+        self.snapshots = AnyRepositories()
         self.jobs = BackupJobManager(
             client=cluster.async_client,
             repositories=self.snapshots,

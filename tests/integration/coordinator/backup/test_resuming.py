@@ -23,7 +23,8 @@ from coordinator.jobs.backup.model import (
     find_recently_failed_nodes,
 )
 from coordinator.jobs.backup.runner import BackupRunner
-from coordinator.repositories.access import MAX_THREADS, BackgroundThreads, Repositories
+from coordinator.repositories.access import Repositories, RepositoryHandle
+from coordinator.repositories.threads import MAX_THREADS, BackgroundThreads
 from coordinator.state.documents import StoredDocument
 from coordinator.state.runs import RunRecorder, RunStore
 from quiesce import errors
@@ -34,7 +35,7 @@ from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.backups import BackupCluster
 from tests.support.cluster.faults import hang
-from tests.support.coordinator.parts import LeadingJobs, make_draft, new_repository, new_threads
+from tests.support.coordinator.parts import AnyRepositories, LeadingJobs, make_draft, new_repository
 from tests.support.virtual_time import ThreadGate
 
 VIRTUAL_TIME = True
@@ -63,13 +64,13 @@ async def wait_for_job_end(jobs: LeadingJobs, job_id: str) -> BackupJob:
 
 
 HOLD = {
-    "check": (Repositories, "check_writable"),
+    "check": (RepositoryHandle, "check_writable"),
     "choose": (AsyncAdmin, "statuses"),
     "acquire": (AsyncAdmin, "acquire_lease"),
     "propose": (AsyncAdmin, "checkpoint"),
     "snapshot": (AsyncAdmin, "take_snapshot"),
     "fence": (AsyncAdmin, "renew_lease"),
-    "publish": (Repositories, "publish_snapshot"),
+    "publish": (RepositoryHandle, "publish_snapshot"),
     "release": (AsyncAdmin, "release_lease"),
 }
 
@@ -137,7 +138,7 @@ async def test_a_publication_that_comes_late_is_refused(tmp_path: Path, monkeypa
         await asyncio.Event().wait()
 
     with monkeypatch.context() as held:
-        held.setattr(Repositories, "publish_snapshot", never)
+        held.setattr(RepositoryHandle, "publish_snapshot", never)
         one, running = await start_job(cluster, repository, "publish")
         await async_until(lambda: late)
         await one.die()
@@ -205,7 +206,7 @@ async def test_publication_is_reported_unknown_if_repository_is_gone(
         await asyncio.Event().wait()
 
     with monkeypatch.context() as held:
-        held.setattr(Repositories, "publish_snapshot", never)
+        held.setattr(RepositoryHandle, "publish_snapshot", never)
         one, running = await start_job(cluster, repository, "publish")
         await one.die()
     Path(repository).rename(tmp_path / "away")  # noqa: ASYNC240
@@ -411,7 +412,7 @@ async def test_recorder_detects_job_ended_by_another_coordinator(monkeypatch: py
 
 async def test_a_draft_of_another_epoch_is_not_published(tmp_path: Path) -> None:
     repository = new_repository(tmp_path)
-    snapshots = Repositories(new_threads())
+    snapshots = AnyRepositories()
     with pytest.raises(errors.LeaseLost):
         await snapshots.publish_snapshot(repository, make_draft(repository, SNAPSHOT, 2, 101), 102, {}, {})
     assert await snapshots.list_snapshots(repository) == []
@@ -431,7 +432,7 @@ async def test_hanging_repositories_do_not_take_all_threads() -> None:
 
 async def test_slow_calls_of_clients_do_not_stop_a_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     repository, release = new_repository(tmp_path), ThreadGate()
-    snapshots = Repositories(new_threads())
+    snapshots = AnyRepositories()
 
     waiting: list[object] = []
 

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from coordinator.repositories.access import Repositories, RepositoryThreads
-from coordinator.repositories.known_repositories import KnownRepositories
 from quiesce.errors import NoLeader, NotAllowed, RepositoryChanged, RepositoryMissing
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR, User
 from quiesce.v1.backup_pb2 import CreateBackupRequest
@@ -28,7 +27,7 @@ KEY = generate_key()
 
 
 def start(cluster: InProcessCluster, location: str) -> Repositories:
-    return Repositories(RepositoryThreads(KnownRepositories(cluster.async_client, {"default": location})))
+    return Repositories(RepositoryThreads(Repositories(cluster.async_client, {"default": location})))
 
 
 @pytest.fixture

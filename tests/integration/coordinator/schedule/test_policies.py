@@ -18,7 +18,7 @@ from coordinator.policies.policies import BackupPolicy, BackupPolicySpec, Policy
 from coordinator.policies.scheduler import POLICIES, PolicyStore, Scheduler
 from coordinator.policies.timetable import MissedRunMode, OverlapMode, Timetable
 from coordinator.policies.timing import Cron
-from coordinator.repositories.access import Repositories, resolve_repository
+from coordinator.repositories.access import resolve_repository
 from quiesce import errors
 from quiesce.client import AsyncPolicies
 from quiesce.errors import InvalidRequest
@@ -30,7 +30,7 @@ from scripts.harness.waiting import async_until
 from tests.support.cluster.backups import BackupCluster
 from tests.support.cluster.network import MemoryServer
 from tests.support.coordinator.drills import NoRuns
-from tests.support.coordinator.parts import LeadingJobs, make_draft, new_repository, new_threads
+from tests.support.coordinator.parts import AnyRepositories, LeadingJobs, make_draft, new_repository
 
 VIRTUAL_TIME = True
 MINUTE = 60_000
@@ -609,7 +609,7 @@ async def test_the_manifest_has_the_policies(tmp_path: Path) -> None:
         raise errors.NoLeader
 
     for snapshot_id, ask, expected in (("one", known, policies), ("two", unknown, None)):
-        snapshots = Repositories(new_threads(), ask)
+        snapshots = AnyRepositories(load_policies=ask)
         await snapshots.publish_snapshot(location, make_draft(location, snapshot_id, 2, 5), 5, {}, {})
         assert (await snapshots.find_manifest(location, snapshot_id)).policies == expected
 

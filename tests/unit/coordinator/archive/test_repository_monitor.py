@@ -11,7 +11,7 @@ import pytest
 
 from coordinator.policies.policies import BackupPolicy, BackupPolicySpec
 from coordinator.policies.scheduler import PolicyStore
-from coordinator.repositories.known_repositories import KnownRepositories
+from coordinator.repositories.access import Repositories
 from coordinator.upkeep.repository_monitor import RepositoryMonitor
 from quiesce_core.repository import open_repository, storage
 from quiesce_core.repository.check import check_repository, repair_repository
@@ -45,7 +45,7 @@ def test_missing_snapshot_is_reported_until_restored_or_force_deleted(place: str
     now = [START]
     cluster, copy = InProcessCluster(), open_repository(str(shutil.copytree(place, tmp_path / "copy")))
     repository, names = open_repository(place), {"default": place, "unused": str(tmp_path / "unused")}
-    watch = make_monitor(cluster, KnownRepositories(cluster.async_client, names), lambda: now[0])
+    watch = make_monitor(cluster, Repositories(cluster.async_client, names), lambda: now[0])
 
     def reported() -> list[str]:
         return [one.id for one in watch.list_missing(place, repository.list_snapshot_ids())]
@@ -64,7 +64,7 @@ def test_missing_snapshot_is_reported_until_restored_or_force_deleted(place: str
         collect_garbage(repository, now[0])
         await watch.check_repository(place)
         # Another coordinator learns it from the cluster.
-        other = make_monitor(cluster, KnownRepositories(cluster.async_client, names), lambda: now[0])
+        other = make_monitor(cluster, Repositories(cluster.async_client, names), lambda: now[0])
         assert await count_missing(other) == {"default": 2, "unused": 0}
         assert "since 2026-11-18" in other.list_missing(place, ())[0].damage
         copy_snapshot(copy, repository, copy.read_manifest("s2"), lambda _done, _total: None)
@@ -75,7 +75,7 @@ def test_missing_snapshot_is_reported_until_restored_or_force_deleted(place: str
         # A new repository in the same place has nothing to miss.
         shutil.rmtree(place)
         await watch.check_repository(place)
-        await KnownRepositories(cluster.async_client, names).store_protection(
+        await Repositories(cluster.async_client, names).store_protection(
             place, open_repository(place, create=True).protection, accept=True
         )
         await watch.check_repository(place)
@@ -91,7 +91,7 @@ async def test_last_snapshot_of_a_policy_is_lost_also_after_a_deletion(place: st
         await PolicyStore(cluster.async_client).add_policy(
             replace(BackupPolicy.from_spec(spec, 1), last_snapshot_id=snapshot_id)
         )
-    watch = make_monitor(cluster, KnownRepositories(cluster.async_client, {"default": place}), lambda: START)
+    watch = make_monitor(cluster, Repositories(cluster.async_client, {"default": place}), lambda: START)
     for deleted_id, lost_ids in (("s3", set()), ("s4", {"s4"})):
         remove_snapshot(open_repository(place), deleted_id, lambda _: None, now_ms=START)
         await watch.check_repository(place)
@@ -100,7 +100,7 @@ async def test_last_snapshot_of_a_policy_is_lost_also_after_a_deletion(place: st
 
 async def test_forged_tombstone_does_not_hide_missing_snapshot(place: str) -> None:
     cluster, objects = InProcessCluster(), open_repository(place).objects
-    watch = make_monitor(cluster, KnownRepositories(cluster.async_client, {"default": place}), lambda: START)
+    watch = make_monitor(cluster, Repositories(cluster.async_client, {"default": place}), lambda: START)
     await watch.check_repository(place)
     objects.delete(storage.format_manifest_name("s4"))
     objects.put_if_absent(f"{storage.TOMBSTONES}/s4.0123456789abcdef.json", b"forged")
@@ -114,7 +114,7 @@ async def test_damaged_snapshot_counts_until_it_is_repaired_or_deleted(
 ) -> None:
     cluster, location, store = InProcessCluster(), str(tmp_path / "backups"), build_sample_store(pages=1, per_page=3)
     repository = open_repository(location, create=True)
-    watch = make_monitor(cluster, KnownRepositories(cluster.async_client, {"default": location}), lambda: START)
+    watch = make_monitor(cluster, Repositories(cluster.async_client, {"default": location}), lambda: START)
 
     async def count_damaged() -> int:
         await watch.check_repository(location)
@@ -146,4 +146,4 @@ async def test_monitor_without_repositories_runs_until_cancelled() -> None:
     ready.set()
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(1):
-            await make_monitor(cluster, KnownRepositories(cluster.async_client, {}), lambda: 0).run(ready)
+            await make_monitor(cluster, Repositories(cluster.async_client, {}), lambda: 0).run(ready)

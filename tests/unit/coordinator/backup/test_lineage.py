@@ -28,13 +28,13 @@ from quiesce_core.snapshot import Manifest, ManifestPosition, decode_manifest
 from quiesce_core.snapshot.lineage import Lineage
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.parts import (
+    AnyRepositories,
     LeadingJobs,
     make_draft,
     make_lineage_checker,
     make_pruner,
     make_snapshots_service,
     new_repository,
-    new_threads,
 )
 from tests.support.repository.manifests import (
     FIRST_LINEAGE,
@@ -101,10 +101,10 @@ async def test_a_confirmed_history_is_kept_and_the_next_one_is_refused(
 ) -> None:
     repository, lineage_checker = new_repository(tmp_path), make_lineage_checker(InProcessCluster())
     publish(repository, "old", cluster_id, 5_000)
-    assert (await lineage_checker.confirm_new_lineage(repository, new_threads(), dry_run=True))[0]
+    assert (await lineage_checker.confirm_new_lineage(repository, AnyRepositories(), dry_run=True))[0]
     with pytest.raises(LineageConflict, match=f"{words}.*quiesce restore old .*snapshots new-lineage"):
         await lineage_checker.check_lineage_conflicts(repository)
-    await lineage_checker.confirm_new_lineage(repository, new_threads(), dry_run=False)
+    await lineage_checker.confirm_new_lineage(repository, AnyRepositories(), dry_run=False)
     await lineage_checker.check_lineage_conflicts(repository)
 
     publish(repository, "new", "c1", 2, await lineage_checker.fetch_timeline_id())
@@ -137,9 +137,9 @@ async def test_retention_deletes_what_was_handed_over_and_nothing_later(tmp_path
     publish(repository, "old", "lost", 5)
     publish(repository, "new", "c1", 7)
     with pytest.raises(UnknownSnapshot):
-        await lineage_checker.find_other_cluster_snapshots(repository, new_threads(), "id:c1")
+        await lineage_checker.find_other_cluster_snapshots(repository, AnyRepositories(), "id:c1")
     await lineage_checker.adopt_snapshots(
-        (await lineage_checker.find_other_cluster_snapshots(repository, new_threads(), "lo"))[0]
+        (await lineage_checker.find_other_cluster_snapshots(repository, AnyRepositories(), "lo"))[0]
     )
     publish(repository, "later", "lost", 6)
     owner = SnapshotOwner("c1", "nightly", RetentionSettings(last=1), await lineage_checker.load_decisions())

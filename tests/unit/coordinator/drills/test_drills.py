@@ -24,7 +24,6 @@ from coordinator.jobs.drill.drills import HEARTBEAT_TIMEOUT_MS, RestoreDrills
 from coordinator.jobs.drill.temporary_cluster import ScratchDirectory
 from coordinator.policies.policies import BackupPolicy, BackupPolicySpec, DrillSpec
 from coordinator.policies.scheduler import PolicyStore, Scheduler
-from coordinator.repositories.access import Repositories
 from quiesce import errors
 from quiesce.client import AsyncDrills as Client
 from quiesce.v1 import drill_pb2, drill_pb2_grpc, policy_pb2
@@ -38,7 +37,7 @@ from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.network import MemoryServer
 from tests.support.coordinator.drills import FakeTemporaryCluster, NoRuns, put_snapshot, release_file_locks
-from tests.support.coordinator.parts import list_coordinator_tasks, new_repository, new_threads
+from tests.support.coordinator.parts import AnyRepositories, list_coordinator_tasks, new_repository
 
 HOUR = 3_600_000
 START = 1_795_000_000_000 // HOUR * HOUR
@@ -56,7 +55,7 @@ class Coordinator:
         numbers = iter(range(1, 1_000))
         self.drills = RestoreDrills(
             client=cluster.async_client,
-            repositories=Repositories(new_threads()),
+            repositories=AnyRepositories(),
             scratch=self.scratch,
             make_cluster=lambda: self.temporary,
             timeouts=DrillTimeouts(),

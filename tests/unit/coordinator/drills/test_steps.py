@@ -36,7 +36,7 @@ from quiesce_core.repository.summary import DrillRecord
 from quiesce_core.repository.targets import find_snapshot
 from scripts.harness.waiting import async_until
 from tests.support.coordinator.drills import RECORDS, FakeTemporaryCluster, put_snapshot, release_file_locks
-from tests.support.coordinator.parts import new_repository, new_threads
+from tests.support.coordinator.parts import AnyRepositories, new_repository
 from tests.support.sampling import examples
 from tests.support.virtual_time import in_virtual_time
 
@@ -71,7 +71,7 @@ class DrillHarness:
         self.cluster.run_step = lambda name: self.perform(DrillStep(name))  # type: ignore[method-assign]
         self.records: list[DrillRecord] = []
         self.recorded = FakeRecorder()
-        self.known_repositories = new_threads().known_repositories
+        self.known_repositories = AnyRepositories().known_repositories
         loop = asyncio.get_running_loop()
         self.running = RunningDrill(
             Drill(id="d1", repository=location, snapshot_id="s1", started_ms=1_700_000_000_000),

@@ -19,7 +19,7 @@ from quiesce_core.repository.storage import ObjectStore
 from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.copies import CopierFixture
-from tests.support.coordinator.parts import new_repository, new_threads, run_with_started_tasks
+from tests.support.coordinator.parts import AnyRepositories, new_repository, run_with_started_tasks
 from tests.support.coordinator.retention import HOUR, START, Coordinator, add_second_site
 from tests.support.repository.stores import OPERATIONS, HangingMount
 from tests.support.virtual_time import ThreadGate
@@ -36,7 +36,7 @@ def mount(monkeypatch: pytest.MonkeyPatch) -> Iterator[HangingMount]:
 
 
 def new_impatient_threads() -> RepositoryThreads:
-    threads = new_threads()
+    threads = AnyRepositories()
     threads.known_repositories.stalls.timeout_s = TIMEOUT_S
     return threads
 
@@ -66,7 +66,7 @@ async def test_long_call_without_a_pending_operation_has_no_deadline(tmp_path: P
 
 async def test_hanging_repository_takes_only_its_own_threads(tmp_path: Path, mount: HangingMount) -> None:
     hanging, healthy = new_repository(tmp_path / "hanging"), new_repository(tmp_path / "healthy")
-    repositories = Repositories(new_threads())
+    repositories = AnyRepositories()
     mount.hang(hanging)
     calls = [
         asyncio.create_task(call(hanging))
@@ -98,7 +98,7 @@ async def test_status_reports_a_hanging_write_until_it_returns(tmp_path: Path, m
 
 
 async def test_slow_repository_keeps_its_status_until_the_probe_times_out(tmp_path: Path, mount: HangingMount) -> None:
-    location, repositories = new_repository(tmp_path), Repositories(new_threads())
+    location, repositories = new_repository(tmp_path), AnyRepositories()
     status = await repositories.get_status("default", location)
     assert status.actual.id
     mount.hang(location)
@@ -108,7 +108,7 @@ async def test_slow_repository_keeps_its_status_until_the_probe_times_out(tmp_pa
 
 
 async def test_only_a_hanging_repository_counts_as_stalled(tmp_path: Path, mount: HangingMount) -> None:
-    location, repositories = new_repository(tmp_path), Repositories(new_threads())
+    location, repositories = new_repository(tmp_path), AnyRepositories()
     for answering in (location, str(tmp_path / "missing")):
         assert await repositories.find_stall(answering) is None
     mount.hang(location)
@@ -166,7 +166,7 @@ async def test_stalled_copy_counts_as_failed(tmp_path: Path, mount: HangingMount
 
 
 async def test_new_repository_that_hangs_is_not_reported_as_missing(tmp_path: Path, mount: HangingMount) -> None:
-    location, repositories = str(tmp_path / "new"), Repositories(new_threads())
+    location, repositories = str(tmp_path / "new"), AnyRepositories()
     assert (await repositories.get_status("default", location)).error_reason == RepositoryMissing.reason()
     await repositories.check_writable(location)
     mount.hang(location)
