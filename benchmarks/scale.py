@@ -39,7 +39,7 @@ from quiesce.v1.node_pb2 import SERVING_STATE_SERVING
 from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Fill, Operation
 from quiesce_core.base import parent_death
 from quiesce_core.base.durable_files import remove_tree, write_durably
-from quiesce_core.daemon.child_process import QUIESCE_COMMAND
+from quiesce_tools.cli.child_command import QUIESCE_COMMAND
 
 SIZES = [int(size) for size in os.environ.get("RECORDS", "10000000,100000000").split(",")]
 RECORD_BYTES = 100

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import secrets
 import signal
 import socket
@@ -38,7 +37,7 @@ from coordinator.jobs.backup.jobs import BackupJobManager
 from coordinator.jobs.backup.model import ClockReading
 from coordinator.jobs.drill.drill import DrillTimeouts
 from coordinator.jobs.drill.drills import RestoreDrills
-from coordinator.jobs.drill.temporary_cluster import ScratchDirectory, TemporaryCluster
+from coordinator.jobs.drill.temporary_cluster import TemporaryCluster
 from coordinator.jobs.recovery.jobs import RecoveryJobs
 from coordinator.jobs.recovery.process import RecoveryProcesses
 from coordinator.policies.scheduler import PolicyStore, Scheduler
@@ -48,6 +47,7 @@ from coordinator.repositories.statements import StatementSearch
 from coordinator.state.change_log import fetch_change_log
 from coordinator.state.cluster_watch import watch_cluster_members
 from coordinator.state.leadership import Leadership, run_while_leading
+from coordinator.state.scratch import ScratchDirectory
 from coordinator.state.spool import Spool
 from coordinator.upkeep.change_copier import ChangeCopier
 from coordinator.upkeep.copier import Copier
@@ -95,8 +95,6 @@ READY_POLL_S = 0.1
 DIVERGENCE_POLL_S = 10.0
 # A service name that exists for health checks only.
 VERIFICATION_SERVICE = "quiesce.verification"
-# The lock of the directory lasts as long as the process, which may serve several lives of the cluster.
-_open_scratch_directory = functools.cache(ScratchDirectory)
 
 
 def read_clocks() -> ClockReading:
@@ -113,7 +111,7 @@ def make_drills(
     config: CoordinatorConfig, client: AsyncClient, repositories: Repositories, check_leads: Callable[[], None]
 ) -> RestoreDrills:
     """Return the drills of this coordinator."""
-    scratch, stall_ms = _open_scratch_directory(config.drill_directory), config.timeouts.stall_ms
+    scratch, stall_ms = ScratchDirectory(config.drill_directory, "drill"), config.timeouts.stall_ms
     return RestoreDrills(
         client=client,
         repositories=repositories,

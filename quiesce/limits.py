@@ -72,6 +72,8 @@ DEFINITIONS_BYTES = 16 * MEBIBYTE
 # Both are rules of the replicated state: a change needs a new level.
 FORMER_DATABASES = 100
 FORMER_DATABASES_BYTES = MEBIBYTE
+# The memory that the archiver may reserve. A child whose work grows with the store gets the machine's, if that is more.
+CHILD_MEMORY_BYTES = 4_096 * MEBIBYTE
 # Recoveries that run at the same time, and as many dry runs. The memory and the seconds for the process of each.
 RECOVERIES = 4
 RECOVERY_MEMORY_BYTES = 2_048 * MEBIBYTE

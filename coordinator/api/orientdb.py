@@ -11,32 +11,45 @@ from pathlib import Path
 import msgspec
 
 from coordinator.api.streams import FileCall
-from coordinator.state.spool import (
-    ImportExportProcess,
-    OutputLine,
-    Spool,
-    SpoolDirectory,
-    append_to_file,
-)
-from quiesce.errors import SpoolFull
+from coordinator.state.spool import Spool, SpoolDirectory
+from quiesce.errors import ImportExportFailed, SpoolFull
 from quiesce.v1 import orientdb_pb2
 from quiesce.v1.access_pb2 import RIGHT_SCHEMA
 from quiesce.v1.orientdb_pb2 import (
     ExportRequest,
     ExportResponse,
-    FileNotice,
-    FileProgress,
     ImportHeader,
     ImportRequest,
     ImportResponse,
 )
 from quiesce.v1.orientdb_pb2_grpc import OrientDbFilesServicer
-from quiesce_core.server.access import authorize_stream_header
+from quiesce_core.daemon.child_protocol import Report
+from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
+from quiesce_core.server.access import CALLER, authorize_stream_header
 from quiesce_core.server.calls import Context
 
 ORIENTDB_FILES_SERVICE = orientdb_pb2.DESCRIPTOR.services_by_name["OrientDbFiles"].full_name
 CHUNK_BYTES = 256 << 10
 _SIZE_POLL_S = 0.2
+# After SIGTERM an import rolls back its work, and gives up after 30 s.
+IMPORT = ChildProgram("import", "quiesce_tools.children.orientdb:import_file", ImportResponse, grace_s=40.0)
+EXPORT = ChildProgram("export", "quiesce_tools.children.orientdb:export_file", ExportResponse)
+
+
+class ImportTask(msgspec.Struct, frozen=True):
+    """The input of an import's process. `cluster` has the addresses of the nodes."""
+
+    cluster: str
+    file: Path
+    header: ImportHeader
+
+
+class ExportTask(msgspec.Struct, frozen=True):
+    """The input of an export's process. `cluster` has the addresses of the nodes."""
+
+    cluster: str
+    file: Path
+    request: ExportRequest
 
 
 class OrientDbFilesService(OrientDbFilesServicer):
@@ -46,7 +59,7 @@ class OrientDbFilesService(OrientDbFilesServicer):
         spool: the directory for the files.
         cluster: addresses of the nodes.
         stall_s: maximum time in which the caller sends or accepts no message.
-        idle_s: maximum time without output of the child process.
+        idle_s: maximum time without a report of the child process.
     """
 
     def __init__(self, *, spool: Spool, cluster: Sequence[str], stall_s: float, idle_s: float) -> None:
@@ -72,53 +85,53 @@ class OrientDbFilesService(OrientDbFilesServicer):
         header: ImportHeader = await call.read_header()
         # The guard has only seen the call, and not the name of the database.
         authorize_stream_header(header, RIGHT_SCHEMA)
-        async with self._open_process() as (directory, process):
+        with self._allocate_directory() as (directory, resources):
             file = directory.path / "file"
             await call.receive_file(directory, file, ImportResponse)
-            arguments = ["import", str(file), f"--database={header.database}", f"--cluster={self._cluster}"]
-            settings_path = directory.path / "settings"
-            with settings_path.open("wb") as settings_file:
-                await asyncio.to_thread(append_to_file, settings_file, header.settings.SerializeToString())
-            arguments.append(f"--settings={settings_path}")
-            async for line in process.run(arguments, file_name=header.file_name or "the file"):
-                if line.get("type") == "result":
-                    for part in _split_report_into_chunks(line):
-                        await call.send(ImportResponse(report=part))
-                else:
-                    await call.send(_build_response(ImportResponse, line))
+            async for response in await self._start_child(resources, IMPORT, ImportTask(self._cluster, file, header)):
+                await call.send(response)
 
     async def Export(self, request: ExportRequest, context: Context) -> None:  # type: ignore[override]  # noqa: N802
         """Export to a file, then send it."""
         call = FileCall(context, self._stall_s)
-        async with self._open_process() as (directory, process):
+        with self._allocate_directory() as (directory, resources):
             path = directory.path / ("file.json" if request.plain else "file.json.gz")
-            arguments = ["export", f"--cluster={self._cluster}", *(["--plain"] if request.plain else [])]
-            arguments += ["--", request.database, str(path)]
-            result: OutputLine = {}
+            child = await self._start_child(resources, EXPORT, ExportTask(self._cluster, path, request))
+            report_parts = []
             async with _enforce_spool_limit(directory):
-                async for line in process.run(arguments, file_name=request.database):
-                    if line.get("type") == "result":
-                        result = line
+                async for response in child:
+                    if response.report:
+                        report_parts.append(response)
                     else:
-                        await call.send(_build_response(ExportResponse, line))
+                        await call.send(response)
             with path.open("rb") as stream:
                 while data := await asyncio.to_thread(stream.read, CHUNK_BYTES):
                     await call.send(ExportResponse(data=data))
-            for part in _split_report_into_chunks(result):
-                await call.send(ExportResponse(report=part))
+            for part in report_parts:
+                await call.send(part)
 
-    @contextlib.asynccontextmanager
-    async def _open_process(self) -> AsyncIterator[tuple[SpoolDirectory, ImportExportProcess]]:
-        """Provide a directory and a child process for one call. They are cleaned up in the background."""
-        resources = contextlib.ExitStack()
+    @contextlib.contextmanager
+    def _allocate_directory(self) -> Iterator[tuple[SpoolDirectory, contextlib.AsyncExitStack]]:
+        """Provide a directory for one call, and the stack for its child. They are cleaned up in the background."""
+        resources = contextlib.AsyncExitStack()
         directory = resources.enter_context(self._spool.allocate_directory())
-        process = ImportExportProcess(directory, idle_s=self._idle_s)
+        # Deleting large files takes time, and the pools of the spool must stay on the event loop.
+        resources.push_async_callback(asyncio.to_thread, shutil.rmtree, directory.path, ignore_errors=True)
         try:
-            yield directory, process
+            yield directory, resources
+        except ChildFailed as failure:
+            raise ImportExportFailed(detail=failure) from failure
         finally:
-            task = asyncio.create_task(_clean_up_process(process, directory, resources))
+            task = asyncio.create_task(resources.aclose())
             self._cleanup_tasks.add(task)
             task.add_done_callback(self._cleanup_tasks.discard)
+
+    async def _start_child(
+        self, resources: contextlib.AsyncExitStack, program: ChildProgram[Report], task: ImportTask | ExportTask
+    ) -> Child[Report]:
+        user = caller.name if (caller := CALLER.get()) else ""
+        child = run_child(program, task, silence_s=self._idle_s, directory=task.file.parent, user=user)
+        return await resources.enter_async_context(child)
 
 
 @contextlib.asynccontextmanager
@@ -160,42 +173,3 @@ def _measure_directory_bytes(directory: Path) -> int:
         with contextlib.suppress(FileNotFoundError):
             size += path.stat().st_size
     return size
-
-
-async def _clean_up_process(
-    process: ImportExportProcess, directory: SpoolDirectory, resources: contextlib.ExitStack
-) -> None:
-    with resources:
-        await process.terminate()
-        # Deleting large files takes time, and the pools of the spool must stay on the event loop.
-        await asyncio.to_thread(shutil.rmtree, directory.path, ignore_errors=True)
-
-
-def _to_progress_message(line: OutputLine) -> FileProgress:
-    return FileProgress(
-        title=str(line.get("title", "")),
-        done=int(line.get("done", 0)),
-        total=int(line.get("total") or 0),
-        unit=str(line.get("unit", "")),
-    )
-
-
-def _to_notice(line: OutputLine) -> FileNotice:
-    details = {name: value for name, value in line.items() if name not in {"type", "text"}}
-    return FileNotice(text=str(line.get("text", "")), facts=msgspec.json.encode(details))
-
-
-def _split_report_into_chunks(line: OutputLine) -> Iterator[bytes]:
-    """Return the result in parts that fit into messages. It lists all records that an import has skipped."""
-    report = msgspec.json.encode({name: value for name, value in line.items() if name != "type"})
-    return (report[offset : offset + CHUNK_BYTES] for offset in range(0, len(report), CHUNK_BYTES))
-
-
-def _build_response(
-    response_type: type[ImportResponse | ExportResponse], line: OutputLine
-) -> ImportResponse | ExportResponse:
-    return (
-        response_type(progress=_to_progress_message(line))
-        if line.get("type") == "progress"
-        else response_type(message=_to_notice(line))
-    )

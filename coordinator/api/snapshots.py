@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Sequence
 
 import msgspec
 
-from coordinator.api.restore import (
+from coordinator.jobs.restore import (
     build_node_exclusions,
     check_awaiting_restore,
     check_members,

@@ -9,6 +9,8 @@ import msgspec
 
 from coordinator.state.documents import DocumentStore, define_json_class
 from quiesce.client import AsyncClient
+from quiesce.limits import CHILD_MEMORY_BYTES
+from quiesce_core.daemon.children import ChildProgram
 from quiesce_core.repository.archive import ArchiveEnd
 from quiesce_core.repository.archive_format import ChangeFileHeader
 from quiesce_core.repository.protection import Protection
@@ -53,21 +55,20 @@ class ArchiveProgress(msgspec.Struct, frozen=True):
 
 
 class ArchiverReport(msgspec.Struct, frozen=True):
-    """A line of the archiver's output.
+    """What the archiver reports.
 
     Args:
         progress: None until it has written a file.
         files: the headers of the files that it has written since the last report.
-        error: the message of what fails at present.
-        has_diverged: the error is ArchiveDiverged.
-        wants_restart: it ends without a fault, because its node has stopped.
+        error: why summaries fail. That does not end the archiver.
     """
 
     progress: ArchiveProgress | None = None
     files: list[ChangeFileHeader] = []
     error: str = ""
-    has_diverged: bool = False
-    wants_restart: bool = False
+
+
+ARCHIVER = ChildProgram("archiver", "coordinator.upkeep.archiver:run_archiver", ArchiverReport, CHILD_MEMORY_BYTES)
 
 
 class ArchiveState(msgspec.Struct, frozen=True):

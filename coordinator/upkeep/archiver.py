@@ -1,8 +1,8 @@
 """The archiver: a child process of the leading coordinator that watches the change log, and writes change files.
 
-It reads an `ArchiverTask` from standard input, and writes an `ArchiverReport` as a line of JSON after each file. Any
-error ends it. The coordinator then starts another one, which continues after the last file in the repository. So there
-is only one way to recover, whether an upload has failed, a process has died or another archiver was faster.
+It gets an `ArchiverTask`, and sends an `ArchiverReport` after each file. Any error ends it. The coordinator then starts
+another one, which continues after the last file in the repository. So there is only one way to recover, whether an
+upload has failed, a process has died or another archiver was faster.
 
 It keeps the priority of the coordinator, because it must keep up with the writes. See docs/decisions/0122.
 """
@@ -12,17 +12,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-import os
-import sys
 import time
-import traceback
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
-from pathlib import Path
 from typing import NoReturn, TypeVar
-
-import msgspec
 
 from coordinator.state.change_log import fetch_log_end, has_diverged
 from coordinator.upkeep.archive_state import ArchiveProgress, ArchiverReport, ArchiverTask
@@ -33,6 +27,7 @@ from quiesce.text import clock_ms
 from quiesce.v1.change_pb2 import Change, ChangeLogStatus, WatchResponse
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.paths import resolve_shared_repository, strip_profile
+from quiesce_core.daemon.child_protocol import ChildCrash, Parent
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive import Archive, ArchiveEnd
 from quiesce_core.repository.archive_format import FILE_BYTES, IDLE_FILE_INTERVAL_S, ChangeFileHeader, get_group
@@ -277,43 +272,15 @@ def _get_position(response: WatchResponse) -> ChangePosition:
     return ChangePosition.from_message(response.token.position)
 
 
-def _describe_failure(error: BaseException) -> str:
+def _describe_failure(error: Exception) -> str:
     """Return the cause for the status. For a bug it has the place, because the log ends with the process."""
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
     if isinstance(error, QuiesceError):
         return error.message()
-    frame = traceback.extract_tb(error.__traceback__)[-1]
-    detail = f"{type(error).__name__} at {Path(frame.filename).name}:{frame.lineno}: {error!s:.300}"
-    return ArchiverFailed(detail=detail).message()
+    return ArchiverFailed(detail=ChildCrash.from_exception(error)).message()
 
 
-async def _run_task(task: ArchiverTask, report: Callable[[ArchiverReport], None]) -> NoReturn:
-    async with AsyncClient(
-        task.cluster, name="archiver", timeout_s=_CALL_TIMEOUT_S, **get_daemon_credentials()
-    ) as client:
-        archiver = Archiver(task, client, report)
-        try:
-            await archiver.run()
-            report(ArchiverReport(wants_restart=True))
-        except Exception as error:  # noqa: BLE001 — the status must show every cause
-            report(ArchiverReport(error=_describe_failure(error), has_diverged=isinstance(error, ArchiveDiverged)))
-        # A thread may hang in the repository, and Python would wait for it.
-        os._exit(1)
-
-
-def main() -> None:
-    """Run the task on standard input."""
-    # Lines of the log must not get between the reports.
-    reports = os.fdopen(os.dup(sys.stdout.fileno()), "wb")
-    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
-
-    def write_report(report: ArchiverReport) -> None:
-        reports.write(msgspec.json.encode(report) + b"\n")
-        reports.flush()
-
-    asyncio.run(_run_task(msgspec.json.decode(sys.stdin.buffer.read(), type=ArchiverTask), write_report))
-
-
-if __name__ == "__main__":
-    main()
+async def run_archiver(task: ArchiverTask, parent: Parent[ArchiverReport]) -> None:
+    """The function of the child. It returns if its node has stopped, which is no fault."""
+    credentials = get_daemon_credentials()
+    async with AsyncClient(task.cluster, name="archiver", timeout_s=_CALL_TIMEOUT_S, **credentials) as client:
+        await Archiver(task, client, parent.report).run()

@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-import msgspec
 import structlog
 from msgspec.structs import replace
 
@@ -25,18 +24,17 @@ from coordinator.repositories.access import (
 )
 from coordinator.repositories.lineage import LineageChecker
 from coordinator.state.leadership import Leadership
-from coordinator.state.spool import Spool
-from coordinator.upkeep.archive_state import ArchiverReport, ArchiverTask, ArchiveState, ArchiveStateStore
+from coordinator.state.scratch import ScratchDirectory
+from coordinator.upkeep.archive_state import ARCHIVER, ArchiverReport, ArchiverTask, ArchiveState, ArchiveStateStore
 from coordinator.upkeep.repository_monitor import RepositoryMonitor
 from quiesce.client import AsyncClient
-from quiesce.errors import ArchiverFailed, ChangeLogOff, ContinuousPolicyExists, QuiesceError
+from quiesce.errors import ArchiveDiverged, ArchiverFailed, ChangeLogOff, ContinuousPolicyExists, QuiesceError
 from quiesce.records.changes import ChangePosition, WatchToken
-from quiesce.text import clock_ms, format_duration
+from quiesce.text import clock_ms
 from quiesce.v1.change_pb2 import ChangeLogStatus
-from quiesce_core.base.failpoints import get_failpoint_environment, hit_failpoint
+from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
-from quiesce_core.daemon.child_process import ChildCommand, describe_exit_code
-from quiesce_core.server.shares import AdmissionController
+from quiesce_core.daemon.children import Child, ChildFailed, run_child
 
 log = structlog.get_logger("archive")
 
@@ -47,9 +45,8 @@ _RETRY_S = 2.0
 _MAX_PUBLISH_PAUSE_S = 60.0
 # The pause before an archiver is started again. It doubles as long as no archiver writes a file.
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.25, 8.0
-# An archiver reports every five seconds. On a busy machine, the start of Python may take longer.
-_SILENCE_S, _START_TIMEOUT_S = 30.0, 120.0
-_ARCHIVER_MODULE = f"{__package__}.archiver"
+# An archiver reports every five seconds.
+_SILENCE_S = 30.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +88,6 @@ class ArchiveSupervisor:
             repositories=repositories,
             lineage_checker=lineage_checker,
             settings=settings,
-            spool=Spool(settings.directory, AdmissionController(""), "archiver", max_bytes=0, max_directories=1),
             monitor=monitor,
         )
         self._running: tuple[_ArchiverRunner, asyncio.Task[None]] | None = None
@@ -214,7 +210,6 @@ class _ArchiverRunner:
         repositories: Repositories,
         lineage_checker: LineageChecker,
         settings: ArchiverSettings,
-        spool: Spool,
         monitor: RepositoryMonitor,
     ) -> None:
         self.state = state
@@ -224,7 +219,6 @@ class _ArchiverRunner:
         self._repositories = repositories
         self._lineage_checker = lineage_checker
         self._settings = settings
-        self._spool = spool
         self._monitor = monitor
         self._state_changed = asyncio.Event()
         self._is_repository_checked = False
@@ -262,15 +256,16 @@ class _ArchiverRunner:
             await self._repositories.get(location, Lane.UPKEEP).check_writable(create=is_new)
             await self._lineage_checker.check_lineage_conflicts(self._repositories.get(location, Lane.UPKEEP))
             self._is_repository_checked = True
-        with self._spool.allocate_directory() as directory:
-            child = await self._start_child(change_log, directory.path)
-            try:
-                await self._read_reports(child)
-            finally:
-                # A cluster that was set back must not get a position of its lost log.
-                self._written = None
-                with contextlib.suppress(TimeoutError):
-                    await child.kill()
+        task = self._build_task(change_log)
+        try:
+            with ScratchDirectory(self._settings.directory).allocate() as directory:
+                async with run_child(ARCHIVER, task, silence_s=_SILENCE_S, directory=directory) as child:
+                    await self._read_reports(child)
+        except ChildFailed as failure:
+            raise ArchiverFailed(detail=failure) from failure
+        except ArchiveDiverged:
+            await self._lineage_checker.record_divergence(self.state.timeline_id, location)
+            raise
 
     async def _compare_clocks(self, command: Awaitable[ChangeLogStatus]) -> ChangeLogStatus:
         """Send a command, and compare the time that the nodes give it with the clock of this machine."""
@@ -278,9 +273,9 @@ class _ArchiverRunner:
         self._are_nodes_behind = min(sent_ms, clock_ms()) - change_log.time_ms > CLOCK_TOLERANCE_MS
         return change_log
 
-    async def _start_child(self, change_log: ChangeLogStatus, directory: Path) -> ChildCommand:
+    def _build_task(self, change_log: ChangeLogStatus) -> ArchiverTask:
         location = self.state.location
-        task = ArchiverTask(
+        return ArchiverTask(
             cluster=list(self._settings.cluster),
             cluster_id=self.state.cluster_id,
             repository=self._repositories.get(location, Lane.UPKEEP).address_with_profile,
@@ -291,41 +286,18 @@ class _ArchiverRunner:
             timeline_id=self.state.timeline_id,
             are_nodes_behind=self._are_nodes_behind,
         )
-        try:
-            return await ChildCommand.start(
-                [],
-                module=_ARCHIVER_MODULE,
-                directory=directory,
-                log_path=directory / "log",
-                capture_stdout=True,
-                stdin=msgspec.json.encode(task),
-                variables={"GRPC_ENABLE_FORK_SUPPORT": "0", **get_failpoint_environment()},
-            )
-        except OSError as error:
-            raise ArchiverFailed(detail=f"no process could be started: {error}") from error
 
-    async def _read_reports(self, child: ChildCommand) -> None:
-        """Follow an archiver until it ends. Raises ArchiverFailed unless it has reported the reason."""
-        lines, timeout_s, report = child.read_lines(), _START_TIMEOUT_S, ArchiverReport()
+    async def _read_reports(self, child: Child[ArchiverReport]) -> None:
+        """Follow an archiver until it ends, or needs another task."""
         were_nodes_behind = self._are_nodes_behind
         try:
-            while True:
-                async with asyncio.timeout(timeout_s):
-                    line = await anext(lines, b"")
-                    # A killed process may leave half a line.
-                    if not line.endswith(b"\n"):
-                        ending = describe_exit_code(await child.wait())
-                        break
-                report, timeout_s = msgspec.json.decode(line, type=ArchiverReport), _SILENCE_S
+            async for report in child:
                 self._handle_report(report)
-                if report.has_diverged:
-                    await self._lineage_checker.record_divergence(self.state.timeline_id, self.state.location)
-                if report.wants_restart or self._are_nodes_behind != were_nodes_behind:
+                if self._are_nodes_behind != were_nodes_behind:
                     return
-        except TimeoutError:
-            raise ArchiverFailed(detail=f"its process was silent for {format_duration(timeout_s)}") from None
-        if not report.error:
-            raise ArchiverFailed(detail=f"its process {ending} (last output: {child.read_last_log_line():.300})")
+        finally:
+            # A cluster that was set back must not get a position of its lost log.
+            self._written = None
 
     def _handle_report(self, report: ArchiverReport) -> None:
         for header in report.files:

@@ -36,8 +36,3 @@ def _pause_until_file_removed(file: Path) -> None:
     deadline_s = time.monotonic() + _MAX_PAUSE_S
     while file.exists() and time.monotonic() < deadline_s:
         time.sleep(0.01)
-
-
-def get_failpoint_environment() -> dict[str, str]:
-    """Return the variable that selects the same failpoint in a child process."""
-    return {ENVIRONMENT: os.environ.get(ENVIRONMENT, "")}

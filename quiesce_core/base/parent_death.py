@@ -12,10 +12,15 @@ import sys
 _PR_SET_PDEATHSIG = 1
 
 
+def set_parent_death_signal(signal_number: signal.Signals) -> None:
+    """Have the system send this signal to the calling process when its parent ends."""
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal_number)
+
+
 def main() -> None:
     """Bind this process to its parent, then become the program. Exit at once if the parent has already ended."""
     parent_pid, *program = sys.argv[1:]
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    set_parent_death_signal(signal.SIGKILL)
     # The parent may have ended before the call above.
     if os.getppid() == int(parent_pid):
         os.execv(program[0], program)  # noqa: S606

@@ -1,4 +1,4 @@
-"""The common parts of the daemons: configuration, command line, logs, metrics and memory.
+"""The common parts of the daemons: configuration, command line, logs, metrics, memory and child processes.
 
 `configuration.py` defines a daemon's keys once for the file, the flags and the environment. Nothing here may depend on
 one of the daemons.

@@ -10,7 +10,8 @@ from pathlib import Path
 
 from quiesce.errors import ExitCode
 from quiesce.text import format_duration
-from quiesce_core.daemon.child_process import ChildCommand, describe_exit_code
+from quiesce_core.daemon.children import describe_exit_code
+from quiesce_tools.cli.child_command import ChildCommand
 
 COORDINATOR = "coordinator"
 INITIAL_BACKOFF_S = 0.5

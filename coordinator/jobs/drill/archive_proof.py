@@ -1,22 +1,22 @@
 """Proves that a snapshot and the archived changes after it give the next snapshot.
 
 The two share no input: a worker has read the next snapshot from a replica's store, and the changes come from the
-change log. A drill runs the proof in a child process, because it merges all changed records. That process reads a
-`ProofTask` from standard input. It writes empty lines as progress, and then a `ProofResult`.
+change log. A drill runs the proof in a child process, because it merges all changed records.
 """
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Callable
 
 import msgspec
 
-from quiesce.errors import ChangesDoNotFit, QuiesceError
+from quiesce.errors import ChangesDoNotFit
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.base.paths import resolve_shared_repository
+from quiesce_core.daemon.child_protocol import Parent
+from quiesce_core.daemon.children import ChildProgram
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive import Archive
 from quiesce_core.repository.protection import Protection
@@ -43,12 +43,13 @@ class ProofTask(msgspec.Struct, frozen=True):
 
 
 class ProofResult(msgspec.Struct, frozen=True):
-    """The result of `prove_snapshot`, and the encoded `ResolvedTarget` of the archive's end. Or an error."""
+    """The result of `prove_snapshot`, and the encoded `ResolvedTarget` of the archive's end. Empty: progress."""
 
     base_id: str = ""
     end: bytes = b""
-    error_reason: str = ""
-    error_fields: dict[str, str] = {}
+
+
+PROOF = ChildProgram("proof", f"{__name__}:prove_archive", ProofResult)
 
 
 def prove_snapshot(repository: Repository, snapshot: Manifest, on_progress: Callable[[], None]) -> str:
@@ -107,32 +108,16 @@ def _compare_with_snapshot(point: RecoveryPoint, snapshot: Manifest) -> None:
         raise ChangesDoNotFit(snapshot_id=point.snapshot.snapshot_id, detail=detail)
 
 
-def main() -> None:
-    """Run the task on standard input."""
-    task = msgspec.json.decode(sys.stdin.buffer.read(), type=ProofTask)
-    # Lines of the log must not get between the results.
-    results, sys.stdout = sys.stdout.buffer, sys.stderr
-    reported_s = 0.0
+def prove_archive(task: ProofTask, parent: Parent[ProofResult]) -> None:
+    """The function of the child. Raises the errors of `prove_snapshot` and `resolve_target`."""
 
     def report_progress() -> None:
-        nonlocal reported_s
-        if time.monotonic() - reported_s >= _POLL_S:
-            reported_s = time.monotonic()
-            results.write(b"\n")
-            results.flush()
+        if parent.is_progress_due():
+            parent.report(ProofResult())
 
-    try:
-        repository = open_repository(resolve_shared_repository(task.repository), expected=task.protection)
-        snapshot = repository.read_manifest(task.snapshot_id)
-        base_id = prove_snapshot(repository, snapshot, report_progress)
-        selector = build_exact_selector(repository.list_snapshots(lambda _: None), snapshot.cluster_id)
-        end = resolve_target(repository, RecoveryTarget(end=True), source_cluster=selector)
-        result = ProofResult(base_id, end.SerializeToString())
-    except QuiesceError as error:
-        result = ProofResult(error_reason=error.reason(), error_fields=error.fields)
-    results.write(msgspec.json.encode(result) + b"\n")
-    results.flush()
-
-
-if __name__ == "__main__":
-    main()
+    repository = open_repository(resolve_shared_repository(task.repository), expected=task.protection)
+    snapshot = repository.read_manifest(task.snapshot_id)
+    base_id = prove_snapshot(repository, snapshot, report_progress)
+    selector = build_exact_selector(repository.list_snapshots(lambda _: None), snapshot.cluster_id)
+    end = resolve_target(repository, RecoveryTarget(end=True), source_cluster=selector)
+    parent.report(ProofResult(base_id, end.SerializeToString()))

@@ -1,13 +1,8 @@
-"""The child process that checks the assertions of a drill, with limited memory. SQL never runs in a daemon.
-
-It reads an `AssertionTask` from standard input, and writes one line of JSON for each assertion: why it has failed, or
-an empty text.
-"""
+"""The child process that checks the assertions of a drill, with limited memory. SQL never runs in a daemon."""
 
 from __future__ import annotations
 
 import contextlib
-import sys
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
@@ -18,11 +13,16 @@ from quiesce.client import Client
 from quiesce.errors import QuiesceError
 from quiesce.limits import ASSERTION_MEMORY_BYTES, ASSERTION_S
 from quiesce.text import format_size
-from quiesce_core.daemon.child_process import limit_own_memory
+from quiesce_core.daemon.child_protocol import Parent
+from quiesce_core.daemon.children import ChildProgram
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 
 if TYPE_CHECKING:
     from quiesce.sql.rows import Row
+
+ASSERTION_CHECK = ChildProgram(
+    "assertions", f"{__name__}:check_assertions", str, ASSERTION_MEMORY_BYTES, may_quote_records=True
+)
 
 
 class AssertionTask(msgspec.Struct, frozen=True):
@@ -56,17 +56,8 @@ def check_assertion(client: Client, assertion: DrillAssertion) -> str:
         return f"it fails with {type(error).__name__}. To see the whole error, run it in a console on the snapshot"
 
 
-def main() -> None:
-    """Check the assertions on standard input."""
-    limit_own_memory(ASSERTION_MEMORY_BYTES)
-    task = msgspec.json.decode(sys.stdin.buffer.read(), type=AssertionTask)
-    # Lines of the log must not get between the results.
-    results, sys.stdout = sys.stdout.buffer, sys.stderr
+def check_assertions(task: AssertionTask, parent: Parent[str]) -> None:
+    """The function of the child. It reports the result of `check_assertion` for each assertion."""
     with Client([task.address], timeout_s=ASSERTION_S, **get_daemon_credentials()) as client:
         for assertion in task.assertions:
-            results.write(msgspec.json.encode(check_assertion(client, assertion)) + b"\n")
-            results.flush()
-
-
-if __name__ == "__main__":
-    main()
+            parent.report(check_assertion(client, assertion))

@@ -21,7 +21,7 @@ import structlog
 from coordinator.jobs.backup.model import ClockReading, JobFailure
 from coordinator.jobs.drill.archive_proof import ProofTask
 from coordinator.jobs.drill.assertions import DrillAssertion
-from coordinator.jobs.drill.temporary_cluster import DrillCheckResult, ProcessFailed, TemporaryCluster
+from coordinator.jobs.drill.temporary_cluster import DrillCheckResult, TemporaryCluster
 from coordinator.repositories.access import Repositories
 from coordinator.state.runs import ProgressFeed, RunRecorder
 from quiesce import __version__
@@ -40,6 +40,7 @@ from quiesce.v1.drill_pb2 import DrillPart, DrillProgress, DrillReport
 from quiesce.v1.node_pb2 import RestoreProgress
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.daemon.children import ChildFailed
 from quiesce_core.repository.summary import DrillError, DrillRecord
 from quiesce_core.snapshot.manifest import Manifest, decode_manifest
 
@@ -397,7 +398,7 @@ class RunningDrill:
             result = task.result()
         except (QuiesceError, DrillStopped):
             raise
-        except ProcessFailed as error:
+        except ChildFailed as error:
             raise self.drill.build_step_error(str(error)) from error
         except Exception as error:
             log.exception("step of a restore drill failed", step=step)

@@ -11,10 +11,11 @@ import structlog
 from coordinator.jobs.backup.model import ClockReading
 from coordinator.jobs.drill.assertions import DrillAssertion
 from coordinator.jobs.drill.drill import Drill, DrillOutcome, DrillTimeouts, RunningDrill
-from coordinator.jobs.drill.temporary_cluster import ScratchDirectory, TemporaryCluster
+from coordinator.jobs.drill.temporary_cluster import TemporaryCluster
 from coordinator.repositories.access import Repositories
 from coordinator.state.documents import StoredDocument, define_json_class
 from coordinator.state.runs import RunRecorder, RunStore
+from coordinator.state.scratch import ScratchDirectory
 from quiesce.client import AsyncClient
 from quiesce.errors import DirectoryInUse, DrillRunning, QuiesceError, StaleVersion, Unavailable, UnknownRecord
 from quiesce_core.snapshot.lineage import Lineage
@@ -89,8 +90,7 @@ class RestoreDrills:
         """Remove files of earlier drills, and mark drills that an earlier coordinator has left as interrupted."""
         owns_scratch = True
         try:
-            for name in await asyncio.to_thread(self._scratch.remove_leftovers):
-                log.warning("files of an earlier restore drill were removed", directory=str(self._scratch.path / name))
+            await asyncio.to_thread(self._scratch.remove_leftovers)
         except QuiesceError as error:
             # Requests for a drill will report this error. If another process uses the directory, drills of this owner
             # may still run.

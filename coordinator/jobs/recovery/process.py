@@ -3,42 +3,38 @@
 from __future__ import annotations
 
 import asyncio
-import base64
 import contextlib
 import signal
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from pathlib import Path
 
-import msgspec
-import structlog
-
 from coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from coordinator.jobs.recovery.uploads import SnapshotUploads
 from coordinator.repositories.access import Repositories
 from coordinator.repositories.lineage import LineageChecker
 from coordinator.repositories.statements import StatementSearch
+from coordinator.state.scratch import ScratchDirectory
 from coordinator.state.spool import Spool
 from quiesce.errors import PartOfOtherDatabase, RecoveryInterrupted, RecoveryTooLarge, SeveralClusters
-from quiesce.limits import RECOVERIES, RECOVERY_S
+from quiesce.limits import RECOVERY_MEMORY_BYTES, RECOVERY_S
 from quiesce.records import RID
 from quiesce.text import format_duration
 from quiesce.v1.recovery_pb2 import RECOVERY_STATE_UNSPECIFIED, RecoverRequest, Recovery, RecoveryEvent
-from quiesce_core.base.failpoints import get_failpoint_environment
-from quiesce_core.daemon.child_process import ChildCommand, describe_exit_code
+from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
 from quiesce_core.repository.protection import Protection
-from quiesce_core.server.daemon_certificate import ON_BEHALF_OF_VARIABLE
 from quiesce_core.server.shares import AdmissionController
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import LATEST, Manifest
 
-log = structlog.get_logger("recovery")
-
-# One for each job and each dry run, also if one caller has started them all.
-_MAX_DIRECTORIES = 2 * RECOVERIES + 2
+RECOVERY = ChildProgram(
+    "recovery",
+    "coordinator.jobs.recovery.child:run_recovery",
+    RecoveryEvent,
+    RECOVERY_MEMORY_BYTES,
+    may_quote_records=True,
+)
 _MAX_UPLOADS = 6
-# A short `stall_timeout` is meant for repositories. On a busy machine, the start of Python may take longer.
-_MIN_START_TIMEOUT_S = 120.0
 
 
 class RecoveryProcesses:
@@ -73,9 +69,7 @@ class RecoveryProcesses:
         self._lineage_checker = lineage_checker
         self._statements = statements
         self._locate = locate
-        self._spool = Spool(
-            directory / "processes", admission, "recovery", max_bytes=0, max_directories=_MAX_DIRECTORIES
-        )
+        self._scratch = ScratchDirectory(directory / "processes")
         self.uploads = SnapshotUploads(
             Spool(directory / "uploads", admission, "upload", max_bytes=max_bytes, max_directories=_MAX_UPLOADS)
         )
@@ -152,18 +146,22 @@ class RecoveryProcesses:
             RecoveryTooLarge: it has run for too long.
             QuiesceError: the snapshot cannot be pinned, or the directory cannot be created.
         """
-        async with self._hold_source(recovery) as source:
-            with self._spool.allocate_directory() as directory:
-                task = RecoveryTask(self._cluster, source, recovery.SerializeToString(), document)
-                child = await _start_child(task, directory.path, recovery.user)
-                stopper = asyncio.create_task(_kill_when_set(child, stop))
-                try:
-                    async for event in self._read_events(child):
-                        yield event
-                finally:
-                    stopper.cancel()
-                    with contextlib.suppress(TimeoutError):
-                        await child.kill()
+        async with self._hold_source(recovery) as source, contextlib.AsyncExitStack() as resources:
+            task = RecoveryTask(self._cluster, source, recovery.SerializeToString(), document)
+            directory, deadline_s = resources.enter_context(self._scratch.allocate()), time.monotonic() + RECOVERY_S
+            try:
+                child = await resources.enter_async_context(
+                    run_child(RECOVERY, task, silence_s=self.stall_s, directory=directory, user=recovery.user)
+                )
+                resources.callback(asyncio.create_task(_kill_when_set(child, stop)).cancel)
+                async for event in child:
+                    yield event
+                    if event.recovery.state != RECOVERY_STATE_UNSPECIFIED:
+                        return
+                    if time.monotonic() >= deadline_s:
+                        raise RecoveryTooLarge(limit=format_duration(RECOVERY_S))
+            except ChildFailed as failure:
+                raise RecoveryInterrupted(detail=failure) from failure
 
     @contextlib.asynccontextmanager
     async def _hold_source(self, recovery: Recovery) -> AsyncIterator[RecoverySource]:
@@ -181,43 +179,7 @@ class RecoveryProcesses:
         async with self._repositories.get(location).pin_temporarily(request.snapshot_id, reason):
             yield RecoverySource(self._repositories.get(location).address_with_profile, protection)
 
-    async def _read_events(self, child: ChildCommand) -> AsyncIterator[RecoveryEvent]:
-        lines, deadline_s = child.read_lines(), time.monotonic() + RECOVERY_S
-        timeout_s = max(self.stall_s, _MIN_START_TIMEOUT_S)
-        while time.monotonic() < deadline_s:
-            try:
-                async with asyncio.timeout(timeout_s):
-                    line = await anext(lines, b"")
-                    # A killed process may leave half a line.
-                    if not line.endswith(b"\n"):
-                        ending = describe_exit_code(await child.wait())
-                        log.warning("the process of a recovery has ended", how=ending, log=child.read_last_log_line())
-                        raise RecoveryInterrupted(detail=f"its process {ending}")
-            except TimeoutError:
-                raise RecoveryInterrupted(detail=f"it made no progress for {format_duration(timeout_s)}") from None
-            event, timeout_s = RecoveryEvent.FromString(base64.b64decode(line)), self.stall_s
-            yield event
-            if event.recovery.state != RECOVERY_STATE_UNSPECIFIED:
-                return
-        raise RecoveryTooLarge(limit=format_duration(RECOVERY_S))
 
-
-async def _start_child(task: RecoveryTask, directory: Path, user: str) -> ChildCommand:
-    try:
-        return await ChildCommand.start(
-            [],
-            module=__package__,
-            directory=directory,
-            log_path=directory / "log",
-            capture_stdout=True,
-            # Other users can read the arguments of a process, and the task may have a passphrase.
-            stdin=msgspec.json.encode(task),
-            variables={"GRPC_ENABLE_FORK_SUPPORT": "0", ON_BEHALF_OF_VARIABLE: user, **get_failpoint_environment()},
-        )
-    except OSError as error:
-        raise RecoveryInterrupted(detail=f"no process could be started: {error}") from error
-
-
-async def _kill_when_set(child: ChildCommand, stop: asyncio.Event) -> None:
+async def _kill_when_set(child: Child[RecoveryEvent], stop: asyncio.Event) -> None:
     await stop.wait()
     child.send_signal(signal.SIGKILL)

@@ -144,6 +144,12 @@ class _Source:
             return await export(client)
 
 
+def export_with_defaults(output: Output, cluster: str, database: str, file: Path, *, gzip: bool) -> None:
+    """Export a database of the running cluster to a new file, and show the progress and the report."""
+    source = _Source(database, cluster, SnapshotLocation("", "", ""), snapshot=None, at=None)
+    _export_json(output, source, str(file), build_export_options(), gzip=gzip, overwrite=False)
+
+
 def _export_json(
     output: Output, source: _Source, file: str, options: ExportOptions, *, gzip: bool, overwrite: bool
 ) -> None:

@@ -245,8 +245,6 @@ Result = TypeVar("Result")
 )
 # The console's IMPORT DATABASE uses this option.
 @click.option("--replace-empty", is_flag=True, hidden=True)
-# A coordinator uses this option: a file with the ImportSettings of its caller.
-@click.option("--settings", "settings_file", type=click.File("rb"), hidden=True)
 @click.option("--via-coordinator", is_flag=True, help="Send the file to a coordinator, which imports it.")
 @coordinator_option
 @cluster_option
@@ -257,7 +255,6 @@ def run_import(
     file: Path,
     database: str,
     skipped_path: Path | None,
-    settings_file: IO[bytes] | None,
     via_coordinator: bool,
     coordinator: str,
     cluster: str,
@@ -271,8 +268,6 @@ def run_import(
     records are imported and checked.
     """
     options = build_import_options(**flag_values)
-    if settings_file is not None:
-        options = import_options_from_message(ImportSettings.FromString(settings_file.read()))
     if skipped_path is not None and options.on_error != OnError.SKIP:
         raise click.UsageError("--skipped needs --on-error=skip.")
     for ignored_option in options.without_effect:
@@ -284,17 +279,29 @@ def run_import(
             file = files.enter_context(spool_stdin_to_file())
         if via_coordinator:
             run_cancellable(import_via_coordinator(coordinator, file, database, options, output, skipped_file))
-            return
-        with ExitStack() as bars:
-            printer = ImportProgressPrinter(output, bars, file, skipped_file)
-            try:
-                report = run_cancellable(_import_locally(cluster, file, database, options, output, printer))
-            except KeyboardInterrupt:
-                output.print_message(f"Interrupted. {_describe_interrupted_import(printer.published, database)}")
-                raise
-        print_import_report(output, import_report_to_json(report))
-        if report.error:
-            raise report.error
+        else:
+            import_in_process(cluster, file, database, options, output, skipped_file)
+
+
+def import_in_process(
+    cluster: str,
+    file: Path,
+    database: str,
+    options: ImportOptions,
+    output: Output,
+    skipped_file: SkippedRecordsFile | None = None,
+) -> None:
+    """Import a file, and show the progress and the report."""
+    with ExitStack() as bars:
+        printer = ImportProgressPrinter(output, bars, file, skipped_file)
+        try:
+            report = run_cancellable(_import_locally(cluster, file, database, options, output, printer))
+        except KeyboardInterrupt:
+            output.print_message(f"Interrupted. {_describe_interrupted_import(printer.published, database)}")
+            raise
+    print_import_report(output, import_report_to_json(report))
+    if report.error:
+        raise report.error
 
 
 def _describe_interrupted_import(published: bool | None, database: str) -> str:

@@ -34,10 +34,10 @@ from quiesce.text import format_amount
 from quiesce.v1.access_pb2 import ROLE_ADMIN
 from quiesce.v1.node_pb2 import NodeRole, NodeStatus, ServingState
 from quiesce_core.base.paths import parse_named_repositories
-from quiesce_core.daemon.child_process import QUIESCE_COMMAND
 from quiesce_core.server.access import hash_token
 from quiesce_core.server.daemon_certificate import AUTHORITY, allow_plain_text, get_daemon_credentials, use_certificates
 from quiesce_core.server.server import open_listening_socket
+from quiesce_tools.cli.child_command import QUIESCE_COMMAND
 from quiesce_tools.cli.formatting import get_os_user_name
 from quiesce_tools.cli.options import DIRECTORY, FIRST_PORT, REPOSITORY, resolve_addresses
 from quiesce_tools.cli.output import Output

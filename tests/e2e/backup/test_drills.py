@@ -64,15 +64,15 @@ def left_on_disk(cluster: Cluster) -> list[str]:
 
 
 def processes_of(directory: Path) -> list[str]:
-    """Return the command lines of the processes that work in a directory."""
+    """Return the ids of the processes whose temporary files are below a directory."""
     found = []
-    for file in Path("/proc").glob("[0-9]*/cmdline"):
+    for file in Path("/proc").glob("[0-9]*/environ"):
         try:
-            line = file.read_bytes().replace(b"\0", b" ").decode(errors="replace")
+            environment = file.read_bytes()
         except OSError:
             continue
-        if str(directory) in line and " coordinator " not in line:
-            found.append(line)
+        if f"TMPDIR={directory}".encode() in environment:
+            found.append(file.parent.name)
     return found
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 
-from quiesce_core.daemon.child_process import find_free_port
+from quiesce_core.daemon.ports import find_free_port
 
 
 def test_a_free_port_can_be_listened_on() -> None:

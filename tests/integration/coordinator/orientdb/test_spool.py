@@ -6,9 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.state.spool import ImportExportProcess, Spool
+from coordinator.api.orientdb import IMPORT, ImportTask
+from coordinator.state.spool import Spool
 from quiesce.errors import DirectoryInUse, FileUnusable, InvalidRequest, SpoolFull
-from quiesce.v1.orientdb_pb2 import ImportSettings
+from quiesce.v1.orientdb_pb2 import ImportHeader, ImportSettings
+from quiesce_core.daemon.children import run_child
 from quiesce_core.orientdb import ImportOptions, OnError
 from quiesce_core.orientdb.options import list_declared_options
 from quiesce_core.server.shares import AdmissionController
@@ -89,7 +91,7 @@ def test_leftovers_are_removed_unless_spool_is_locked(tmp_path: Path) -> None:
     (path / "other").mkdir()
     spool = Spool(path, ADMISSION, "transfer", max_bytes=100, max_directories=1)
     with spool.allocate_directory() as place:
-        assert sorted(one.name for one in path.iterdir()) == [place.path.name, "other", "spool.lock"]
+        assert {entry.name for entry in path.iterdir()} == {"other", place.path.name, "entry.lock"}
         with (
             pytest.raises(DirectoryInUse),
             Spool(path, ADMISSION, "transfer", max_bytes=100, max_directories=1).allocate_directory(),
@@ -97,15 +99,15 @@ def test_leftovers_are_removed_unless_spool_is_locked(tmp_path: Path) -> None:
             pass
 
 
-async def test_child_process_errors_keep_their_type(tmp_path: Path) -> None:
-    with Spool(
-        tmp_path / "spool", ADMISSION, "transfer", max_bytes=100, max_directories=1
-    ).allocate_directory() as place:
-        work = ImportExportProcess(place, idle_s=60)
-        with pytest.raises(InvalidRequest, match="no-such-option"):
-            [line async for line in work.run(["import", "--no-such-option"], file_name="x")]
-        missing = str(tmp_path / "missing")
-        lines = work.run(["import", missing, "--database=x", "--dry-run"], file_name="theirs.json")
-        with pytest.raises(FileUnusable, match=r"theirs\.json cannot be used"):
-            [line async for line in lines]
-        await work.terminate()
+@pytest.mark.parametrize(
+    ("on_error", "error", "text"),
+    [("ignore", InvalidRequest, "on_error"), ("skip", FileUnusable, r"theirs\.json cannot be used")],
+)
+async def test_errors_of_an_import_keep_their_type(
+    tmp_path: Path, on_error: str, error: type[Exception], text: str
+) -> None:
+    settings = ImportSettings(dry_run=True, on_error=on_error)
+    header = ImportHeader(database="x", file_name="theirs.json", settings=settings)
+    async with run_child(IMPORT, ImportTask("127.0.0.1:1", tmp_path / "missing", header), silence_s=60) as child:
+        with pytest.raises(error, match=text):
+            await child.wait()

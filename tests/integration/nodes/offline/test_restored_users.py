@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from coordinator.api.restore import plan_restore
+from coordinator.jobs.restore import plan_restore
 from nodes.offline.restore import restore_node
 from nodes.offline.salvage import read_survivor, salvage_node
 from quiesce.errors import DamagedObject, DirectoryNotEmpty, ExitCode, StagingSharesAuthority

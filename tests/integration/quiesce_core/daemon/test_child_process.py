@@ -3,7 +3,6 @@
 from pathlib import Path
 
 import pytest
-
 from quiesce_core.daemon.child_process import ChildCommand
 
 

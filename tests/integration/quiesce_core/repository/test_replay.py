@@ -15,7 +15,8 @@ from typing import Any
 import pytest
 
 from coordinator.jobs.drill.archive_proof import ProofTask, prove_snapshot
-from coordinator.jobs.drill.temporary_cluster import ScratchDirectory, TemporaryCluster
+from coordinator.jobs.drill.temporary_cluster import TemporaryCluster
+from coordinator.state.scratch import ScratchDirectory
 from nodes.data_directory import require_identity
 from nodes.offline.restore import restore_node
 from nodes.store.checkpoint_reader import SnapshotReader

@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import json
 import os
 import struct
-import subprocess
-import sys
 import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
+from coordinator.jobs.recovery.process import RECOVERY
 from quiesce.errors import (
     DamagedObject,
     DamagedSnapshotFile,
@@ -33,7 +30,8 @@ from quiesce.errors import (
     SnapshotFileLocked,
 )
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database
-from quiesce.v1.recovery_pb2 import RecoverRequest, Recovery, RecoveryEvent
+from quiesce.v1.recovery_pb2 import RecoverRequest, Recovery
+from quiesce_core.daemon.children import run_child
 from quiesce_core.repository import RecoveryPoint, keys, open_repository, verify_snapshot
 from quiesce_core.repository.snapshot_file import open_snapshot_file, save_snapshot_file, select_databases_to_save
 from quiesce_core.snapshot import Manifest, SegmentRow
@@ -214,14 +212,14 @@ def test_other_files_get_their_remedy(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("body", sample([b'{"a":"\xff"}', b"not JSON", b"[]", b'{"@class":5}'], 4))
-def test_recovery_refuses_a_file_with_an_invalid_document(tmp_path: Path, body: bytes) -> None:
+async def test_recovery_refuses_a_file_with_an_invalid_document(tmp_path: Path, body: bytes) -> None:
     store, repository = build_sample_store(pages=1, per_page=1), open_repository(tmp_path / "forged", create=True)
     store.put(1, 3, 0, body)
     save(RecoveryPoint(repository, take_snapshot(store, repository, "s1")[0]), path := tmp_path / "forged.snapshot")
     recovery = Recovery(request=RecoverRequest(database="world")).SerializeToString()
-    task = msgspec.json.encode(RecoveryTask(["127.0.0.1:1"], RecoverySource(file=str(path)), recovery, None))
-    events = subprocess.check_output([sys.executable, "-m", "coordinator.jobs.recovery"], input=task, timeout=60)
-    error = RecoveryEvent.FromString(base64.b64decode(events.splitlines()[-1])).recovery.error
+    task = RecoveryTask(["127.0.0.1:1"], RecoverySource(file=str(path)), recovery, None)
+    async with run_child(RECOVERY, task, silence_s=60) as child:
+        error = [event async for event in child][-1].recovery.error
     assert error.reason == DamagedObject.reason()
     assert "#3:0" in str(error)
 

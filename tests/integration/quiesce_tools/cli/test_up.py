@@ -23,7 +23,7 @@ from quiesce.errors import (
     InvalidConfiguration,
     NodeRemoved,
 )
-from quiesce_core.daemon.child_process import ChildCommand
+from quiesce_tools.cli.child_command import ChildCommand
 from quiesce_tools.cli.commands import up
 from quiesce_tools.cli.commands.support_bundle import redact_secrets
 from quiesce_tools.cli.commands.up import build_daemon_commands, check_addresses_free

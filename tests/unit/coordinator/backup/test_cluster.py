@@ -8,8 +8,8 @@ from typing import cast
 
 import pytest
 
-from coordinator.api.restore import check_awaiting_restore, check_members, restore_cluster
 from coordinator.jobs.backup.cluster import survey_cluster
+from coordinator.jobs.restore import check_awaiting_restore, check_members, restore_cluster
 from quiesce import errors
 from quiesce.client import AsyncAdmin
 from quiesce.v1 import node_pb2
@@ -140,7 +140,7 @@ async def test_restore_succeeds_if_only_the_last_message_is_lost() -> None:
 async def test_restore_fails_if_disconnected_node_is_not_in_new_cluster(
     cluster_id: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coordinator.api.restore.CONFIRM_TIMEOUT_S", 0.5)
+    monkeypatch.setattr("coordinator.jobs.restore.CONFIRM_TIMEOUT_S", 0.5)
     with pytest.raises(errors.Unavailable, match="Broken pipe"):
         await collect(DisconnectingNodes(cluster_id))
 

@@ -21,9 +21,9 @@ from coordinator.jobs.backup.model import ClockReading
 from coordinator.jobs.drill.assertions import DrillAssertion
 from coordinator.jobs.drill.drill import DrillOutcome, DrillTimeouts
 from coordinator.jobs.drill.drills import HEARTBEAT_TIMEOUT_MS, RestoreDrills
-from coordinator.jobs.drill.temporary_cluster import ScratchDirectory
 from coordinator.policies.policies import BackupPolicy, BackupPolicySpec, DrillSpec
 from coordinator.policies.scheduler import PolicyStore, Scheduler
+from coordinator.state.scratch import ScratchDirectory
 from quiesce import errors
 from quiesce.client import AsyncDrills as Client
 from quiesce.v1 import drill_pb2, drill_pb2_grpc, policy_pb2
@@ -51,7 +51,7 @@ class Coordinator:
         self.time_ms = START + 1
         self.repository = repository
         self.temporary = FakeTemporaryCluster()
-        self.scratch = ScratchDirectory(scratch)
+        self.scratch = ScratchDirectory(scratch, "drill")
         numbers = iter(range(1, 1_000))
         self.drills = RestoreDrills(
             client=cluster.async_client,
@@ -286,7 +286,7 @@ async def test_drill_of_crashed_coordinator_is_repeated_by_successor(
     coordinator.temporary.gate.clear()
     coordinator.set_time(START + HOUR)
     await asyncio.wait_for(coordinator.temporary.restoring.wait(), 10)
-    left = coordinator.scratch.create_drill_directory()
+    left = coordinator.scratch.create()
     await coordinator.crash()
     release_file_locks(coordinator.scratch.path)
 

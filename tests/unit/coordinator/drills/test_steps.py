@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import stat
 from collections.abc import Callable
 from dataclasses import replace
@@ -27,10 +28,12 @@ from coordinator.jobs.drill.drill import (
     RunningDrill,
     find_check_mismatch,
 )
-from coordinator.jobs.drill.temporary_cluster import DrillCheckResult, ProcessFailed, ScratchDirectory, TemporaryCluster
+from coordinator.jobs.drill.temporary_cluster import DrillCheckResult, TemporaryCluster
+from coordinator.state.scratch import ScratchDirectory
 from quiesce import errors
 from quiesce.errors import DirectoryInUse, FileUnusable, NoSpaceForDrill
 from quiesce.v1.node_pb2 import RestoreProgress
+from quiesce_core.daemon.children import ChildFailed
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.summary import DrillRecord
 from quiesce_core.repository.targets import find_snapshot
@@ -114,7 +117,7 @@ async def is_damaged(_: DrillHarness) -> None:
 
 
 async def ends_its_process(_: DrillHarness) -> None:
-    raise ProcessFailed("its process was ended by signal 9")
+    raise ChildFailed("its process was ended by signal 9")
 
 
 async def has_a_bug(_: DrillHarness) -> None:
@@ -304,43 +307,42 @@ def test_a_drill_always_cleans_up_and_verifies_only_if_every_step_passed(
 
 
 def test_only_leftover_drill_directories_are_removed(tmp_path: Path) -> None:
-    path = tmp_path / "drills"
-    assert ScratchDirectory(path).remove_leftovers() == []
+    scratch = ScratchDirectory(path := tmp_path / "drills", "drill")
+    scratch.remove_leftovers()
     assert not path.exists(), "looking makes no directory"
-    scratch = ScratchDirectory(path)
-    first = scratch.create_drill_directory()
+    with scratch.allocate() as first, scratch.allocate():
+        assert first.exists()
     assert stat.S_IMODE(path.stat().st_mode) == 0o700
-    (first / "node").mkdir()
+    (first / "node").mkdir(parents=True)
     (first / "node" / "file").write_bytes(b"x")
     (path / "mine.txt").touch()
     (path / "drill-link").symlink_to(tmp_path)
-    second = scratch.create_drill_directory()
-    assert not first.exists()
-    scratch.remove(second)
-    scratch.remove(second)
-    assert sorted(entry.name for entry in path.iterdir()) == ["drill-link", "drills.lock", "mine.txt"]
+    with scratch.allocate():
+        assert not first.exists()
+    assert sorted(entry.name for entry in path.iterdir()) == ["drill-link", "drill.lock", "mine.txt"]
 
 
 def test_directory_locked_by_another_coordinator_is_untouched(tmp_path: Path) -> None:
     one, other = ScratchDirectory(tmp_path / "drills"), ScratchDirectory(tmp_path / "drills")
-    under_way = one.create_drill_directory()
+    under_way = one.create()
     with pytest.raises(DirectoryInUse):
         other.remove_leftovers()
     with pytest.raises(DirectoryInUse):
-        other.create_drill_directory()
+        other.create()
     assert under_way.exists()
     release_file_locks(one.path)
-    assert other.remove_leftovers() == [under_way.name]
+    other.remove_leftovers()
+    assert not under_way.exists()
 
 
 def test_symlinked_scratch_directory_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "elsewhere").mkdir()
     (tmp_path / "drills").symlink_to(tmp_path / "elsewhere")
     with pytest.raises(FileUnusable):
-        ScratchDirectory(tmp_path / "drills").create_drill_directory()
+        ScratchDirectory(tmp_path / "drills").create()
     (tmp_path / "file").touch()
     with pytest.raises(FileUnusable):
-        ScratchDirectory(tmp_path / "file").create_drill_directory()
+        ScratchDirectory(tmp_path / "file").create()
 
 
 def test_coordinators_on_one_machine_use_separate_directories() -> None:
@@ -350,12 +352,12 @@ def test_coordinators_on_one_machine_use_separate_directories() -> None:
 
 @in_virtual_time
 async def test_insufficient_free_space_is_rejected_before_writing(tmp_path: Path) -> None:
-    scratch = ScratchDirectory(tmp_path / "drills")
+    scratch = ScratchDirectory(tmp_path / "drills", "drill")
     cluster = TemporaryCluster(scratch, idle_s=1)
     location = new_repository(tmp_path)
     put_snapshot(location, "s1")
     manifest = open_repository(location).read_manifest("s1")
-    totals = msgspec.structs.replace(manifest.totals, bytes_raw=scratch.measure_free_bytes())
+    totals = msgspec.structs.replace(manifest.totals, bytes_raw=shutil.disk_usage(tmp_path).free)
     with pytest.raises(NoSpaceForDrill) as refused:
         await cluster.start(msgspec.structs.replace(manifest, totals=totals))
     assert refused.value.fields["snapshot_id"] == "s1"

@@ -1,22 +1,13 @@
-"""The child process of a recovery: `python -m coordinator.jobs.recovery`. It runs one attempt, or one dry run.
+"""The child process of a recovery. It runs one attempt, or one dry run.
 
-It reads a `RecoveryTask` from standard input. Each line of its output is a `RecoveryEvent` in base64, and the last one
-has the report or the error. The coordinator stops it with SIGKILL.
+Its last `RecoveryEvent` has the report or the error. The coordinator stops it with SIGKILL.
 """
 
 from __future__ import annotations
 
 import asyncio
-import base64
-import os
-import sys
-import threading
-import time
 from itertools import chain
 from pathlib import Path
-from typing import BinaryIO
-
-import msgspec
 
 from coordinator.jobs.recovery.model import RECOVERY_JOBS, RecoverySource, RecoveryTask, error_to_message
 from quiesce.client import AsyncClient
@@ -44,7 +35,7 @@ from quiesce.v1.recovery_pb2 import (
     RecoveryReport,
 )
 from quiesce_core.base.paths import resolve_shared_repository
-from quiesce_core.daemon.child_process import limit_own_memory
+from quiesce_core.daemon.child_protocol import Parent
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.database import recover_database
 from quiesce_core.recovery.part import recover_part
@@ -58,47 +49,34 @@ from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.snapshot.manifest import LATEST
 
-_PROGRESS_INTERVAL_S = 0.2
 _POLL_S = 0.05
 # The cluster may elect a new leader meanwhile. That must not end the attempt.
 _CALL_TIMEOUT_S = 30.0
 
 
-class _EventWriter:
-    """Writes the events of this process. Any thread may use it."""
-
-    def __init__(self, stream: BinaryIO) -> None:
-        self._stream = stream
-        self._lock = threading.Lock()
-
-    def write(self, event: RecoveryEvent) -> None:
-        with self._lock:
-            self._stream.write(base64.b64encode(event.SerializeToString()) + b"\n")
-            self._stream.flush()
-
-
 class _SupervisedAttempt(RecoveryAttempt):
     """Reports to the coordinator, and asks the job's document whether it still is the current attempt."""
 
-    def __init__(self, recovery: Recovery, task: RecoveryTask, client: AsyncClient, events: _EventWriter) -> None:
+    def __init__(
+        self, recovery: Recovery, task: RecoveryTask, client: AsyncClient, parent: Parent[RecoveryEvent]
+    ) -> None:
         super().__init__(recovery.id, recovery.attempts, recovery.version_floor, recovery.start_index)
         self._document = task.document
         self._client = client
-        self._events = events
-        self._reported_step, self._reported_s = "", 0.0
+        self._parent = parent
+        self._reported_step = ""
 
     def report_progress(self, step: str, done: int = 0, total: int = 0) -> None:
-        now_s = time.monotonic()
-        if step != self._reported_step or now_s - self._reported_s >= _PROGRESS_INTERVAL_S:
-            self._reported_step, self._reported_s = step, now_s
+        if self._parent.is_progress_due() or step != self._reported_step:
+            self._reported_step = step
             progress = RecoveryProgress(step=step, done=done, total=total)
-            self._events.write(RecoveryEvent(recovery=Recovery(progress=progress)))
+            self._parent.report(RecoveryEvent(recovery=Recovery(progress=progress)))
 
     def report_changes(self, changes: PartChanges) -> None:
-        self._events.write(RecoveryEvent(changes=changes))
+        self._parent.report(RecoveryEvent(changes=changes))
 
     async def save_start(self, version_floor: int, start_index: int) -> None:
-        self._events.write(RecoveryEvent(recovery=Recovery(version_floor=version_floor, start_index=start_index)))
+        self._parent.report(RecoveryEvent(recovery=Recovery(version_floor=version_floor, start_index=start_index)))
         # Only the coordinator writes the document. Its stall timeout, or a takeover, ends this wait.
         while (await self._read_own_job()).version_floor != version_floor:  # noqa: ASYNC110 — it asks the nodes
             await asyncio.sleep(_POLL_S)
@@ -106,7 +84,7 @@ class _SupervisedAttempt(RecoveryAttempt):
 
     async def check_ownership(self) -> None:
         await self._read_own_job()
-        self._events.write(RecoveryEvent(recovery=Recovery(writing=True)))
+        self._parent.report(RecoveryEvent(recovery=Recovery(writing=True)))
 
     async def _read_own_job(self) -> Recovery:
         if self._document is None:
@@ -151,12 +129,12 @@ def _validate_documents(point: RecoveryPoint, name: str, attempt: RecoveryAttemp
             raise point.repository.build_damage_error(f"{rid} of database {name}", error.fields["detail"]) from None
 
 
-async def _run_engine(task: RecoveryTask, recovery: Recovery, events: _EventWriter) -> RecoveryReport:
+async def _run_engine(task: RecoveryTask, recovery: Recovery, parent: Parent[RecoveryEvent]) -> RecoveryReport:
     request = recovery.request
     async with AsyncClient(
         task.cluster, name="recovery", timeout_s=_CALL_TIMEOUT_S, **get_daemon_credentials()
     ) as client:
-        attempt = _SupervisedAttempt(recovery, task, client, events)
+        attempt = _SupervisedAttempt(recovery, task, client, parent)
         attempt.report_progress("open")
         point = await asyncio.to_thread(_open_point, task.source, request, attempt)
         # The coordinator does not know the snapshot in a file.
@@ -167,10 +145,11 @@ async def _run_engine(task: RecoveryTask, recovery: Recovery, events: _EventWrit
         return await recover(client, point, request, attempt)
 
 
-async def _run_task(task: RecoveryTask, events: _EventWriter) -> None:
+async def run_recovery(task: RecoveryTask, parent: Parent[RecoveryEvent]) -> None:
+    """The function of the child."""
     recovery = Recovery.FromString(task.recovery)
     try:
-        result = Recovery(state=RECOVERY_STATE_SUCCEEDED, report=await _run_engine(task, recovery, events))
+        result = Recovery(state=RECOVERY_STATE_SUCCEEDED, report=await _run_engine(task, recovery, parent))
     except MemoryError:
         error = RecoveryTooLarge(limit=f"{format_size(RECOVERY_MEMORY_BYTES)} of memory")
         result = Recovery(state=RECOVERY_STATE_FAILED, error=error_to_message(error))
@@ -179,17 +158,4 @@ async def _run_task(task: RecoveryTask, events: _EventWriter) -> None:
         message = error_to_message(error, shows_records=bool(recovery.request.selection.where))
         result = Recovery(state=RECOVERY_STATE_FAILED, error=message)
     result.request.snapshot_id = recovery.request.snapshot_id
-    events.write(RecoveryEvent(recovery=result))
-
-
-def main() -> None:
-    """Run the task on standard input."""
-    limit_own_memory(RECOVERY_MEMORY_BYTES)
-    # Lines of the log must not get between the events.
-    events = _EventWriter(os.fdopen(os.dup(sys.stdout.fileno()), "wb"))
-    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
-    asyncio.run(_run_task(msgspec.json.decode(sys.stdin.buffer.read(), type=RecoveryTask), events))
-
-
-if __name__ == "__main__":
-    main()
+    parent.report(RecoveryEvent(recovery=result))
