@@ -1,1 +1,5 @@
-"""Backups, recoveries and drills: work that has a document, and outlives its caller and its coordinator."""
+"""Jobs: backups, recoveries, undos and restore drills.
+
+`manager.py` starts jobs and takes them over. `runner.py` records one job, and limits the time of its steps. Each kind
+has a folder, whose `jobs.py` is its handler. A job never resumes in the middle: it begins a new attempt.
+"""

@@ -14,11 +14,10 @@ from dataclasses import dataclass
 import msgspec
 from msgspec.structs import replace
 
-from coordinator.jobs.backup.model import BackupJob
 from coordinator.repositories.access import RepositoryHandle
 from coordinator.state.change_log import fetch_change_log, has_diverged
 from coordinator.state.documents import DocumentStore, define_json_class, retry_on_conflict
-from coordinator.state.runs import RunStore
+from coordinator.state.jobs import JobStore
 from quiesce.client import AsyncClient
 from quiesce.errors import (
     ArchiveDiverged,
@@ -149,7 +148,7 @@ class LineageChecker:
     The methods raise the errors of the cluster and of the repository.
     """
 
-    def __init__(self, client: AsyncClient, jobs: RunStore[BackupJob]) -> None:
+    def __init__(self, client: AsyncClient, jobs: JobStore) -> None:
         self._client = client
         self._jobs = jobs
         self._store = DocumentStore(client, _DECISIONS)

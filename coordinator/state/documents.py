@@ -27,7 +27,7 @@ from quiesce.errors import (
     UnknownRecord,
     wrap_errors_after_change,
 )
-from quiesce.records import RID
+from quiesce.records import RID, Record
 from quiesce.v1.record_pb2 import Operation
 from quiesce_core.schema.system import SYSTEM, build_document_class_changes
 
@@ -126,6 +126,20 @@ class DocumentStore(Generic[Value]):
             other_entry.version, other_entry.value = written[1].version, other_value
         return StoredDocument(written[0].rid, written[0].version, value)
 
+    async def update_jointly(
+        self, entry: StoredDocument[Value], value: Value, joint_update: JointUpdate[Any]
+    ) -> StoredDocument[Value]:
+        """Change a document and another one in one transaction, and return the changed document.
+
+        Raises:
+            StaleVersion, UnknownRecord: one of the two was changed or removed.
+        """
+        store, other_entry, other_value = joint_update
+        operations = [self.build_update(entry, value), store.build_update(other_entry, other_value)]
+        written = await self._client.write(SYSTEM, operations)
+        other_entry.version, other_entry.value = written[1].version, other_value
+        return StoredDocument(entry.rid, written[0].version, value)
+
     def build_update(self, entry: StoredDocument[Value], value: Value) -> Operation:
         """Return the operation that updates a document if its version has not changed."""
         return records.update(entry.rid, self._encode_document(value), expected_version=entry.version)
@@ -179,7 +193,7 @@ class DocumentStore(Generic[Value]):
         try:
             async for record in self._client.scan(SYSTEM, class_name=self._class.name):
                 try:
-                    entries.append(StoredDocument(record.rid, record.version, self._class.decode(record.document())))
+                    entries.append(StoredDocument(record.rid, record.version, self._decode_record(record)))
                 except (QuiesceError, KeyError, TypeError, ValueError) as error:
                     log.warning("document cannot be read", of=self._class.name, rid=str(record.rid), error=str(error))
                     with contextlib.suppress(QuiesceError):
@@ -188,6 +202,9 @@ class DocumentStore(Generic[Value]):
             entries = []
         self.unreadable = unreadable
         return entries
+
+    def _decode_record(self, record: Record) -> Value:
+        return self._class.decode(record.document())
 
     def _encode_document(self, value: Value) -> dict[str, Any]:
         return {"@class": self._class.name, **self._class.encode(value)}

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 import msgspec
 import structlog
 
-from coordinator.state.documents import DocumentClass, DocumentStore, StoredDocument
+from coordinator.state.documents import DocumentClass, DocumentStore, JointUpdate, StoredDocument
 from quiesce.client import AsyncClient
 from quiesce.errors import CoordinatorNotLeader, DuplicateKey, QuiesceError, StaleVersion, UnknownRecord, WrongCluster
 
@@ -146,6 +146,22 @@ class Leadership:
             CoordinatorNotLeader: another coordinator is the leader.
             DuplicateKey: a document with this key exists.
         """
+        return await self._write_fenced(lambda renewal: store.create(value, joint_update=renewal))
+
+    async def update_fenced_document(
+        self, store: DocumentStore[Value], document: StoredDocument[Value], value: Value
+    ) -> StoredDocument[Value]:
+        """Change a document and renew the lease in one transaction. The write fails if another coordinator leads.
+
+        Raises:
+            CoordinatorNotLeader: another coordinator is the leader.
+            StaleVersion, UnknownRecord: the document was changed or removed.
+        """
+        return await self._write_fenced(lambda renewal: store.update_jointly(document, value, renewal))
+
+    async def _write_fenced(
+        self, write: Callable[[JointUpdate[LeaderLease]], Awaitable[StoredDocument[Value]]]
+    ) -> StoredDocument[Value]:
         async with self._write_lock:
             self.check_is_leader()
             if self._entry is None:
@@ -155,14 +171,18 @@ class Leadership:
                 raise self.build_not_leading_error()
             renewed_lease = replace(entry.value, beats=entry.value.beats + 1)
             try:
-                created = await store.create(value, joint_update=(self._store, entry, renewed_lease))
+                written = await write((self._store, entry, renewed_lease))
             except (StaleVersion, UnknownRecord):
-                self._set_expiry(expires_ms=0)
+                # Only the lease tells which of the two documents has changed.
+                self._entry = None
+                await self._try_acquire()
+                if self._entry is None:
+                    self._set_expiry(expires_ms=0)
                 self.check_is_leader()
                 raise
             except DuplicateKey:
                 raise
-            except QuiesceError:
+            except (QuiesceError, asyncio.CancelledError):
                 # It is unknown whether the lease was renewed. `_try_acquire` reads it again.
                 self._entry = None
                 raise
@@ -170,7 +190,7 @@ class Leadership:
                 # The answer was lost, so the new version of the lease is unknown.
                 self._entry = None
             self._set_expiry(expires_ms=requested_ms + self._ttl_ms)
-            return created
+            return written
 
     async def release(self, timeout_s: float) -> None:
         """Release the lease, so that another coordinator can lead at once. After `timeout_s`, leave it to expire."""
@@ -250,9 +270,8 @@ class Leadership:
 async def run_while_leading(
     leadership: Leadership,
     leader_loops: Sequence[Callable[[], Coroutine[Any, Any, None]]],
-    on_lost: Callable[[], Awaitable[None]],
 ) -> None:
-    """Run `leader_loops` while this coordinator is the leader. Afterwards, cancel them and call `on_lost`.
+    """Run `leader_loops` while this coordinator is the leader. Afterwards, cancel them.
 
     The tasks end only by cancellation. Their errors are raised here, because an unexpected error must end the daemon.
     """
@@ -264,8 +283,9 @@ async def run_while_leading(
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 task.result()
+            if done != {lost}:
+                raise AssertionError("a loop of the leading coordinator has returned")
         finally:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-        await on_lost()

@@ -59,6 +59,8 @@ class _RightEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Right.ValueType
     """Read the audit log."""
     RIGHT_PROTECTION: _Right.ValueType  # 15
     """Accept another repository, or weaker encryption or locks, at an address that the cluster knows."""
+    RIGHT_CANCEL: _Right.ValueType  # 16
+    """Cancel jobs. Each job also needs the right that starts it."""
 
 class Right(_Right, metaclass=_RightEnumTypeWrapper):
     """What a caller may do. Each method names the right that it needs. A method without one is refused for everybody."""
@@ -94,6 +96,8 @@ RIGHT_AUDIT: Right.ValueType  # 14
 """Read the audit log."""
 RIGHT_PROTECTION: Right.ValueType  # 15
 """Accept another repository, or weaker encryption or locks, at an address that the cluster knows."""
+RIGHT_CANCEL: Right.ValueType  # 16
+"""Cancel jobs. Each job also needs the right that starts it."""
 Global___Right: _TypeAlias = Right  # noqa: Y015
 
 class _AuditRule:

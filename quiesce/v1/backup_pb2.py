@@ -22,12 +22,10 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
-from quiesce.v1 import access_pb2 as quiesce_dot_v1_dot_access__pb2
 from quiesce.v1 import latency_pb2 as quiesce_dot_v1_dot_latency__pb2
-from quiesce.v1 import node_pb2 as quiesce_dot_v1_dot_node__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quiesce/v1/backup.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x18quiesce/v1/latency.proto\x1a\x15quiesce/v1/node.proto\"\xd0\x03\n\x03Job\x12\n\n\x02id\x18\x01 \x01(\t\x12#\n\x05state\x18\x02 \x01(\x0e\x32\x14.quiesce.v1.JobState\x12\x0c\n\x04step\x18\x03 \x01(\t\x12\x0f\n\x07node_id\x18\x04 \x01(\x04\x12\r\n\x05\x65poch\x18\x05 \x01(\x04\x12\x13\n\x0bsnapshot_id\x18\x06 \x01(\t\x12\x12\n\nstarted_ms\x18\x07 \x01(\x04\x12\x10\n\x08\x65nded_ms\x18\x08 \x01(\x04\x12\x14\n\x0c\x65rror_reason\x18\t \x01(\t\x12\x15\n\rerror_message\x18\n \x01(\t\x12$\n\x06\x65vents\x18\x0b \x03(\x0b\x32\x14.quiesce.v1.JobEvent\x12\x12\n\nrepository\x18\x0c \x01(\t\x12\x0e\n\x06policy\x18\r \x01(\t\x12\x16\n\x0e\x64iverged_nodes\x18( \x03(\x04\x12\x0f\n\x07\x64rained\x18) \x01(\x08\x12\x14\n\x0c\x64rain_reason\x18* \x01(\t\x12\x17\n\x0f\x63onfirmed_nodes\x18+ \x03(\x04\x12\x10\n\x08replicas\x18, \x01(\r\x12\x15\n\rreread_reason\x18\x1e \x01(\t\x12)\n\x07\x63lients\x18\x32 \x01(\x0b\x32\x18.quiesce.v1.ClientImpact\x12\x0c\n\x04\x66ull\x18Z \x01(\x08\"5\n\x08JobEvent\x12\r\n\x05\x61t_ms\x18\x01 \x01(\x04\x12\x0c\n\x04step\x18\x02 \x01(\t\x12\x0c\n\x04text\x18\x03 \x01(\t\"\xe6\x01\n\x13\x43reateBackupRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x11\n\tdatabases\x18\x02 \x03(\t\x12\x0f\n\x07node_id\x18\x03 \x01(\x04\x12\x10\n\x08lease_ms\x18\x04 \x01(\x04\x12\x12\n\nrate_limit\x18\x05 \x01(\x04\x12 \n\x05\x64rain\x18\x33 \x01(\x0e\x32\x11.quiesce.v1.Drain\x12\x12\n\ncluster_id\x18< \x01(\t\x12\x19\n\x11\x63reate_repository\x18> \x01(\x08\x12\x0c\n\x04\x66ull\x18Z \x01(\x08\x12\x12\n\nrequest_id\x18= \x01(\t\"\\\n\x14PreviewBackupRequest\x12\x11\n\tdatabases\x18\x01 \x03(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\x04\x12 \n\x05\x64rain\x18\x03 \x01(\x0e\x32\x11.quiesce.v1.Drain\"@\n\rBackupPreview\x12/\n\ncandidates\x18\x01 \x03(\x0b\x32\x1b.quiesce.v1.BackupCandidate\"z\n\x0f\x42\x61\x63kupCandidate\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\x10\n\x08\x65ligible\x18\x02 \x01(\x08\x12\r\n\x05leads\x18\x03 \x01(\x08\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x0f\n\x07\x64rained\x18\x05 \x01(\x08\x12\x14\n\x0c\x64rain_reason\x18\x06 \x01(\t\"[\n\x0bJobProgress\x12\x1c\n\x03job\x18\x01 \x01(\x0b\x32\x0f.quiesce.v1.Job\x12.\n\x08snapshot\x18\x02 \x01(\x0b\x32\x1c.quiesce.v1.SnapshotProgress\"!\n\x0fWatchJobRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\t\"\x1f\n\rGetJobRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\t\"\"\n\x10\x43\x61ncelJobRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\t\"P\n\x0fListJobsRequest\x12\r\n\x05limit\x18\x01 \x01(\r\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\"J\n\x10ListJobsResponse\x12\x1d\n\x04jobs\x18\x01 \x03(\x0b\x32\x0f.quiesce.v1.Job\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t*\x84\x01\n\x08JobState\x12\x19\n\x15JOB_STATE_UNSPECIFIED\x10\x00\x12\x15\n\x11JOB_STATE_RUNNING\x10\x01\x12\x17\n\x13JOB_STATE_SUCCEEDED\x10\x02\x12\x14\n\x10JOB_STATE_FAILED\x10\x03\x12\x17\n\x13JOB_STATE_CANCELLED\x10\x04*Q\n\x05\x44rain\x12\x15\n\x11\x44RAIN_UNSPECIFIED\x10\x00\x12\x0e\n\nDRAIN_AUTO\x10\x01\x12\x10\n\x0c\x44RAIN_ALWAYS\x10\x02\x12\x0f\n\x0b\x44RAIN_NEVER\x10\x03\x32\xab\x03\n\x07\x42\x61\x63kups\x12J\n\x06\x43reate\x12\x1f.quiesce.v1.CreateBackupRequest\x1a\x17.quiesce.v1.JobProgress\"\x04\xc8\xa5\x19\x07\x30\x01\x12L\n\x07Preview\x12 .quiesce.v1.PreviewBackupRequest\x1a\x19.quiesce.v1.BackupPreview\"\x04\xc8\xa5\x19\x06\x12\x45\n\x05Watch\x12\x1b.quiesce.v1.WatchJobRequest\x1a\x17.quiesce.v1.JobProgress\"\x04\xc8\xa5\x19\x06\x30\x01\x12=\n\x06\x43\x61ncel\x12\x1c.quiesce.v1.CancelJobRequest\x1a\x0f.quiesce.v1.Job\"\x04\xc8\xa5\x19\x07\x12\x37\n\x03Get\x12\x19.quiesce.v1.GetJobRequest\x1a\x0f.quiesce.v1.Job\"\x04\xc8\xa5\x19\x06\x12G\n\x04List\x12\x1b.quiesce.v1.ListJobsRequest\x1a\x1c.quiesce.v1.ListJobsResponse\"\x04\xc8\xa5\x19\x06\x42\x31\n\nquiesce.v1B\x0b\x42\x61\x63kupProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quiesce/v1/backup.proto\x12\nquiesce.v1\x1a\x18quiesce/v1/latency.proto\"\xa9\x03\n\x0c\x42\x61\x63kupReport\x12\x30\n\x07request\x18\x01 \x01(\x0b\x32\x1f.quiesce.v1.CreateBackupRequest\x12\x12\n\nmanual_run\x18\x02 \x01(\x08\x12\x0f\n\x07node_id\x18\x03 \x01(\x04\x12\r\n\x05\x65poch\x18\x04 \x01(\x04\x12\x0f\n\x07\x64rained\x18\x05 \x01(\x08\x12\x14\n\x0c\x64rain_reason\x18\x06 \x01(\t\x12\x10\n\x08replicas\x18\x07 \x01(\r\x12\x17\n\x0f\x63onfirmed_nodes\x18\x08 \x03(\x04\x12\x16\n\x0e\x64iverged_nodes\x18\t \x03(\x04\x12\x14\n\x0c\x66\x61iled_nodes\x18\n \x03(\x04\x12\x17\n\x0f\x66\x61iled_attempts\x18\x0b \x01(\r\x12,\n\x0bpublication\x18\x0c \x01(\x0e\x32\x17.quiesce.v1.Publication\x12\x15\n\rreread_reason\x18\r \x01(\t\x12)\n\x07\x63lients\x18\x0e \x01(\x0b\x32\x18.quiesce.v1.ClientImpact\x12\x12\n\ndata_bytes\x18\x0f \x01(\x04\x12\x16\n\x0euploaded_bytes\x18\x10 \x01(\x04\"\xe6\x01\n\x13\x43reateBackupRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x11\n\tdatabases\x18\x02 \x03(\t\x12\x0f\n\x07node_id\x18\x03 \x01(\x04\x12\x10\n\x08lease_ms\x18\x04 \x01(\x04\x12\x12\n\nrate_limit\x18\x05 \x01(\x04\x12 \n\x05\x64rain\x18\x33 \x01(\x0e\x32\x11.quiesce.v1.Drain\x12\x12\n\ncluster_id\x18< \x01(\t\x12\x19\n\x11\x63reate_repository\x18> \x01(\x08\x12\x0c\n\x04\x66ull\x18Z \x01(\x08\x12\x12\n\nrequest_id\x18= \x01(\t\"\\\n\x14PreviewBackupRequest\x12\x11\n\tdatabases\x18\x01 \x03(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\x04\x12 \n\x05\x64rain\x18\x03 \x01(\x0e\x32\x11.quiesce.v1.Drain\"@\n\rBackupPreview\x12/\n\ncandidates\x18\x01 \x03(\x0b\x32\x1b.quiesce.v1.BackupCandidate\"z\n\x0f\x42\x61\x63kupCandidate\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\x10\n\x08\x65ligible\x18\x02 \x01(\x08\x12\r\n\x05leads\x18\x03 \x01(\x08\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x0f\n\x07\x64rained\x18\x05 \x01(\x08\x12\x14\n\x0c\x64rain_reason\x18\x06 \x01(\t*Q\n\x05\x44rain\x12\x15\n\x11\x44RAIN_UNSPECIFIED\x10\x00\x12\x0e\n\nDRAIN_AUTO\x10\x01\x12\x10\n\x0c\x44RAIN_ALWAYS\x10\x02\x12\x0f\n\x0b\x44RAIN_NEVER\x10\x03*Z\n\x0bPublication\x12\x1b\n\x17PUBLICATION_UNSPECIFIED\x10\x00\x12\x18\n\x14PUBLICATION_IN_DOUBT\x10\x01\x12\x14\n\x10PUBLICATION_DONE\x10\x02\x42\x31\n\nquiesce.v1B\x0b\x42\x61\x63kupProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,46 +33,18 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quiesce.v1.backup_pb2', _gl
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\nquiesce.v1B\013BackupProtoP\001Z\024quiesce/v1;quiescev1'
-  _globals['_BACKUPS'].methods_by_name['Create']._loaded_options = None
-  _globals['_BACKUPS'].methods_by_name['Create']._serialized_options = b'\310\245\031\007'
-  _globals['_BACKUPS'].methods_by_name['Preview']._loaded_options = None
-  _globals['_BACKUPS'].methods_by_name['Preview']._serialized_options = b'\310\245\031\006'
-  _globals['_BACKUPS'].methods_by_name['Watch']._loaded_options = None
-  _globals['_BACKUPS'].methods_by_name['Watch']._serialized_options = b'\310\245\031\006'
-  _globals['_BACKUPS'].methods_by_name['Cancel']._loaded_options = None
-  _globals['_BACKUPS'].methods_by_name['Cancel']._serialized_options = b'\310\245\031\007'
-  _globals['_BACKUPS'].methods_by_name['Get']._loaded_options = None
-  _globals['_BACKUPS'].methods_by_name['Get']._serialized_options = b'\310\245\031\006'
-  _globals['_BACKUPS'].methods_by_name['List']._loaded_options = None
-  _globals['_BACKUPS'].methods_by_name['List']._serialized_options = b'\310\245\031\006'
-  _globals['_JOBSTATE']._serialized_start=1508
-  _globals['_JOBSTATE']._serialized_end=1640
-  _globals['_DRAIN']._serialized_start=1642
-  _globals['_DRAIN']._serialized_end=1723
-  _globals['_JOB']._serialized_start=114
-  _globals['_JOB']._serialized_end=578
-  _globals['_JOBEVENT']._serialized_start=580
-  _globals['_JOBEVENT']._serialized_end=633
-  _globals['_CREATEBACKUPREQUEST']._serialized_start=636
-  _globals['_CREATEBACKUPREQUEST']._serialized_end=866
-  _globals['_PREVIEWBACKUPREQUEST']._serialized_start=868
-  _globals['_PREVIEWBACKUPREQUEST']._serialized_end=960
-  _globals['_BACKUPPREVIEW']._serialized_start=962
-  _globals['_BACKUPPREVIEW']._serialized_end=1026
-  _globals['_BACKUPCANDIDATE']._serialized_start=1028
-  _globals['_BACKUPCANDIDATE']._serialized_end=1150
-  _globals['_JOBPROGRESS']._serialized_start=1152
-  _globals['_JOBPROGRESS']._serialized_end=1243
-  _globals['_WATCHJOBREQUEST']._serialized_start=1245
-  _globals['_WATCHJOBREQUEST']._serialized_end=1278
-  _globals['_GETJOBREQUEST']._serialized_start=1280
-  _globals['_GETJOBREQUEST']._serialized_end=1311
-  _globals['_CANCELJOBREQUEST']._serialized_start=1313
-  _globals['_CANCELJOBREQUEST']._serialized_end=1347
-  _globals['_LISTJOBSREQUEST']._serialized_start=1349
-  _globals['_LISTJOBSREQUEST']._serialized_end=1429
-  _globals['_LISTJOBSRESPONSE']._serialized_start=1431
-  _globals['_LISTJOBSRESPONSE']._serialized_end=1505
-  _globals['_BACKUPS']._serialized_start=1726
-  _globals['_BACKUPS']._serialized_end=2153
+  _globals['_DRAIN']._serialized_start=1010
+  _globals['_DRAIN']._serialized_end=1091
+  _globals['_PUBLICATION']._serialized_start=1093
+  _globals['_PUBLICATION']._serialized_end=1183
+  _globals['_BACKUPREPORT']._serialized_start=66
+  _globals['_BACKUPREPORT']._serialized_end=491
+  _globals['_CREATEBACKUPREQUEST']._serialized_start=494
+  _globals['_CREATEBACKUPREQUEST']._serialized_end=724
+  _globals['_PREVIEWBACKUPREQUEST']._serialized_start=726
+  _globals['_PREVIEWBACKUPREQUEST']._serialized_end=818
+  _globals['_BACKUPPREVIEW']._serialized_start=820
+  _globals['_BACKUPPREVIEW']._serialized_end=884
+  _globals['_BACKUPCANDIDATE']._serialized_start=886
+  _globals['_BACKUPCANDIDATE']._serialized_end=1008
 # @@protoc_insertion_point(module_scope)

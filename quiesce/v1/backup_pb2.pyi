@@ -9,7 +9,6 @@ from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from quiesce.v1 import latency_pb2 as _latency_pb2
-from quiesce.v1 import node_pb2 as _node_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -20,37 +19,6 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
-
-class _JobState:
-    ValueType = _typing.NewType("ValueType", _builtins.int)
-    V: _TypeAlias = ValueType  # noqa: Y015
-
-class _JobStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_JobState.ValueType], _builtins.type):
-    DESCRIPTOR: _descriptor.EnumDescriptor
-    JOB_STATE_UNSPECIFIED: _JobState.ValueType  # 0
-    JOB_STATE_RUNNING: _JobState.ValueType  # 1
-    JOB_STATE_SUCCEEDED: _JobState.ValueType  # 2
-    """This and the next two states are final: the job never changes again.
-    The snapshot is published.
-    """
-    JOB_STATE_FAILED: _JobState.ValueType  # 3
-    """The job has no snapshot. `error_reason` has the reason."""
-    JOB_STATE_CANCELLED: _JobState.ValueType  # 4
-    """The job has no snapshot."""
-
-class JobState(_JobState, metaclass=_JobStateEnumTypeWrapper): ...
-
-JOB_STATE_UNSPECIFIED: JobState.ValueType  # 0
-JOB_STATE_RUNNING: JobState.ValueType  # 1
-JOB_STATE_SUCCEEDED: JobState.ValueType  # 2
-"""This and the next two states are final: the job never changes again.
-The snapshot is published.
-"""
-JOB_STATE_FAILED: JobState.ValueType  # 3
-"""The job has no snapshot. `error_reason` has the reason."""
-JOB_STATE_CANCELLED: JobState.ValueType  # 4
-"""The job has no snapshot."""
-Global___JobState: _TypeAlias = JobState  # noqa: Y015
 
 class _Drain:
     ValueType = _typing.NewType("ValueType", _builtins.int)
@@ -78,35 +46,33 @@ DRAIN_ALWAYS: Drain.ValueType  # 2
 DRAIN_NEVER: Drain.ValueType  # 3
 Global___Drain: _TypeAlias = Drain  # noqa: Y015
 
-@_typing.final
-class Job(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+class _Publication:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-    ID_FIELD_NUMBER: _builtins.int
-    STATE_FIELD_NUMBER: _builtins.int
-    STEP_FIELD_NUMBER: _builtins.int
-    NODE_ID_FIELD_NUMBER: _builtins.int
-    EPOCH_FIELD_NUMBER: _builtins.int
-    SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
-    STARTED_MS_FIELD_NUMBER: _builtins.int
-    ENDED_MS_FIELD_NUMBER: _builtins.int
-    ERROR_REASON_FIELD_NUMBER: _builtins.int
-    ERROR_MESSAGE_FIELD_NUMBER: _builtins.int
-    EVENTS_FIELD_NUMBER: _builtins.int
-    REPOSITORY_FIELD_NUMBER: _builtins.int
-    POLICY_FIELD_NUMBER: _builtins.int
-    DIVERGED_NODES_FIELD_NUMBER: _builtins.int
-    DRAINED_FIELD_NUMBER: _builtins.int
-    DRAIN_REASON_FIELD_NUMBER: _builtins.int
-    CONFIRMED_NODES_FIELD_NUMBER: _builtins.int
-    REPLICAS_FIELD_NUMBER: _builtins.int
-    REREAD_REASON_FIELD_NUMBER: _builtins.int
-    CLIENTS_FIELD_NUMBER: _builtins.int
-    FULL_FIELD_NUMBER: _builtins.int
-    id: _builtins.str
-    state: Global___JobState.ValueType
-    step: _builtins.str
-    """What the job waits for. In the usual order:
+class _PublicationEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Publication.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    PUBLICATION_UNSPECIFIED: _Publication.ValueType  # 0
+    """It is not, and no write of it can still arrive."""
+    PUBLICATION_IN_DOUBT: _Publication.ValueType  # 1
+    """Its write has begun, and the result is not known."""
+    PUBLICATION_DONE: _Publication.ValueType  # 2
+
+class Publication(_Publication, metaclass=_PublicationEnumTypeWrapper):
+    """Whether the manifest of a backup is in the repository."""
+
+PUBLICATION_UNSPECIFIED: Publication.ValueType  # 0
+"""It is not, and no write of it can still arrive."""
+PUBLICATION_IN_DOUBT: Publication.ValueType  # 1
+"""Its write has begun, and the result is not known."""
+PUBLICATION_DONE: Publication.ValueType  # 2
+Global___Publication: _TypeAlias = Publication  # noqa: Y015
+
+@_typing.final
+class BackupReport(_message.Message):
+    """What only the job of a backup has. The job succeeds if its snapshot is published.
+
+    What its steps wait for, in the usual order:
       check       the repository takes writes
       choose      a replica can be backed up
       leadership  another node leads; only if the chosen replica leads and is to be drained
@@ -117,47 +83,64 @@ class Job(_message.Message):
       snapshot    the pages are in the repository, and the other replicas are verified
       fence       the lease is renewed once more
       publish     the manifest is in the repository
+      settle      it is known whether the manifest was written; only after a failure or a takeover
       release     the lease is released
       return      the replica serves clients
-      done        nothing: the job has ended
-    After a failure:
-      move        another replica has the lease
-      settle      it is known whether the manifest was written
-      resume      another coordinator, or the same after its restart, has taken over the lease
-    A job whose replica failed goes back to `choose` or `checkpoint`. A client must accept steps that it does not know.
+    A new attempt begins with `check` again.
     """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_FIELD_NUMBER: _builtins.int
+    MANUAL_RUN_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    DRAINED_FIELD_NUMBER: _builtins.int
+    DRAIN_REASON_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
+    CONFIRMED_NODES_FIELD_NUMBER: _builtins.int
+    DIVERGED_NODES_FIELD_NUMBER: _builtins.int
+    FAILED_NODES_FIELD_NUMBER: _builtins.int
+    FAILED_ATTEMPTS_FIELD_NUMBER: _builtins.int
+    PUBLICATION_FIELD_NUMBER: _builtins.int
+    REREAD_REASON_FIELD_NUMBER: _builtins.int
+    CLIENTS_FIELD_NUMBER: _builtins.int
+    DATA_BYTES_FIELD_NUMBER: _builtins.int
+    UPLOADED_BYTES_FIELD_NUMBER: _builtins.int
+    manual_run: _builtins.bool
+    """An operator has started this run of the policy."""
     node_id: _builtins.int
     """The replica that is read. 0: not chosen yet."""
     epoch: _builtins.int
     """The epoch of the lease on this replica: see `ReplicaLease`. 0: none yet."""
-    snapshot_id: _builtins.str
-    started_ms: _builtins.int
-    """Unix milliseconds. `ended_ms` is 0 while the job runs."""
-    ended_ms: _builtins.int
-    error_reason: _builtins.str
-    """Only with FAILED: reason and message of the error."""
-    error_message: _builtins.str
-    repository: _builtins.str
-    policy: _builtins.str
-    """The policy that started the job. Empty: a manual backup."""
     drained: _builtins.bool
     """Whether the replica was drained, and why, as text for people."""
     drain_reason: _builtins.str
     replicas: _builtins.int
     """Number of voters in the cluster, healthy or not."""
+    failed_attempts: _builtins.int
+    """An attempt that a takeover has ended does not count."""
+    publication: Global___Publication.ValueType
     reread_reason: _builtins.str
     """Not empty: the pages did not match the rolling checksums in this way, so the replica read all records again."""
-    full: _builtins.bool
-    """See `CreateBackupRequest.full`."""
+    data_bytes: _builtins.int
+    """The size of the databases in the snapshot, and the bytes that the repository lacked."""
+    uploaded_bytes: _builtins.int
     @_builtins.property
-    def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobEvent]: ...
-    @_builtins.property
-    def diverged_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Nodes whose content differed from the majority at the snapshot's log position, or whose store is damaged."""
+    def request(self) -> Global___CreateBackupRequest:
+        """The request, with the coordinator's defaults."""
 
     @_builtins.property
     def confirmed_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Nodes that had the same content as the snapshot at its log position, including the replica itself."""
+
+    @_builtins.property
+    def diverged_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Nodes whose content differed from the majority in any attempt, or whose store is damaged."""
+
+    @_builtins.property
+    def failed_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Nodes on which the job has failed, even if it then succeeded on another node."""
 
     @_builtins.property
     def clients(self) -> _latency_pb2.ClientImpact:
@@ -166,62 +149,30 @@ class Job(_message.Message):
     def __init__(
         self,
         *,
-        id: _builtins.str = ...,
-        state: Global___JobState.ValueType = ...,
-        step: _builtins.str = ...,
+        request: Global___CreateBackupRequest | None = ...,
+        manual_run: _builtins.bool = ...,
         node_id: _builtins.int = ...,
         epoch: _builtins.int = ...,
-        snapshot_id: _builtins.str = ...,
-        started_ms: _builtins.int = ...,
-        ended_ms: _builtins.int = ...,
-        error_reason: _builtins.str = ...,
-        error_message: _builtins.str = ...,
-        events: _abc.Iterable[Global___JobEvent] | None = ...,
-        repository: _builtins.str = ...,
-        policy: _builtins.str = ...,
-        diverged_nodes: _abc.Iterable[_builtins.int] | None = ...,
         drained: _builtins.bool = ...,
         drain_reason: _builtins.str = ...,
-        confirmed_nodes: _abc.Iterable[_builtins.int] | None = ...,
         replicas: _builtins.int = ...,
+        confirmed_nodes: _abc.Iterable[_builtins.int] | None = ...,
+        diverged_nodes: _abc.Iterable[_builtins.int] | None = ...,
+        failed_nodes: _abc.Iterable[_builtins.int] | None = ...,
+        failed_attempts: _builtins.int = ...,
+        publication: Global___Publication.ValueType = ...,
         reread_reason: _builtins.str = ...,
         clients: _latency_pb2.ClientImpact | None = ...,
-        full: _builtins.bool = ...,
+        data_bytes: _builtins.int = ...,
+        uploaded_bytes: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "request", b"request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "confirmed_nodes", b"confirmed_nodes", "diverged_nodes", b"diverged_nodes", "drain_reason", b"drain_reason", "drained", b"drained", "ended_ms", b"ended_ms", "epoch", b"epoch", "error_message", b"error_message", "error_reason", b"error_reason", "events", b"events", "full", b"full", "id", b"id", "node_id", b"node_id", "policy", b"policy", "replicas", b"replicas", "repository", b"repository", "reread_reason", b"reread_reason", "snapshot_id", b"snapshot_id", "started_ms", b"started_ms", "state", b"state", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "confirmed_nodes", b"confirmed_nodes", "data_bytes", b"data_bytes", "diverged_nodes", b"diverged_nodes", "drain_reason", b"drain_reason", "drained", b"drained", "epoch", b"epoch", "failed_attempts", b"failed_attempts", "failed_nodes", b"failed_nodes", "manual_run", b"manual_run", "node_id", b"node_id", "publication", b"publication", "replicas", b"replicas", "request", b"request", "reread_reason", b"reread_reason", "uploaded_bytes", b"uploaded_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Job: _TypeAlias = Job  # noqa: Y015
-
-@_typing.final
-class JobEvent(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    AT_MS_FIELD_NUMBER: _builtins.int
-    STEP_FIELD_NUMBER: _builtins.int
-    TEXT_FIELD_NUMBER: _builtins.int
-    at_ms: _builtins.int
-    """Unix milliseconds."""
-    step: _builtins.str
-    text: _builtins.str
-    """For people."""
-    def __init__(
-        self,
-        *,
-        at_ms: _builtins.int = ...,
-        step: _builtins.str = ...,
-        text: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_ms", b"at_ms", "step", b"step", "text", b"text"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___JobEvent: _TypeAlias = JobEvent  # noqa: Y015
+Global___BackupReport: _TypeAlias = BackupReport  # noqa: Y015
 
 @_typing.final
 class CreateBackupRequest(_message.Message):
@@ -379,138 +330,3 @@ class BackupCandidate(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BackupCandidate: _TypeAlias = BackupCandidate  # noqa: Y015
-
-@_typing.final
-class JobProgress(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    JOB_FIELD_NUMBER: _builtins.int
-    SNAPSHOT_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def job(self) -> Global___Job: ...
-    @_builtins.property
-    def snapshot(self) -> _node_pb2.SnapshotProgress:
-        """Only while pages are read, and after that."""
-
-    def __init__(
-        self,
-        *,
-        job: Global___Job | None = ...,
-        snapshot: _node_pb2.SnapshotProgress | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "snapshot", b"snapshot"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "snapshot", b"snapshot"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___JobProgress: _TypeAlias = JobProgress  # noqa: Y015
-
-@_typing.final
-class WatchJobRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    JOB_ID_FIELD_NUMBER: _builtins.int
-    job_id: _builtins.str
-    def __init__(
-        self,
-        *,
-        job_id: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["job_id", b"job_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___WatchJobRequest: _TypeAlias = WatchJobRequest  # noqa: Y015
-
-@_typing.final
-class GetJobRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    JOB_ID_FIELD_NUMBER: _builtins.int
-    job_id: _builtins.str
-    def __init__(
-        self,
-        *,
-        job_id: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["job_id", b"job_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___GetJobRequest: _TypeAlias = GetJobRequest  # noqa: Y015
-
-@_typing.final
-class CancelJobRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    JOB_ID_FIELD_NUMBER: _builtins.int
-    job_id: _builtins.str
-    def __init__(
-        self,
-        *,
-        job_id: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["job_id", b"job_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___CancelJobRequest: _TypeAlias = CancelJobRequest  # noqa: Y015
-
-@_typing.final
-class ListJobsRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    LIMIT_FIELD_NUMBER: _builtins.int
-    MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
-    limit: _builtins.int
-    """Maximum number of jobs, in all pages together. 0: 1,000, which is also the maximum."""
-    max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
-    page_token: _builtins.str
-    """For the next page: `next_page_token` of the last answer. The other fields must stay the same."""
-    def __init__(
-        self,
-        *,
-        limit: _builtins.int = ...,
-        max_response_bytes: _builtins.int = ...,
-        page_token: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "max_response_bytes", b"max_response_bytes", "page_token", b"page_token"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ListJobsRequest: _TypeAlias = ListJobsRequest  # noqa: Y015
-
-@_typing.final
-class ListJobsResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    JOBS_FIELD_NUMBER: _builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
-    next_page_token: _builtins.str
-    """Not empty: there are more. Send the request again with this `page_token`."""
-    @_builtins.property
-    def jobs(self) -> _containers.RepeatedCompositeFieldContainer[Global___Job]: ...
-    def __init__(
-        self,
-        *,
-        jobs: _abc.Iterable[Global___Job] | None = ...,
-        next_page_token: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["jobs", b"jobs", "next_page_token", b"next_page_token"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ListJobsResponse: _TypeAlias = ListJobsResponse  # noqa: Y015

@@ -22,12 +22,10 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
-from quiesce.v1 import access_pb2 as quiesce_dot_v1_dot_access__pb2
-from quiesce.v1 import node_pb2 as quiesce_dot_v1_dot_node__pb2
 from quiesce.v1 import recovery_target_pb2 as quiesce_dot_v1_dot_recovery__target__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16quiesce/v1/drill.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x15quiesce/v1/node.proto\x1a quiesce/v1/recovery_target.proto\"\xbb\x03\n\x0b\x44rillReport\x12\n\n\x02id\x18\x01 \x01(\t\x12)\n\x07outcome\x18\x02 \x01(\x0e\x32\x18.quiesce.v1.DrillOutcome\x12\x0c\n\x04step\x18\x03 \x01(\t\x12\x12\n\nrepository\x18\x04 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x05 \x01(\t\x12\x0e\n\x06policy\x18\x06 \x01(\t\x12\x12\n\nstarted_ms\x18\x07 \x01(\x04\x12\x10\n\x08\x65nded_ms\x18\x08 \x01(\x04\x12$\n\x05parts\x18\t \x03(\x0b\x32\x15.quiesce.v1.DrillPart\x12\x0f\n\x07records\x18\n \x01(\x04\x12\x11\n\tbytes_raw\x18\x0b \x01(\x04\x12\x15\n\rindex_entries\x18\x0c \x01(\x04\x12\r\n\x05links\x18\r \x01(\x04\x12\x16\n\x0e\x64\x61ngling_links\x18\x0e \x01(\x04\x12\x14\n\x0c\x65rror_reason\x18\x0f \x01(\t\x12\x15\n\rerror_message\x18\x10 \x01(\t\x12 \n\x17proven_from_snapshot_id\x18\xe6\x01 \x01(\t\x12\x31\n\x0crestored_end\x18\xe7\x01 \x01(\x0b\x32\x1a.quiesce.v1.ResolvedTarget\"*\n\tDrillPart\x12\x0c\n\x04step\x18\x01 \x01(\t\x12\x0f\n\x07took_ms\x18\x02 \x01(\x04\"v\n\x0fRunDrillRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x0e\n\x06policy\x18\x03 \x01(\t\x12*\n\nassertions\x18\xb4\x01 \x03(\x0b\x32\x15.quiesce.v1.Assertion\",\n\tAssertion\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\r\n\x05query\x18\x02 \x01(\t\"\x82\x01\n\rDrillProgress\x12&\n\x05\x64rill\x18\x01 \x01(\x0b\x32\x17.quiesce.v1.DrillReport\x12\x0c\n\x04\x64one\x18\x02 \x01(\x04\x12\r\n\x05total\x18\x03 \x01(\x04\x12,\n\x07restore\x18\x04 \x01(\x0b\x32\x1b.quiesce.v1.RestoreProgress\"R\n\x11ListDrillsRequest\x12\r\n\x05limit\x18\x01 \x01(\r\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\"V\n\x12ListDrillsResponse\x12\'\n\x06\x64rills\x18\x01 \x03(\x0b\x32\x17.quiesce.v1.DrillReport\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t*\x9d\x01\n\x0c\x44rillOutcome\x12\x1d\n\x19\x44RILL_OUTCOME_UNSPECIFIED\x10\x00\x12\x19\n\x15\x44RILL_OUTCOME_RUNNING\x10\x01\x12\x1a\n\x16\x44RILL_OUTCOME_VERIFIED\x10\x02\x12\x18\n\x14\x44RILL_OUTCOME_FAILED\x10\x03\x12\x1d\n\x19\x44RILL_OUTCOME_INTERRUPTED\x10\x04\x32\x9c\x01\n\x06\x44rills\x12\x45\n\x03Run\x12\x1b.quiesce.v1.RunDrillRequest\x1a\x19.quiesce.v1.DrillProgress\"\x04\xc8\xa5\x19\x07\x30\x01\x12K\n\x04List\x12\x1d.quiesce.v1.ListDrillsRequest\x1a\x1e.quiesce.v1.ListDrillsResponse\"\x04\xc8\xa5\x19\x06\x42\x30\n\nquiesce.v1B\nDrillProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16quiesce/v1/drill.proto\x12\nquiesce.v1\x1a quiesce/v1/recovery_target.proto\"\xa9\x02\n\x0b\x44rillReport\x12)\n\nassertions\x18\x01 \x03(\x0b\x32\x15.quiesce.v1.Assertion\x12\x12\n\ncontent_id\x18\x02 \x01(\t\x12$\n\x05parts\x18\t \x03(\x0b\x32\x15.quiesce.v1.DrillPart\x12\x0f\n\x07records\x18\n \x01(\x04\x12\x11\n\tbytes_raw\x18\x0b \x01(\x04\x12\x15\n\rindex_entries\x18\x0c \x01(\x04\x12\r\n\x05links\x18\r \x01(\x04\x12\x16\n\x0e\x64\x61ngling_links\x18\x0e \x01(\x04\x12 \n\x17proven_from_snapshot_id\x18\xe6\x01 \x01(\t\x12\x31\n\x0crestored_end\x18\xe7\x01 \x01(\x0b\x32\x1a.quiesce.v1.ResolvedTarget\"*\n\tDrillPart\x12\x0c\n\x04step\x18\x01 \x01(\t\x12\x0f\n\x07took_ms\x18\x02 \x01(\x04\"v\n\x0fRunDrillRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x0e\n\x06policy\x18\x03 \x01(\t\x12*\n\nassertions\x18\xb4\x01 \x03(\x0b\x32\x15.quiesce.v1.Assertion\",\n\tAssertion\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\r\n\x05query\x18\x02 \x01(\tB0\n\nquiesce.v1B\nDrillProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,26 +33,12 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quiesce.v1.drill_pb2', _glo
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\nquiesce.v1B\nDrillProtoP\001Z\024quiesce/v1;quiescev1'
-  _globals['_DRILLS'].methods_by_name['Run']._loaded_options = None
-  _globals['_DRILLS'].methods_by_name['Run']._serialized_options = b'\310\245\031\007'
-  _globals['_DRILLS'].methods_by_name['List']._loaded_options = None
-  _globals['_DRILLS'].methods_by_name['List']._serialized_options = b'\310\245\031\006'
-  _globals['_DRILLOUTCOME']._serialized_start=1082
-  _globals['_DRILLOUTCOME']._serialized_end=1239
-  _globals['_DRILLREPORT']._serialized_start=121
-  _globals['_DRILLREPORT']._serialized_end=564
-  _globals['_DRILLPART']._serialized_start=566
-  _globals['_DRILLPART']._serialized_end=608
-  _globals['_RUNDRILLREQUEST']._serialized_start=610
-  _globals['_RUNDRILLREQUEST']._serialized_end=728
-  _globals['_ASSERTION']._serialized_start=730
-  _globals['_ASSERTION']._serialized_end=774
-  _globals['_DRILLPROGRESS']._serialized_start=777
-  _globals['_DRILLPROGRESS']._serialized_end=907
-  _globals['_LISTDRILLSREQUEST']._serialized_start=909
-  _globals['_LISTDRILLSREQUEST']._serialized_end=991
-  _globals['_LISTDRILLSRESPONSE']._serialized_start=993
-  _globals['_LISTDRILLSRESPONSE']._serialized_end=1079
-  _globals['_DRILLS']._serialized_start=1242
-  _globals['_DRILLS']._serialized_end=1398
+  _globals['_DRILLREPORT']._serialized_start=73
+  _globals['_DRILLREPORT']._serialized_end=370
+  _globals['_DRILLPART']._serialized_start=372
+  _globals['_DRILLPART']._serialized_end=414
+  _globals['_RUNDRILLREQUEST']._serialized_start=416
+  _globals['_RUNDRILLREQUEST']._serialized_end=534
+  _globals['_ASSERTION']._serialized_start=536
+  _globals['_ASSERTION']._serialized_end=580
 # @@protoc_insertion_point(module_scope)

@@ -7,8 +7,6 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
-from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
-from quiesce.v1 import node_pb2 as _node_pb2
 from quiesce.v1 import recovery_target_pb2 as _recovery_target_pb2
 import builtins as _builtins
 import sys
@@ -21,62 +19,25 @@ else:
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
-class _DrillOutcome:
-    ValueType = _typing.NewType("ValueType", _builtins.int)
-    V: _TypeAlias = ValueType  # noqa: Y015
-
-class _DrillOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_DrillOutcome.ValueType], _builtins.type):
-    DESCRIPTOR: _descriptor.EnumDescriptor
-    DRILL_OUTCOME_UNSPECIFIED: _DrillOutcome.ValueType  # 0
-    DRILL_OUTCOME_RUNNING: _DrillOutcome.ValueType  # 1
-    DRILL_OUTCOME_VERIFIED: _DrillOutcome.ValueType  # 2
-    DRILL_OUTCOME_FAILED: _DrillOutcome.ValueType  # 3
-    DRILL_OUTCOME_INTERRUPTED: _DrillOutcome.ValueType  # 4
-    """The drill did not end, because its coordinator stopped. The result says nothing about the snapshot."""
-
-class DrillOutcome(_DrillOutcome, metaclass=_DrillOutcomeEnumTypeWrapper): ...
-
-DRILL_OUTCOME_UNSPECIFIED: DrillOutcome.ValueType  # 0
-DRILL_OUTCOME_RUNNING: DrillOutcome.ValueType  # 1
-DRILL_OUTCOME_VERIFIED: DrillOutcome.ValueType  # 2
-DRILL_OUTCOME_FAILED: DrillOutcome.ValueType  # 3
-DRILL_OUTCOME_INTERRUPTED: DrillOutcome.ValueType  # 4
-"""The drill did not end, because its coordinator stopped. The result says nothing about the snapshot."""
-Global___DrillOutcome: _TypeAlias = DrillOutcome  # noqa: Y015
-
 @_typing.final
 class DrillReport(_message.Message):
+    """What only the job of a restore drill has. The job succeeds if it verifies its snapshot.
+    Its steps: choose, start, restore, count, assert, stop, check, record, prove, replay, clean.
+    """
+
     DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: _builtins.int
-    OUTCOME_FIELD_NUMBER: _builtins.int
-    STEP_FIELD_NUMBER: _builtins.int
-    REPOSITORY_FIELD_NUMBER: _builtins.int
-    SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
-    POLICY_FIELD_NUMBER: _builtins.int
-    STARTED_MS_FIELD_NUMBER: _builtins.int
-    ENDED_MS_FIELD_NUMBER: _builtins.int
+    ASSERTIONS_FIELD_NUMBER: _builtins.int
+    CONTENT_ID_FIELD_NUMBER: _builtins.int
     PARTS_FIELD_NUMBER: _builtins.int
     RECORDS_FIELD_NUMBER: _builtins.int
     BYTES_RAW_FIELD_NUMBER: _builtins.int
     INDEX_ENTRIES_FIELD_NUMBER: _builtins.int
     LINKS_FIELD_NUMBER: _builtins.int
     DANGLING_LINKS_FIELD_NUMBER: _builtins.int
-    ERROR_REASON_FIELD_NUMBER: _builtins.int
-    ERROR_MESSAGE_FIELD_NUMBER: _builtins.int
     PROVEN_FROM_SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     RESTORED_END_FIELD_NUMBER: _builtins.int
-    id: _builtins.str
-    outcome: Global___DrillOutcome.ValueType
-    step: _builtins.str
-    """One of: choose, start, restore, count, assert, stop, check, record, prove, replay, clean, done."""
-    repository: _builtins.str
-    snapshot_id: _builtins.str
-    policy: _builtins.str
-    """The policy that started the drill. Empty: a manual drill."""
-    started_ms: _builtins.int
-    """Unix milliseconds. `ended_ms` is 0 while the drill runs."""
-    ended_ms: _builtins.int
+    content_id: _builtins.str
     records: _builtins.int
     bytes_raw: _builtins.int
     """Size of the snapshot's pages before compression."""
@@ -84,11 +45,12 @@ class DrillReport(_message.Message):
     links: _builtins.int
     """Links to existing records, and links to missing ones."""
     dangling_links: _builtins.int
-    error_reason: _builtins.str
-    """Only with FAILED and INTERRUPTED."""
-    error_message: _builtins.str
     proven_from_snapshot_id: _builtins.str
     """With continuous backup: this earlier snapshot and the changes after it have given the snapshot of the drill."""
+    @_builtins.property
+    def assertions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Assertion]:
+        """Only stored. Answers leave them out, because a query may quote records."""
+
     @_builtins.property
     def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___DrillPart]:
         """The completed steps, in order."""
@@ -100,28 +62,20 @@ class DrillReport(_message.Message):
     def __init__(
         self,
         *,
-        id: _builtins.str = ...,
-        outcome: Global___DrillOutcome.ValueType = ...,
-        step: _builtins.str = ...,
-        repository: _builtins.str = ...,
-        snapshot_id: _builtins.str = ...,
-        policy: _builtins.str = ...,
-        started_ms: _builtins.int = ...,
-        ended_ms: _builtins.int = ...,
+        assertions: _abc.Iterable[Global___Assertion] | None = ...,
+        content_id: _builtins.str = ...,
         parts: _abc.Iterable[Global___DrillPart] | None = ...,
         records: _builtins.int = ...,
         bytes_raw: _builtins.int = ...,
         index_entries: _builtins.int = ...,
         links: _builtins.int = ...,
         dangling_links: _builtins.int = ...,
-        error_reason: _builtins.str = ...,
-        error_message: _builtins.str = ...,
         proven_from_snapshot_id: _builtins.str = ...,
         restored_end: _recovery_target_pb2.ResolvedTarget | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["restored_end", b"restored_end"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_raw", b"bytes_raw", "dangling_links", b"dangling_links", "ended_ms", b"ended_ms", "error_message", b"error_message", "error_reason", b"error_reason", "id", b"id", "index_entries", b"index_entries", "links", b"links", "outcome", b"outcome", "parts", b"parts", "policy", b"policy", "proven_from_snapshot_id", b"proven_from_snapshot_id", "records", b"records", "repository", b"repository", "restored_end", b"restored_end", "snapshot_id", b"snapshot_id", "started_ms", b"started_ms", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assertions", b"assertions", "bytes_raw", b"bytes_raw", "content_id", b"content_id", "dangling_links", b"dangling_links", "index_entries", b"index_entries", "links", b"links", "parts", b"parts", "proven_from_snapshot_id", b"proven_from_snapshot_id", "records", b"records", "restored_end", b"restored_end"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -211,88 +165,3 @@ class Assertion(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Assertion: _TypeAlias = Assertion  # noqa: Y015
-
-@_typing.final
-class DrillProgress(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    DRILL_FIELD_NUMBER: _builtins.int
-    DONE_FIELD_NUMBER: _builtins.int
-    TOTAL_FIELD_NUMBER: _builtins.int
-    RESTORE_FIELD_NUMBER: _builtins.int
-    done: _builtins.int
-    """Progress of the step `check`, in records and index entries. 0: this step has no progress."""
-    total: _builtins.int
-    @_builtins.property
-    def drill(self) -> Global___DrillReport: ...
-    @_builtins.property
-    def restore(self) -> _node_pb2.RestoreProgress:
-        """Progress of the step `restore`."""
-
-    def __init__(
-        self,
-        *,
-        drill: Global___DrillReport | None = ...,
-        done: _builtins.int = ...,
-        total: _builtins.int = ...,
-        restore: _node_pb2.RestoreProgress | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["drill", b"drill", "restore", b"restore"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "drill", b"drill", "restore", b"restore", "total", b"total"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___DrillProgress: _TypeAlias = DrillProgress  # noqa: Y015
-
-@_typing.final
-class ListDrillsRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    LIMIT_FIELD_NUMBER: _builtins.int
-    MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
-    limit: _builtins.int
-    """Maximum number of drills, in all pages together. 0: 200, which is also the maximum."""
-    max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
-    page_token: _builtins.str
-    """For the next page: `next_page_token` of the last answer. The other fields must stay the same."""
-    def __init__(
-        self,
-        *,
-        limit: _builtins.int = ...,
-        max_response_bytes: _builtins.int = ...,
-        page_token: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "max_response_bytes", b"max_response_bytes", "page_token", b"page_token"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ListDrillsRequest: _TypeAlias = ListDrillsRequest  # noqa: Y015
-
-@_typing.final
-class ListDrillsResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    DRILLS_FIELD_NUMBER: _builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
-    next_page_token: _builtins.str
-    """Not empty: there are more. Send the request again with this `page_token`."""
-    @_builtins.property
-    def drills(self) -> _containers.RepeatedCompositeFieldContainer[Global___DrillReport]: ...
-    def __init__(
-        self,
-        *,
-        drills: _abc.Iterable[Global___DrillReport] | None = ...,
-        next_page_token: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["drills", b"drills", "next_page_token", b"next_page_token"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ListDrillsResponse: _TypeAlias = ListDrillsResponse  # noqa: Y015

@@ -5,16 +5,9 @@ isort:skip_file
 
 from collections import abc as _abc
 from grpc import aio as _aio
-from quiesce.v1 import drill_pb2 as _drill_pb2
 import abc as _abc_1
 import grpc as _grpc
-import sys
 import typing as _typing
-
-if sys.version_info >= (3, 11):
-    from typing import Self as _Self
-else:
-    from typing_extensions import Self as _Self
 
 _T = _typing.TypeVar("_T")
 
@@ -25,58 +18,3 @@ class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ig
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-
-class DrillsStub:
-    """Restore drills. A drill restores a snapshot into a temporary cluster of one node, and checks the result. Offered by
-    the coordinator that leads. A message to the client has at most 4 MiB, unless the request allows more.
-    """
-
-    @_typing.overload
-    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
-    @_typing.overload
-    def __new__(cls, channel: _aio.Channel) -> DrillsAsyncStub: ...
-    Run: _grpc.UnaryStreamMultiCallable[_drill_pb2.RunDrillRequest, _drill_pb2.DrillProgress]
-    """Starts a drill and streams its progress. The drill continues if the caller disconnects. The stream ends with status
-    OK if the snapshot passes, otherwise with the error that was found.
-    """
-    List: _grpc.UnaryUnaryMultiCallable[_drill_pb2.ListDrillsRequest, _drill_pb2.ListDrillsResponse]
-    """Returns the drills, newest first."""
-
-@_typing.type_check_only
-class DrillsAsyncStub(DrillsStub):
-    """Restore drills. A drill restores a snapshot into a temporary cluster of one node, and checks the result. Offered by
-    the coordinator that leads. A message to the client has at most 4 MiB, unless the request allows more.
-    """
-
-    def __init__(self, channel: _aio.Channel) -> None: ...
-    Run: _aio.UnaryStreamMultiCallable[_drill_pb2.RunDrillRequest, _drill_pb2.DrillProgress]  # type: ignore[assignment]
-    """Starts a drill and streams its progress. The drill continues if the caller disconnects. The stream ends with status
-    OK if the snapshot passes, otherwise with the error that was found.
-    """
-    List: _aio.UnaryUnaryMultiCallable[_drill_pb2.ListDrillsRequest, _drill_pb2.ListDrillsResponse]  # type: ignore[assignment]
-    """Returns the drills, newest first."""
-
-class DrillsServicer(metaclass=_abc_1.ABCMeta):
-    """Restore drills. A drill restores a snapshot into a temporary cluster of one node, and checks the result. Offered by
-    the coordinator that leads. A message to the client has at most 4 MiB, unless the request allows more.
-    """
-
-    @_abc_1.abstractmethod
-    def Run(
-        self,
-        request: _drill_pb2.RunDrillRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_drill_pb2.DrillProgress], _abc.AsyncIterator[_drill_pb2.DrillProgress]]:
-        """Starts a drill and streams its progress. The drill continues if the caller disconnects. The stream ends with status
-        OK if the snapshot passes, otherwise with the error that was found.
-        """
-
-    @_abc_1.abstractmethod
-    def List(
-        self,
-        request: _drill_pb2.ListDrillsRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_drill_pb2.ListDrillsResponse, _abc.Awaitable[_drill_pb2.ListDrillsResponse]]:
-        """Returns the drills, newest first."""
-
-def add_DrillsServicer_to_server(servicer: DrillsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

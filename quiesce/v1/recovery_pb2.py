@@ -22,13 +22,12 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
-from quiesce.v1 import access_pb2 as quiesce_dot_v1_dot_access__pb2
 from quiesce.v1 import history_pb2 as quiesce_dot_v1_dot_history__pb2
 from quiesce.v1 import record_pb2 as quiesce_dot_v1_dot_record__pb2
 from quiesce.v1 import recovery_target_pb2 as quiesce_dot_v1_dot_recovery__target__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19quiesce/v1/recovery.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x18quiesce/v1/history.proto\x1a\x17quiesce/v1/record.proto\x1a quiesce/v1/recovery_target.proto\"\x88\x04\n\x0eRecoverRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x10\n\x08\x64\x61tabase\x18\x03 \x01(\t\x12\x17\n\x0ftarget_database\x18\x04 \x01(\t\x12\x0f\n\x07replace\x18\x05 \x01(\x08\x12\x30\n\tselection\x18\x06 \x01(\x0b\x32\x1d.quiesce.v1.RecoverySelection\x12(\n\x04undo\x18\xf5\x01 \x01(\x0b\x32\x19.quiesce.v1.UndoSelection\x12+\n\x0bon_conflict\x18\x07 \x01(\x0e\x32\x16.quiesce.v1.OnConflict\x12\x13\n\x0b\x61llow_steps\x18\x0e \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x08 \x01(\x08\x12\x1a\n\x12max_response_bytes\x18\t \x01(\r\x12\x16\n\x0esource_cluster\x18\n \x01(\t\x12\x12\n\nrequest_id\x18\x0b \x01(\t\x12\x11\n\tupload_id\x18\x0c \x01(\t\x12\x1b\n\x13\x65xpected_cluster_id\x18\r \x01(\t\x12\x15\n\x0c\x63hange_limit\x18\xb4\x01 \x01(\r\x12\'\n\x02\x61t\x18\xe6\x01 \x01(\x0b\x32\x1a.quiesce.v1.RecoveryTarget\x12*\n\x05point\x18\xe7\x01 \x01(\x0b\x32\x1a.quiesce.v1.ResolvedTarget\"\x8c\x01\n\rUploadRequest\x12\x32\n\x06header\x18\x01 \x01(\x0b\x32 .quiesce.v1.UploadRequest.HeaderH\x00\x12\x0e\n\x04\x64\x61ta\x18\x02 \x01(\x0cH\x00\x1a/\n\x06Header\x12\x11\n\tfile_name\x18\x01 \x01(\t\x12\x12\n\npassphrase\x18\x02 \x01(\tB\x06\n\x04part\"B\n\x0eUploadResponse\x12\x12\n\x08received\x18\x01 \x01(\x04H\x00\x12\x13\n\tupload_id\x18\x02 \x01(\tH\x00\x42\x07\n\x05\x65vent\"=\n\x0fRecoveryRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\"V\n\x15ListRecoveriesRequest\x12\r\n\x05limit\x18\x01 \x01(\r\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\"[\n\x16ListRecoveriesResponse\x12(\n\nrecoveries\x18\x01 \x03(\x0b\x32\x14.quiesce.v1.Recovery\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"n\n\x11RecoverySelection\x12\x0f\n\x07\x63lasses\x18\x01 \x03(\t\x12%\n\x07records\x18\x02 \x03(\x0b\x32\x14.quiesce.v1.RecordId\x12\r\n\x05where\x18\x03 \x01(\t\x12\x12\n\nwith_links\x18\x04 \x01(\r\"\x98\x01\n\rUndoSelection\x12\x15\n\rstatement_ids\x18\x01 \x03(\x06\x12\x11\n\x04user\x18\x02 \x01(\tH\x00\x88\x01\x01\x12\x10\n\x08since_ms\x18\x04 \x01(\x04\x12\x10\n\x08until_ms\x18\x05 \x01(\x04\x12*\n\x08resolved\x18\x06 \x01(\x0b\x32\x18.quiesce.v1.ResolvedUndoB\x07\n\x05_userJ\x04\x08\x03\x10\x04\"o\n\x0cResolvedUndo\x12+\n\x05total\x18\x01 \x01(\x0b\x32\x1c.quiesce.v1.StatementSummary\x12\x0b\n\x03ids\x18\x02 \x03(\x06\x12\x12\n\nschema_ids\x18\x03 \x03(\x06\x12\x11\n\thad_steps\x18\x04 \x01(\x08\"n\n\rRecoveryEvent\x12(\n\x08recovery\x18\x01 \x01(\x0b\x32\x14.quiesce.v1.RecoveryH\x00\x12*\n\x07\x63hanges\x18\x02 \x01(\x0b\x32\x17.quiesce.v1.PartChangesH\x00\x42\x07\n\x05\x65vent\"\x8a\x03\n\x08Recovery\x12\n\n\x02id\x18\x01 \x01(\t\x12(\n\x05state\x18\x02 \x01(\x0e\x32\x19.quiesce.v1.RecoveryState\x12+\n\x07request\x18\x03 \x01(\x0b\x32\x1a.quiesce.v1.RecoverRequest\x12.\n\x08progress\x18\x04 \x01(\x0b\x32\x1c.quiesce.v1.RecoveryProgress\x12*\n\x06report\x18\x05 \x01(\x0b\x32\x1a.quiesce.v1.RecoveryReport\x12(\n\x05\x65rror\x18\x06 \x01(\x0b\x32\x19.quiesce.v1.RecoveryError\x12\x0c\n\x04user\x18\x07 \x01(\t\x12\x12\n\nstarted_ms\x18\x08 \x01(\x04\x12\x10\n\x08\x65nded_ms\x18\t \x01(\x04\x12\x10\n\x08\x61ttempts\x18\n \x01(\r\x12\x12\n\ncancelling\x18\x0b \x01(\x08\x12\x0f\n\x07writing\x18\x0c \x01(\x08\x12\x15\n\rversion_floor\x18\r \x01(\r\x12\x13\n\x0bstart_index\x18\x0e \x01(\x04\"\xad\x01\n\rRecoveryError\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\x35\n\x06\x66ields\x18\x02 \x03(\x0b\x32%.quiesce.v1.RecoveryError.FieldsEntry\x12\x0f\n\x07message\x18\x03 \x01(\t\x12\x15\n\rshows_records\x18\x04 \x01(\x08\x1a-\n\x0b\x46ieldsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"=\n\x10RecoveryProgress\x12\x0c\n\x04step\x18\x01 \x01(\t\x12\x0c\n\x04\x64one\x18\x02 \x01(\x04\x12\r\n\x05total\x18\x03 \x01(\x04\"\xb6\x01\n\x0eRecoveryReport\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\x0f\n\x07records\x18\x02 \x01(\x04\x12\x39\n\x0ewhole_database\x18\x03 \x01(\x0b\x32\x1f.quiesce.v1.WholeDatabaseReportH\x00\x12&\n\x04part\x18\x04 \x01(\x0b\x32\x16.quiesce.v1.PartReportH\x00\x12\x15\n\x0cstatement_id\x18\xf5\x01 \x01(\x06\x42\x07\n\x05scope\"c\n\x13WholeDatabaseReport\x12\x19\n\x11replaced_database\x18\x01 \x01(\t\x12\x18\n\x10replaced_records\x18\x02 \x01(\x04\x12\x17\n\x0fmissing_indexes\x18\x03 \x03(\t\"\xe7\x02\n\nPartReport\x12\x10\n\x08selected\x18\x01 \x01(\x04\x12\x10\n\x08put_back\x18\x02 \x01(\x04\x12\x13\n\x0boverwritten\x18\x03 \x01(\x04\x12\x10\n\x08relinked\x18\x04 \x01(\x04\x12\x0f\n\x07skipped\x18\x05 \x01(\x04\x12\x0f\n\x07omitted\x18\x06 \x01(\x04\x12\x16\n\x0e\x64\x61ngling_links\x18\x07 \x01(\x04\x12\x17\n\x0f\x63reated_classes\x18\x08 \x03(\t\x12\x1b\n\x13\x63reated_class_count\x18\t \x01(\r\x12\x0e\n\x06\x61tomic\x18\n \x01(\x08\x12\x11\n\x08reverted\x18\xf6\x01 \x01(\x04\x12\x10\n\x07\x64\x65leted\x18\xf7\x01 \x01(\x04\x12\x16\n\rwritten_since\x18\xf8\x01 \x01(\x04\x12\x1d\n\x14others_written_since\x18\xf9\x01 \x01(\x04\x12\x32\n\x0fskipped_records\x18\x0b \x03(\x0b\x32\x19.quiesce.v1.PlannedRecord\"9\n\x0bPartChanges\x12*\n\x07records\x18\x01 \x03(\x0b\x32\x19.quiesce.v1.PlannedRecord\"\xbd\x01\n\rPlannedRecord\x12 \n\x02id\x18\x01 \x01(\x0b\x32\x14.quiesce.v1.RecordId\x12\x12\n\nclass_name\x18\x02 \x01(\t\x12(\n\x06\x61\x63tion\x18\x03 \x01(\x0e\x32\x18.quiesce.v1.RecordAction\x12\x0e\n\x06\x64\x65tail\x18\x04 \x01(\t\x12\'\n\x06\x66ields\x18\x05 \x03(\x0b\x32\x17.quiesce.v1.FieldChange\x12\x13\n\x0bmore_fields\x18\x06 \x01(\r*p\n\nOnConflict\x12\x1b\n\x17ON_CONFLICT_UNSPECIFIED\x10\x00\x12\x14\n\x10ON_CONFLICT_FAIL\x10\x01\x12\x14\n\x10ON_CONFLICT_SKIP\x10\x02\x12\x19\n\x15ON_CONFLICT_OVERWRITE\x10\x03*\xa2\x01\n\rRecoveryState\x12\x1e\n\x1aRECOVERY_STATE_UNSPECIFIED\x10\x00\x12\x1a\n\x16RECOVERY_STATE_RUNNING\x10\x01\x12\x1c\n\x18RECOVERY_STATE_SUCCEEDED\x10\x02\x12\x19\n\x15RECOVERY_STATE_FAILED\x10\x03\x12\x1c\n\x18RECOVERY_STATE_CANCELLED\x10\x04*\xa7\x02\n\x0cRecordAction\x12\x1d\n\x19RECORD_ACTION_UNSPECIFIED\x10\x00\x12\x1a\n\x16RECORD_ACTION_PUT_BACK\x10\x01\x12\x1b\n\x17RECORD_ACTION_OVERWRITE\x10\x02\x12\x18\n\x14RECORD_ACTION_RELINK\x10\x03\x12\x16\n\x12RECORD_ACTION_SKIP\x10\x04\x12\x16\n\x12RECORD_ACTION_OMIT\x10\x05\x12\x1a\n\x16RECORD_ACTION_CONFLICT\x10\x06\x12\x18\n\x14RECORD_ACTION_REVERT\x10\x08\x12\x18\n\x14RECORD_ACTION_DELETE\x10\t\x12\x1f\n\x1bRECORD_ACTION_WRITTEN_SINCE\x10\n\"\x04\x08\x07\x10\x07\x32\xbe\x03\n\nRecoveries\x12\x44\n\x03Run\x12\x1a.quiesce.v1.RecoverRequest\x1a\x19.quiesce.v1.RecoveryEvent\"\x04\xc8\xa5\x19\x08\x30\x01\x12I\n\x06Upload\x12\x19.quiesce.v1.UploadRequest\x1a\x1a.quiesce.v1.UploadResponse\"\x04\xc8\xa5\x19\x08(\x01\x30\x01\x12G\n\x05Watch\x12\x1b.quiesce.v1.RecoveryRequest\x1a\x19.quiesce.v1.RecoveryEvent\"\x04\xc8\xa5\x19\x06\x30\x01\x12\x41\n\x06\x43\x61ncel\x12\x1b.quiesce.v1.RecoveryRequest\x1a\x14.quiesce.v1.Recovery\"\x04\xc8\xa5\x19\x08\x12>\n\x03Get\x12\x1b.quiesce.v1.RecoveryRequest\x1a\x14.quiesce.v1.Recovery\"\x04\xc8\xa5\x19\x06\x12S\n\x04List\x12!.quiesce.v1.ListRecoveriesRequest\x1a\".quiesce.v1.ListRecoveriesResponse\"\x04\xc8\xa5\x19\x06\x42\x33\n\nquiesce.v1B\rRecoveryProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19quiesce/v1/recovery.proto\x12\nquiesce.v1\x1a\x18quiesce/v1/history.proto\x1a\x17quiesce/v1/record.proto\x1a quiesce/v1/recovery_target.proto\"\x88\x04\n\x0eRecoverRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x10\n\x08\x64\x61tabase\x18\x03 \x01(\t\x12\x17\n\x0ftarget_database\x18\x04 \x01(\t\x12\x0f\n\x07replace\x18\x05 \x01(\x08\x12\x30\n\tselection\x18\x06 \x01(\x0b\x32\x1d.quiesce.v1.RecoverySelection\x12(\n\x04undo\x18\xf5\x01 \x01(\x0b\x32\x19.quiesce.v1.UndoSelection\x12+\n\x0bon_conflict\x18\x07 \x01(\x0e\x32\x16.quiesce.v1.OnConflict\x12\x13\n\x0b\x61llow_steps\x18\x0e \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x08 \x01(\x08\x12\x1a\n\x12max_response_bytes\x18\t \x01(\r\x12\x16\n\x0esource_cluster\x18\n \x01(\t\x12\x12\n\nrequest_id\x18\x0b \x01(\t\x12\x11\n\tupload_id\x18\x0c \x01(\t\x12\x1b\n\x13\x65xpected_cluster_id\x18\r \x01(\t\x12\x15\n\x0c\x63hange_limit\x18\xb4\x01 \x01(\r\x12\'\n\x02\x61t\x18\xe6\x01 \x01(\x0b\x32\x1a.quiesce.v1.RecoveryTarget\x12*\n\x05point\x18\xe7\x01 \x01(\x0b\x32\x1a.quiesce.v1.ResolvedTarget\"\x8c\x01\n\rUploadRequest\x12\x32\n\x06header\x18\x01 \x01(\x0b\x32 .quiesce.v1.UploadRequest.HeaderH\x00\x12\x0e\n\x04\x64\x61ta\x18\x02 \x01(\x0cH\x00\x1a/\n\x06Header\x12\x11\n\tfile_name\x18\x01 \x01(\t\x12\x12\n\npassphrase\x18\x02 \x01(\tB\x06\n\x04part\"B\n\x0eUploadResponse\x12\x12\n\x08received\x18\x01 \x01(\x04H\x00\x12\x13\n\tupload_id\x18\x02 \x01(\tH\x00\x42\x07\n\x05\x65vent\"n\n\x11RecoverySelection\x12\x0f\n\x07\x63lasses\x18\x01 \x03(\t\x12%\n\x07records\x18\x02 \x03(\x0b\x32\x14.quiesce.v1.RecordId\x12\r\n\x05where\x18\x03 \x01(\t\x12\x12\n\nwith_links\x18\x04 \x01(\r\"\x98\x01\n\rUndoSelection\x12\x15\n\rstatement_ids\x18\x01 \x03(\x06\x12\x11\n\x04user\x18\x02 \x01(\tH\x00\x88\x01\x01\x12\x10\n\x08since_ms\x18\x04 \x01(\x04\x12\x10\n\x08until_ms\x18\x05 \x01(\x04\x12*\n\x08resolved\x18\x06 \x01(\x0b\x32\x18.quiesce.v1.ResolvedUndoB\x07\n\x05_userJ\x04\x08\x03\x10\x04\"o\n\x0cResolvedUndo\x12+\n\x05total\x18\x01 \x01(\x0b\x32\x1c.quiesce.v1.StatementSummary\x12\x0b\n\x03ids\x18\x02 \x03(\x06\x12\x12\n\nschema_ids\x18\x03 \x03(\x06\x12\x11\n\thad_steps\x18\x04 \x01(\x08\"\xd0\x01\n\x08Recovery\x12+\n\x07request\x18\x03 \x01(\x0b\x32\x1a.quiesce.v1.RecoverRequest\x12.\n\x08progress\x18\x04 \x01(\x0b\x32\x1c.quiesce.v1.RecoveryProgress\x12*\n\x06report\x18\x05 \x01(\x0b\x32\x1a.quiesce.v1.RecoveryReport\x12\x0f\n\x07writing\x18\x0c \x01(\x08\x12\x15\n\rversion_floor\x18\r \x01(\r\x12\x13\n\x0bstart_index\x18\x0e \x01(\x04\"=\n\x10RecoveryProgress\x12\x0c\n\x04step\x18\x01 \x01(\t\x12\x0c\n\x04\x64one\x18\x02 \x01(\x04\x12\r\n\x05total\x18\x03 \x01(\x04\"\xb6\x01\n\x0eRecoveryReport\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\x0f\n\x07records\x18\x02 \x01(\x04\x12\x39\n\x0ewhole_database\x18\x03 \x01(\x0b\x32\x1f.quiesce.v1.WholeDatabaseReportH\x00\x12&\n\x04part\x18\x04 \x01(\x0b\x32\x16.quiesce.v1.PartReportH\x00\x12\x15\n\x0cstatement_id\x18\xf5\x01 \x01(\x06\x42\x07\n\x05scope\"c\n\x13WholeDatabaseReport\x12\x19\n\x11replaced_database\x18\x01 \x01(\t\x12\x18\n\x10replaced_records\x18\x02 \x01(\x04\x12\x17\n\x0fmissing_indexes\x18\x03 \x03(\t\"\xe7\x02\n\nPartReport\x12\x10\n\x08selected\x18\x01 \x01(\x04\x12\x10\n\x08put_back\x18\x02 \x01(\x04\x12\x13\n\x0boverwritten\x18\x03 \x01(\x04\x12\x10\n\x08relinked\x18\x04 \x01(\x04\x12\x0f\n\x07skipped\x18\x05 \x01(\x04\x12\x0f\n\x07omitted\x18\x06 \x01(\x04\x12\x16\n\x0e\x64\x61ngling_links\x18\x07 \x01(\x04\x12\x17\n\x0f\x63reated_classes\x18\x08 \x03(\t\x12\x1b\n\x13\x63reated_class_count\x18\t \x01(\r\x12\x0e\n\x06\x61tomic\x18\n \x01(\x08\x12\x11\n\x08reverted\x18\xf6\x01 \x01(\x04\x12\x10\n\x07\x64\x65leted\x18\xf7\x01 \x01(\x04\x12\x16\n\rwritten_since\x18\xf8\x01 \x01(\x04\x12\x1d\n\x14others_written_since\x18\xf9\x01 \x01(\x04\x12\x32\n\x0fskipped_records\x18\x0b \x03(\x0b\x32\x19.quiesce.v1.PlannedRecord\"9\n\x0bPartChanges\x12*\n\x07records\x18\x01 \x03(\x0b\x32\x19.quiesce.v1.PlannedRecord\"\xbd\x01\n\rPlannedRecord\x12 \n\x02id\x18\x01 \x01(\x0b\x32\x14.quiesce.v1.RecordId\x12\x12\n\nclass_name\x18\x02 \x01(\t\x12(\n\x06\x61\x63tion\x18\x03 \x01(\x0e\x32\x18.quiesce.v1.RecordAction\x12\x0e\n\x06\x64\x65tail\x18\x04 \x01(\t\x12\'\n\x06\x66ields\x18\x05 \x03(\x0b\x32\x17.quiesce.v1.FieldChange\x12\x13\n\x0bmore_fields\x18\x06 \x01(\r*p\n\nOnConflict\x12\x1b\n\x17ON_CONFLICT_UNSPECIFIED\x10\x00\x12\x14\n\x10ON_CONFLICT_FAIL\x10\x01\x12\x14\n\x10ON_CONFLICT_SKIP\x10\x02\x12\x19\n\x15ON_CONFLICT_OVERWRITE\x10\x03*\xa7\x02\n\x0cRecordAction\x12\x1d\n\x19RECORD_ACTION_UNSPECIFIED\x10\x00\x12\x1a\n\x16RECORD_ACTION_PUT_BACK\x10\x01\x12\x1b\n\x17RECORD_ACTION_OVERWRITE\x10\x02\x12\x18\n\x14RECORD_ACTION_RELINK\x10\x03\x12\x16\n\x12RECORD_ACTION_SKIP\x10\x04\x12\x16\n\x12RECORD_ACTION_OMIT\x10\x05\x12\x1a\n\x16RECORD_ACTION_CONFLICT\x10\x06\x12\x18\n\x14RECORD_ACTION_REVERT\x10\x08\x12\x18\n\x14RECORD_ACTION_DELETE\x10\t\x12\x1f\n\x1bRECORD_ACTION_WRITTEN_SINCE\x10\n\"\x04\x08\x07\x10\x07\x42\x33\n\nquiesce.v1B\rRecoveryProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,66 +35,36 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quiesce.v1.recovery_pb2', _
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\nquiesce.v1B\rRecoveryProtoP\001Z\024quiesce/v1;quiescev1'
-  _globals['_RECOVERYERROR_FIELDSENTRY']._loaded_options = None
-  _globals['_RECOVERYERROR_FIELDSENTRY']._serialized_options = b'8\001'
-  _globals['_RECOVERIES'].methods_by_name['Run']._loaded_options = None
-  _globals['_RECOVERIES'].methods_by_name['Run']._serialized_options = b'\310\245\031\010'
-  _globals['_RECOVERIES'].methods_by_name['Upload']._loaded_options = None
-  _globals['_RECOVERIES'].methods_by_name['Upload']._serialized_options = b'\310\245\031\010'
-  _globals['_RECOVERIES'].methods_by_name['Watch']._loaded_options = None
-  _globals['_RECOVERIES'].methods_by_name['Watch']._serialized_options = b'\310\245\031\006'
-  _globals['_RECOVERIES'].methods_by_name['Cancel']._loaded_options = None
-  _globals['_RECOVERIES'].methods_by_name['Cancel']._serialized_options = b'\310\245\031\010'
-  _globals['_RECOVERIES'].methods_by_name['Get']._loaded_options = None
-  _globals['_RECOVERIES'].methods_by_name['Get']._serialized_options = b'\310\245\031\006'
-  _globals['_RECOVERIES'].methods_by_name['List']._loaded_options = None
-  _globals['_RECOVERIES'].methods_by_name['List']._serialized_options = b'\310\245\031\006'
-  _globals['_ONCONFLICT']._serialized_start=3156
-  _globals['_ONCONFLICT']._serialized_end=3268
-  _globals['_RECOVERYSTATE']._serialized_start=3271
-  _globals['_RECOVERYSTATE']._serialized_end=3433
-  _globals['_RECORDACTION']._serialized_start=3436
-  _globals['_RECORDACTION']._serialized_end=3731
-  _globals['_RECOVERREQUEST']._serialized_start=152
-  _globals['_RECOVERREQUEST']._serialized_end=672
-  _globals['_UPLOADREQUEST']._serialized_start=675
-  _globals['_UPLOADREQUEST']._serialized_end=815
-  _globals['_UPLOADREQUEST_HEADER']._serialized_start=760
-  _globals['_UPLOADREQUEST_HEADER']._serialized_end=807
-  _globals['_UPLOADRESPONSE']._serialized_start=817
-  _globals['_UPLOADRESPONSE']._serialized_end=883
-  _globals['_RECOVERYREQUEST']._serialized_start=885
-  _globals['_RECOVERYREQUEST']._serialized_end=946
-  _globals['_LISTRECOVERIESREQUEST']._serialized_start=948
-  _globals['_LISTRECOVERIESREQUEST']._serialized_end=1034
-  _globals['_LISTRECOVERIESRESPONSE']._serialized_start=1036
-  _globals['_LISTRECOVERIESRESPONSE']._serialized_end=1127
-  _globals['_RECOVERYSELECTION']._serialized_start=1129
-  _globals['_RECOVERYSELECTION']._serialized_end=1239
-  _globals['_UNDOSELECTION']._serialized_start=1242
-  _globals['_UNDOSELECTION']._serialized_end=1394
-  _globals['_RESOLVEDUNDO']._serialized_start=1396
-  _globals['_RESOLVEDUNDO']._serialized_end=1507
-  _globals['_RECOVERYEVENT']._serialized_start=1509
-  _globals['_RECOVERYEVENT']._serialized_end=1619
-  _globals['_RECOVERY']._serialized_start=1622
-  _globals['_RECOVERY']._serialized_end=2016
-  _globals['_RECOVERYERROR']._serialized_start=2019
-  _globals['_RECOVERYERROR']._serialized_end=2192
-  _globals['_RECOVERYERROR_FIELDSENTRY']._serialized_start=2147
-  _globals['_RECOVERYERROR_FIELDSENTRY']._serialized_end=2192
-  _globals['_RECOVERYPROGRESS']._serialized_start=2194
-  _globals['_RECOVERYPROGRESS']._serialized_end=2255
-  _globals['_RECOVERYREPORT']._serialized_start=2258
-  _globals['_RECOVERYREPORT']._serialized_end=2440
-  _globals['_WHOLEDATABASEREPORT']._serialized_start=2442
-  _globals['_WHOLEDATABASEREPORT']._serialized_end=2541
-  _globals['_PARTREPORT']._serialized_start=2544
-  _globals['_PARTREPORT']._serialized_end=2903
-  _globals['_PARTCHANGES']._serialized_start=2905
-  _globals['_PARTCHANGES']._serialized_end=2962
-  _globals['_PLANNEDRECORD']._serialized_start=2965
-  _globals['_PLANNEDRECORD']._serialized_end=3154
-  _globals['_RECOVERIES']._serialized_start=3734
-  _globals['_RECOVERIES']._serialized_end=4180
+  _globals['_ONCONFLICT']._serialized_start=2413
+  _globals['_ONCONFLICT']._serialized_end=2525
+  _globals['_RECORDACTION']._serialized_start=2528
+  _globals['_RECORDACTION']._serialized_end=2823
+  _globals['_RECOVERREQUEST']._serialized_start=127
+  _globals['_RECOVERREQUEST']._serialized_end=647
+  _globals['_UPLOADREQUEST']._serialized_start=650
+  _globals['_UPLOADREQUEST']._serialized_end=790
+  _globals['_UPLOADREQUEST_HEADER']._serialized_start=735
+  _globals['_UPLOADREQUEST_HEADER']._serialized_end=782
+  _globals['_UPLOADRESPONSE']._serialized_start=792
+  _globals['_UPLOADRESPONSE']._serialized_end=858
+  _globals['_RECOVERYSELECTION']._serialized_start=860
+  _globals['_RECOVERYSELECTION']._serialized_end=970
+  _globals['_UNDOSELECTION']._serialized_start=973
+  _globals['_UNDOSELECTION']._serialized_end=1125
+  _globals['_RESOLVEDUNDO']._serialized_start=1127
+  _globals['_RESOLVEDUNDO']._serialized_end=1238
+  _globals['_RECOVERY']._serialized_start=1241
+  _globals['_RECOVERY']._serialized_end=1449
+  _globals['_RECOVERYPROGRESS']._serialized_start=1451
+  _globals['_RECOVERYPROGRESS']._serialized_end=1512
+  _globals['_RECOVERYREPORT']._serialized_start=1515
+  _globals['_RECOVERYREPORT']._serialized_end=1697
+  _globals['_WHOLEDATABASEREPORT']._serialized_start=1699
+  _globals['_WHOLEDATABASEREPORT']._serialized_end=1798
+  _globals['_PARTREPORT']._serialized_start=1801
+  _globals['_PARTREPORT']._serialized_end=2160
+  _globals['_PARTCHANGES']._serialized_start=2162
+  _globals['_PARTCHANGES']._serialized_end=2219
+  _globals['_PLANNEDRECORD']._serialized_start=2222
+  _globals['_PLANNEDRECORD']._serialized_end=2411
 # @@protoc_insertion_point(module_scope)

@@ -51,27 +51,6 @@ record that was deleted later.
 """
 Global___OnConflict: _TypeAlias = OnConflict  # noqa: Y015
 
-class _RecoveryState:
-    ValueType = _typing.NewType("ValueType", _builtins.int)
-    V: _TypeAlias = ValueType  # noqa: Y015
-
-class _RecoveryStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RecoveryState.ValueType], _builtins.type):
-    DESCRIPTOR: _descriptor.EnumDescriptor
-    RECOVERY_STATE_UNSPECIFIED: _RecoveryState.ValueType  # 0
-    RECOVERY_STATE_RUNNING: _RecoveryState.ValueType  # 1
-    RECOVERY_STATE_SUCCEEDED: _RecoveryState.ValueType  # 2
-    RECOVERY_STATE_FAILED: _RecoveryState.ValueType  # 3
-    RECOVERY_STATE_CANCELLED: _RecoveryState.ValueType  # 4
-
-class RecoveryState(_RecoveryState, metaclass=_RecoveryStateEnumTypeWrapper): ...
-
-RECOVERY_STATE_UNSPECIFIED: RecoveryState.ValueType  # 0
-RECOVERY_STATE_RUNNING: RecoveryState.ValueType  # 1
-RECOVERY_STATE_SUCCEEDED: RecoveryState.ValueType  # 2
-RECOVERY_STATE_FAILED: RecoveryState.ValueType  # 3
-RECOVERY_STATE_CANCELLED: RecoveryState.ValueType  # 4
-Global___RecoveryState: _TypeAlias = RecoveryState  # noqa: Y015
-
 class _RecordAction:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -292,81 +271,6 @@ class UploadResponse(_message.Message):
 Global___UploadResponse: _TypeAlias = UploadResponse  # noqa: Y015
 
 @_typing.final
-class RecoveryRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    JOB_ID_FIELD_NUMBER: _builtins.int
-    MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
-    job_id: _builtins.str
-    max_response_bytes: _builtins.int
-    """The largest message that the caller accepts, in bytes. 0: 4 MiB."""
-    def __init__(
-        self,
-        *,
-        job_id: _builtins.str = ...,
-        max_response_bytes: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["job_id", b"job_id", "max_response_bytes", b"max_response_bytes"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___RecoveryRequest: _TypeAlias = RecoveryRequest  # noqa: Y015
-
-@_typing.final
-class ListRecoveriesRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    LIMIT_FIELD_NUMBER: _builtins.int
-    MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
-    limit: _builtins.int
-    """Maximum number of recoveries, in all pages together. 0: all."""
-    max_response_bytes: _builtins.int
-    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
-    page_token: _builtins.str
-    """For the next page: `next_page_token` of the last answer. The other fields must stay the same."""
-    def __init__(
-        self,
-        *,
-        limit: _builtins.int = ...,
-        max_response_bytes: _builtins.int = ...,
-        page_token: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "max_response_bytes", b"max_response_bytes", "page_token", b"page_token"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ListRecoveriesRequest: _TypeAlias = ListRecoveriesRequest  # noqa: Y015
-
-@_typing.final
-class ListRecoveriesResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    RECOVERIES_FIELD_NUMBER: _builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
-    next_page_token: _builtins.str
-    """Not empty: there are more. Send the request again with this `page_token`."""
-    @_builtins.property
-    def recoveries(self) -> _containers.RepeatedCompositeFieldContainer[Global___Recovery]: ...
-    def __init__(
-        self,
-        *,
-        recoveries: _abc.Iterable[Global___Recovery] | None = ...,
-        next_page_token: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "recoveries", b"recoveries"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ListRecoveriesResponse: _TypeAlias = ListRecoveriesResponse  # noqa: Y015
-
-@_typing.final
 class RecoverySelection(_message.Message):
     """A part of a database."""
 
@@ -486,65 +390,17 @@ class ResolvedUndo(_message.Message):
 Global___ResolvedUndo: _TypeAlias = ResolvedUndo  # noqa: Y015
 
 @_typing.final
-class RecoveryEvent(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    RECOVERY_FIELD_NUMBER: _builtins.int
-    CHANGES_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def recovery(self) -> Global___Recovery:
-        """The state of the recovery. The last one has the report."""
-
-    @_builtins.property
-    def changes(self) -> Global___PartChanges:
-        """Only in a dry run, and only for callers with RIGHT_READ."""
-
-    def __init__(
-        self,
-        *,
-        recovery: Global___Recovery | None = ...,
-        changes: Global___PartChanges | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "event", b"event", "recovery", b"recovery"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "event", b"event", "recovery", b"recovery"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["recovery", "changes"]  # noqa: Y015
-    _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType_event) -> _WhichOneofReturnType_event | None: ...
-
-Global___RecoveryEvent: _TypeAlias = RecoveryEvent  # noqa: Y015
-
-@_typing.final
 class Recovery(_message.Message):
+    """What only the job of a recovery or an undo has."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: _builtins.int
-    STATE_FIELD_NUMBER: _builtins.int
     REQUEST_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
     REPORT_FIELD_NUMBER: _builtins.int
-    ERROR_FIELD_NUMBER: _builtins.int
-    USER_FIELD_NUMBER: _builtins.int
-    STARTED_MS_FIELD_NUMBER: _builtins.int
-    ENDED_MS_FIELD_NUMBER: _builtins.int
-    ATTEMPTS_FIELD_NUMBER: _builtins.int
-    CANCELLING_FIELD_NUMBER: _builtins.int
     WRITING_FIELD_NUMBER: _builtins.int
     VERSION_FLOOR_FIELD_NUMBER: _builtins.int
     START_INDEX_FIELD_NUMBER: _builtins.int
-    id: _builtins.str
-    """Empty in a dry run."""
-    state: Global___RecoveryState.ValueType
-    user: _builtins.str
-    """Who has started it. Empty: the cluster has no users."""
-    started_ms: _builtins.int
-    """Unix milliseconds. `ended_ms` is 0 while the recovery runs."""
-    ended_ms: _builtins.int
-    attempts: _builtins.int
-    """1, and one more each time that the job has started again, such as after a takeover."""
-    cancelling: _builtins.bool
-    """A caller has asked to cancel the job."""
     writing: _builtins.bool
     """The job may have begun to write."""
     version_floor: _builtins.int
@@ -563,87 +419,23 @@ class Recovery(_message.Message):
     def report(self) -> Global___RecoveryReport:
         """Only with SUCCEEDED."""
 
-    @_builtins.property
-    def error(self) -> Global___RecoveryError:
-        """Only with FAILED and CANCELLED. The error says whether anything was changed."""
-
     def __init__(
         self,
         *,
-        id: _builtins.str = ...,
-        state: Global___RecoveryState.ValueType = ...,
         request: Global___RecoverRequest | None = ...,
         progress: Global___RecoveryProgress | None = ...,
         report: Global___RecoveryReport | None = ...,
-        error: Global___RecoveryError | None = ...,
-        user: _builtins.str = ...,
-        started_ms: _builtins.int = ...,
-        ended_ms: _builtins.int = ...,
-        attempts: _builtins.int = ...,
-        cancelling: _builtins.bool = ...,
         writing: _builtins.bool = ...,
         version_floor: _builtins.int = ...,
         start_index: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "progress", b"progress", "report", b"report", "request", b"request"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["progress", b"progress", "report", b"report", "request", b"request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "cancelling", b"cancelling", "ended_ms", b"ended_ms", "error", b"error", "id", b"id", "progress", b"progress", "report", b"report", "request", b"request", "start_index", b"start_index", "started_ms", b"started_ms", "state", b"state", "user", b"user", "version_floor", b"version_floor", "writing", b"writing"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["progress", b"progress", "report", b"report", "request", b"request", "start_index", b"start_index", "version_floor", b"version_floor", "writing", b"writing"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Recovery: _TypeAlias = Recovery  # noqa: Y015
-
-@_typing.final
-class RecoveryError(_message.Message):
-    """An error, as in docs/errors.md."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    @_typing.final
-    class FieldsEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        value: _builtins.str
-        def __init__(
-            self,
-            *,
-            key: _builtins.str = ...,
-            value: _builtins.str = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-    REASON_FIELD_NUMBER: _builtins.int
-    FIELDS_FIELD_NUMBER: _builtins.int
-    MESSAGE_FIELD_NUMBER: _builtins.int
-    SHOWS_RECORDS_FIELD_NUMBER: _builtins.int
-    reason: _builtins.str
-    message: _builtins.str
-    shows_records: _builtins.bool
-    """It may quote values of records. Then callers without RIGHT_READ get only the fields that have names and ids."""
-    @_builtins.property
-    def fields(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
-    def __init__(
-        self,
-        *,
-        reason: _builtins.str = ...,
-        fields: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
-        message: _builtins.str = ...,
-        shows_records: _builtins.bool = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fields", b"fields", "message", b"message", "reason", b"reason", "shows_records", b"shows_records"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___RecoveryError: _TypeAlias = RecoveryError  # noqa: Y015
 
 @_typing.final
 class RecoveryProgress(_message.Message):

@@ -149,7 +149,7 @@ def _build_replica_status(
     status = response if isinstance(response, NodeStatus) else NodeStatus()
     return ReplicaStatus(
         member.node_id, healthy, serving, match_index, tags.backup_priority, tags.nobackup, transient, detail,
-        status.long_reads, diverged, status.applied_index, tuple(status.checkpoints),
+        status.long_reads, diverged,
     )  # fmt: skip
 
 
@@ -173,7 +173,6 @@ def get_active_lease(status: NodeStatus) -> CurrentLease | None:
         lease.reason,
         compute_lease_end_ms(status),
         lease.epoch,
-        lease.fence,
         lease.keep_serving,
     )
 
@@ -183,11 +182,11 @@ async def fetch_active_lease(nodes: AsyncAdmin) -> CurrentLease | None:
     return get_active_lease(find_leader(await nodes.statuses()))
 
 
-async def await_drained(nodes: AsyncAdmin, node_id: int, epoch: int) -> NodeStatus:
-    """Wait until a node is drained under the lease of `epoch`."""
+async def await_drained(nodes: AsyncAdmin, node_id: int, epoch: int, is_given_up: Callable[[], bool]) -> NodeStatus:
+    """Wait until a node is drained under the lease of `epoch`, or until the drain is given up."""
 
     def is_drained(status: NodeStatus) -> bool:
-        return status.serving == SERVING_STATE_DRAINED and status.lease.epoch == epoch
+        return is_given_up() or (status.serving == SERVING_STATE_DRAINED and status.lease.epoch == epoch)
 
     return await _await_status(nodes, node_id, is_drained)
 

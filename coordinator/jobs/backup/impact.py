@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field, replace
 
 import structlog
 
-from coordinator.jobs.backup.model import CallLatency, ClientImpact, ClientLatency, LatencyPoint
+from quiesce.v1.latency_pb2 import ClientImpact, ClientWait, LatencyPoint
 from quiesce.client import AsyncAdmin
 from quiesce.errors import QuiesceError
-from quiesce.text import clock_ms
+from quiesce.text import clock_ms, format_duration
 from quiesce_core.server.measurements import Latencies
+from quiesce_core.base.client_impact import impact_to_json
+from typing import Any
+from quiesce.v1.job_pb2 import Job
+from quiesce.v1.node_pb2 import NodeStatus, ServingState
 
 log = structlog.get_logger()
 
@@ -34,18 +39,22 @@ class LatencyTimeline:
 
     def add_sample(self, at_ms: int, reads: Latencies, writes: Latencies) -> None:
         """Add a sample."""
-        point = LatencyPoint(at_ms, reads.compute_quantile_us(0.99), writes.compute_quantile_us(0.99))
+        point = LatencyPoint(at_ms=at_ms, reads_p99_us=reads.compute_quantile_us(0.99), writes_p99_us=writes.compute_quantile_us(0.99))
         if self._last_point_samples < self._samples_per_point:
-            self.points[-1] = self.points[-1].merge(point)
+            self.points[-1] = _merge_points(self.points[-1], point)
             self._last_point_samples += 1
             return
         if len(self.points) == TIMELINE_POINTS:
             self.points = [
-                earlier.merge(later) for earlier, later in zip(self.points[::2], self.points[1::2], strict=True)
+                _merge_points(earlier, later) for earlier, later in zip(self.points[::2], self.points[1::2], strict=True)
             ]
             self._samples_per_point *= 2
         self.points.append(point)
         self._last_point_samples = 1
+
+
+def _merge_points(earlier: LatencyPoint, later: LatencyPoint) -> LatencyPoint:
+    return LatencyPoint(at_ms=later.at_ms, reads_p99_us=max(earlier.reads_p99_us, later.reads_p99_us), writes_p99_us=max(earlier.writes_p99_us, later.writes_p99_us))
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,13 +69,11 @@ class ObservedLatency:
         return ObservedLatency(self.seconds + later.seconds, self.reads + later.reads, self.writes + later.writes)
 
     @property
-    def summary(self) -> ClientLatency | None:
+    def summary(self) -> ClientWait | None:
         """The summary, or None if no node has reported a complete second."""
         if not self.seconds:
             return None
-        return ClientLatency(
-            self.seconds, CallLatency.from_histogram(self.reads), CallLatency.from_histogram(self.writes)
-        )
+        return ClientWait(seconds=self.seconds, reads=self.reads.calls, reads_p50_us=self.reads.compute_quantile_us(0.5), reads_p99_us=self.reads.compute_quantile_us(0.99), writes=self.writes.calls, writes_p50_us=self.writes.compute_quantile_us(0.5), writes_p99_us=self.writes.compute_quantile_us(0.99))
 
 
 class LatencyMonitor:
@@ -104,16 +111,16 @@ class LatencyMonitor:
 class ImpactTracker:
     """Adds up the latencies since the previous poll of `monitor`. `before` has those before the backup, if known."""
 
-    def __init__(self, monitor: LatencyMonitor, before: ClientLatency | None) -> None:
+    def __init__(self, monitor: LatencyMonitor, before: ClientWait | None) -> None:
         self._monitor = monitor
-        self._before = before
+        self._before = copy.deepcopy(before)
         self._during = ObservedLatency()
         self._timeline = LatencyTimeline()
 
     @property
     def impact(self) -> ClientImpact:
         """The impact on clients so far."""
-        return ClientImpact(self._before, self._during.summary, tuple(self._timeline.points))
+        return ClientImpact(before=self._before, during=self._during.summary, timeline=self._timeline.points)
 
     @contextlib.asynccontextmanager
     async def measure(self, on_impact: Callable[[ClientImpact], None]) -> AsyncIterator[None]:
@@ -132,3 +139,51 @@ class ImpactTracker:
                 self._timeline.add_sample(clock_ms(), observed.reads, observed.writes)
                 on_impact(self.impact)
             await asyncio.sleep(PERIOD_S)
+
+
+def describe_impact(impact: ClientImpact) -> str:
+    """Return a line for the job's event log; empty if nothing is known."""
+    before = f"; before the backup they {_describe_wait(impact.before)}" if impact.HasField("before") else ""
+    return f"clients {_describe_wait(impact.during)}{before}" if impact.HasField("during") else ""
+
+
+def _describe_wait(wait: ClientWait) -> str:
+    kinds = (("reads", wait.reads, wait.reads_p99_us), ("writes", wait.writes, wait.writes_p99_us))
+    parts = [f"{format_duration(p99_us / 1e6)} for {name}" for name, calls, p99_us in kinds if calls]
+    return f"waited {' and '.join(parts)} (p99)" if parts else "made no calls"
+
+
+async def build_manifest_impact(nodes: AsyncAdmin, job: Job) -> dict[str, Any]:
+    """Return the facts for the manifest: how long each state of the replica lasted, and when each step began."""
+    backup = job.backup
+    states: list[dict[str, Any]] = []
+    with contextlib.suppress(QuiesceError):
+        states = _list_serving_states(await nodes.status(backup.node_id, timeout_s=5.0), job.started_ms)
+    return {
+        "job_id": job.id,
+        "node_id": backup.node_id,
+        "epoch": backup.epoch,
+        "attempt": job.attempts,
+        "lease_ms": backup.request.lease_ms,
+        "drained": backup.drained,
+        "drain_reason": backup.drain_reason,
+        "replicas": backup.replicas,
+        "confirmed": len(backup.confirmed_nodes),
+        "started_ms": job.started_ms,
+        "clients": impact_to_json(backup.clients),
+        "states": states,
+        "steps": [{"step": event.step, "at_ms": event.at_ms, "text": event.text} for event in job.events],
+    }
+
+
+def _list_serving_states(status: NodeStatus, since_ms: int) -> list[dict[str, Any]]:
+    # Start with the state that the node was in when the job began.
+    first_index = max((i for i, change in enumerate(status.state_changes) if change.at_ms <= since_ms), default=0)
+    return [
+        {
+            "state": ServingState.Name(change.state).removeprefix("SERVING_STATE_"),
+            "at_ms": change.at_ms,
+            "reason": change.reason,
+        }
+        for change in status.state_changes[first_index:]
+    ]

@@ -13,45 +13,11 @@ from enum import StrEnum
 
 from quiesce.errors import ClusterDegraded, InvalidRequest, ReplicaDiverged, UnknownNode, build_lease_in_use_error
 from quiesce.text import format_node_ids
-from quiesce.v1 import backup_pb2
+from quiesce.v1.backup_pb2 import DRAIN_ALWAYS, DRAIN_AUTO, DRAIN_NEVER, Drain
 
 # Lags are compared in steps of this many log entries. Smaller differences change all the time, and must not always lead
 # to the same replica.
 LAG_STEP = 1_024
-
-
-class DrainMode(StrEnum):
-    """Whether to drain the replica for its backup."""
-
-    # Drain it if the cluster can spare a replica. Otherwise read a serving replica.
-    AUTO = "auto"
-    # Fail if the cluster cannot spare a replica.
-    ALWAYS = "always"
-    NEVER = "never"
-
-
-_DRAIN = {
-    backup_pb2.DRAIN_UNSPECIFIED: DrainMode.AUTO,
-    backup_pb2.DRAIN_AUTO: DrainMode.AUTO,
-    backup_pb2.DRAIN_ALWAYS: DrainMode.ALWAYS,
-    backup_pb2.DRAIN_NEVER: DrainMode.NEVER,
-}
-
-
-def drain_from_message(message: backup_pb2.Drain.ValueType) -> DrainMode:
-    """Return the drain mode in a request.
-
-    Raises:
-        InvalidRequest: this coordinator does not know the value.
-    """
-    if message not in _DRAIN:
-        raise InvalidRequest(detail=f"drain is {message}, a value that this coordinator does not know")
-    return _DRAIN[message]
-
-
-def drain_to_message(drain: DrainMode) -> backup_pb2.Drain.ValueType:
-    """Return the value for the protocol message."""
-    return backup_pb2.Drain.Value(f"DRAIN_{drain.name}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,9 +40,6 @@ class ReplicaStatus:
     long_reads: int = 0
     # A backup has found that it differs from the majority. It serves no reads.
     diverged: bool = False
-    applied_index: int = 0
-    # The epochs whose checkpoints it has.
-    checkpoints: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,8 +51,6 @@ class CurrentLease:
     reason: str
     expires_ms: int
     epoch: int
-    # 0: no coordinator has taken the lease over.
-    fence: int = 0
     # The node has the lease without being drained.
     keep_serving: bool = False
 
@@ -127,16 +88,14 @@ class ReplicaCriteria:
         drain: whether to drain the replica.
         wait_for_spare: if the cluster cannot spare a replica, fail instead of reading a serving one: the caller asks
             again.
-        checkpoint: epoch and log index of a checkpoint that the replica must have; None: it takes a new one.
     """
 
     node_id: int = 0
     tried: Set[int] = frozenset()
     last_used: int = 0
     failed: Set[int] = frozenset()
-    drain: DrainMode = DrainMode.AUTO
+    drain: Drain.ValueType = DRAIN_AUTO
     wait_for_spare: bool = False
-    checkpoint: tuple[int, int] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,14 +142,14 @@ def rank_candidates(survey: ClusterSurvey, criteria: ReplicaCriteria) -> list[Re
         raise build_lease_in_use_error(
             survey.lease.node_id, survey.lease.owner, survey.lease.reason, survey.lease.expires_ms
         )
-    if criteria.drain is DrainMode.NEVER:
+    if criteria.drain == DRAIN_NEVER:
         return _rank_without_drain(survey, criteria, "the request does not allow draining")
     try:
         return _rank_for_drain(survey, criteria)
     except ClusterDegraded as error:
         # It is useless to wait for a diverged replica.
         wait_for_spare = criteria.wait_for_spare and not any(replica.diverged for replica in survey.replicas)
-        if criteria.drain is DrainMode.ALWAYS or wait_for_spare:
+        if criteria.drain == DRAIN_ALWAYS or wait_for_spare:
             raise
         return _rank_without_drain(survey, criteria, f"no replica can be drained: {error.fields['detail']}")
 
@@ -262,11 +221,6 @@ def _find_exclusion_reason(replica: ReplicaStatus, criteria: ReplicaCriteria) ->
         return f"is not node {criteria.node_id}, which the request names"
     if replica.node_id in criteria.tried:
         return "has failed in this backup"
-    if criteria.checkpoint is not None:
-        epoch, index = criteria.checkpoint
-        # A node that is behind still takes it. A node that joined later, or got a state transfer, never will.
-        if replica.applied_index >= index and epoch not in replica.checkpoints:
-            return "has no checkpoint at the log position"
     if replica.nobackup and criteria.node_id != replica.node_id:
         return "has `nobackup` in its configuration"
     return ""

@@ -1,0 +1,98 @@
+"""Follows the workers of a backup: the one that uploads the pages, and those that verify the other replicas."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+
+from coordinator.jobs.backup.cluster import ReplicaVerification
+from coordinator.jobs.backup.replicas import ReplicaContentId, compare_replicas
+from coordinator.jobs.runner import JobRunner
+from coordinator.repositories.access import RepositoryHandle, decode_draft
+from quiesce.client import AsyncAdmin
+from quiesce.errors import QuiesceError, ReplicaDiverged, SnapshotWorkerFailed
+from quiesce.limits import MESSAGE_BYTES
+from quiesce.text import format_node_ids, format_size
+from quiesce.v1.node_pb2 import SnapshotProgress, TakeSnapshotRequest
+from quiesce.v1.verify_pb2 import ComputeContentIdRequest, RecordVerificationRequest
+
+
+async def upload_pages(runner: JobRunner, nodes: AsyncAdmin, repository: RepositoryHandle, stall_s: float) -> tuple[bytes, ReplicaContentId]:
+    """Have the replica upload its checkpoint. Return the draft of the manifest, and the digests of its content."""
+    backup = runner.job.backup
+    request = TakeSnapshotRequest(
+        epoch=backup.epoch,
+        snapshot_id=runner.job.snapshot_id,
+        repository=repository.address_with_profile,
+        protection=repository.expected_protection.to_message(),
+        databases=backup.request.databases,
+        rate_limit=backup.request.rate_limit,
+        max_response_bytes=MESSAGE_BYTES,
+        full=backup.request.full,
+    )
+    draft, progress = b"", SnapshotProgress()
+    responses = nodes.take_snapshot(backup.node_id, request, idle_s=stall_s)
+    async with contextlib.aclosing(responses):  # type: ignore[type-var]
+        async for response in responses:
+            # A worker that repeats the same message is stuck, so only a changed message counts as progress.
+            if response != progress:
+                runner.report_progress()
+            draft, progress = response.manifest_draft, response
+            progress.ClearField("manifest_draft")
+            runner.publish_progress(snapshot=progress)
+    if not draft:
+        raise SnapshotWorkerFailed(node_id=backup.node_id, code="unknown", detail="it ended without a result")
+    manifest = decode_draft(draft)
+    backup.data_bytes, backup.uploaded_bytes = manifest.totals.bytes_raw, manifest.totals.bytes_uploaded
+    backup.reread_reason = manifest.reread_reason
+    if backup.reread_reason:
+        runner.add_event(
+            f"node {backup.node_id} read all records again, because the base or a page stamp was wrong: "
+            f"{backup.reread_reason}"
+        )
+    runner.add_event(
+        f"all pages are in the repository: {progress.pages_done:,} pages, {progress.records:,} records, "
+        f"{format_size(progress.bytes_read)} read, {format_size(progress.bytes_uploaded)} uploaded, "
+        f"{format_size(progress.bytes_downloaded)} downloaded"
+    )
+    return draft, ReplicaContentId(backup.node_id, manifest.content_id, checksum=manifest.records_checksum, definitions_digest=progress.definitions_digest)
+
+
+async def confirm_with_replicas(runner: JobRunner, nodes: AsyncAdmin, snapshot: ReplicaContentId, voters: Sequence[int], *, index: int, stall_s: float, upload_s: float) -> tuple[ReplicaDiverged | None, dict[int, str]]:
+    """Compare a snapshot with the other voters. Return why it must not be published, and the content ids by node."""
+    backup = runner.job.backup
+    verification = ReplicaVerification(
+        nodes,
+        # A node with damaged records may have the right checksums. It must not count as a confirmation.
+        [node for node in voters if node != backup.node_id and node not in backup.diverged_nodes],
+        ComputeContentIdRequest(epoch=backup.epoch, databases=backup.request.databases, rate_limit=backup.request.rate_limit),
+        # Give up on slow nodes before the step gives up the whole snapshot.
+        stall_s=stall_s / 2,
+        on_progress=runner.report_progress,
+    )
+    # Another replica must not delay the backup for ever. It gets twice as much time as the snapshot took.
+    others = await verification.collect_results(snapshot, max(stall_s / 2, 2 * upload_s))
+    comparison = compare_replicas(snapshot, others)
+    already_diverged = {replica.node_id for replica in others if replica.was_diverged}
+    diverged = sorted(set(comparison.diverged) - already_diverged)
+    cleared = sorted(already_diverged.intersection(comparison.agreeing))
+    notes = await _record_verification(nodes, index, diverged, cleared) if diverged or cleared else []
+    backup.diverged_nodes[:] = sorted({*backup.diverged_nodes, *comparison.diverged})
+    backup.confirmed_nodes[:] = comparison.agreeing
+    for note in (*comparison.notes, *notes):
+        runner.add_event(note)
+    content_ids = sorted((replica.node_id, replica.content_id) for replica in (snapshot, *others) if replica.content_id)
+    return comparison.refusal, dict(content_ids)
+
+
+async def _record_verification(nodes: AsyncAdmin, index: int, diverged: list[int], cleared: list[int]) -> list[str]:
+    """Take newly diverged replicas out of service, and return those that agree again. Return notes for the job."""
+    try:
+        await nodes.record_verification(RecordVerificationRequest(index=index, diverged_nodes=diverged, cleared_nodes=cleared))
+    except QuiesceError as error:
+        # A good snapshot must not be lost for this. The next backup tries again.
+        return [f"the serving state of {format_node_ids({*diverged, *cleared})} is unchanged: {error.message()}"]
+    return [
+        *(f"node {node} stops serving reads" for node in diverged),
+        *(f"node {node} serves again: all its records equal those of the majority" for node in cleared),
+    ]

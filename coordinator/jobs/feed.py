@@ -1,0 +1,56 @@
+"""The progress of a job, for any number of watchers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncIterator
+from typing import Generic, TypeVar
+
+Item = TypeVar("Item")
+
+# A watcher that reads slowly misses older items, but always gets the latest one.
+BACKLOG = 64
+
+
+class ProgressFeed(Generic[Item]):
+    """Sends each item to all followers. A new follower starts with the latest item."""
+
+    def __init__(self) -> None:
+        self._latest: list[Item] = []
+        self._subscribers: set[_FeedSubscriber[Item]] = set()
+        self._closed = False
+
+    def publish(self, item: Item) -> None:
+        """Send an item to all followers without waiting for them."""
+        self._latest = [item]
+        for subscriber in self._subscribers:
+            subscriber.items.append(item)
+            subscriber.wake_event.set()
+
+    def close(self) -> None:
+        """End all iterations after the latest item."""
+        self._closed = True
+        for subscriber in self._subscribers:
+            subscriber.wake_event.set()
+
+    async def subscribe(self) -> AsyncIterator[Item]:
+        """Yield the latest item and all later ones, until the feed is closed."""
+        subscriber: _FeedSubscriber[Item] = _FeedSubscriber(self._latest)
+        self._subscribers.add(subscriber)
+        try:
+            while True:
+                while subscriber.items:
+                    yield subscriber.items.popleft()
+                if self._closed:
+                    return
+                subscriber.wake_event.clear()
+                await subscriber.wake_event.wait()
+        finally:
+            self._subscribers.discard(subscriber)
+
+
+class _FeedSubscriber(Generic[Item]):
+    def __init__(self, items: list[Item]) -> None:
+        self.items: deque[Item] = deque(items, maxlen=BACKLOG)
+        self.wake_event = asyncio.Event()

@@ -1,0 +1,229 @@
+"""One job on this coordinator: its document, its watchers, and the time limits of its steps."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import math
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, TypeVar
+
+import structlog
+
+from coordinator.jobs.feed import ProgressFeed
+from coordinator.jobs.results import build_failure
+from coordinator.state.documents import StoredDocument
+from coordinator.state.jobs import JobStore, is_running
+from quiesce.errors import DeadlineExceeded, JobTakenOver, QuiesceError, StaleVersion, UnknownRecord
+from quiesce.text import clock_ms
+from quiesce.v1.job_pb2 import Job, JobProgress, JobState
+from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.server.shares import OWN_WORK, PRINCIPAL
+
+log = structlog.get_logger("jobs")
+
+Result = TypeVar("Result")
+
+# A job that keeps failing for days must not fill the database with its event log.
+EVENT_LIMIT = 300
+_WRITE_RETRY_S = 0.5
+# A timer of this length that takes twice as long shows that the process or the machine was suspended.
+_TICK_S = 0.5
+# The calls and leases that a suspension has broken fail within this time after it.
+_AFTER_SUSPENSION_S = 3.0
+
+
+class JobCancelled(Exception):
+    """A step has ended early, because its job is cancelled."""
+
+
+class JobRunner:
+    """Runs one job until its end is recorded, or until another coordinator has changed its document.
+
+    Attributes:
+        job: the working state, which the handler changes. `save` and `commit` write it.
+        visible_job: the state for watchers. They see the end only after it is recorded.
+        cancellation: gets the reason when the job is cancelled.
+    """
+
+    def __init__(self, store: JobStore, document: StoredDocument[Job]) -> None:
+        self.document = document
+        self.job = copy.deepcopy(document.value)
+        self.visible_job = self._saved_job = document.value
+        self.feed: ProgressFeed[JobProgress] = ProgressFeed()
+        self._store = store
+        self._loop = asyncio.get_running_loop()
+        self.cancellation: asyncio.Future[str] = self._loop.create_future()
+        self._saved, self._written = asyncio.Event(), asyncio.Event()
+        self._progress_s, self._suspension_end_s = self._loop.time(), -math.inf
+        self._step_tasks: set[asyncio.Task[Any]] = set()
+        if self.job.cancelling:
+            self.cancellation.set_result("it was cancelled before a takeover")
+        self.publish_progress()
+
+    async def run(self, run_job: Callable[[JobRunner], Awaitable[Job]]) -> None:
+        """Call `run_job`, and record its result. After a takeover, cancel the call wherever it waits."""
+        # Any caller may cause a takeover. The job must not fail because that caller has used up its threads.
+        PRINCIPAL.set(OWN_WORK)
+        self._watch_for_suspension(self._loop.time())
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._write_saved_states())
+                end_job(self.job, await _convert_errors_to_result(run_job(self)))
+                self.save()
+        except* JobTakenOver:
+            log.warning("another coordinator has taken over a job", job=self.job.id)
+        else:
+            log.info("a job has ended", job=self.job.id, user=self.job.user, result=self.job.error.reason or "OK")
+            self.visible_job = self.document.value
+            self.feed.publish(JobProgress(job=self.visible_job))
+        finally:
+            self._tick.cancel()
+
+    def cancel(self, reason: str) -> None:
+        """Ask the job to end soon. It may still succeed."""
+        if is_running(self.job) and not self.job.cancelling:
+            self.job.cancelling = True
+            self.cancellation.set_result(reason)
+            self.add_event(f"cancelled: {reason}")
+
+    def add_event(self, text: str) -> None:
+        """Add a line to the job's event log, and save the job."""
+        log.info(self._kind_name, job=self.job.id, step=self.job.step, what=text)
+        append_event(self.job, text)
+        self.save()
+
+    def publish_progress(self, **progress: Any) -> None:
+        """Send the working state to all watchers, with these fields of `JobProgress`."""
+        if is_running(self.job):
+            message = JobProgress(job=self.job, **progress)
+            self.visible_job = message.job
+            self.feed.publish(message)
+
+    def save(self) -> None:
+        """Write the working state in the background, so that the job does not wait for the cluster."""
+        self._saved_job = copy.deepcopy(self.job)
+        self._written.clear()
+        self._saved.set()
+        self.publish_progress()
+
+    async def commit(self) -> None:
+        """Write the working state, and wait for that. If another coordinator has the job, this never returns."""
+        self.save()
+        await self._written.wait()
+
+    async def begin_next_attempt(self) -> None:
+        """Raise the number of the attempt. It is committed, so no two coordinators ever use the same number."""
+        self.job.attempts += 1
+        await self.commit()
+
+    async def _write_saved_states(self) -> None:
+        while is_running(self.document.value):
+            await self._saved.wait()
+            job = self._saved_job
+            try:
+                await self._store.compare_and_set(self.document, job)
+            except (StaleVersion, UnknownRecord):
+                raise JobTakenOver(job_id=job.id) from None
+            except QuiesceError:
+                # There is no limit: a coordinator that cannot write loses its leadership, and then abandons its jobs.
+                await asyncio.sleep(_WRITE_RETRY_S)
+                continue
+            if job is self._saved_job:
+                self._saved.clear()
+                self._written.set()
+
+    async def run_step(
+        self,
+        step: str,
+        work: Coroutine[Any, Any, Result],
+        timeout_s: float,
+        *,
+        cancellable: bool = True,
+        failure: asyncio.Future[QuiesceError] | None = None,
+    ) -> Result:
+        """Perform one step, and return its result. Work that must end early is cancelled, but not awaited.
+
+        Raises:
+            DeadlineExceeded: `timeout_s` have passed since the start, or since the last `report_progress`.
+            JobCancelled: the job is cancelled, and the step is `cancellable`.
+            QuiesceError: the work has failed, or `failure` has got an error.
+        """
+        self.job.step = step
+        self.save()
+        self.report_progress()
+        hit_failpoint(f"{self._kind_name}.{step}.before")
+        task = asyncio.create_task(work)
+        self._step_tasks.add(task)
+        task.add_done_callback(self._reap_step_task)
+        awaited: list[asyncio.Future[Any] | None] = [task, failure, self.cancellation if cancellable else None]
+        try:
+            while not task.done():
+                if cancellable and self.cancellation.done():
+                    raise JobCancelled(self.cancellation.result())
+                if failure is not None and failure.done():
+                    raise failure.result()
+                if (remaining_s := round(timeout_s - self.idle_s, 3)) <= 0:
+                    raise DeadlineExceeded(operation=f"The step {step} of the {self._kind_name}", seconds=timeout_s)
+                await asyncio.wait(set(filter(None, awaited)), timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            task.cancel()
+        result = task.result()
+        hit_failpoint(f"{self._kind_name}.{step}.after")
+        return result
+
+    def _reap_step_task(self, task: asyncio.Task[Any]) -> None:
+        self._step_tasks.discard(task)
+        if not task.cancelled():
+            # Otherwise asyncio reports an error that no code has read.
+            task.exception()
+
+    def report_progress(self) -> None:
+        """Restart the timeout of the current step. Any thread may call this, at any rate."""
+        self._progress_s = self._loop.time()
+
+    @property
+    def idle_s(self) -> float:
+        """The seconds since the last progress, without those in which this process was suspended."""
+        return self._loop.time() - self._progress_s
+
+    @property
+    def was_just_suspended(self) -> bool:
+        """Whether a suspension of this process may be the cause of an error that has just occurred."""
+        return self._loop.time() - self._suspension_end_s < _AFTER_SUSPENSION_S
+
+    def _watch_for_suspension(self, due_s: float) -> None:
+        # A callback runs before the tasks that the timeouts of the same suspension wake.
+        now_s = self._loop.time()
+        if now_s - due_s >= _TICK_S:
+            self._suspension_end_s = now_s
+            self._progress_s = min(now_s, self._progress_s + now_s - due_s + _TICK_S)
+        self._tick = self._loop.call_later(_TICK_S, self._watch_for_suspension, now_s + _TICK_S)
+
+    @property
+    def _kind_name(self) -> str:
+        return str(self.job.WhichOneof("details"))
+
+
+async def _convert_errors_to_result(result: Awaitable[Job]) -> Job:
+    try:
+        return await result
+    except QuiesceError as error:
+        return build_failure(error)
+    except Exception as bug:  # an unexpected error must not leave the job running for ever
+        log.exception("a job failed unexpectedly")
+        return build_failure(QuiesceError(detail=f"{type(bug).__name__}: {bug}"))
+
+
+def append_event(job: Job, text: str) -> None:
+    """Add a line to the event log of a job, unless it is empty or repeats the last line."""
+    events = job.events
+    if text and len(events) < EVENT_LIMIT and not (events and events[-1].text == text):
+        events.add(at_ms=max(clock_ms(), events[-1].at_ms if events else 0), step=job.step, text=text)
+
+
+def end_job(job: Job, result: Job) -> None:
+    """Put its result into a job."""
+    job.MergeFrom(result)
+    job.step, job.ended_ms = "done", max(clock_ms(), job.started_ms)
+    append_event(job, JobState.Name(job.state).removeprefix("JOB_STATE_").lower())

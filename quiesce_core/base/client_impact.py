@@ -1,0 +1,25 @@
+"""The JSON form of what a backup cost clients. Manifests and the output of commands have it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from quiesce.v1.latency_pb2 import ClientImpact, ClientWait
+
+
+def impact_to_json(impact: ClientImpact) -> dict[str, Any]:
+    """Return the impact in the JSON form that the manifest of a snapshot uses."""
+    return {
+        "before": _wait_to_json(impact.before) if impact.HasField("before") else None,
+        "during": _wait_to_json(impact.during) if impact.HasField("during") else None,
+    }
+
+
+def _wait_to_json(wait: ClientWait) -> dict[str, Any]:
+    return {
+        "seconds": wait.seconds,
+        "reads": {"calls": wait.reads, "p50_us": wait.reads_p50_us, "p99_us": wait.reads_p99_us},
+        "writes": {"calls": wait.writes, "p50_us": wait.writes_p50_us, "p99_us": wait.writes_p99_us},
+    }
+
+
