@@ -41,22 +41,23 @@ from quiesce_core.server.access import CALLER, require_right
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context
 
-RECOVERIES_SERVICE = recovery_pb2.DESCRIPTOR.services_by_name["Recoveries"].full_name
+RECOVERIES_SERVICE = job_pb2.DESCRIPTOR.services_by_name["Recoveries"].full_name
 
 
 class RecoveriesService(recovery_pb2_grpc.RecoveriesServicer):
-    """Implements `Recoveries` of recovery.proto."""
+    """Implements `Recoveries` of job.proto."""
 
-    def __init__(self, jobs: RecoveryJobs, processes: RecoveryProcesses) -> None:
+    def __init__(self, jobs: JobManager, handler: RecoveryHandler) -> None:
         self._jobs = jobs
-        self._processes = processes
+        self._handler = handler
+        self._processes = handler.processes
 
     async def Run(self, request: RecoverRequest, context: Context) -> AsyncIterator[RecoveryEvent]:
         """Start a recovery and follow it to its end, or make a dry run."""
         _validate_request(request)
-        user = _get_user_name()
+        job = build_recovery_job(request, _get_user_name())
         events = (
-            self._run_dry(request, user) if request.dry_run else self._follow(await self._jobs.start(request, user))
+            self._run_dry(job) if request.dry_run else stream_job(self._jobs, await self._jobs.start(job))
         )
         async with contextlib.aclosing(events):
             async for event in events:
@@ -79,67 +80,37 @@ class RecoveriesService(recovery_pb2_grpc.RecoveriesServicer):
                 async with asyncio.timeout(UPLOAD_S):
                     await upload.taken_by_job.wait()
 
-    async def Watch(self, request: RecoveryRequest, context: Context) -> AsyncIterator[RecoveryEvent]:
-        """Follow a recovery from its current state to its end."""
-        await self._find_visible(request.job_id)
-        async for event in self._follow(request.job_id):
-            yield event
 
-    async def Cancel(self, request: RecoveryRequest, context: Context) -> Recovery:
-        """Cancel a recovery, and answer when it has ended."""
-        job = await self._find_visible(request.job_id)
-        async for state in self._jobs.follow(job.id, cancel=True):
-            job = state
-        return _redact(job)
 
-    async def Get(self, request: RecoveryRequest, context: Context) -> Recovery:
-        """Return a recovery."""
-        return _redact(await self._find_visible(request.job_id))
 
-    async def List(self, request: ListRecoveriesRequest, context: Context) -> ListRecoveriesResponse:
-        """List the recoveries of the caller's databases, newest first."""
-        jobs = list(filter(_is_visible, await self._jobs.list()))[: request.limit or None]
-        recoveries, token = paginate(request, map(_redact, jobs), lambda recovery: recovery.id)
-        return ListRecoveriesResponse(recoveries=recoveries, next_page_token=token)
 
-    async def _find_visible(self, job_id: str) -> RecoveryJob:
-        job = await self._jobs.find(job_id)
-        if not _is_visible(job):
-            raise UnknownJob(job_id=job_id)
-        return job
 
-    async def _follow(self, job_id: str) -> AsyncGenerator[RecoveryEvent, None]:
-        """Yield the states of a job until it has ended. Then raise its error, if it has one."""
-        recovery = Recovery()
-        async for job in self._jobs.follow(job_id):
-            recovery = _redact(job)
-            yield RecoveryEvent(recovery=recovery)
-        if recovery.HasField("error"):
-            raise error_from_message(recovery.error)
 
-    async def _run_dry(self, request: RecoverRequest, user: str) -> AsyncGenerator[RecoveryEvent, None]:
+    async def _run_dry(self, first_state: Job) -> AsyncGenerator[JobProgress, None]:
         """Yield the events of a dry run. Its process waits while the caller does not read."""
-        async with self._jobs.admit_dry_run(request, user) as first_state:
-            events = self._processes.run(first_state, None, asyncio.Event())
+        self._jobs.check_is_leader()
+        async with self._handler.admit_dry_run(first_state):
+            events = self._processes.run(first_state, None, asyncio.Future())
             async with contextlib.aclosing(events):
                 async for event in events:
                     if event.HasField("changes"):
-                        if _may_read():
+                        if may_read_records():
                             yield event
                         continue
-                    recovery = _redact(RecoveryJob(first_state).merge(event.recovery))
-                    if event.recovery.state != RECOVERY_STATE_UNSPECIFIED:
-                        recovery.ended_ms = clock_ms()
-                    yield RecoveryEvent(recovery=recovery)
-                    if recovery.HasField("error"):
-                        raise error_from_message(recovery.error)
+                    job = copy.deepcopy(first_state)
+                    job.MergeFrom(event.job)
+                    job.ended_ms = 0 if is_running(job) else clock_ms()
+                    job = redact_job(job)
+                    yield JobProgress(job=job)
+                    if job.HasField("error"):
+                        raise build_job_error(job)
 
 
-def build_audit_entry(recovery: Recovery) -> AuditEntry:
+def build_audit_entry(job: Job) -> AuditEntry:
     """Return the entry for the end of a job. Its call has one, too, but may end earlier or die with its coordinator."""
-    request = recovery.request
+    recovery, request = job.recovery, job.recovery.request
     subject = {
-        "job_id": recovery.id,
+        "job_id": job.id,
         "snapshot_id": request.snapshot_id,
         "position": str(ChangePosition.from_message(request.point.position)) if request.HasField("point") else "",
         "undo": format_statement_ids(request.undo.resolved.ids),
@@ -151,11 +122,11 @@ def build_audit_entry(recovery: Recovery) -> AuditEntry:
     }
     return AuditEntry(
         chain=AUDIT_CHAIN_CALLS,
-        time_ms=recovery.ended_ms,
-        user=recovery.user,
+        time_ms=job.ended_ms,
+        user=job.user,
         call="Recoveries/Job",
         subject={name: value for name, value in subject.items() if value},
-        result=recovery.error.reason or "OK",
+        result=job.error.reason or "OK",
         count=1,
     )
 
@@ -170,8 +141,6 @@ def _validate_request(request: RecoverRequest) -> None:
         check_database_name(get_target_database(request))
     if SYSTEM in (request.database, request.target_database):
         raise InvalidRequest(detail=f"database `{SYSTEM}` belongs to the coordinators, and cannot be recovered")
-    if len(request.request_id) > REQUEST_ID_CHARACTERS:
-        raise InvalidRequest(detail=f"request_id is longer than {REQUEST_ID_CHARACTERS} characters")
     if request.upload_id and (request.repository or request.source_cluster or request.HasField("at")):
         raise InvalidRequest(detail="a file has one snapshot, so it takes no repository, no cluster id and no target")
     if request.on_conflict not in OnConflict.values():
@@ -217,21 +186,7 @@ def _get_user_name() -> str:
     return "" if caller is None else caller.name
 
 
-def _may_read() -> bool:
-    caller = CALLER.get()
-    return caller is None or RIGHT_READ in caller.rights
 
 
-def _is_visible(job: RecoveryJob) -> bool:
-    caller, request = CALLER.get(), job.message.request
-    return caller is None or all(map(caller.can_use_database, (request.database, get_target_database(request))))
 
 
-def _redact(job: RecoveryJob) -> Recovery:
-    """Return a job as the caller may see it, with the text of its error."""
-    recovery = job.with_fields().message
-    if not _may_read():
-        hide_record_values(recovery)
-    if recovery.HasField("error"):
-        recovery.error.message = error_from_message(recovery.error).message()
-    return recovery

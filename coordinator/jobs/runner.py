@@ -18,6 +18,7 @@ from quiesce.errors import DeadlineExceeded, JobTakenOver, QuiesceError, StaleVe
 from quiesce.text import clock_ms
 from quiesce.v1.job_pb2 import Job, JobProgress, JobState
 from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.daemon.children import ChildFailed
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL
 
 log = structlog.get_logger("jobs")
@@ -168,7 +169,13 @@ class JobRunner:
                 await asyncio.wait(set(filter(None, awaited)), timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
         finally:
             task.cancel()
-        result = task.result()
+        try:
+            result = task.result()
+        except (QuiesceError, ChildFailed):
+            raise
+        except Exception as bug:
+            # The job must handle it like any failure of this step. For example, a manifest may have been written.
+            raise _wrap_bug(bug) from bug
         hit_failpoint(f"{self._kind_name}.{step}.after")
         return result
 
@@ -210,9 +217,13 @@ async def _convert_errors_to_result(result: Awaitable[Job]) -> Job:
         return await result
     except QuiesceError as error:
         return build_failure(error)
-    except Exception as bug:  # an unexpected error must not leave the job running for ever
-        log.exception("a job failed unexpectedly")
-        return build_failure(QuiesceError(detail=f"{type(bug).__name__}: {bug}"))
+    except Exception as bug:  # noqa: BLE001 - an unexpected error must not leave the job running for ever
+        return build_failure(_wrap_bug(bug))
+
+
+def _wrap_bug(bug: Exception) -> QuiesceError:
+    log.error("a job failed unexpectedly", exc_info=bug)
+    return QuiesceError(detail=f"{type(bug).__name__}: {bug}")
 
 
 def append_event(job: Job, text: str) -> None:

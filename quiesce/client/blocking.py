@@ -496,6 +496,9 @@ class Drills(CoordinatorClient[AsyncDrills]):
     _async_class = AsyncDrills
 
     run = make_blocking_iterator(AsyncDrills.run)
+    watch = make_blocking_iterator(AsyncDrills.watch)
+    cancel = make_blocking_method(AsyncDrills.cancel)
+    get = make_blocking_method(AsyncDrills.get)
     list = make_blocking_method(AsyncDrills.list)
 
 

@@ -220,37 +220,6 @@ class AsyncCoordinatorClient(Generic[Stub]):
                 if isinstance(request, FileUpload):
                     request.end_call()
 
-    async def _follow_job(
-        self,
-        stream: AsyncGenerator[Response, None],
-        get_job_id: Callable[[Response], str],
-        watch: Callable[[str], AsyncGenerator[Response, None]],
-    ) -> AsyncGenerator[Response, None]:
-        """Yield the progress of a job. If its coordinator fails, follow the coordinator that takes over.
-
-        `get_job_id` returns an empty id if there is no job to follow.
-        """
-        job_id, disconnected_s = "", 0.0
-        while True:
-            try:
-                async with contextlib.aclosing(stream):
-                    async for progress in stream:
-                        job_id, disconnected_s = get_job_id(progress), 0.0
-                        yield progress
-                return
-            except (CoordinatorNotLeader, JobTakenOver, Unavailable, DeadlineExceeded) as error:
-                now = time.monotonic()
-                disconnected_s = disconnected_s or now
-                if not job_id or now - disconnected_s >= FAILOVER_S:
-                    raise
-                if isinstance(error, JobTakenOver):
-                    self.switch_coordinator(error)
-                await asyncio.sleep(_REWATCH_PAUSE_S)
-                stream = watch(job_id)
-            except (NotAuthenticated, NotAllowed, ServerOverloaded):
-                with wrap_errors_after_change(f"Job {job_id} has begun, and continues", has_changed=bool(job_id)):
-                    raise
-
     def _open_stream(
         self,
         select_method: Callable[
@@ -284,10 +253,82 @@ class AsyncCoordinatorClient(Generic[Stub]):
         self._address = error.fields.get("leader_address") or addresses[(index + 1) % len(addresses)]
 
 
-class AsyncBackups(AsyncCoordinatorClient["backup_pb2_grpc.BackupsAsyncStub"]):
+class JobStubs:
+    """The services of job.proto on one channel."""
+
+    def __init__(self, channel: grpc.aio.Channel) -> None:
+        self.jobs = job_pb2_grpc.JobsStub(channel)
+        self.backups = job_pb2_grpc.BackupsStub(channel)
+        self.recoveries = job_pb2_grpc.RecoveriesStub(channel)
+        self.drills = job_pb2_grpc.DrillsStub(channel)
+
+
+class AsyncJobClient(AsyncCoordinatorClient[JobStubs]):
+    """The base of the clients for one kind of job. Closing a stream of progress does not stop the job."""
+
+    _make_stub = JobStubs
+    _kind: JobKind.ValueType
+
+    def watch(self, job_id: str) -> AsyncIterator[JobProgress]:
+        """Yield the progress of a job until it ends, even if another coordinator takes it over."""
+        return self._follow_job(self._open_watch_stream(job_id))
+
+    def _open_watch_stream(self, job_id: str) -> AsyncGenerator[JobProgress, None]:
+        request = arguments.build_message(JobRequest, kind=self._kind, job_id=job_id)
+        return self._stream_with_failover(lambda stub: stub.jobs.Watch, request, "watching the job")
+
+
+    async def cancel(self, job_id: str) -> Job:
+        """Cancel a backup or a recovery, and return it after its end. It may have succeeded before."""
+        return await self._call_with_failover(
+            lambda stub: stub.jobs.Cancel,
+            arguments.build_message(JobRequest, kind=self._kind, job_id=job_id),
+            "cancelling the job",
+            idempotency=Idempotency.IDEMPOTENT,
+        )
+
+    async def get(self, job_id: str) -> Job:
+        """Return one job with all its steps. UnknownJob if no job has this id."""
+        request = arguments.build_message(JobRequest, kind=self._kind, job_id=job_id)
+        return await self._call_with_failover(lambda stub: stub.jobs.Get, request, "showing the job")
+
+    async def list(self, *, limit: int = 0) -> builtins.list[Job]:
+        """Return the jobs of this kind that the caller may see, the newest first."""
+        request = arguments.build_message(ListJobsRequest, kind=self._kind, limit=limit)
+        pages = await self._fetch_all_pages(lambda stub: stub.jobs.List, request, "listing the jobs")
+        return [job for page in pages for job in page.jobs]
+
+
+    async def _follow_job(self, stream: AsyncGenerator[JobProgress, None]) -> AsyncGenerator[JobProgress, None]:
+        """Yield the progress of a job. If its coordinator fails, follow the coordinator that takes over."""
+        job_id, disconnected_s = "", 0.0
+        while True:
+            try:
+                async with contextlib.aclosing(stream):
+                    async for progress in stream:
+                        # After the end of the job, an error is the job's own.
+                        job_id = progress.job.id if progress.job.state == JOB_STATE_RUNNING else ""
+                        disconnected_s = 0.0
+                        yield progress
+                return
+            except (CoordinatorNotLeader, JobTakenOver, Unavailable, DeadlineExceeded) as error:
+                now = time.monotonic()
+                disconnected_s = disconnected_s or now
+                if not job_id or now - disconnected_s >= FAILOVER_S:
+                    raise
+                if isinstance(error, JobTakenOver):
+                    self.switch_coordinator(error)
+                await asyncio.sleep(_REWATCH_PAUSE_S)
+                stream = self._open_watch_stream(job_id)
+            except (NotAuthenticated, NotAllowed, ServerOverloaded):
+                with wrap_errors_after_change(f"Job {job_id} has begun, and continues", has_changed=bool(job_id)):
+                    raise
+
+
+class AsyncBackups(AsyncJobClient):
     """A client for the backups of a coordinator. Closing a stream of progress does not stop the job."""
 
-    _make_stub = backup_pb2_grpc.BackupsStub
+    _kind = JOB_KIND_BACKUP
 
     def create(
         self,
@@ -332,9 +373,9 @@ class AsyncBackups(AsyncCoordinatorClient["backup_pb2_grpc.BackupsAsyncStub"]):
             # If this request is repeated after a lost answer, it follows the job that the first request started.
             request_id=uuid.uuid4().hex,
         )
-        return self._follow_job_progress(
+        return self._follow_job(
             self._stream_with_failover(
-                lambda stub: stub.Create, request, "the backup", idempotency=Idempotency.IDEMPOTENT
+                lambda stub: stub.backups.Create, request, "the backup", idempotency=Idempotency.IDEMPOTENT
             )
         )
 
@@ -351,41 +392,9 @@ class AsyncBackups(AsyncCoordinatorClient["backup_pb2_grpc.BackupsAsyncStub"]):
         )
         return [
             *(
-                await self._call_with_failover(lambda stub: stub.Preview, request, "asking for a preview of the backup")
+                await self._call_with_failover(lambda stub: stub.backups.Preview, request, "asking for a preview of the backup")
             ).candidates
         ]
-
-    def watch(self, job_id: str) -> AsyncIterator[JobProgress]:
-        """Yield the progress of a job until it ends, even if another coordinator takes it over."""
-        return self._follow_job_progress(self._open_watch_stream(job_id))
-
-    def _open_watch_stream(self, job_id: str) -> AsyncGenerator[JobProgress, None]:
-        request = arguments.build_message(backup_pb2.WatchJobRequest, job_id=job_id)
-        return self._stream_with_failover(lambda stub: stub.Watch, request, "watching the job")
-
-    def _follow_job_progress(self, stream: AsyncGenerator[JobProgress, None]) -> AsyncGenerator[JobProgress, None]:
-        return self._follow_job(stream, lambda progress: progress.job.id, self._open_watch_stream)
-
-    async def cancel(self, job_id: str) -> Job:
-        """Cancel a job."""
-        return await self._call_with_failover(
-            lambda stub: stub.Cancel,
-            arguments.build_message(backup_pb2.CancelJobRequest, job_id=job_id),
-            "cancelling the job",
-            idempotency=Idempotency.IDEMPOTENT,
-        )
-
-    async def get(self, job_id: str) -> Job:
-        """Return one job with all its steps. UnknownJob if no job has this id."""
-        request = arguments.build_message(backup_pb2.GetJobRequest, job_id=job_id)
-        return await self._call_with_failover(lambda stub: stub.Get, request, "showing the job")
-
-    async def list(self, *, limit: int = 0) -> builtins.list[Job]:
-        """Return the jobs, the newest first."""
-        request = arguments.build_message(backup_pb2.ListJobsRequest, limit=limit)
-        pages = await self._fetch_all_pages(lambda stub: stub.List, request, "listing the jobs")
-        return [job for page in pages for job in page.jobs]
-
 
 class AsyncSnapshots(AsyncCoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStub"]):
     """A client for the snapshots in repositories. An empty `repository` is the coordinator's default."""
@@ -718,10 +727,10 @@ class AsyncRetention(AsyncCoordinatorClient["retention_pb2_grpc.RetentionAsyncSt
         )
 
 
-class AsyncDrills(AsyncCoordinatorClient["drill_pb2_grpc.DrillsAsyncStub"]):
+class AsyncDrills(AsyncJobClient):
     """A client for the restore drills of a coordinator."""
 
-    _make_stub = drill_pb2_grpc.DrillsStub
+    _kind = JOB_KIND_DRILL
 
     def run(
         self,
@@ -749,16 +758,11 @@ class AsyncDrills(AsyncCoordinatorClient["drill_pb2_grpc.DrillsAsyncStub"]):
             repository=repository,
             policy=policy,
             assertions=assertions,
+            request_id=uuid.uuid4().hex,
         )
-        return self._stream_with_failover(
-            lambda stub: stub.Run, request, "the drill", idempotency=Idempotency.NOT_IDEMPOTENT
-        )
+        idempotency = Idempotency.NOT_IDEMPOTENT if policy else Idempotency.IDEMPOTENT
+        return self._follow_job(self._stream_with_failover(lambda stub: stub.drills.Run, request, "the drill", idempotency=idempotency))
 
-    async def list(self, *, limit: int = 0) -> builtins.list[DrillReport]:
-        """Return the restore drills, the newest first."""
-        request = arguments.build_message(drill_pb2.ListDrillsRequest, limit=limit)
-        pages = await self._fetch_all_pages(lambda stub: stub.List, request, "listing the drills")
-        return [drill for page in pages for drill in page.drills]
 
 
 class FileUpload(Generic[Request]):

@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from pathlib import Path
 
 from quiesce.client.calls import Idempotency
-from quiesce.client.coordinator import AsyncCoordinatorClient, FileUpload, open_for_upload
+from quiesce.client.coordinator import AsyncJobClient, FileUpload, open_for_upload
 from quiesce.records import RID, arguments
 from quiesce.records.changes import parse_statement_id
 from quiesce.records.recovery_target import to_target
@@ -34,10 +34,10 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 RECOVERY_ID_PREFIX = "recovery-"
 
 
-class AsyncRecoveries(AsyncCoordinatorClient["recovery_pb2_grpc.RecoveriesAsyncStub"]):
+class AsyncRecoveries(AsyncJobClient):
     """A client for the recoveries of a coordinator. It needs neither the credentials of a bucket nor its key."""
 
-    _make_stub = recovery_pb2_grpc.RecoveriesStub
+    _kind = JOB_KIND_RECOVERY
 
     def run(
         self,
@@ -177,8 +177,8 @@ class AsyncRecoveries(AsyncCoordinatorClient["recovery_pb2_grpc.RecoveriesAsyncS
         # If this request is repeated after a lost answer, it follows the job that the first request started.
         request.request_id = uuid.uuid4().hex
         idempotency = Idempotency.READ_ONLY if request.dry_run else Idempotency.IDEMPOTENT
-        events = self._stream_with_failover(lambda stub: stub.Run, request, "the recovery", idempotency=idempotency)
-        return self._follow_job(events, _get_running_job_id, self._open_watch_stream)
+        events = self._stream_with_failover(lambda stub: stub.recoveries.Run, request, "the recovery", idempotency=idempotency)
+        return self._follow_job(events)
 
     async def upload(self, path: Path, *, passphrase: str = "") -> AsyncGenerator[UploadResponse, None]:
         """Send a snapshot file, and yield the number of received bytes, and last the `upload_id` for `run`.
@@ -193,39 +193,16 @@ class AsyncRecoveries(AsyncCoordinatorClient["recovery_pb2_grpc.RecoveriesAsyncS
         header = arguments.build_message(UploadRequest.Header, file_name=str(path), passphrase=passphrase)
         with open_for_upload(path) as file:
             upload = FileUpload(file, UploadRequest(header=header))
-            responses = self._stream_with_failover(lambda stub: stub.Upload, upload, "the upload")
+            responses = self._stream_with_failover(lambda stub: stub.recoveries.Upload, upload, "the upload")
             async with contextlib.aclosing(responses):
                 async for response in responses:
                     if response.HasField("received"):
                         upload.acknowledge_bytes(response.received)
                     yield response
 
-    def watch(self, job_id: str) -> AsyncIterator[RecoveryEvent]:
-        """Yield the events of a recovery until it ends. Raises the errors of `run`, and UnknownJob."""
-        return self._follow_job(self._open_watch_stream(job_id), _get_running_job_id, self._open_watch_stream)
-
-    def _open_watch_stream(self, job_id: str) -> AsyncGenerator[RecoveryEvent, None]:
-        request = arguments.build_message(RecoveryRequest, job_id=job_id)
-        return self._stream_with_failover(lambda stub: stub.Watch, request, "watching the recovery")
-
-    async def cancel(self, job_id: str) -> Recovery:
-        """Cancel a recovery, and return it after its end. It may have succeeded before. Raises UnknownJob."""
-        request = arguments.build_message(RecoveryRequest, job_id=job_id)
-        return await self._call_with_failover(
-            lambda stub: stub.Cancel, request, "cancelling the recovery", idempotency=Idempotency.IDEMPOTENT
-        )
-
-    async def get(self, job_id: str) -> Recovery:
-        """Return one recovery. Raises UnknownJob."""
-        request = arguments.build_message(RecoveryRequest, job_id=job_id)
-        return await self._call_with_failover(lambda stub: stub.Get, request, "showing the recovery")
-
-    async def list(self, *, limit: int = 0) -> builtins.list[Recovery]:
-        """Return the recoveries of the caller's databases, the newest first."""
-        request = arguments.build_message(ListRecoveriesRequest, limit=limit)
-        pages = await self._fetch_all_pages(lambda stub: stub.List, request, "listing the recoveries")
-        return [recovery for page in pages for recovery in page.recoveries]
 
 
-def _get_running_job_id(event: RecoveryEvent) -> str:
-    return event.recovery.id if event.recovery.state == RECOVERY_STATE_RUNNING else ""
+
+
+
+

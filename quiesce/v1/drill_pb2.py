@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from quiesce.v1 import recovery_target_pb2 as quiesce_dot_v1_dot_recovery__target__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16quiesce/v1/drill.proto\x12\nquiesce.v1\x1a quiesce/v1/recovery_target.proto\"\xa9\x02\n\x0b\x44rillReport\x12)\n\nassertions\x18\x01 \x03(\x0b\x32\x15.quiesce.v1.Assertion\x12\x12\n\ncontent_id\x18\x02 \x01(\t\x12$\n\x05parts\x18\t \x03(\x0b\x32\x15.quiesce.v1.DrillPart\x12\x0f\n\x07records\x18\n \x01(\x04\x12\x11\n\tbytes_raw\x18\x0b \x01(\x04\x12\x15\n\rindex_entries\x18\x0c \x01(\x04\x12\r\n\x05links\x18\r \x01(\x04\x12\x16\n\x0e\x64\x61ngling_links\x18\x0e \x01(\x04\x12 \n\x17proven_from_snapshot_id\x18\xe6\x01 \x01(\t\x12\x31\n\x0crestored_end\x18\xe7\x01 \x01(\x0b\x32\x1a.quiesce.v1.ResolvedTarget\"*\n\tDrillPart\x12\x0c\n\x04step\x18\x01 \x01(\t\x12\x0f\n\x07took_ms\x18\x02 \x01(\x04\"v\n\x0fRunDrillRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x0e\n\x06policy\x18\x03 \x01(\t\x12*\n\nassertions\x18\xb4\x01 \x03(\x0b\x32\x15.quiesce.v1.Assertion\",\n\tAssertion\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\r\n\x05query\x18\x02 \x01(\tB0\n\nquiesce.v1B\nDrillProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16quiesce/v1/drill.proto\x12\nquiesce.v1\x1a quiesce/v1/recovery_target.proto\"\xa9\x02\n\x0b\x44rillReport\x12)\n\nassertions\x18\x01 \x03(\x0b\x32\x15.quiesce.v1.Assertion\x12\x12\n\ncontent_id\x18\x02 \x01(\t\x12$\n\x05parts\x18\t \x03(\x0b\x32\x15.quiesce.v1.DrillPart\x12\x0f\n\x07records\x18\n \x01(\x04\x12\x11\n\tbytes_raw\x18\x0b \x01(\x04\x12\x15\n\rindex_entries\x18\x0c \x01(\x04\x12\r\n\x05links\x18\r \x01(\x04\x12\x16\n\x0e\x64\x61ngling_links\x18\x0e \x01(\x04\x12 \n\x17proven_from_snapshot_id\x18\xe6\x01 \x01(\t\x12\x31\n\x0crestored_end\x18\xe7\x01 \x01(\x0b\x32\x1a.quiesce.v1.ResolvedTarget\"*\n\tDrillPart\x12\x0c\n\x04step\x18\x01 \x01(\t\x12\x0f\n\x07took_ms\x18\x02 \x01(\x04\"\x8a\x01\n\x0fRunDrillRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x0e\n\x06policy\x18\x03 \x01(\t\x12*\n\nassertions\x18\xb4\x01 \x03(\x0b\x32\x15.quiesce.v1.Assertion\x12\x12\n\nrequest_id\x18\x04 \x01(\t\",\n\tAssertion\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\r\n\x05query\x18\x02 \x01(\tB0\n\nquiesce.v1B\nDrillProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,8 +37,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_DRILLREPORT']._serialized_end=370
   _globals['_DRILLPART']._serialized_start=372
   _globals['_DRILLPART']._serialized_end=414
-  _globals['_RUNDRILLREQUEST']._serialized_start=416
-  _globals['_RUNDRILLREQUEST']._serialized_end=534
-  _globals['_ASSERTION']._serialized_start=536
-  _globals['_ASSERTION']._serialized_end=580
+  _globals['_RUNDRILLREQUEST']._serialized_start=417
+  _globals['_RUNDRILLREQUEST']._serialized_end=555
+  _globals['_ASSERTION']._serialized_start=557
+  _globals['_ASSERTION']._serialized_end=601
 # @@protoc_insertion_point(module_scope)

@@ -111,6 +111,7 @@ class RunDrillRequest(_message.Message):
     SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     POLICY_FIELD_NUMBER: _builtins.int
     ASSERTIONS_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     """A name from the coordinator's configuration. Empty: the default repository."""
     snapshot_id: _builtins.str
@@ -119,6 +120,8 @@ class RunDrillRequest(_message.Message):
     """Test the newest snapshot of this policy. Leave `repository` and `snapshot_id` empty. The result counts for the
     policy.
     """
+    request_id: _builtins.str
+    """Only without `policy`. As in `CreateBackupRequest`."""
     @_builtins.property
     def assertions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Assertion]:
         """Only without `policy`, which has its own. Each one needs RIGHT_READ in its database."""
@@ -130,10 +133,11 @@ class RunDrillRequest(_message.Message):
         snapshot_id: _builtins.str = ...,
         policy: _builtins.str = ...,
         assertions: _abc.Iterable[Global___Assertion] | None = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assertions", b"assertions", "policy", b"policy", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assertions", b"assertions", "policy", b"policy", "repository", b"repository", "request_id", b"request_id", "snapshot_id", b"snapshot_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

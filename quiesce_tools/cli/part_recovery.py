@@ -154,15 +154,15 @@ def format_source(request: RecoverRequest) -> str:
     )
 
 
-def describe_part(recovery: Recovery, *, lists_skipped: bool = False) -> str:
+def describe_part(job: Job, *, lists_skipped: bool = False) -> str:
     """Return what the recovery of a part would do, or has done. The first line has all that a user must know."""
-    request, part = recovery.request, recovery.report.part
-    lines = _describe_undo(recovery) if request.HasField("undo") else _describe_selection(recovery)
-    if recovery.report.records and not request.dry_run:
+    request, part = job.recovery.request, job.recovery.report.part
+    lines = _describe_undo(job) if request.HasField("undo") else _describe_selection(job)
+    if job.recovery.report.records and not request.dry_run:
         lines.insert(1, "It took one atomic write." if part.atomic else "It was written in steps, not atomically.")
-    elif recovery.report.records and not part.atomic:
+    elif job.recovery.report.records and not part.atomic:
         lines[0] += f" {NOT_ATOMIC}"
-    if recovery.attempts > 1:
+    if job.attempts > 1:
         lines.append("The job was interrupted. These numbers are those of its last attempt.")
     if part.skipped:
         lines.append(f"Skipped because of conflicts: {format_amount(part.skipped, 'records')}.")
@@ -170,14 +170,14 @@ def describe_part(recovery: Recovery, *, lists_skipped: bool = False) -> str:
         lines += map(format_planned_record, part.skipped_records)
         if unlisted_count := part.skipped + part.omitted - len(part.skipped_records):
             lines.append(f"And {unlisted_count:,} more. The same command with `--dry-run` lists all.")
-    if request.HasField("undo") and (statement_id := recovery.report.statement_id):
+    if request.HasField("undo") and (statement_id := job.recovery.report.statement_id):
         lines.append(f"To undo this: quiesce undo {format_statement_id(statement_id)}")
     return "\n".join(lines)
 
 
-def _describe_selection(recovery: Recovery) -> list[str]:
-    request, part = recovery.request, recovery.report.part
-    source = f"`{recovery.report.database}` {format_source(request)}"
+def _describe_selection(job: Job) -> list[str]:
+    request, part = job.recovery.request, job.recovery.report.part
+    source = f"`{job.recovery.report.database}` {format_source(request)}"
     if not part.selected and not changes_anything(part):
         return [f"Nothing to recover in {source}: no record matches the selection."]
     if not changes_anything(part):
@@ -189,7 +189,7 @@ def _describe_selection(recovery: Recovery) -> list[str]:
         changes = [f"{count:,} {action}" for count, action in counts if count]
         first_line = (
             f"{'This recovers' if request.dry_run else 'Recovered'} "
-            f"{format_amount(recovery.report.records, 'records')} of {source}"
+            f"{format_amount(job.recovery.report.records, 'records')} of {source}"
             + (f": {', '.join(changes)}." if changes else ".")
         )
     return [first_line, *_list_remarks(part)]
@@ -217,15 +217,15 @@ def _list_remarks(part: PartReport) -> list[str]:
     return remarks
 
 
-def _describe_undo(recovery: Recovery) -> list[str]:
-    request, part, undo = recovery.request, recovery.report.part, recovery.request.undo.resolved
+def _describe_undo(job: Job) -> list[str]:
+    request, part, undo = job.recovery.request, job.recovery.report.part, job.recovery.request.undo.resolved
     total, is_single = undo.total, len(undo.ids) == 1
     subject = f"statement {format_statement_id(total.id)}" if is_single else f"{len(undo.ids):,} statements"
     subject += f" in `{total.database}`"
     counts = {"reverted": part.reverted, "put back": part.put_back, "deleted": part.deleted, "relinked": part.relinked}
     changes = ", ".join(f"{count:,} {action}" for action, count in counts.items() if count)
-    changes = format_amount(recovery.report.records, "records") + (f" ({changes})" if changes else "")
-    if not (recovery.report.records or recovery.report.statement_id):
+    changes = format_amount(job.recovery.report.records, "records") + (f" ({changes})" if changes else "")
+    if not (job.recovery.report.records or job.recovery.report.statement_id):
         lines = [f"Nothing {'can be undone' if part.skipped else 'to undo'} of {subject}."]
     elif request.dry_run:
         first, last = format_time(total.first_ms), format_time(total.last_ms)

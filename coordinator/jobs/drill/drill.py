@@ -46,9 +46,6 @@ from quiesce_core.snapshot.manifest import Manifest, decode_manifest
 
 log = structlog.get_logger("drill")
 Result = TypeVar("Result")
-# After this process was suspended, a result and the end of its time limit may arrive together. The result takes
-# precedence.
-_GRACE_S = 0.1
 
 
 class DrillStep(StrEnum):
@@ -74,7 +71,6 @@ class DrillStep(StrEnum):
     REPLAY = "replay"
     # Remove the node and its files.
     CLEAN = "clean"
-    DONE = "done"
 
 
 ARCHIVE_STEPS = (DrillStep.PROVE, DrillStep.REPLAY)
@@ -82,82 +78,10 @@ ARCHIVE_STEPS = (DrillStep.PROVE, DrillStep.REPLAY)
 _UNINTERRUPTIBLE_STEPS = (DrillStep.RECORD, DrillStep.CLEAN)
 
 
-class DrillOutcome(StrEnum):
-    """The result of a drill."""
-
-    RUNNING = "running"
-    VERIFIED = "verified"
-    FAILED = "failed"
-    # The drill gives no verdict on the snapshot.
-    INTERRUPTED = "interrupted"
 
 
-_PROTO_OUTCOMES = {
-    DrillOutcome.RUNNING: drill_pb2.DRILL_OUTCOME_RUNNING,
-    DrillOutcome.VERIFIED: drill_pb2.DRILL_OUTCOME_VERIFIED,
-    DrillOutcome.FAILED: drill_pb2.DRILL_OUTCOME_FAILED,
-    DrillOutcome.INTERRUPTED: drill_pb2.DRILL_OUTCOME_INTERRUPTED,
-}
 
 
-class Drill(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of a drill, as it is stored in the cluster. Times are Unix milliseconds."""
-
-    id: str
-    repository: str
-    snapshot_id: str
-    # The policy that the drill belongs to. Empty: a manual drill.
-    policy: str = ""
-    started_ms: int
-    ended_ms: int = 0
-    # RUNNING until the temporary cluster is removed.
-    outcome: DrillOutcome = DrillOutcome.RUNNING
-    step: DrillStep = DrillStep.CHOOSE
-    # Duration of each finished step in milliseconds.
-    parts: tuple[tuple[str, int], ...] = ()
-    content_id: str = ""
-    records: int = 0
-    bytes_raw: int = 0
-    index_entries: int = 0
-    links: int = 0
-    dangling_links: int = 0
-    # The snapshot whose changes have given this one. Empty: there was nothing to prove.
-    proven_from: str = ""
-    # The encoded `ResolvedTarget` of the archive's end, after it was restored.
-    restored_end: bytes = b""
-    failure: JobFailure | None = None
-    # The coordinator that runs the drill, and the time of its last update.
-    owner: str = ""
-    seen_ms: int = 0
-
-    @property
-    def running(self) -> bool:
-        """Whether the drill has not ended."""
-        return self.outcome is DrillOutcome.RUNNING
-
-    def get_error(self) -> QuiesceError | None:
-        """Return why the drill has not verified the snapshot."""
-        return self.failure.to_error() if self.failure is not None else None
-
-    def build_step_error(self, detail: str) -> DrillFailed:
-        """Return an error for the current step."""
-        return DrillFailed(
-            drill_id=self.id,
-            snapshot_id=self.snapshot_id,
-            repository=self.repository,
-            step=self.step.value,
-            detail=detail.rstrip("."),
-        )
-
-    def with_outcome(self, outcome: DrillOutcome, error: QuiesceError | None, now_ms: int) -> Drill:
-        """Return the drill after its end."""
-        return msgspec.structs.replace(
-            self,
-            outcome=outcome,
-            step=DrillStep.DONE,
-            failure=JobFailure.from_error(error) if error is not None else None,
-            ended_ms=max(now_ms, self.started_ms),
-        )
 
 
 class DrillTimeouts(msgspec.Struct, frozen=True):
@@ -179,68 +103,41 @@ class DrillTimeouts(msgspec.Struct, frozen=True):
         return int(getattr(self, f"{step}_ms", self.stall_ms))
 
 
-class DrillStopped(Exception):
-    """The remaining steps must not run. `error` is the reason for users."""
+
+
+
+
+class SnapshotRejected(Exception):
+    """The snapshot is damaged, or the restored data differ from it. `error` is the reason for users."""
 
     def __init__(self, error: QuiesceError) -> None:
         super().__init__(str(error))
         self.error = error
 
 
-class DrillInterrupted(DrillStopped):
-    """The drill ends without a verdict on the snapshot."""
-
-
-class SnapshotRejected(DrillStopped):
-    """The snapshot is damaged, or the restored data differ from it."""
+def build_step_error(job: Job, detail: str) -> DrillFailed:
+    """Return an error for the current step of a drill."""
+    return DrillFailed(drill_id=job.id, snapshot_id=job.snapshot_id, repository=job.repository, step=job.step, detail=detail.rstrip("."))
 
 
 class RunningDrill:
-    """A drill that this coordinator runs.
+    """One attempt of a drill."""
 
-    Args:
-        drill: its first state.
-        timeouts: the time limits of the steps.
-        repositories: the repositories.
-        cluster: the temporary cluster.
-        clock: returns the time.
-        recorder: writes the state to the cluster.
-        assertions: what must be true in the restored data.
-    """
-
-    def __init__(
-        self,
-        drill: Drill,
-        timeouts: DrillTimeouts,
-        *,
-        repositories: Repositories,
-        cluster: TemporaryCluster,
-        clock: Callable[[], ClockReading],
-        recorder: RunRecorder[Drill],
-        assertions: Sequence[DrillAssertion] = (),
-    ) -> None:
-        self.drill = drill
-        self.recorder = recorder
-        self.feed: ProgressFeed[DrillProgress] = ProgressFeed()
-        self.task: asyncio.Task[None] | None = None
-        self._assertions = assertions
+    def __init__(self, runner: JobRunner, timeouts: DrillTimeouts, repository: RepositoryHandle, cluster: TemporaryCluster) -> None:
+        self._runner, self._job, self._report = runner, runner.job, runner.job.drill
+        self._assertions = assertions_from_messages(self._report.assertions)
         self._timeouts = timeouts
-        self._repositories = repositories
+        self._repository = repository
         self._cluster = cluster
-        self._clock = clock
-        self._interruption: asyncio.Future[QuiesceError] = asyncio.get_running_loop().create_future()
-        # Monotonic milliseconds. Each sign of progress moves the deadline.
-        self._deadline_ms = 0
-        self._abandoned_tasks: set[asyncio.Task[Any]] = set()
+        self._started_ms = clock_ms()
 
-    def interrupt(self, error: QuiesceError) -> None:
-        """End the drill soon, without a verdict on the snapshot. This has no effect if the result is decided."""
-        if not self._interruption.done():
-            self._interruption.set_result(error)
 
-    async def run(self) -> None:
-        """Perform all steps. The temporary cluster is removed even if this call is cancelled."""
-        outcome, error = DrillOutcome.VERIFIED, None
+    async def run(self) -> Job:
+        """Perform all steps, and return the result. The temporary cluster is removed even if this call is cancelled.
+
+        Raises:
+            QuiesceError: a step has failed. The machine may be at fault, not the snapshot.
+        """
         try:
             has_archive = await self._restore_and_check()
             # A verification counts only if it is recorded beside the snapshot.
@@ -248,35 +145,28 @@ class RunningDrill:
             if has_archive:
                 await self._test_archive()
         except SnapshotRejected as rejected:
-            outcome, error = DrillOutcome.FAILED, rejected.error
             with contextlib.suppress(QuiesceError):
-                await self._store_result_in_repository(error)
-        except DrillInterrupted as interrupted:
-            outcome, error = DrillOutcome.INTERRUPTED, interrupted.error
-        except QuiesceError as failure:
-            # The machine may be at fault, not the snapshot.
-            outcome, error = DrillOutcome.FAILED, failure
-        except Exception as bug:  # an unexpected error must not leave the drill running for ever
-            log.exception("restore drill failed unexpectedly", id=self.drill.id)
-            outcome, error = DrillOutcome.FAILED, QuiesceError(detail=f"{type(bug).__name__}: {bug}")
+                await self._store_result_in_repository(rejected.error)
+            return build_failure(rejected.error)
+        except JobCancelled as reason:
+            return build_failure(build_step_error(self._job, str(reason)), cancelled=True)
         finally:
             await self._remove_temporary_cluster()
-        self.drill = self.drill.with_outcome(outcome, error, self._clock().unix_ms)
-        log.info("restore drill ended", id=self.drill.id, outcome=outcome, error=error and str(error))
+        return Job(state=JOB_STATE_SUCCEEDED)
 
     async def _restore_and_check(self) -> bool:
         """Perform the steps that test the snapshot. Return whether its repository has an archive of its cluster.
 
         Raises:
             SnapshotRejected: the snapshot is at fault.
-            DrillInterrupted: the drill was interrupted.
+            JobCancelled: the drill ends without a verdict on the snapshot.
             QuiesceError: a step failed for another reason.
         """
-        cluster, repository = self._cluster, self.drill.repository
+        cluster = self._cluster
         manifest, has_archive = await self._run_step(DrillStep.CHOOSE, self._choose())
-        self._update_drill(content_id=manifest.content_id, bytes_raw=manifest.totals.bytes_raw)
-        protection = self._repositories.get(repository).expected_protection.to_message()
-        address = self._repositories.get(repository).address_with_profile
+        self._report.content_id, self._report.bytes_raw = manifest.content_id, manifest.totals.bytes_raw
+        protection = self._repository.expected_protection.to_message()
+        address = self._repository.address_with_profile
         await self._run_step(DrillStep.START, cluster.start(manifest))
         try:
             restored = await self._run_step(
@@ -287,7 +177,7 @@ class RunningDrill:
             )
         except (DamagedObject, DatabaseNotRestored, IndexNotRestored) as error:
             raise SnapshotRejected(error) from error
-        self._update_drill(records=restored.records, index_entries=restored.index_entries)
+        self._report.records, self._report.index_entries = restored.records, restored.index_entries
         expected_counts = {database.name: database.records for database in manifest.databases}
         self._reject_on_difference(
             find_count_mismatch(expected_counts, await self._run_step(DrillStep.COUNT, cluster.count()))
@@ -295,7 +185,7 @@ class RunningDrill:
         assertion_error = await self._check_assertions()
         await self._run_step(DrillStep.STOP, cluster.stop())
         check_result = await self._run_step(DrillStep.CHECK, cluster.check(self._report_progress))
-        self._update_drill(links=check_result.links, dangling_links=check_result.dangling_links)
+        self._report.links, self._report.dangling_links = check_result.links, check_result.dangling_links
         self._reject_on_difference(find_check_mismatch(manifest.content_id, expected_counts, check_result))
         if assertion_error is not None:
             # The snapshot is a true copy of wrong data. So this drill does not verify it, and does not reject it.
@@ -303,27 +193,26 @@ class RunningDrill:
         return has_archive
 
     async def _choose(self) -> tuple[Manifest, bool]:
-        manifest = await self._repositories.get(self.drill.repository).find_manifest(self.drill.snapshot_id)
-        return manifest, manifest.complete and await self._repositories.get(self.drill.repository).has_archive(
+        manifest = await self._repository.find_manifest(self._job.snapshot_id)
+        return manifest, manifest.complete and await self._repository.has_archive(
             manifest.timeline_id
         )
 
     async def _test_archive(self) -> None:
         """Perform the ARCHIVE_STEPS."""
-        repository = self.drill.repository
         task = ProofTask(
-            self._repositories.get(repository).address_with_profile,
-            self._repositories.get(repository).expected_protection,
-            self.drill.snapshot_id,
+            self._repository.address_with_profile,
+            self._repository.expected_protection,
+            self._job.snapshot_id,
         )
         result = await self._run_step(DrillStep.PROVE, self._cluster.prove_archive(task, self._report_progress))
-        self._update_drill(proven_from=result.base_id)
+        self._report.proven_from_snapshot_id = result.base_id
         await self._run_step(DrillStep.REPLAY, self._restore_end(task, ResolvedTarget.FromString(result.end)))
-        self._update_drill(restored_end=result.end)
+        self._report.restored_end.MergeFromString(result.end)
 
     async def _restore_end(self, source: ProofTask, end: ResolvedTarget) -> None:
         """Restore the end of the archive in place of the snapshot. The node compares it with the checksums there."""
-        base = await self._repositories.get(self.drill.repository).find_manifest(end.snapshot_id)
+        base = await self._repository.find_manifest(end.snapshot_id)
         if (
             base.snapshot_id == source.snapshot_id
             and end.position == ChangePosition(base.log_position.index).to_message()
@@ -341,7 +230,7 @@ class RunningDrill:
         expected = decode_manifest(restored.point_manifest) if restored.point_manifest else base
         expected_counts = {database.name: database.records for database in expected.databases}
         if difference := find_count_mismatch(expected_counts, await self._cluster.count()):
-            raise self.drill.build_step_error(f"at the end of the archive, {difference}")
+            raise build_step_error(self._job, f"at the end of the archive, {difference}")
 
     async def _check_assertions(self) -> DrillFailed | None:
         """Return the error if an assertion fails. The drill continues, because the snapshot may be damaged, too."""
@@ -357,100 +246,45 @@ class RunningDrill:
             if problem
         ]
         more = f". {len(failures)} of {len(problems)} assertions have failed" if len(failures) > 1 else ""
-        return self.drill.build_step_error(failures[0] + more) if failures else None
+        return build_step_error(self._job, failures[0] + more) if failures else None
 
     def _reject_on_difference(self, difference: str) -> None:
         if difference:
-            raise SnapshotRejected(self.drill.build_step_error(difference))
+            raise SnapshotRejected(build_step_error(self._job, difference))
 
     async def _store_result_in_repository(self, error: QuiesceError | None) -> None:
-        record = build_drill_record(self.drill, error, self._clock().unix_ms)
-        await self._run_step(DrillStep.RECORD, self._repositories.get(self.drill.repository).put_drill_record(record))
+        record = build_drill_record(self._job, error, self._started_ms)
+        await self._run_step(DrillStep.RECORD, self._repository.put_drill_record(record))
 
     async def _remove_temporary_cluster(self) -> None:
         try:
             await self._run_step(DrillStep.CLEAN, self._cluster.clean())
         except QuiesceError as error:
             # Leftover files are removed before the next drill, and when a coordinator starts.
-            log.warning("files of a restore drill were not removed", id=self.drill.id, error=error.message())
+            log.warning("files of a restore drill were not removed", id=self._job.id, error=error.message())
         except asyncio.CancelledError:
             await self._cluster.clean()
             raise
 
     async def _run_step(self, step: DrillStep, work: Coroutine[Any, Any, Result]) -> Result:
-        """Perform one step, and return its result. A step that does not end in time is cancelled, but not awaited.
-
-        Raises:
-            DeadlineExceeded: the step made no progress for too long.
-            DrillInterrupted: the drill was interrupted.
-            QuiesceError: the step failed.
-        """
-        started_ms = self._clock().mono_ms
-        self._deadline_ms = started_ms + self._timeouts.get_step_timeout_ms(step)
-        self._update_drill(step=step)
-        log.info("restore drill", id=self.drill.id, step=step, snapshot=self.drill.snapshot_id)
-        self.save_state()
-        self.publish_progress()
-        hit_failpoint(f"drill.{step}.before")
-        task = asyncio.create_task(work)
+        """Perform one step, and record its duration. Raises JobCancelled or a QuiesceError."""
+        started_s, timeout_s = time.monotonic(), self._timeouts.get_step_timeout_ms(step) / 1000
+        log.info("restore drill", id=self._job.id, step=step, snapshot=self._job.snapshot_id)
         try:
-            await self._wait_for_step(task, started_ms)
-            result = task.result()
-        except (QuiesceError, DrillStopped):
-            raise
+            return await self._runner.run_step(step, work, timeout_s, cancellable=step not in _UNINTERRUPTIBLE_STEPS)
         except ChildFailed as error:
-            raise self.drill.build_step_error(str(error)) from error
-        except Exception as error:
-            log.exception("step of a restore drill failed", step=step)
-            raise QuiesceError(detail=f"{type(error).__name__}: {error}") from error
+            raise build_step_error(self._job, str(error)) from error
         finally:
-            if not task.done():
-                task.cancel()
-                self._abandoned_tasks.add(task)
-                task.add_done_callback(self._reap_abandoned_task)
-            self._update_drill(parts=(*self.drill.parts, (step.value, self._clock().mono_ms - started_ms)))
-        hit_failpoint(f"drill.{step}.after")
-        return result
+            self._report.parts.add(step=step, took_ms=int((time.monotonic() - started_s) * 1000))
 
-    async def _wait_for_step(self, task: asyncio.Task[Any], started_ms: int) -> None:
-        """Wait for the end of a step. Raise DeadlineExceeded or Interrupted if that must not be awaited."""
-        interruptions = set() if self.drill.step in _UNINTERRUPTIBLE_STEPS else {self._interruption}
-        while not task.done():
-            late_ms = self._clock().mono_ms - self._deadline_ms
-            await asyncio.wait(
-                {task, *interruptions}, timeout=max(-late_ms / 1000, 0), return_when=asyncio.FIRST_COMPLETED
-            )
-            if task.done():
-                return
-            if interruptions and self._interruption.done():
-                raise DrillInterrupted(self._interruption.result())
-            if self._clock().mono_ms >= self._deadline_ms:
-                await asyncio.wait({task}, timeout=_GRACE_S)
-                if not task.done() and self._clock().mono_ms >= self._deadline_ms:
-                    seconds = f"{(self._clock().mono_ms - started_ms) / 1000:g}"
-                    raise DeadlineExceeded(operation=f"The step {self.drill.step} of the drill", seconds=seconds)
 
-    def _reap_abandoned_task(self, task: asyncio.Task[Any]) -> None:
-        self._abandoned_tasks.discard(task)
-        if not task.cancelled():
-            # Otherwise asyncio reports an error that no code has read.
-            task.exception()
 
     def _report_progress(self, done: int = 0, total: int = 0, restore: RestoreProgress | None = None) -> None:
-        self._deadline_ms = self._clock().mono_ms + self._timeouts.get_step_timeout_ms(self.drill.step)
-        self.publish_progress(done, total, restore)
+        self._runner.report_progress()
+        self._runner.publish_progress(done=done, total=total, restore=restore)
 
-    def _update_drill(self, **changes: Any) -> None:
-        self.drill = msgspec.structs.replace(self.drill, **changes)
 
-    def save_state(self) -> None:
-        """Write the current state to the cluster."""
-        self._update_drill(seen_ms=self._clock().unix_ms)
-        self.recorder.record_state(self.drill)
 
-    def publish_progress(self, done: int = 0, total: int = 0, restore: RestoreProgress | None = None) -> None:
-        """Send the current state, and the progress of the step, to all watchers."""
-        self.feed.publish(DrillProgress(drill=drill_to_message(self.drill), done=done, total=total, restore=restore))
 
 
 def find_count_mismatch(expected: Mapping[str, int], actual: Mapping[str, int]) -> str:
@@ -479,16 +313,17 @@ def find_check_mismatch(content_id: str, expected_counts: Mapping[str, int], che
     return find_count_mismatch(expected_counts, check_result.records)
 
 
-def build_drill_record(drill: Drill, error: QuiesceError | None, now_ms: int) -> DrillRecord:
+def build_drill_record(job: Job, error: QuiesceError | None, started_ms: int) -> DrillRecord:
     """Return the record that is stored beside the snapshot."""
+    drill = job.drill
     return DrillRecord(
-        drill_id=drill.id,
-        snapshot_id=drill.snapshot_id,
+        drill_id=job.id,
+        snapshot_id=job.snapshot_id,
         content_id=drill.content_id,
         verified=error is None,
-        started_ms=drill.started_ms,
-        ended_ms=max(now_ms, drill.started_ms),
-        parts=dict(drill.parts),
+        started_ms=started_ms,
+        ended_ms=max(clock_ms(), started_ms),
+        parts={part.step: part.took_ms for part in drill.parts},
         records=drill.records,
         bytes_raw=drill.bytes_raw,
         index_entries=drill.index_entries,
@@ -499,26 +334,3 @@ def build_drill_record(drill: Drill, error: QuiesceError | None, now_ms: int) ->
     )
 
 
-def drill_to_message(drill: Drill) -> DrillReport:
-    """Return the protocol message for a drill."""
-    failure = drill.failure
-    return DrillReport(
-        id=drill.id,
-        outcome=_PROTO_OUTCOMES[drill.outcome],
-        step=drill.step.value,
-        repository=drill.repository,
-        snapshot_id=drill.snapshot_id,
-        policy=drill.policy,
-        started_ms=drill.started_ms,
-        ended_ms=drill.ended_ms,
-        parts=[DrillPart(step=step, took_ms=took_ms) for step, took_ms in drill.parts],
-        records=drill.records,
-        bytes_raw=drill.bytes_raw,
-        index_entries=drill.index_entries,
-        links=drill.links,
-        dangling_links=drill.dangling_links,
-        proven_from_snapshot_id=drill.proven_from,
-        restored_end=ResolvedTarget.FromString(drill.restored_end) if drill.restored_end else None,
-        error_reason=failure.reason if failure else "",
-        error_message=failure.message if failure else "",
-    )

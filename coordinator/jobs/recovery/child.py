@@ -58,9 +58,9 @@ class _SupervisedAttempt(RecoveryAttempt):
     """Reports to the coordinator, and asks the job's document whether it still is the current attempt."""
 
     def __init__(
-        self, recovery: Recovery, task: RecoveryTask, client: AsyncClient, parent: Parent[RecoveryEvent]
+        self, job: Job, task: RecoveryTask, client: AsyncClient, parent: Parent[RecoveryEvent]
     ) -> None:
-        super().__init__(recovery.id, recovery.attempts, recovery.version_floor, recovery.start_index)
+        super().__init__(job.id, job.attempts, job.recovery.version_floor, job.recovery.start_index)
         self._document = task.document
         self._client = client
         self._parent = parent
@@ -70,13 +70,13 @@ class _SupervisedAttempt(RecoveryAttempt):
         if self._parent.is_progress_due() or step != self._reported_step:
             self._reported_step = step
             progress = RecoveryProgress(step=step, done=done, total=total)
-            self._parent.report(RecoveryEvent(recovery=Recovery(progress=progress)))
+            self._parent.report(JobProgress(job=Job(recovery=Recovery(progress=progress))))
 
     def report_changes(self, changes: PartChanges) -> None:
         self._parent.report(RecoveryEvent(changes=changes))
 
     async def save_start(self, version_floor: int, start_index: int) -> None:
-        self._parent.report(RecoveryEvent(recovery=Recovery(version_floor=version_floor, start_index=start_index)))
+        self._parent.report(JobProgress(job=Job(recovery=Recovery(version_floor=version_floor, start_index=start_index))))
         # Only the coordinator writes the document. Its stall timeout, or a takeover, ends this wait.
         while (await self._read_own_job()).version_floor != version_floor:  # noqa: ASYNC110 — it asks the nodes
             await asyncio.sleep(_POLL_S)
@@ -84,19 +84,19 @@ class _SupervisedAttempt(RecoveryAttempt):
 
     async def check_ownership(self) -> None:
         await self._read_own_job()
-        self._parent.report(RecoveryEvent(recovery=Recovery(writing=True)))
+        self._parent.report(JobProgress(job=Job(recovery=Recovery(writing=True))))
 
     async def _read_own_job(self) -> Recovery:
         if self._document is None:
             raise AssertionError("a dry run must change nothing")
         rid = RID(*self._document)
         record = (await self._client.get(SYSTEM, [rid])).get(rid)
-        job = None if record is None else RECOVERY_JOBS.decode(record.document())
-        if job is None or not job.running or job.message.attempts != self.number:
+        job = None if record is None else decode_job(record.document())
+        if job is None or not is_running(job) or job.attempts != self.number:
             raise JobTakenOver(job_id=self.job_id)
-        if job.message.cancelling:
+        if job.cancelling:
             raise RecoveryCancelled(job_id=self.job_id)
-        return job.message
+        return job.recovery
 
 
 def _open_point(source: RecoverySource, request: RecoverRequest, attempt: RecoveryAttempt) -> RecoveryPoint:
@@ -129,12 +129,12 @@ def _validate_documents(point: RecoveryPoint, name: str, attempt: RecoveryAttemp
             raise point.repository.build_damage_error(f"{rid} of database {name}", error.fields["detail"]) from None
 
 
-async def _run_engine(task: RecoveryTask, recovery: Recovery, parent: Parent[RecoveryEvent]) -> RecoveryReport:
-    request = recovery.request
+async def _run_engine(task: RecoveryTask, job: Job, parent: Parent[RecoveryEvent]) -> RecoveryReport:
+    request = job.recovery.request
     async with AsyncClient(
         task.cluster, name="recovery", timeout_s=_CALL_TIMEOUT_S, **get_daemon_credentials()
     ) as client:
-        attempt = _SupervisedAttempt(recovery, task, client, parent)
+        attempt = _SupervisedAttempt(job, task, client, parent)
         attempt.report_progress("open")
         point = await asyncio.to_thread(_open_point, task.source, request, attempt)
         # The coordinator does not know the snapshot in a file.
@@ -147,15 +147,14 @@ async def _run_engine(task: RecoveryTask, recovery: Recovery, parent: Parent[Rec
 
 async def run_recovery(task: RecoveryTask, parent: Parent[RecoveryEvent]) -> None:
     """The function of the child."""
-    recovery = Recovery.FromString(task.recovery)
+    job = Job.FromString(task.job)
     try:
-        result = Recovery(state=RECOVERY_STATE_SUCCEEDED, report=await _run_engine(task, recovery, parent))
+        result = Job(state=JOB_STATE_SUCCEEDED, recovery=Recovery(report=await _run_engine(task, job, parent)))
     except MemoryError:
         error = RecoveryTooLarge(limit=f"{format_size(RECOVERY_MEMORY_BYTES)} of memory")
-        result = Recovery(state=RECOVERY_STATE_FAILED, error=error_to_message(error))
+        result = build_failure(error)
     except QuiesceError as error:
         # Any error of a condition may quote the condition, or a value that it has met.
-        message = error_to_message(error, shows_records=bool(recovery.request.selection.where))
-        result = Recovery(state=RECOVERY_STATE_FAILED, error=message)
-    result.request.snapshot_id = recovery.request.snapshot_id
-    parent.report(RecoveryEvent(recovery=result))
+        result = build_failure(error, shows_records=bool(job.recovery.request.selection.where))
+    result.recovery.request.snapshot_id = job.recovery.request.snapshot_id
+    parent.report(RecoveryEvent(job=result))

@@ -45,7 +45,6 @@ class RecoveryProcesses:
         repositories: the repositories.
         lineage_checker: knows which snapshots are no earlier states of the cluster.
         statements: finds the statement of an undo.
-        locate: returns the address of the repository that a request names.
         directory: gets a directory for each process, and the uploaded files.
         max_bytes: the maximum size of all uploaded files.
         stall_s: the maximum time without progress.
@@ -58,7 +57,6 @@ class RecoveryProcesses:
         repositories: Repositories,
         lineage_checker: LineageChecker,
         statements: StatementSearch,
-        locate: Callable[[str], str],
         directory: Path,
         admission: AdmissionController,
         max_bytes: int,
@@ -68,7 +66,6 @@ class RecoveryProcesses:
         self._repositories = repositories
         self._lineage_checker = lineage_checker
         self._statements = statements
-        self._locate = locate
         self._scratch = ScratchDirectory(directory / "processes")
         self.uploads = SnapshotUploads(
             Spool(directory / "uploads", admission, "upload", max_bytes=max_bytes, max_directories=_MAX_UPLOADS)
@@ -90,13 +87,13 @@ class RecoveryProcesses:
             # Only the child process reads a file, because it may be hostile.
             self.uploads.find_source(request.upload_id, user)
             return
-        location, snapshot_id = self._locate(request.repository), request.snapshot_id or LATEST
+        repository, snapshot_id = self._repositories.get(request.repository), request.snapshot_id or LATEST
         if request.HasField("undo"):
-            await self._statements.resolve_undo(self._repositories.get(location), request)
+            await self._statements.resolve_undo(repository, request)
             return
         if request.HasField("at"):
             point = await self._statements.resolve_target(
-                self._repositories.get(location),
+                repository,
                 request.at,
                 snapshot_id=snapshot_id,
                 source_cluster=request.source_cluster,
@@ -104,13 +101,13 @@ class RecoveryProcesses:
                 database=request.database,
             )
             request.point.CopyFrom(point)
-            manifest = await self._repositories.get(location).find_manifest(point.snapshot_id)
+            manifest = await repository.find_manifest(point.snapshot_id)
         elif snapshot_id == LATEST and not request.source_cluster:
-            manifest = await self._repositories.get(location).find_manifest(LATEST, lineage=lineage)
+            manifest = await repository.find_manifest(LATEST, lineage=lineage)
             if manifest.cluster_id != lineage.cluster_id and not request.HasField("selection"):
-                manifest = await self._choose_latest_of_ancestor(location, lineage, manifest)
+                manifest = await self._choose_latest_of_ancestor(repository, lineage, manifest)
         else:
-            manifest = await self._repositories.get(location).find_manifest(snapshot_id, request.source_cluster)
+            manifest = await repository.find_manifest(snapshot_id, request.source_cluster)
         if request.HasField("selection") and await self._lineage_checker.is_abandoned(
             manifest, with_changes=request.HasField("at")
         ):
@@ -118,26 +115,26 @@ class RecoveryProcesses:
             raise PartOfOtherDatabase(database=request.database, detail=detail)
         request.snapshot_id = manifest.snapshot_id
 
-    async def _choose_latest_of_ancestor(self, location: str, lineage: Lineage, restored: Manifest) -> Manifest:
+    async def _choose_latest_of_ancestor(self, repository: RepositoryHandle, lineage: Lineage, restored: Manifest) -> Manifest:
         """Return what `latest` means if this cluster comes from `restored`, and its source may have continued since."""
         source_name = restored.cluster_name
-        newest = await self._repositories.get(location).find_manifest(LATEST, source_name)
+        newest = await repository.find_manifest(LATEST, source_name)
         # A copy, such as staging, wants the newest data. But a cluster may have been restored to get rid of them.
         if newest.snapshot_id != restored.snapshot_id and source_name == lineage.name:
             choices = (
                 f"snapshot {restored.snapshot_id} (the last before the restore of this cluster), "
                 f"or snapshot {newest.snapshot_id} (the newest of the old cluster)"
             )
-            raise SeveralClusters(repository=location, clusters=choices)
+            raise SeveralClusters(repository=repository.location, clusters=choices)
         return newest
 
     async def run(
-        self, recovery: Recovery, document: RID | None, stop: asyncio.Event
+        self, job: Job, document: RID | None, stop: asyncio.Future[str]
     ) -> AsyncGenerator[RecoveryEvent, None]:
         """Run a process, and yield its events. The last one has a final state. The process is dead afterwards.
 
         Args:
-            recovery: the state of the job or the dry run.
+            job: the state of the job or the dry run.
             document: the record of the job. None: a dry run.
             stop: kills the process. The events that it has written until then still arrive.
 
@@ -146,17 +143,17 @@ class RecoveryProcesses:
             RecoveryTooLarge: it has run for too long.
             QuiesceError: the snapshot cannot be pinned, or the directory cannot be created.
         """
-        async with self._hold_source(recovery) as source, contextlib.AsyncExitStack() as resources:
-            task = RecoveryTask(self._cluster, source, recovery.SerializeToString(), document)
+        async with self._hold_source(job) as source, contextlib.AsyncExitStack() as resources:
+            task = RecoveryTask(self._cluster, source, job.SerializeToString(), document)
             directory, deadline_s = resources.enter_context(self._scratch.allocate()), time.monotonic() + RECOVERY_S
             try:
                 child = await resources.enter_async_context(
-                    run_child(RECOVERY, task, silence_s=self.stall_s, directory=directory, user=recovery.user)
+                    run_child(RECOVERY, task, silence_s=self.stall_s, directory=directory, user=job.user)
                 )
                 resources.callback(asyncio.create_task(_kill_when_set(child, stop)).cancel)
                 async for event in child:
                     yield event
-                    if event.recovery.state != RECOVERY_STATE_UNSPECIFIED:
+                    if event.job.state != RECOVERY_STATE_UNSPECIFIED:
                         return
                     if time.monotonic() >= deadline_s:
                         raise RecoveryTooLarge(limit=format_duration(RECOVERY_S))
@@ -164,22 +161,22 @@ class RecoveryProcesses:
                 raise RecoveryInterrupted(detail=failure) from failure
 
     @contextlib.asynccontextmanager
-    async def _hold_source(self, recovery: Recovery) -> AsyncIterator[RecoverySource]:
+    async def _hold_source(self, job: Job) -> AsyncIterator[RecoverySource]:
         """Keep the snapshot from being deleted while the block runs."""
-        request = recovery.request
+        request = job.recovery.request
         if request.upload_id:
-            yield self.uploads.find_source(request.upload_id, recovery.user)
+            yield self.uploads.find_source(request.upload_id, job.user)
             return
-        location = self._locate(request.repository)
-        if request.HasField("undo") and recovery.attempts > 1:
+        repository = self._repositories.get(request.repository)
+        if request.HasField("undo") and job.attempts > 1:
             # Only the archive tells the writes of the earlier attempts from conflicts.
-            await self._statements.wait_after_takeover(self._repositories.get(location))
-        protection = Protection.from_message(await self._repositories.get(location).read_protection())
-        reason = f"recovery {recovery.id} reads it" if recovery.id else "the dry run of a recovery reads it"
-        async with self._repositories.get(location).pin_temporarily(request.snapshot_id, reason):
-            yield RecoverySource(self._repositories.get(location).address_with_profile, protection)
+            await self._statements.wait_after_takeover(repository)
+        protection = Protection.from_message(await repository.read_protection())
+        reason = f"recovery {job.id} reads it" if job.id else "the dry run of a recovery reads it"
+        async with repository.pin_temporarily(request.snapshot_id, reason):
+            yield RecoverySource(repository.address_with_profile, protection)
 
 
-async def _kill_when_set(child: Child[RecoveryEvent], stop: asyncio.Event) -> None:
-    await stop.wait()
+async def _kill_when_set(child: Child[RecoveryEvent], stop: asyncio.Future[str]) -> None:
+    await asyncio.wait([stop])
     child.send_signal(signal.SIGKILL)

@@ -54,13 +54,15 @@ class SnapshotUploads:
             raise UploadGone
         return upload.source
 
-    def take_for_job(self, upload_id: str) -> Callable[[], None]:
+    def hold_for_job(self, upload_id: str) -> Callable[[], None]:
         """Keep a file, if it exists, until the returned function is called."""
         upload = self._uploads.get(upload_id)
-        if upload is None:
-            return lambda: None
-        upload.taken_by_job.set()
-        return self._hold(upload)
+        return (lambda: None) if upload is None else self._hold(upload)
+
+    def end_call(self, upload_id: str) -> None:
+        """Let the call of an upload end. Only a recorded job does that, because a failed request may be repeated."""
+        if upload := self._uploads.get(upload_id):
+            upload.taken_by_job.set()
 
     def _hold(self, upload: SnapshotUpload) -> Callable[[], None]:
         upload.holder_count += 1

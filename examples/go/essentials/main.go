@@ -252,12 +252,13 @@ func main() {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	people := &cluster{nodes: strings.Split(os.Args[1], ",")}
-	if err := run(ctx, people, quiesce.NewBackupsClient(connect(os.Args[2]))); err != nil {
+	if err := run(ctx, people, connect(os.Args[2])); err != nil {
 		log.Fatal(err)
 	}
 }
 
-func run(ctx context.Context, people *cluster, coordinator quiesce.BackupsClient) error {
+func run(ctx context.Context, people *cluster, connection grpc.ClientConnInterface) error {
+	coordinator, jobs := quiesce.NewBackupsClient(connection), quiesce.NewJobsClient(connection)
 	if err := createPeople(ctx, people, "people"); err != nil {
 		return err
 	}
@@ -299,7 +300,7 @@ func run(ctx context.Context, people *cluster, coordinator quiesce.BackupsClient
 
 	_, err = backUp(ctx, coordinator, func(progress *quiesce.JobProgress) {
 		if progress.Job.State == quiesce.JobState_JOB_STATE_RUNNING {
-			coordinator.Cancel(ctx, &quiesce.CancelJobRequest{JobId: progress.Job.Id})
+			jobs.Cancel(ctx, &quiesce.JobRequest{JobId: progress.Job.Id})
 		}
 	})
 	if info := errorInfo(err); info != nil {

@@ -234,7 +234,7 @@ def list_jobs(output: Output, limit: int, coordinator: str) -> None:
         for job in jobs
     ]
     rows += [
-        (job.started_ms, job.id, format_recovery_state(job), job.progress.step or "-", "-", job.error.message)
+        (job.started_ms, job.id, format_recovery_state(job), job.recovery.progress.step or "-", "-", job.error.message)
         for job in recoveries
     ]
     output.print_table(

@@ -25,7 +25,7 @@ from quiesce_tools.cli.options import (
     find_credentials,
 )
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
-from quiesce_tools.json_forms import fields_to_json
+from quiesce_tools.json_forms import format_job_state, fields_to_json
 
 
 @click.group(name="drills", invoke_without_command=True)
@@ -82,13 +82,13 @@ def run_drill(
     resolved_id = snapshot_id
     if source_cluster:
         resolved_id = resolve_snapshot_id(coordinator, snapshot_id or LATEST, source_cluster, repository or "")
-    report = DrillReport()
+    report = Job()
     with Drills(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as drills, ExitStack() as stack:
         printer = _DrillProgressPrinter(output, stack)
         responses = drills.run(resolved_id, repository=repository or "", policy=policy, assertions=assertions)
         try:
             for response in responses:
-                report = response.drill
+                report = response.job
                 printer.print_progress(response)
         except KeyboardInterrupt:
             if report.id:
@@ -117,7 +117,7 @@ def list_drills(output: Output, limit: int, coordinator: str) -> None:
         reports = drills.list(limit=limit)
     rows = [
         [report.snapshot_id, format_outcome(report), output.format_past_time(report.started_ms),
-            _format_drill_duration(report), report.records, report.id,
+            _format_drill_duration(report), report.drill.records, report.id,
          report.error_message or "-"]
         for report in reports
     ]  # fmt: skip
@@ -127,55 +127,52 @@ def list_drills(output: Output, limit: int, coordinator: str) -> None:
     )
 
 
-def get_outcome_name(drill: DrillReport) -> str:
+def get_outcome_name(job: Job) -> str:
     """Return `running`, `verified`, `failed` or `interrupted`."""
-    return str(fields_to_json(drill, "outcome")["outcome"])
+    return {JOB_STATE_SUCCEEDED: "verified", JOB_STATE_CANCELLED: "interrupted"}.get(job.state, format_job_state(job))
 
 
-def format_outcome(drill: DrillReport) -> str:
+def format_outcome(job: Job) -> str:
     """Return the outcome of a drill, or its current step."""
-    name = get_outcome_name(drill)
-    return f"{name}: {drill.step}" if name == "running" else name
+    name = get_outcome_name(job)
+    return f"{name}: {job.step}" if name == "running" else name
 
 
-def drill_to_json(drill: DrillReport) -> dict[str, Any]:
+def drill_to_json(job: Job) -> dict[str, Any]:
     """Return a drill in its JSON form."""
-    json_form = fields_to_json(
-        drill, "id", "outcome", "step", "repository", "snapshot_id", "policy", "started_ms", "ended_ms", "records",
-        "bytes_raw", "index_entries", "links", "dangling_links",
-    )  # fmt: skip
-    json_form["parts_ms"] = {part.step: part.took_ms for part in drill.parts}
-    if drill.HasField("restored_end"):
+    json_form = {"id": job.id, "outcome": get_outcome_name(job), **fields_to_json(job, "step", "repository", "snapshot_id", "policy", "started_ms", "ended_ms"), **fields_to_json(job.drill, "records", "bytes_raw", "index_entries", "links", "dangling_links")}
+    json_form["parts_ms"] = {part.step: part.took_ms for part in job.drill.parts}
+    if job.drill.HasField("restored_end"):
         json_form |= {
-            "proven_from_snapshot_id": drill.proven_from_snapshot_id,
-            "restored_end": point_to_json(drill.restored_end),
+            "proven_from_snapshot_id": job.drill.proven_from_snapshot_id,
+            "restored_end": point_to_json(job.drill.restored_end),
         }
-    if drill.error_reason:
-        json_form["error"] = {"reason": drill.error_reason, "message": drill.error_message}
+    if job.error_reason:
+        json_form["error"] = {"reason": job.error_reason, "message": job.error_message}
     return json_form
 
 
-def _format_drill_duration(drill: DrillReport) -> str:
-    return format_duration((drill.ended_ms - drill.started_ms) / 1000) if drill.ended_ms else "-"
+def _format_drill_duration(job: Job) -> str:
+    return format_duration((job.ended_ms - job.started_ms) / 1000) if job.ended_ms else "-"
 
 
-def _format_drill_report(drill: DrillReport) -> str:
+def _format_drill_report(job: Job) -> str:
     lines = {
-        "Snapshot": f"{drill.snapshot_id}, in {drill.repository}",
-        "Verified": f"{format_time(drill.ended_ms)}, in {_format_drill_duration(drill)}",
-        "Took": ", ".join(f"{part.step} {format_duration(part.took_ms / 1000)}" for part in drill.parts),
-        "Records": f"{drill.records:,}, {format_size(drill.bytes_raw)}",
-        "Index entries": f"{drill.index_entries:,}",
-        "Links": f"{drill.links:,} resolved, {drill.dangling_links:,} dangling, as in the cluster",
+        "Snapshot": f"{job.snapshot_id}, in {job.repository}",
+        "Verified": f"{format_time(job.ended_ms)}, in {_format_drill_duration(job)}",
+        "Took": ", ".join(f"{part.step} {format_duration(part.took_ms / 1000)}" for part in job.drill.parts),
+        "Records": f"{job.drill.records:,}, {format_size(job.drill.bytes_raw)}",
+        "Index entries": f"{job.drill.index_entries:,}",
+        "Links": f"{job.drill.links:,} resolved, {job.drill.dangling_links:,} dangling, as in the cluster",
     }
-    if drill.HasField("restored_end"):
-        base_id = drill.proven_from_snapshot_id
+    if job.drill.HasField("restored_end"):
+        base_id = job.drill.proven_from_snapshot_id
         lines["Proof"] = (
             f"snapshot {base_id} and its changes give this one"
             if base_id
             else "none: no unbroken changes lead to it from an earlier snapshot"
         )
-        lines["End of archive"] = f"restored, at {format_point(drill.restored_end)}"
+        lines["End of archive"] = f"restored, at {format_point(job.drill.restored_end)}"
     return format_properties(lines)
 
 
@@ -188,14 +185,14 @@ class _DrillProgressPrinter:
         self._progress = StagedProgress(output, stack)
 
     def print_progress(self, response: DrillProgress) -> None:
-        drill = response.drill
-        if drill.step != self._step:
+        job = response.job
+        if job.step != self._step:
             self._progress.close()
             if not self._step:
-                self._output.print_message(f"Drill {drill.id}", drill_id=drill.id)
-            self._step = drill.step
+                self._output.print_message(f"Drill {job.id}", drill_id=job.id)
+            self._step = job.step
             self._output.print_message(
-                f"  {drill.step}", drill_id=drill.id, **fields_to_json(drill, "step", "snapshot_id")
+                f"  {job.step}", drill_id=job.id, **fields_to_json(job, "step", "snapshot_id")
             )
         if response.HasField("restore"):
             show_restore_progress(self._progress, response.restore)

@@ -112,11 +112,11 @@ def run_recovery(
             options["upload_id"] = _follow_upload(output, responses, source.stat().st_size)
         snapshot_id = "" if isinstance(source, Path) else source
 
-        def start_recovery(plan: Recovery) -> Iterator[RecoveryEvent]:
+        def start_recovery(plan: Job) -> Iterator[RecoveryEvent]:
             # `latest` and a time may mean another state by now.
-            if plan.request.HasField("point"):
-                options["at"] = RecoveryTarget(position=plan.request.point.position)
-            return recoveries.run(plan.request.snapshot_id, **options)
+            if plan.recovery.request.HasField("point"):
+                options["at"] = RecoveryTarget(position=plan.recovery.request.point.position)
+            return recoveries.run(plan.recovery.request.snapshot_id, **options)
 
         confirm_and_run(
             output,
@@ -130,7 +130,7 @@ def run_recovery(
 def confirm_and_run(
     output: Output,
     start_dry_run: Callable[[int], Iterator[RecoveryEvent]],
-    start_job: Callable[[Recovery], Iterator[RecoveryEvent]],
+    start_job: Callable[[Job], Iterator[RecoveryEvent]],
     *,
     dry_run: bool,
     detach: bool,
@@ -145,22 +145,22 @@ def confirm_and_run(
         if not preview.count:
             output.print_message(_NOT_SHOWN)
         raise
-    if plan.request.HasField("at"):
-        print_point(output, plan.request.point)
-    if plan.report.records and plan.report.HasField("part") and not preview.count:
+    if plan.recovery.request.HasField("at"):
+        print_point(output, plan.recovery.request.point)
+    if plan.recovery.report.records and plan.recovery.report.HasField("part") and not preview.count:
         output.print_message(_NOT_SHOWN)
     if dry_run:
         output.print_result(recovery_to_json(plan), f"{describe_plan(plan)}\nDry run: nothing was changed.")
         return
-    if plan.report.HasField("part") and not changes_anything(plan.report.part):
+    if plan.recovery.report.HasField("part") and not changes_anything(plan.recovery.report.part):
         output.print_result(recovery_to_json(plan), describe_result(plan))
         return
     output.confirm_change(lambda: describe_plan(plan))
-    if output.confirmed and plan.report.HasField("part") and not plan.report.part.atomic:
+    if output.confirmed and plan.recovery.report.HasField("part") and not plan.recovery.report.part.atomic:
         output.print_message(NOT_ATOMIC)
     events = start_job(plan)
     if detach:
-        job = next(events).recovery
+        job = next(events).job
         output.print_result(
             recovery_to_json(job), f"Recovery {job.id} is running. Follow it with: quiesce jobs watch {job.id}"
         )
@@ -206,17 +206,17 @@ class _ChangePreview:
 
 def follow_recovery(output: Output, events: Iterator[RecoveryEvent]) -> None:
     """Show a recovery until it ends, and then its result."""
-    recovery = _follow_events(output, events)
-    output.print_result(recovery_to_json(recovery), describe_result(recovery))
+    job = _follow_events(output, events)
+    output.print_result(recovery_to_json(job), describe_result(job))
 
 
 def _follow_events(
     output: Output,
     events: Iterator[RecoveryEvent],
     on_changes: Callable[[Iterable[PlannedRecord]], None] = lambda _: None,
-) -> Recovery:
+) -> Job:
     """Show the progress of a recovery or a dry run, and return its last state."""
-    recovery = Recovery()
+    job = Job()
     try:
         with ExitStack() as stack:
             stages = StagedProgress(output, stack)
@@ -224,24 +224,24 @@ def _follow_events(
                 if event.HasField("changes"):
                     stages.complete()
                     on_changes(event.changes.records)
-                elif event.HasField("recovery"):
-                    recovery = event.recovery
-                    if (progress := recovery.progress).total:
+                elif event.HasField("job"):
+                    job = event.job
+                    if (progress := job.recovery.progress).total:
                         stages.show_stage(progress.step.capitalize(), progress.done, progress.total, "records")
             stages.complete()
     except (KeyboardInterrupt, Unavailable):
-        if recovery.id and recovery.state == RECOVERY_STATE_RUNNING:
+        if job.id and job.state == RECOVERY_STATE_RUNNING:
             output.print_message(
-                f"The recovery continues. Follow it with `quiesce jobs watch {recovery.id}`, or end it with "
-                f"`quiesce jobs cancel {recovery.id}`."
+                f"The recovery continues. Follow it with `quiesce jobs watch {job.id}`, or end it with "
+                f"`quiesce jobs cancel {job.id}`."
             )
         raise
-    return recovery
+    return job
 
 
-def describe_plan(plan: Recovery) -> str:
+def describe_plan(plan: Job) -> str:
     """Return what the recovery would do. The first line has all that a user must know before it starts."""
-    report = plan.report
+    report = plan.recovery.report
     if report.HasField("part"):
         return describe_part(plan)
     text = f"This recovers {_describe_source(plan)} as database `{report.database}`."
@@ -251,12 +251,12 @@ def describe_plan(plan: Recovery) -> str:
     return "\n".join([text, *_describe_missing_indexes(report)])
 
 
-def describe_result(recovery: Recovery) -> str:
+def describe_result(job: Job) -> str:
     """Return what a recovery has done, and what the user should do next."""
-    report = recovery.report
+    report = job.recovery.report
     if report.HasField("part"):
-        return describe_part(recovery, lists_skipped=True)
-    lines = [f"Recovered {_describe_source(recovery)} as database `{report.database}`."]
+        return describe_part(job, lists_skipped=True)
+    lines = [f"Recovered {_describe_source(job)} as database `{report.database}`."]
     if replaced := report.whole_database.replaced_database:
         lines.append(f"The replaced database stays. If you do not need it: quiesce databases drop {quote(replaced)}")
     lines += _describe_missing_indexes(report)
@@ -264,8 +264,8 @@ def describe_result(recovery: Recovery) -> str:
     return "\n".join(lines)
 
 
-def _describe_source(recovery: Recovery) -> str:
-    request, records = recovery.request, format_amount(recovery.report.records, "records")
+def _describe_source(job: Job) -> str:
+    request, records = job.recovery.request, format_amount(job.recovery.report.records, "records")
     return f"{records} of `{request.database}` {format_source(request)}"
 
 
@@ -276,50 +276,50 @@ def _describe_missing_indexes(report: RecoveryReport) -> list[str]:
     ]
 
 
-def format_recovery_state(recovery: Recovery) -> str:
+def format_recovery_state(job: Job) -> str:
     """Return the state of a recovery as a word, with its step while it runs."""
-    state = str(fields_to_json(recovery, "state")["state"])
-    return f"{state}: {recovery.progress.step}" if recovery.progress.step else state
+    state = str(fields_to_json(job, "state")["state"])
+    return f"{state}: {job.recovery.progress.step}" if job.recovery.progress.step else state
 
 
-def format_recovery(recovery: Recovery) -> str:
+def format_recovery(job: Job) -> str:
     """Return the properties of a recovery, one on each line."""
-    request, progress = recovery.request, recovery.progress
+    request, progress = job.recovery.request, job.recovery.progress
     return format_properties(
         {
-            "Recovery": f"{recovery.id}, {format_recovery_state(recovery)}",
+            "Recovery": f"{job.id}, {format_recovery_state(job)}",
             "Progress": f"{progress.done:,} of {format_amount(progress.total, 'records')}" if progress.total else "",
-            "User": recovery.user,
+            "User": job.user,
             "Snapshot": request.snapshot_id,
             "Recovery point": format_point(request.point) if request.HasField("point") else "",
             "Repository": request.repository,
             "Database": request.database + (f", as {request.target_database}" if request.target_database else ""),
             "Part": format_selection(request.selection),
             "Undo of": format_statement_ids(request.undo.resolved.ids),
-            "Records": f"{recovery.report.records:,}" if recovery.HasField("report") else "",
-            "Replaced": recovery.report.whole_database.replaced_database,
-            "Attempts": recovery.attempts if recovery.attempts > 1 else "",
-            "Started": format_time(recovery.started_ms),
-            "Ended": format_time(recovery.ended_ms) if recovery.ended_ms else "",
-            "Error": recovery.error.message,
+            "Records": f"{job.recovery.report.records:,}" if job.recovery.HasField("report") else "",
+            "Replaced": job.recovery.report.whole_database.replaced_database,
+            "Attempts": job.attempts if job.attempts > 1 else "",
+            "Started": format_time(job.started_ms),
+            "Ended": format_time(job.ended_ms) if job.ended_ms else "",
+            "Error": job.error.message,
         }
     )
 
 
-def recovery_to_json(recovery: Recovery) -> dict[str, Any]:
+def recovery_to_json(job: Job) -> dict[str, Any]:
     """Return a recovery or a dry run in its JSON form."""
-    request, report = recovery.request, recovery.report
+    request, report = job.recovery.request, job.recovery.report
     json_form = {
-        **fields_to_json(recovery, "id", "state", "user", "attempts", "started_ms", "ended_ms"),
+        **fields_to_json(job, "id", "state", "user", "attempts", "started_ms", "ended_ms"),
         **fields_to_json(request, "repository", "snapshot_id", "database", "replace", "dry_run"),
         # `target` is the cluster, in the results of all commands that change one.
         "as": request.target_database or request.database,
     }
     if request.HasField("point"):
         json_form["point"] = point_to_json(request.point)
-    if recovery.HasField("progress"):
-        json_form["progress"] = fields_to_json(recovery.progress, "step", "done", "total")
-    if recovery.HasField("report"):
+    if job.recovery.HasField("progress"):
+        json_form["progress"] = fields_to_json(job.recovery.progress, "step", "done", "total")
+    if job.recovery.HasField("report"):
         json_form["records"] = report.records
     if report.statement_id:
         json_form["statement"] = format_statement_id(report.statement_id)
@@ -333,6 +333,6 @@ def recovery_to_json(recovery: Recovery) -> dict[str, Any]:
         json_form["selection"] = selection_to_json(request)
     if report.HasField("part"):
         json_form |= part_to_json(report.part)
-    if recovery.HasField("error"):
-        json_form["error"] = fields_to_json(recovery.error, "reason", "message")
+    if job.HasField("error"):
+        json_form["error"] = fields_to_json(job.error, "reason", "message")
     return json_form

@@ -70,9 +70,9 @@ def undo_statement(
             selection: dict[str, Any] = {"since_ms": since_ms or 0, "until_ms": until_ms or 0, "database": database}
             return recoveries.undo(*statements, **selection, **options, dry_run=True, change_limit=change_limit)
 
-        def start_undo(plan: Recovery) -> Iterator[RecoveryEvent]:
+        def start_undo(plan: Job) -> Iterator[RecoveryEvent]:
             # A time may select more statements by now than the user has confirmed.
-            undo = plan.request.undo.resolved
-            return recoveries.undo(*undo.ids, *undo.schema_ids, database=plan.request.database, **options)
+            undo = plan.recovery.request.undo.resolved
+            return recoveries.undo(*undo.ids, *undo.schema_ids, database=plan.recovery.request.database, **options)
 
         confirm_and_run(output, start_dry_run, start_undo, dry_run=dry_run, detach=detach)
