@@ -24,8 +24,8 @@ from nodes.api.changes import ChangeLogTrimmer, ChangesService
 from nodes.api.databases import DatabasesService, run_index_builds
 from nodes.api.node import NodeService, build_node_metrics
 from nodes.api.records import RecordsService
-from nodes.api.users import UsersService
-from nodes.api.views import READ_THREADS, ReadScheduler
+from nodes.api.users import UsersService, UserTokens
+from nodes.api.views import READ_THREADS, ReadScheduler, ViewProvider
 from nodes.config import NodeConfig
 from nodes.data_directory import DataDirectory, NodeIdentity, read_bootstrap_record, read_identity
 from nodes.disk.ballast import Ballast, free_space_for_start, wait_for_free_space
@@ -48,24 +48,16 @@ from nodes.raft.options import HOLD_BYTES
 from nodes.raft.transport import PeerServer, check_own_certificate
 from nodes.restore_mode import needs_restore, serve_until_restored
 from nodes.scrub.scheduler import Scrubber
+from nodes.serving.calls import CLIENT_SERVICES, NODE, RECORDS, ClientCalls
 from nodes.serving.control import ServingControl
 from nodes.serving.gate import GateState, ServingGate
-from nodes.serving.requests import (
-    CLIENT_SERVICES,
-    NODE,
-    RECORDS,
-    ClientCalls,
-    LogClock,
-    Proposer,
-    UserTokens,
-    ViewProvider,
-)
+from nodes.serving.leadership import Leadership
+from nodes.serving.proposals import LogClock, Proposer
 from nodes.state import ReplicatedState
 from nodes.state.leases import LeaseId
 from nodes.store.engine import FULL_WORKSPACE_BYTES
 from nodes.store.store import StoreFileSystem
 from nodes.worker.runner import SnapshotRunner, VerificationWorker
-from quiesce import __version__
 from quiesce.addresses import format_members, to_client_address, to_internal_address
 from quiesce.client import AsyncClient
 from quiesce.errors import NodeRemoved, PeersUnreachable, QuiesceError, build_disk_error
@@ -248,10 +240,11 @@ class RunningNode:
     ) -> None:
         self._config = config
         self._identity = identity
+        self._data = data
         self._server = server
         self._peer_server = peer_server
         self._read_executor = ThreadPoolExecutor(READ_THREADS, thread_name_prefix="read")
-        watermark = Watermark(lambda: read_free_bytes(data.path), _get_reserve_bytes(config))
+        watermark = self._watermark = Watermark(lambda: read_free_bytes(data.path), _get_reserve_bytes(config))
         workspace_bytes = _compute_workspace_bytes(config)
         # On a nearly full disk, no compaction may begin before the compactor has seen the tables.
         files = StoreFileSystem(
@@ -259,48 +252,67 @@ class RunningNode:
         )
         self._state = ReplicatedState(data.path, identity.node_id, files)
         self._state.on_checkpoint = partial(self._on_checkpoint, data)
-        self._removed: asyncio.Future[NodeRemoved] = asyncio.get_running_loop().create_future()
-        self._damaged: asyncio.Future[QuiesceError] = asyncio.get_running_loop().create_future()
+        # The first reason why this node cannot continue: its removal, or damage.
+        self._failure: asyncio.Future[QuiesceError] = asyncio.get_running_loop().create_future()
         self._address_reconciler = AddressReconciler(identity, config.members, data.path, self._state)
-        self._consensus = Consensus(
+        self._consensus = self._create_consensus(workspace_bytes)
+        self._leadership = Leadership(self._consensus, self._state)
+        self._calls = ClientCalls(
+            node_id=identity.node_id,
+            cluster_id=identity.cluster_id,
+            other_addresses=lambda: ", ".join(
+                address for node, address in self._consensus.peers.addresses.items() if node != identity.node_id
+            ),
+            gate=ServingGate(clock_ms=clock_ms, monotonic=time.monotonic, grace_s=config.drain_grace),
+            has_leader=lambda: self._consensus.get_status().leader_id != 0,
+            on_damage=self._on_damage,
+            admission=server.admission,
+            max_scans=config.max_scans,
+        )
+        clock = LogClock(self._consensus.peers.get_quorum_time_ms, time.monotonic)
+        self._proposals = Proposer(self._consensus, clock, lambda: self._state.level, self._state.stopwatch.seconds)
+        self._proposals.compute_work_limit = self._state.compute_work_limit
+        self._latencies = ClientLatencies(server.requests)
+        self._create_workers()
+        self._serving_control = ServingControl(
+            calls=self._calls,
+            consensus=self._consensus,
+            state=self._state,
+            proposals=self._proposals,
+            leadership=self._leadership,
+            set_health=self._set_health,
+            on_lease=self._snapshots.handle_lease_change,
+        )
+        self._create_disk_upkeep()
+        self._node_service = self._create_node_service()
+        self._register_services()
+
+    def _create_consensus(self, workspace_bytes: int) -> Consensus:
+        config, identity = self._config, self._identity
+        return Consensus(
             node_id=identity.node_id,
             cluster_id=identity.cluster_id,
             cluster_name=identity.lineage.name,
             members=self._address_reconciler.initial_members
             | {identity.node_id: self._address_reconciler.choose_own_address(config.advertise)},
-            directory=data.raft,
+            directory=self._data.raft,
             state=self._state,
             on_removed=self._on_removed,
             options=ConsensusOptions(
                 tick_ms=config.tick,
                 heartbeat_ticks=config.heartbeat_ticks,
                 election_ticks=config.election_ticks,
-                accepts_append=watermark.admit_append,
-                get_reserve_bytes=watermark.get_state_transfer_threshold,
+                accepts_append=self._watermark.admit_append,
+                get_reserve_bytes=self._watermark.get_state_transfer_threshold,
                 checkpoint_rate=config.checkpoint_rate,
                 level=LEVEL,
-                on_fatal=partial(mark_rollback_and_exit, data.path),
+                on_fatal=partial(mark_rollback_and_exit, self._data.path),
             ).resize_log(config.log_retention or HOLD_BYTES * workspace_bytes // FULL_WORKSPACE_BYTES),
         )
-        gate = ServingGate(clock_ms=clock_ms, monotonic=time.monotonic, grace_s=config.drain_grace)
-        self._calls = ClientCalls(
-            node_id=identity.node_id,
-            cluster_id=identity.cluster_id,
-            other_addresses=lambda: ", ".join(
-                address for node, address in self._consensus.get_client_addresses().items() if node != identity.node_id
-            ),
-            gate=gate,
-            has_leader=lambda: self._consensus.get_status().leader_id != 0,
-            on_damage=self._on_damage,
-            admission=server.admission,
-            max_scans=config.max_scans,
-        )
-        clock = LogClock(self._consensus.get_quorum_time_ms, time.monotonic)
-        proposals = self._proposals = Proposer(
-            self._consensus, clock, lambda: self._state.level, self._state.stopwatch.seconds
-        )
-        proposals.compute_work_limit = self._state.compute_work_limit
-        latencies = self._latencies = ClientLatencies(server.requests)
+
+    def _create_workers(self) -> None:
+        """Create the parts that read checkpoints in other processes."""
+        identity, data, watermark = self._identity, self._data, self._watermark
         self._snapshots = SnapshotRunner(
             node_id=identity.node_id,
             cluster_id=identity.cluster_id,
@@ -314,7 +326,7 @@ class RunningNode:
             data,
             self._state,
             watermark,
-            period_ms=config.scrub_period,
+            period_ms=self._config.scrub_period,
             list_addresses=self._list_client_addresses,
             has_clients=self._has_clients,
         )
@@ -328,27 +340,20 @@ class RunningNode:
             on_damage=self._on_damage,
         )
         self._state.may_verify = lambda: not watermark.nearly_exhausted
-        self._serving_control = ServingControl(
-            node_id=identity.node_id,
-            gate=gate,
-            cancel_reads=self._calls.cancel_reads,
-            consensus=self._consensus,
-            state=self._state,
-            proposals=proposals,
-            clock=clock,
-            set_health=self._set_health,
-            on_lease=self._snapshots.handle_lease_change,
-        )
+
+    def _create_disk_upkeep(self) -> None:
+        """Create the parts that keep free space on the disk."""
+        config, data, watermark = self._config, self._data, self._watermark
         ballast_bytes = min(watermark.reserve, FULL_WORKSPACE_BYTES) // 2
         ballast = Ballast(data.ballast, ballast_bytes if config.disk_ballast is None else config.disk_ballast)
         self._compactor = Compactor(self._state.store, data, watermark, ballast, self._calls.scans)
         change_log_limit_bytes = config.change_log_limit or _compute_default_change_log_limit(data.path)
         self._free_space = FreeSpaceMonitor(
-            node_id=identity.node_id,
             path=data.path,
             watermark=watermark,
             compactor=self._compactor,
             consensus=self._consensus,
+            leadership=self._leadership,
             serving_control=self._serving_control,
             count_dropped_databases=lambda: self._state.store.state.dropped_databases,
             change_log_limit_bytes=change_log_limit_bytes,
@@ -356,53 +361,58 @@ class RunningNode:
         self._trimmer = ChangeLogTrimmer(
             self._consensus,
             self._state.store,
-            proposals,
+            self._proposals,
             limit_bytes=change_log_limit_bytes,
             refuses_writes=self._free_space.refuses_writes,
         )
-        proposals.admit_command = self._free_space.admit_command
-        reads = ViewProvider(self._consensus, self._state)
-        self._node_service = NodeService(
-            identity=identity,
+        self._proposals.admit_command = self._free_space.admit_command
+
+    def _create_node_service(self) -> NodeService:
+        config = self._config
+        return NodeService(
+            identity=self._identity,
             address=to_client_address(config.advertise),
-            version=__version__,
             members=ClusterMembers(
-                node_id=identity.node_id,
-                lineage=identity.lineage,
+                lineage=self._identity.lineage,
                 backup_priority=config.backup_priority,
                 nobackup=config.nobackup,
                 consensus=self._consensus,
                 state=self._state,
-                proposals=proposals,
-                serving_control=self._serving_control,
+                proposals=self._proposals,
+                leadership=self._leadership,
             ),
             max_lag_entries=config.max_lag_entries,
-            data=data,
+            data=self._data,
             consensus=self._consensus,
             state=self._state,
-            proposals=proposals,
-            gate=gate,
+            proposals=self._proposals,
+            leadership=self._leadership,
             calls=self._calls,
             serving_control=self._serving_control,
             snapshots=self._snapshots,
             verification=self._verification,
-            latencies=latencies,
-            watermark=watermark,
+            latencies=self._latencies,
+            watermark=self._watermark,
             compactor=self._compactor,
             get_scrub_status=self._scrubber.get_status,
         )
-        scheduler = ReadScheduler(self._calls, self._read_executor)
+
+    def _register_services(self) -> None:
+        """Create the services for clients, and add all services to the server."""
+        server, calls, proposals, latencies = self._server, self._calls, self._proposals, self._latencies
+        reads = ViewProvider(self._consensus, self._state)
+        scheduler = ReadScheduler(calls, self._read_executor)
         records = RecordsService(
-            self._calls,
+            calls,
             reads,
             proposals,
             scheduler,
             latencies,
-            scan_stall_s=config.scan_stall,
+            scan_stall_s=self._config.scan_stall,
             authorizer=server.authorizer,
         )
         self._intake = server.create_intake(
-            self._calls.create_pool("data_calls", config.max_requests),
+            calls.create_pool("data_calls", self._config.max_requests),
             admit={f"/{RECORDS}/Write": records.writes.admit_call},
             packed={f"/{RECORDS}/Scan", f"/{_CHANGES}/Watch", f"/{_CHANGES}/WatchAll"},
             latencies={
@@ -412,21 +422,19 @@ class RunningNode:
         )
         clients = self._intake.as_server
         record_pb2_grpc.add_RecordsServicer_to_server(records, clients)
-        database_pb2_grpc.add_DatabasesServicer_to_server(
-            DatabasesService(self._calls, reads, proposals, scheduler), clients
-        )
+        database_pb2_grpc.add_DatabasesServicer_to_server(DatabasesService(calls, reads, proposals, scheduler), clients)
         self._tokens = UserTokens(reads, self._state)
-        users = UsersService(self._calls, self._tokens, proposals, self._state)
+        users = UsersService(calls, self._tokens, proposals, self._state)
         access_pb2_grpc.add_UsersServicer_to_server(users, clients)
-        audit_pb2_grpc.add_AuditServicer_to_server(AuditService(self._calls, reads, proposals), clients)
+        audit_pb2_grpc.add_AuditServicer_to_server(AuditService(calls, reads, proposals), clients)
         changes = ChangesService(
-            self._calls,
+            calls,
             self._consensus,
             self._state,
             proposals,
             scheduler,
             get_limit_bytes=self._trimmer.get_limit_bytes,
-            stall_s=config.scan_stall,
+            stall_s=self._config.scan_stall,
         )
         change_pb2_grpc.add_ChangesServicer_to_server(changes, clients)
         if server.authorizer is not None:
@@ -485,8 +493,7 @@ class RunningNode:
     async def _run_background_tasks(self, stop: asyncio.Event) -> None:
         await run_until_first_completes(
             stop.wait(),
-            self._raise_on_removal(),
-            self._raise_on_damage(),
+            self._raise_on_failure(),
             self._serving_control.run(),
             HeapTrimmer().run(),
             self._free_space.run(),
@@ -502,7 +509,7 @@ class RunningNode:
             self._become_voter(),
             warn_while_leaderless(
                 lambda: self._consensus.get_status().leader_id,
-                describe_members=lambda: format_members(self._consensus.get_member_addresses()),
+                describe_members=lambda: format_members(self._consensus.peers.members),
                 require_within_s=self._config.require_leader_within,
             ),
         )
@@ -521,7 +528,7 @@ class RunningNode:
         await asyncio.Event().wait()
 
     def _list_client_addresses(self) -> list[str]:
-        return [to_client_address(self._config.advertise), *self._consensus.get_client_addresses().values()]
+        return [to_client_address(self._config.advertise), *self._consensus.peers.addresses.values()]
 
     def _has_clients(self) -> bool:
         """Return whether clients read from this node, or write to the cluster."""
@@ -545,26 +552,23 @@ class RunningNode:
         self._verification.capture_digests(epoch, self._state.store, self._read_executor)
 
     def _on_removed(self) -> None:
-        if self._removed.done():
-            return
         # Record the removal before anything else. However this process ends, the next one must know of it.
         try:
-            self._removed.set_result(self._address_reconciler.record_removal())
+            failure: QuiesceError = self._address_reconciler.record_removal()
         except QuiesceError as error:
-            self._removed.set_exception(error)
-
-    async def _raise_on_removal(self) -> None:
-        raise await self._removed
+            failure = error
+        if not self._failure.done():
+            self._failure.set_result(failure)
 
     def _on_damage(self, error: QuiesceError) -> None:
         """Stop this node cleanly. Its other data could be damaged as well, and the other nodes have all of it."""
-        if not self._damaged.done():
+        if not self._failure.done():
             _log.error("damaged data found during a read", error=str(error))
             self._serving_control.stop_serving()
-            self._damaged.set_result(error)
+            self._failure.set_result(error)
 
-    async def _raise_on_damage(self) -> None:
-        raise await self._damaged
+    async def _raise_on_failure(self) -> None:
+        raise await self._failure
 
     async def _shut_down(self) -> None:
         _log.info("stopping")
@@ -573,7 +577,7 @@ class RunningNode:
         await self._set_health(False)
         await self._snapshots.stop()
         await self._verification.stop()
-        await self._serving_control.try_transfer_leadership(self._config.stop_grace)
+        await self._leadership.step_down(self._config.stop_grace, leaving=True)
         if not await self._intake.wait_until_idle(self._config.stop_grace):
             _log.warning("cancelling calls that are still running", running=self._intake.calls.used)
             self._calls.cancel_reads()

@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Callable, Mapping
-from pathlib import Path
+from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import structlog
@@ -20,8 +19,7 @@ from nodes.data_directory import DataDirectory, NodeIdentity, require_identity
 from nodes.levels import LEVEL
 from nodes.membership.addresses import resolve_initial_members
 from nodes.membership.members import build_member_message
-from nodes.serving.gate import GateState
-from nodes.serving.requests import start_rejecting_server
+from nodes.serving.calls import start_rejecting_server
 from quiesce import __version__
 from quiesce.addresses import format_members, parse_node_address, to_client_address
 from quiesce.client import AsyncClient
@@ -113,18 +111,7 @@ async def serve_until_restored(
     config: NodeConfig, data: DataDirectory, server: RpcServer, stop: asyncio.Event
 ) -> NodeIdentity | None:
     """Serve until a snapshot is restored. Return the node's new identity, or None if the daemon is stopped first."""
-    service = RestoringService(
-        node_id=config.node_id,
-        address=to_client_address(config.advertise),
-        data=data.path,
-        version=__version__,
-        load=_build_snapshot_loader(config, data),
-        cluster_name=config.cluster_name,
-        members=config.members,
-        started_ms=clock_ms(),
-        staging=config.staging,
-        authorizer=server.authorizer,
-    )
+    service = RestoringService(config, _build_snapshot_loader(config, data), server.authorizer)
     node_pb2_grpc.add_NodeServicer_to_server(service, server.grpc)
     await start_rejecting_server(server, AwaitingRestore(node_id=config.node_id))
     _log.info("waiting for a snapshot to be restored", address=server.address)
@@ -176,56 +163,34 @@ class RestoringService(node_pb2_grpc.NodeServicer):
 
     Args:
         load: loads a snapshot; runs in a thread.
-        started_ms: Unix milliseconds, for the list of state changes.
-        cluster_name: the configured name of the new cluster; empty: it keeps the name in the snapshot.
-        staging: the node belongs to a staging cluster, and never loads users.
         authorizer: of the node's server; None: it has no certificates.
-        members: the configured members of the new cluster, if any. `quiesce restore` asks for them.
     """
 
-    def __init__(
-        self,
-        *,
-        node_id: int,
-        address: str,
-        data: Path,
-        version: str,
-        load: LoadSnapshot,
-        started_ms: int,
-        cluster_name: str = "",
-        staging: bool = False,
-        authorizer: Authorizer | None = None,
-        members: Mapping[int, str] | None = None,
-    ) -> None:
+    def __init__(self, config: NodeConfig, load: LoadSnapshot, authorizer: Authorizer | None) -> None:
         self.restored: asyncio.Future[NodeIdentity] = asyncio.get_running_loop().create_future()
-        self._node_id = node_id
-        self._address = address
-        self._data = data
-        self._version = version
+        self._config = config
+        self._node_id = config.node_id
         self._load = load
-        self._started_ms = started_ms
-        self._cluster_name = cluster_name
-        self._staging = staging
         self._authorizer = authorizer
-        self._members = members or {}
+        self._started_ms = clock_ms()
         self._loading = False
 
     async def GetStatus(self, _request: node_pb2.GetStatusRequest, _context: Context) -> node_pb2.NodeStatus:
-        """Return a status that says that the node waits for a snapshot."""
-        state = int(GateState.AWAITING_RESTORE)
-        change = node_pb2.StateChange(state=state, at_ms=self._started_ms, reason="started to be restored")  # type: ignore[arg-type]
+        """Return a status that says that the node waits for a snapshot. `quiesce restore` reads its members."""
+        state = node_pb2.SERVING_STATE_AWAITING_RESTORE
+        change = node_pb2.StateChange(state=state, at_ms=self._started_ms, reason="started to be restored")
         return node_pb2.NodeStatus(
             node_id=self._node_id,
-            cluster_name=self._cluster_name,
-            address=self._address,
+            cluster_name=self._config.cluster_name,
+            address=to_client_address(self._config.advertise),
             role=node_pb2.NODE_ROLE_FOLLOWER,
-            serving=node_pb2.SERVING_STATE_AWAITING_RESTORE,
-            version=self._version,
+            serving=state,
+            version=__version__,
             state_changes=[change],
             supported_level=LEVEL,
-            staging=self._staging,
+            staging=self._config.staging,
             authority_fingerprints=self._authorizer.list_authority_fingerprints() if self._authorizer else (),
-            members=[build_member_message(node_id, address) for node_id, address in self._members.items()],
+            members=[build_member_message(node_id, address) for node_id, address in self._config.members.items()],
         )
 
     async def Restore(
@@ -233,10 +198,10 @@ class RestoringService(node_pb2_grpc.NodeServicer):
     ) -> AsyncIterator[node_pb2.RestoreProgress]:
         """Load a snapshot. After the last message, `done`, the node starts as a member of the new cluster."""
         identity = parse_restore_identity(self._node_id, request)
-        if self._staging and request.with_users:
+        if self._config.staging and request.with_users:
             raise InvalidRequest(detail=f"node {self._node_id} has the setting `staging`, so it loads no users")
         if self._loading or self.restored.done():
-            raise DirectoryInUse(path=self._data, lock="another restore")
+            raise DirectoryInUse(path=self._config.data, lock="another restore")
         self._loading = True
         latest = node_pb2.RestoreProgress(node_id=self._node_id)
         cancelled = threading.Event()

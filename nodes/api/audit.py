@@ -3,7 +3,9 @@
 
 from __future__ import annotations
 
-from nodes.serving.requests import ClientCalls, Proposer, ViewProvider
+from nodes.api.views import ViewProvider
+from nodes.serving.calls import ClientCalls
+from nodes.serving.proposals import Proposer
 from quiesce.limits import AUDIT_DAYS, AUDIT_ENTRIES, AUDIT_USER_ENTRIES
 from quiesce.text import DAY_MS
 from quiesce.v1 import audit_pb2, audit_pb2_grpc

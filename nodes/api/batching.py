@@ -14,9 +14,10 @@ from typing import TypeVar
 import structlog
 
 from nodes.api.validation import validate_get_request
-from nodes.api.views import ReadScheduler
+from nodes.api.views import ReadScheduler, ViewProvider
 from nodes.api.writes import WriteHandler, has_put, is_control_write, may_use_reserve
-from nodes.serving.requests import ClientCalls, Proposer, ViewProvider, build_outcome_error, get_remaining_timeout_s
+from nodes.serving.calls import ClientCalls, get_remaining_timeout_s
+from nodes.serving.proposals import Proposer, build_outcome_error
 from nodes.store import StoreView
 from nodes.store.view import LOOKUP_LIMIT
 from quiesce.errors import (

@@ -19,7 +19,8 @@ from nodes.api.validation import validate_database_name
 from nodes.api.views import ReadScheduler, send_stream_message
 from nodes.raft import Consensus
 from nodes.raft.consensus import encode_protobuf_field
-from nodes.serving.requests import ClientCalls, Proposer, get_remaining_timeout_s
+from nodes.serving.calls import ClientCalls, get_remaining_timeout_s
+from nodes.serving.proposals import Proposer
 from nodes.state import ReplicatedState
 from nodes.store.change_log import ChangeLogView, build_change_log_status
 from nodes.store.store import Store
@@ -305,7 +306,8 @@ class ChangeLogTrimmer:
 
     def get_limit_bytes(self) -> int:
         """Return the lowest limit of all nodes that have reported one."""
-        return min([self._limit_bytes, *self._consensus.list_change_log_limits()])
+        disks = self._consensus.peers.get_voter_disk_states().values()
+        return min([self._limit_bytes, *(disk.change_log_limit for disk in disks if disk.change_log_limit)])
 
     async def run(self) -> None:
         """Run until cancelled.

@@ -17,9 +17,10 @@ from nodes.api.validation import (
     validate_database_name,
     validate_used_ids,
 )
-from nodes.api.views import ReadScheduler
+from nodes.api.views import ReadScheduler, ViewProvider
 from nodes.raft import Consensus
-from nodes.serving.requests import ClientCalls, Proposer, ViewProvider
+from nodes.serving.calls import ClientCalls
+from nodes.serving.proposals import Proposer
 from nodes.state import ReplicatedState
 from quiesce.errors import BatchTooLarge, InvalidRequest, QuiesceError, UnknownDatabase
 from quiesce.limits import BATCH_OPERATIONS, INDEX_BUILD_BATCH_RECORDS, MEBIBYTE, REQUEST_ID_CHARACTERS

@@ -15,16 +15,19 @@ from nodes.data_directory import DataDirectory, NodeIdentity
 from nodes.disk.compactor import Compactor
 from nodes.disk.watermark import Watermark
 from nodes.levels import LEVEL
+from nodes.membership.checks import check_can_drain, check_ttl
 from nodes.membership.members import ClusterMembers, check_drainable
 from nodes.raft import Consensus
+from nodes.serving.calls import ClientCalls, get_remaining_timeout_s
 from nodes.serving.control import ServingControl
-from nodes.serving.gate import ServingGate, check_can_drain, check_ttl
-from nodes.serving.requests import ClientCalls, Proposer, get_remaining_timeout_s
+from nodes.serving.leadership import Leadership
+from nodes.serving.proposals import Proposer
 from nodes.state import ReplicatedState
 from nodes.state.divergence import list_diverged_members
 from nodes.store.change_log import build_change_log_status
 from nodes.worker.runner import SnapshotRunner, VerificationWorker
-from quiesce.errors import ClusterDegraded, DamagedStore, InvalidRequest, NotAwaitingRestore, ReplicaDiverged
+from quiesce import __version__
+from quiesce.errors import ClusterDegraded, DamagedStore, NotAwaitingRestore, ReplicaDiverged
 from quiesce.text import clock_ms
 from quiesce.v1 import latency_pb2, node_pb2, node_pb2_grpc, verify_pb2
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, SERVING_STATE_SERVING, NodeStatus, ServingState
@@ -45,14 +48,13 @@ class NodeService(node_pb2_grpc.NodeServicer):
 
     identity: NodeIdentity
     address: str
-    version: str
     members: ClusterMembers
     max_lag_entries: int
     data: DataDirectory
     consensus: Consensus
     state: ReplicatedState
     proposals: Proposer
-    gate: ServingGate
+    leadership: Leadership
     calls: ClientCalls
     serving_control: ServingControl
     snapshots: SnapshotRunner
@@ -76,9 +78,9 @@ class NodeService(node_pb2_grpc.NodeServicer):
             node_id=self.identity.node_id,
             cluster_id=self.identity.cluster_id,
             cluster_name=self.identity.lineage.name,
-            address=self.consensus.get_client_addresses().get(self.identity.node_id, self.address),
+            address=self.consensus.peers.addresses.get(self.identity.node_id, self.address),
             role=status.role,
-            serving=int(self.gate.state),  # type: ignore[arg-type]
+            serving=self.calls.gate.state.value,
             term=status.term,
             leader_id=status.leader_id,
             commit_index=status.commit_index,
@@ -88,12 +90,9 @@ class NodeService(node_pb2_grpc.NodeServicer):
             lease=lease,
             log_time_ms=log_time_ms,
             members=self.members.build_member_list().members,
-            version=self.version,
+            version=__version__,
             checkpoints=self.data.list_checkpoint_epochs(),
-            state_changes=[
-                node_pb2.StateChange(state=int(change.state), at_ms=change.at_ms, reason=change.reason)  # type: ignore[arg-type]
-                for change in self.gate.state_changes
-            ],
+            state_changes=self.calls.gate.state_changes,
             disk=node_pb2.DiskSpace(
                 free_bytes=self.watermark.free,
                 reserve_bytes=self.watermark.write_threshold,
@@ -113,7 +112,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
             diverged_nodes=list_diverged_members(self.state.store.state),
             change_log=build_change_log_status(self.state.store.state.change_log),
             scrub=self.get_scrub_status(),
-            state_transfers=self.consensus.list_state_transfers(),
+            state_transfers=self.consensus.state_transfers.pacer.list_transfers() if self.consensus.is_leader else [],
         )
 
     async def ListMembers(self, _request: node_pb2.ListMembersRequest, context: Context) -> node_pb2.MemberList:
@@ -124,7 +123,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
     async def WatchDrain(self, request: node_pb2.WatchDrainRequest, context: Context) -> node_pb2.MemberList:
         """Return the members as soon as the drained node is not the one in the request, or after its wait."""
         self.calls.check_cluster_id(context)
-        if self.gate.stopping:
+        if self.calls.gate.stopping:
             raise self.calls.build_not_serving_error()
         wait_s = min(request.wait_ms / 1000, get_remaining_timeout_s(context))
         await self.serving_control.wait_for_drain_change(request.drained_node_id, wait_s)
@@ -135,15 +134,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
     ) -> node_pb2.TransferLeadershipResponse:
         """Hand leadership to a follower that is not drained."""
         self.calls.check_cluster_id(context)
-        target_id, drained = request.to_node_id, self.serving_control.drained_node_id
-        if target_id == drained:
-            raise InvalidRequest(detail=f"node {target_id} is drained and cannot be the leader")
-        diverged = self.serving_control.diverged_node_ids
-        if target_id in diverged:
-            raise InvalidRequest(detail=f"node {target_id} has diverged and cannot be the leader")
-        leader = await self.consensus.transfer_leadership(
-            target_id, without=(drained, *diverged), timeout_s=get_remaining_timeout_s(context)
-        )
+        leader = await self.leadership.hand_over_to(request.to_node_id, get_remaining_timeout_s(context))
         return node_pb2.TransferLeadershipResponse(leader_id=leader)
 
     async def AddNode(self, request: node_pb2.AddNodeRequest, context: Context) -> node_pb2.MemberList:
@@ -229,7 +220,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
         # The leader may answer the checkpoint command before this node has applied it.
         await self.consensus.await_read_barrier(timeout_s=get_remaining_timeout_s(context))
         self.serving_control.refresh_lease()
-        if self.identity.node_id in self.serving_control.diverged_node_ids:
+        if self.identity.node_id in list_diverged_members(self.state.store.state):
             raise ReplicaDiverged(node_id=self.identity.node_id, detail="an earlier backup or its scrub has found that")
         async with aclosing(self.snapshots.create_snapshot(request)) as reports:
             async for progress in reports:
@@ -257,7 +248,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
                 await self.snapshots.remove_checkpoint(int(holder.name))
                 await self.verification.remove_checkpoint(int(holder.name))
             else:
-                await self.consensus.remove_outgoing_checkpoint(holder.name)
+                await self.consensus.state_transfers.remove_checkpoint(holder.name)
         return node_pb2.ReleaseSpaceResponse(views=len(reads), checkpoints=len(checkpoints))
 
     async def ComputeContentId(
@@ -268,7 +259,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
         # The leader may answer the checkpoint command before this node has applied it.
         await self.consensus.await_read_barrier(timeout_s=get_remaining_timeout_s(context))
         damage = self.get_scrub_status().damage
-        if damage and self.identity.node_id in self.serving_control.diverged_node_ids:
+        if damage and self.identity.node_id in list_diverged_members(self.state.store.state):
             # Its records may equal those of the others, but it must not return to service with a damaged index.
             raise DamagedStore(path=self.data.store, detail=f"the scrub has found that {damage}")
         async with aclosing(self.verification.compute_content_id(request)) as reports:
@@ -315,14 +306,14 @@ class NodeService(node_pb2_grpc.NodeServicer):
             try:
                 check_can_drain(
                     node_id,
-                    voters=self.members.get_voters_as_leader(),
+                    voters=self.leadership.get_voters_as_leader(),
                     last_index=self.consensus.get_status().last_index,
                     max_lag=self.max_lag_entries,
                     lease=lease,
                     log_time_ms=log_time_ms,
                     calendar_ms=min(log_time_ms, self.proposals.calendar_ms()),
                     keep_serving=keep_serving,
-                    diverged=self.serving_control.diverged_node_ids,
+                    diverged=list_diverged_members(self.state.store.state),
                 )
                 return
             except ClusterDegraded:

@@ -25,9 +25,10 @@ from nodes.api.validation import (
     validate_ranges_request,
     validate_rid,
 )
-from nodes.api.views import OpenViews, ReadScheduler, get_online_database, send_stream_message
+from nodes.api.views import OpenViews, ReadScheduler, ViewProvider, get_online_database, send_stream_message
 from nodes.api.writes import WriteHandler
-from nodes.serving.requests import ClientCalls, Proposer, ViewProvider
+from nodes.serving.calls import ClientCalls
+from nodes.serving.proposals import Proposer
 from nodes.store import StoreView
 from nodes.store.engine import close_on_error
 from nodes.store.view import PackedRecords

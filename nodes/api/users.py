@@ -7,25 +7,32 @@ third of a second on purpose. So a password is only checked at log-in.
 
 from __future__ import annotations
 
+import asyncio
 import base64
+import math
 import os
 import re
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
 from cryptography.exceptions import InvalidKey
 from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
-from nodes.serving.requests import ClientCalls, Proposer, UserTokens, get_remaining_timeout_s
+from nodes.api.views import ViewProvider
+from nodes.serving.calls import ClientCalls, get_remaining_timeout_s
+from nodes.serving.proposals import Proposer
 from nodes.state import ReplicatedState
 from quiesce.errors import (
     InvalidRequest,
     LogInFailed,
+    NoLeader,
     NotAllowed,
     NotAuthenticated,
+    QuiesceError,
     TooManyLogIns,
     UnknownToken,
     UnknownUser,
@@ -35,7 +42,7 @@ from quiesce.errors import (
 from quiesce.limits import LOG_INS, PASSWORD_HASHES, TOKENS, USER_DATABASES
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.text import clock_ms
-from quiesce.v1 import access_pb2, access_pb2_grpc
+from quiesce.v1 import access_pb2, access_pb2_grpc, record_pb2
 from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_USERS, Token, TokenInfo, User
 from quiesce.v1.peer_pb2 import Account, ChangeAccount
 from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Caller, hash_token
@@ -60,6 +67,75 @@ _MAX_CHANGE_ATTEMPTS = 5
 _MEMORY_KIB, _PASSES = 64 << 10, 3
 # Seconds for which a log-in waits until its password is hashed.
 _HASH_WAIT_S = 10.0
+# If this node does not know a token, it may be new, and the node asks the leader.
+_TOKEN_REFRESH_TIMEOUT_S = 2.0
+# A node that is cut off misses revocations. So it trusts its tokens for this long after a majority has confirmed them.
+TOKEN_TRUST_S = 10.0
+_TOKEN_CONFIRM_INTERVAL_S = 2.0
+
+
+class UserTokens:
+    """Finds the user of a token, for the guard of the server. Users are replicated state, so this is fast."""
+
+    def __init__(self, reads: ViewProvider, state: ReplicatedState) -> None:
+        self._reads = reads
+        self._state = state
+        # The accounts from which `_tokens` was made: the caller behind each token, and when the token expires.
+        self._cached_accounts: Mapping[str, Account] = {}
+        self._tokens: dict[str, tuple[Caller, int]] = {}
+        # This node has applied all changes from before this time of the monotonic clock.
+        self._confirmed_at_s = -math.inf
+
+    async def confirm_periodically(self) -> None:
+        """Keep the tokens confirmed, so that no call must wait for that. Runs until cancelled."""
+        while True:
+            await asyncio.sleep(_TOKEN_CONFIRM_INTERVAL_S)
+            with suppress(QuiesceError):
+                await self._catch_up(TOKEN_TRUST_S)
+
+    async def authenticate(self, token: str, confirmed: bool) -> Caller:
+        """Return the user of a token. `confirmed`: this node was up to date at most TOKEN_TRUST_S seconds ago.
+
+        Raises:
+            NotAuthenticated: the token is unknown or has expired, or its user is locked.
+            NoLeader: this node does not know the token or must confirm it, and cannot ask the leader.
+        """
+        caller = self.find_cached_caller(token, confirmed)
+        if caller is None:
+            try:
+                await self._catch_up(_TOKEN_REFRESH_TIMEOUT_S)
+            except QuiesceError:
+                # Another node may know the token.
+                raise NoLeader from None
+            caller = self._look_up_token(token)
+        if caller is None:
+            raise NotAuthenticated(detail="the token is unknown, revoked or expired, or its user is locked")
+        return caller
+
+    def find_cached_caller(self, token: str, confirmed: bool) -> Caller | None:
+        """Return the user of a token, or None if this node must ask the leader first."""
+        is_outdated = confirmed and time.monotonic() - self._confirmed_at_s > TOKEN_TRUST_S
+        return None if is_outdated else self._look_up_token(token)
+
+    async def _catch_up(self, timeout_s: float) -> None:
+        """Wait until this node has applied all changes that were acknowledged before this call."""
+        started_s = time.monotonic()
+        (await self._reads.open_view(record_pb2.READ_CONSISTENCY_LINEARIZABLE, timeout_s)).close()
+        self._confirmed_at_s = max(self._confirmed_at_s, started_s)
+
+    def _look_up_token(self, token: str) -> Caller | None:
+        accounts = self._state.store.state.accounts
+        if accounts is not self._cached_accounts:
+            self._cached_accounts = accounts
+            self._tokens = {
+                info.id: (caller, info.expires_ms)
+                for account in accounts.values()
+                if not account.user.locked
+                for caller in [Caller.from_user(account.user)]
+                for info in account.user.tokens
+            }
+        caller, expires_ms = self._tokens.get(hash_token(token), (None, 0))
+        return None if expires_ms and expires_ms <= clock_ms() else caller
 
 
 class UsersService(access_pb2_grpc.UsersServicer):

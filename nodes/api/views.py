@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import heapq
+import itertools
 import secrets
 import time
 from collections import defaultdict
@@ -16,13 +18,23 @@ from concurrent.futures import Executor, Future
 from typing import Any, NoReturn, TypeVar
 
 from nodes.api.validation import validate_database_name
-from nodes.serving.requests import ClientCalls, ViewProvider
+from nodes.raft import Consensus
+from nodes.serving.calls import ClientCalls, get_remaining_timeout_s
+from nodes.state import ReplicatedState
 from nodes.store import StoreView
 from nodes.store.engine import INDEXES, RECORDS
-from quiesce.errors import DatabaseImporting, DeadlineExceeded, MaxResponseBytesExceeded, ScanStalled, ViewClosed
+from quiesce.errors import (
+    DatabaseImporting,
+    DeadlineExceeded,
+    MaxResponseBytesExceeded,
+    ScanStalled,
+    SessionExpired,
+    ViewClosed,
+)
 from quiesce.limits import VIEW_S
 from quiesce.records.changes import WatchToken
 from quiesce.v1 import change_pb2, database_pb2, record_pb2
+from quiesce_core.server.access import CALLER
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import record_first_answer
@@ -53,6 +65,112 @@ _THREAD_TIMEOUT_S = 60.0
 _INLINE_S = 0.02
 # Receiving a request takes about as long, so this much causes no delay.
 _ORDINARY_READ_S = 0.0002
+# One task checks for all readers. The entries that they wait for take longer than this to pass through the log.
+_POLL_INTERVAL_S = 0.005
+
+
+class ViewProvider:
+    """Opens views that are recent enough for a read."""
+
+    def __init__(self, consensus: Consensus, state: ReplicatedState) -> None:
+        self._consensus = consensus
+        # Keep the state, not its store, because a state transfer replaces the store.
+        self._state = state
+        self._applied = AppliedIndexWaiter(self._get_applied_index)
+
+    async def open_view(
+        self, consistency: record_pb2.ReadConsistency.ValueType, timeout_s: float, min_index: int = 0
+    ) -> StoreView:
+        """Return a view at log index `min_index` or later. The caller must close it (`with`).
+
+        Raises:
+            NoLeader, DeadlineExceeded: a majority did not confirm in time that this node is up to date.
+            DeadlineExceeded: this node has not applied `min_index` in time.
+        """
+        deadline = time.monotonic() + timeout_s
+        if consistency != record_pb2.READ_CONSISTENCY_STALE:
+            await self._consensus.await_read_barrier(timeout_s=timeout_s)
+        if min_index:
+            await self._applied.wait(min_index, max(0.0, deadline - time.monotonic()))
+        return self._state.store.open_view()
+
+    async def wait_for_session(self, session_id: int, context: Context) -> None:
+        """Wait until this node knows the owner of each session up to this id that was opened before the call.
+
+        Raises:
+            NoLeader, DeadlineExceeded, NodeOverloaded: this node could not catch up.
+        """
+        if CALLER.get() is not None and self._state.is_future_session(session_id):
+            await self._consensus.await_read_barrier(timeout_s=get_remaining_timeout_s(context))
+
+    def check_session_owner(self, request: record_pb2.WriteRequest) -> None:
+        """Check that the caller has opened the session of a write, because anyone can guess the ids of sessions.
+
+        Call `wait_for_session` first: a new leader may not have applied the opening yet.
+
+        Raises:
+            SessionExpired: another user has opened it, or may open it before the write is applied.
+        """
+        caller, session_id, state = CALLER.get(), request.session_id, self._state
+        if caller is None or not session_id:
+            return
+        # In this order, because the applier's thread may open the session in between.
+        if state.is_future_session(session_id) or state.get_session_owner(session_id) not in ("", caller.name):
+            raise SessionExpired(session_id=session_id)
+
+    def _get_applied_index(self) -> int:
+        # Use the index of a view. An entry becomes visible in views shortly after it was applied.
+        with self._state.store.open_view() as view:
+            return view.applied[0]
+
+
+class AppliedIndexWaiter:
+    """Wakes each reader when its index is applied.
+
+    Args:
+        applied: returns the index that readers of this node see now.
+    """
+
+    def __init__(self, applied: Callable[[], int]) -> None:
+        self._applied = applied
+        self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
+        self._order = itertools.count()
+        self._poll_task: asyncio.Task[None] | None = None
+
+    async def wait(self, index: int, timeout_s: float) -> None:
+        """Wait until `index` is applied.
+
+        Raises:
+            DeadlineExceeded: it was not applied in time. This node may be behind, or the index comes from another
+                cluster.
+        """
+        if self._applied() >= index:
+            return
+        reader: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        heapq.heappush(self._waiting, (index, next(self._order), reader))
+        if self._poll_task is None:
+            self._poll_task = asyncio.create_task(self._wake_waiting_readers())
+        try:
+            async with asyncio.timeout(timeout_s):
+                await reader
+        except TimeoutError as error:
+            operation = f"waiting for log index {index}, at {self._applied()} now,"
+            raise DeadlineExceeded(operation=operation, seconds=f"{timeout_s:g}") from error
+        finally:
+            # Remove readers that have given up, because their index may never be applied.
+            if reader.cancelled():
+                self._waiting = [entry for entry in self._waiting if entry[2] is not reader]
+                heapq.heapify(self._waiting)
+
+    async def _wake_waiting_readers(self) -> None:
+        while self._waiting:
+            await asyncio.sleep(_POLL_INTERVAL_S)
+            applied = self._applied()
+            while self._waiting and self._waiting[0][0] <= applied:
+                reader = heapq.heappop(self._waiting)[2]
+                if not reader.done():
+                    reader.set_result(None)
+        self._poll_task = None
 
 
 class ReadScheduler:

@@ -5,7 +5,9 @@ from __future__ import annotations
 from functools import partial
 
 from nodes.api.validation import validate_and_encode_write
-from nodes.serving.requests import ClientCalls, Proposer, ViewProvider, get_remaining_timeout_s, raise_on_failure
+from nodes.api.views import ViewProvider
+from nodes.serving.calls import ClientCalls, get_remaining_timeout_s
+from nodes.serving.proposals import Proposer, raise_on_failure
 from quiesce.v1.access_pb2 import RIGHT_RESTORE
 from quiesce.v1.record_pb2 import Operation, Put, WriteRequest, WriteResponse
 from quiesce_core.schema.system import SYSTEM

@@ -18,7 +18,7 @@ import structlog
 from nodes.data_directory import DataDirectory
 from nodes.disk.ballast import Ballast
 from nodes.disk.watermark import Watermark
-from nodes.serving.requests import ReadCall
+from nodes.serving.calls import ReadCall
 from nodes.store.compaction import (
     estimate_compaction_bytes,
     estimate_dropped_bytes,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import structlog
@@ -18,7 +18,8 @@ from nodes.disk.watermark import Watermark
 from nodes.raft import Consensus
 from nodes.raft.peers import DiskState
 from nodes.serving.control import ServingControl
-from quiesce.errors import ClusterDegraded, DiskFull, QuiesceError
+from nodes.serving.leadership import Leadership
+from quiesce.errors import DiskFull, QuiesceError
 from quiesce.text import format_node_ids, format_size
 
 _SLOW_INTERVAL_S, _FAST_INTERVAL_S = 1.0, 0.1
@@ -40,20 +41,20 @@ class FreeSpaceMonitor:
     def __init__(
         self,
         *,
-        node_id: int,
         path: Path,
         watermark: Watermark,
         compactor: Compactor,
         consensus: Consensus,
+        leadership: Leadership,
         serving_control: ServingControl,
         count_dropped_databases: Callable[[], int],
         change_log_limit_bytes: int = 0,
     ) -> None:
-        self._node_id = node_id
         self._path = path
         self._watermark = watermark
         self._compactor = compactor
         self._consensus = consensus
+        self._leadership = leadership
         self._serving_control = serving_control
         self._count_dropped_databases = count_dropped_databases
         self._change_log_limit_bytes = change_log_limit_bytes
@@ -101,16 +102,19 @@ class FreeSpaceMonitor:
     def exchange_disk_state(self) -> None:
         """Report the state of this disk to the other nodes, and apply what they have reported."""
         watermark, dropped_databases = self._watermark, self._count_dropped_databases()
-        self._full_majority = self._describe_full_majority(self._consensus.get_peers_with_full_disk())
-        self._exhausted_majority = self._describe_full_majority(self._consensus.get_peers_without_reserve())
+        disks = self._consensus.peers.get_voter_disk_states()
+        self._full_majority = self._describe_full_majority({node for node in disks if disks[node].disk_full})
+        self._exhausted_majority = self._describe_full_majority(
+            {node for node in disks if disks[node].reserve_exhausted}
+        )
         is_exhausted = watermark.free < watermark.floor
-        self._consensus.report_disk_state(
+        self._consensus.peers.report_disk_state(
             DiskState(
                 watermark.full, self.refuses_writes(), dropped_databases, is_exhausted, self._change_log_limit_bytes
             )
         )
         # A follower spends its reserve only on a backlog that has stopped growing, or that leads to a drop.
-        leader = self._consensus.get_leader_disk_state()
+        leader = disks.get(self._consensus.get_status().leader_id, DiskState())
         watermark.awaits_drop = leader.dropped_databases > dropped_databases
         watermark.may_use_reserve = leader.refuses_writes or watermark.awaits_drop
 
@@ -119,7 +123,10 @@ class FreeSpaceMonitor:
         while True:
             await asyncio.to_thread(self._measure_disk)
             if watermark.full != was_full:
-                was_full = self._serving_control.avoids_leadership = watermark.full
+                was_full = watermark.full
+                # The priority follows from the reported state.
+                self.exchange_disk_state()
+                self._leadership.update_election_priority()
                 self._log_disk_state()
             is_near = watermark.free < watermark.write_threshold + _NEAR_BYTES
             await asyncio.sleep(_FAST_INTERVAL_S if is_near else _SLOW_INTERVAL_S)
@@ -132,7 +139,7 @@ class FreeSpaceMonitor:
     async def _step_back_while_full(self) -> None:
         while True:
             if self._watermark.full and not await self._release_state_transfers():
-                await self._transfer_leadership()
+                await self._leadership.step_down(_CONSENSUS_TIMEOUT_S)
                 await self._stop_serving_if_behind()
             await asyncio.sleep(_SLOW_INTERVAL_S)
 
@@ -143,10 +150,10 @@ class FreeSpaceMonitor:
         """
         released = False
         for checkpoint_id in self._compactor.list_blocking_state_transfers():
-            released |= await self._consensus.release_outgoing_checkpoint(checkpoint_id)
+            released |= await self._consensus.state_transfers.release_checkpoint(checkpoint_id)
         return released
 
-    def _describe_full_majority(self, full_peers: Collection[int]) -> str:
+    def _describe_full_majority(self, full_peers: set[int]) -> str:
         """Name the full disks, if the voters that answer and have free space are no majority. Otherwise return "".
 
         If the answering voters are no majority even with free space, the disks are not the reason: then this node loses
@@ -154,9 +161,9 @@ class FreeSpaceMonitor:
         """
         if not full_peers:
             return ""
-        voters = self._serving_control.get_voter_progress()
+        voters = self._leadership.get_voter_progress()
         reachable = {node for node, voter in voters.items() if voter.active}
-        full_voters = reachable & set(full_peers)
+        full_voters = reachable & full_peers
         majority = len(voters) // 2 + 1
         if not len(reachable) - len(full_voters) < majority <= len(reachable):
             return ""
@@ -167,7 +174,7 @@ class FreeSpaceMonitor:
 
     def _build_disk_full_error(self, location: str, free_bytes: int | None) -> DiskFull:
         return DiskFull(
-            node_id=self._node_id,
+            node_id=self._consensus.node_id,
             path=location,
             free="too little" if free_bytes is None else format_size(free_bytes),
             reserve=format_size(self._watermark.write_threshold),
@@ -181,21 +188,6 @@ class FreeSpaceMonitor:
             _log.warning("disk full: writes are refused", **fields)
         else:
             _log.info("enough free space: writes are accepted again", **fields)
-
-    async def _transfer_leadership(self) -> None:
-        """Hand leadership to a node with free space, if this one is the leader and such a node exists."""
-        if not self._consensus.is_leader:
-            return
-        control = self._serving_control
-        # Each of these nodes would hand leadership on at once.
-        excluded = (control.drained_node_id, *control.diverged_node_ids, *self._consensus.get_peers_with_full_disk())
-        try:
-            leader = await self._consensus.transfer_leadership(without=excluded, timeout_s=_CONSENSUS_TIMEOUT_S)
-            _log.info("leadership moved to a node with free space", to=leader)
-        except ClusterDegraded:
-            return
-        except QuiesceError as error:
-            _log.info("leadership transfer failed", error=str(error))
 
     async def _stop_serving_if_behind(self) -> None:
         """Stop serving if this node can no longer follow the log. Until then it continues to serve reads."""

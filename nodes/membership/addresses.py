@@ -17,7 +17,8 @@ import structlog
 
 from nodes.data_directory import NodeIdentity, write_identity
 from nodes.raft import Consensus
-from nodes.serving.requests import CLUSTER_ID_KEY, Proposer
+from nodes.serving.calls import CLUSTER_ID_KEY
+from nodes.serving.proposals import Proposer
 from nodes.state import ReplicatedState
 from quiesce.addresses import format_members
 from quiesce.client.connections import call_unary as call_node
@@ -71,11 +72,7 @@ class AddressReconciler:
     def choose_own_address(self, advertise: str) -> str:
         """Return the address that this node reports to its peers."""
         node_id = self._identity.node_id
-        replicated_addresses = (
-            {node.node_id: node.address for node in self._startup_membership.nodes}
-            if self._startup_membership is not None
-            else {}
-        )
+        replicated_addresses = _map_addresses(self._startup_membership or Membership())
         if self._configured:
             return self.new_addresses.get(node_id) or replicated_addresses.get(node_id) or advertise
         if replicated_addresses.get(node_id, advertise) != advertise:
@@ -111,11 +108,12 @@ class AddressReconciler:
             self._startup_membership = membership
             self.new_addresses = find_new_addresses(self._identity, self._configured, membership)
         for node, address in self.new_addresses.items():
-            consensus.add_alternative_address(node, address)
+            # The link tries this address if the one in the membership fails.
+            consensus.peers.record_contact(node, address)
         while self.new_addresses:
             if consensus.is_leader:
                 await self._run_logging_errors(partial(self._propose_new_addresses, proposals))
-            elif leader := consensus.get_client_addresses().get(consensus.get_status().leader_id):
+            elif leader := consensus.peers.addresses.get(consensus.get_status().leader_id):
                 await self._run_logging_errors(partial(self._request_address_changes, leader))
             await asyncio.sleep(_POLL_INTERVAL_S)
             self.new_addresses = find_unreplicated_addresses(
@@ -165,6 +163,10 @@ class AddressReconciler:
             write_identity(self._directory, self._identity)
 
 
+def _map_addresses(membership: Membership) -> dict[int, str]:
+    return {node.node_id: node.address for node in membership.nodes}
+
+
 def resolve_initial_members(identity: NodeIdentity, configured: Addresses) -> dict[int, str]:
     """Return the address of each initial member, used until a membership is replicated.
 
@@ -185,7 +187,7 @@ def find_new_addresses(identity: NodeIdentity, configured: Addresses, membership
     """Return the addresses that are new in the configuration and differ from the replicated ones."""
     if configured == identity.configured:
         return {}
-    replicated_addresses = {node.node_id: node.address for node in membership.nodes}
+    replicated_addresses = _map_addresses(membership)
     return {node: address for node, address in configured.items() if replicated_addresses.get(node, address) != address}
 
 
@@ -201,8 +203,8 @@ def find_unreplicated_addresses(
 
     If a member's address was changed in the cluster since the start, that change is preferred.
     """
-    startup_addresses = {node.node_id: node.address for node in startup_membership.nodes}
-    current_addresses = {node.node_id: node.address for node in current_membership.nodes}
+    startup_addresses = _map_addresses(startup_membership)
+    current_addresses = _map_addresses(current_membership)
     return {
         node: address
         for node, address in addresses.items()

@@ -35,7 +35,7 @@ from nodes.membership.members import build_member_message
 from nodes.raft import initialise_log
 from nodes.raft.disk import check_not_rolled_back
 from nodes.raft.transport import IncomingCall, PeerServer, call_peer
-from nodes.serving.requests import start_rejecting_server
+from nodes.serving.calls import start_rejecting_server
 from nodes.state.membership import MAX_VOTERS
 from quiesce import __version__
 from quiesce.addresses import format_members, to_client_address, to_internal_address

@@ -4,28 +4,27 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 
 import structlog
 
 from nodes.levels import compute_next_level
-from nodes.raft import Consensus
-from nodes.serving.control import ServingControl
-from nodes.serving.gate import MemberProgress, check_learner_caught_up, check_majority_reachable, check_voter_removal
-from nodes.serving.requests import Proposer
+from nodes.membership.checks import check_learner_caught_up, check_majority_reachable, check_voter_removal
+from nodes.raft import Consensus, PeerProgress
+from nodes.serving.leadership import Leadership
+from nodes.serving.proposals import Proposer, raise_on_failure
 from nodes.state import ReplicatedState, membership
 from nodes.state.leases import get_drained_node_id
-from quiesce import __version__, errors
+from quiesce import __version__
 from quiesce.addresses import split_address, to_client_address, to_internal_address
 from quiesce.errors import (
     ClusterDegraded,
     InvalidRequest,
     MembershipChangeRefused,
-    NoLeader,
-    NotLeader,
     QuiesceError,
 )
 from quiesce.v1 import node_pb2
-from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange, Outcome
+from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange
 from quiesce_core.snapshot.lineage import Lineage
 
 _TIMEOUT_S = 1.0
@@ -40,31 +39,27 @@ class ClusterMembers:
     def __init__(
         self,
         *,
-        node_id: int,
         lineage: Lineage,
         backup_priority: int,
         nobackup: bool,
         consensus: Consensus,
         state: ReplicatedState,
         proposals: Proposer,
-        serving_control: ServingControl,
+        leadership: Leadership,
     ) -> None:
-        self._node_id = node_id
+        self._node_id = consensus.node_id
         self._lineage = lineage
         self._backup_priority = backup_priority
         self._nobackup = nobackup
         self._consensus = consensus
         self._state = state
         self._proposals = proposals
-        self._serving_control = serving_control
+        self._leadership = leadership
 
     def build_member_list(self) -> node_pb2.MemberList:
         """Return the members of the cluster. The leader adds the progress of each."""
-        current, progress, addresses = (
-            self._state.membership,
-            self._serving_control.get_member_progress(),
-            self._consensus.get_member_addresses(),
-        )
+        current, addresses = self._state.membership, self._consensus.peers.members
+        progress = self._leadership.get_member_progress()
         if current is None:
             learners, ids = set[int](), sorted(addresses)
         else:
@@ -76,7 +71,7 @@ class ClusterMembers:
             member = build_member_message(node, addresses[node])
             member.learner = node in learners
             if node in progress:
-                member.match_index, member.active = progress[node].match_index, progress[node].active
+                member.match_index, member.active = progress[node].match, progress[node].active
             if node == self._node_id:
                 member.backup_priority, member.nobackup = self._backup_priority, self._nobackup
             members.append(member)
@@ -98,21 +93,6 @@ class ClusterMembers:
             applied_index=store_state.applied[0],
         )
 
-    def get_voters_as_leader(self) -> dict[int, MemberProgress]:
-        """Return the voters as this leader sees them.
-
-        Raises:
-            NotLeader, NoLeader: this node is not the leader.
-        """
-        if voters := self._serving_control.get_voter_progress():
-            return voters
-        leader = self._consensus.get_status().leader_id
-        if leader in (0, self._node_id):
-            raise NoLeader
-        raise NotLeader(
-            node_id=self._node_id, leader_address=self._consensus.get_client_addresses().get(leader, "unknown")
-        )
-
     async def add(self, request: node_pb2.AddNodeRequest, timeout_s: float) -> node_pb2.MemberList:
         """Add a learner. Without an id, it gets a new one, and replaces a dead member that has its address.
 
@@ -120,7 +100,7 @@ class ClusterMembers:
             NotLeader, NoLeader, MembershipChanging: the call may succeed later or on another node.
             NodeIdTaken, InvalidRequest, MembershipChangeRefused: the node cannot be added.
         """
-        self.get_voters_as_leader()
+        self._leadership.get_voters_as_leader()
         if not request.node_id:
             return await self._add_without_id(request.address, timeout_s)
         new_node = Membership.Node(node_id=request.node_id, address=request.address, learner=True)
@@ -136,8 +116,8 @@ class ClusterMembers:
         for old_node in current.nodes if current is not None else ():
             if to_client_address(old_node.address) == to_client_address(address):
                 await self._check_replacement(old_node)
-                progress = self._serving_control.get_member_progress().get(old_node.node_id)
-                if old_node.learner and progress is not None and not progress.match_index:
+                progress = self._leadership.get_member_progress().get(old_node.node_id)
+                if old_node.learner and progress is not None and not progress.match:
                     # An earlier call has added it, and it has not started yet.
                     return self.build_member_list()
                 # Without a dead voter, the others need no more votes than before.
@@ -154,12 +134,12 @@ class ClusterMembers:
             NotLeader, NoLeader, MembershipChanging: nothing has changed. The call may succeed later or on another node.
             UnknownNode, MembershipChangeRefused: the node cannot become a voter, or not yet.
         """
-        voters, change = self.get_voters_as_leader(), MembershipChange(promote=node_id)
+        voters, change = self._leadership.get_voters_as_leader(), MembershipChange(promote=node_id)
         if node_id in voters:
             return self.build_member_list()
         membership.apply_change(self._state.membership, change)
 
-        def check_promotable(progress: Mapping[int, MemberProgress], _is_last_attempt: bool) -> None:
+        def check_promotable(progress: Mapping[int, PeerProgress], _is_last_attempt: bool) -> None:
             check_learner_caught_up(node_id, progress.get(node_id), self._consensus.get_status().last_index)
             check_majority_reachable(self._list_voters_after(change), progress)
 
@@ -173,7 +153,7 @@ class ClusterMembers:
             NotLeader, NoLeader, MembershipChanging: nothing has changed. The call may succeed later or on another node.
             UnknownNode, MembershipChangeRefused: the node cannot be removed, or only with `force`.
         """
-        self.get_voters_as_leader()
+        self._leadership.get_voters_as_leader()
         current, change = self._state.membership, MembershipChange(remove=node_id)
         if current is not None and node_id in current.removed:
             return self.build_member_list()
@@ -191,7 +171,7 @@ class ClusterMembers:
             NotLeader, NoLeader: nothing has changed. The call may succeed on another node.
             UnknownNode, InvalidRequest, MembershipChangeRefused: the address cannot be changed.
         """
-        self.get_voters_as_leader()
+        self._leadership.get_voters_as_leader()
         new_addresses = Membership(nodes=[Membership.Node(node_id=request.node_id, address=request.address)])
         membership.change_addresses(self._state.membership, new_addresses)
         await self._proposals.propose(timeout_s=timeout_s, change_addresses=new_addresses)
@@ -211,7 +191,7 @@ class ClusterMembers:
         while True:
             current, current_level = self._state.membership, self._state.level
             if current is not None and self._consensus.is_leader:
-                supported = self._consensus.get_supported_levels()
+                supported = self._consensus.peers.get_supported_levels()
                 level = compute_next_level(current_level, [node.node_id for node in current.nodes], supported)
                 if level is not None:
                     await self._raise_level(node_pb2.ClusterLevel(level=level, version=__version__))
@@ -227,9 +207,7 @@ class ClusterMembers:
     async def _propose_membership_change(self, change: MembershipChange, timeout_s: float) -> node_pb2.MemberList:
         # Check this first, so that a change that the state machine would refuse does not get into the log.
         membership.apply_change(self._state.membership, change)
-        outcome: Outcome = await self._consensus.propose(Command(change_membership=change), timeout_s=timeout_s)
-        if outcome.HasField("failure"):
-            raise errors.build_error_from_reason(outcome.failure.reason, dict(outcome.failure.fields))
+        raise_on_failure(await self._consensus.propose(Command(change_membership=change), timeout_s=timeout_s))
         kind = str(change.WhichOneof("change"))
         _log.info("members changed", change=kind, of=change.add.node_id or change.promote or change.remove)
         return self.build_member_list()
@@ -245,7 +223,7 @@ class ClusterMembers:
             MembershipChangeRefused: too few of the remaining voters answer.
         """
 
-        def check_removable(progress: Mapping[int, MemberProgress], is_last_attempt: bool) -> None:
+        def check_removable(progress: Mapping[int, PeerProgress], is_last_attempt: bool) -> None:
             # Only the whole wait proves that a node is dead.
             dead = is_last_attempt and not (change.remove in progress and progress[change.remove].active)
             check_voter_removal(
@@ -262,7 +240,7 @@ class ClusterMembers:
         """
         change = MembershipChange(remove=old_node.node_id)
 
-        def check_replaceable(progress: Mapping[int, MemberProgress], is_last_attempt: bool) -> None:
+        def check_replaceable(progress: Mapping[int, PeerProgress], is_last_attempt: bool) -> None:
             # Only the whole wait proves that a node is dead.
             if not is_last_attempt or (old_node.node_id in progress and progress[old_node.node_id].active):
                 raise MembershipChangeRefused(
@@ -281,17 +259,14 @@ class ClusterMembers:
             MembershipChangeRefused: no other node can lead.
             DeadlineExceeded: no other node took over in time. The call may be repeated.
         """
-        avoid, diverged = (self._serving_control.drained_node_id,), self._serving_control.diverged_node_ids
         try:
-            leader = await self._consensus.transfer_leadership(avoid=avoid, without=diverged, timeout_s=timeout_s)
+            await self._leadership.hand_over(timeout_s)
         except ClusterDegraded as error:
             detail = f"node {self._node_id} is the leader, and no other node can take over"
             raise MembershipChangeRefused(detail=detail) from error
-        raise NotLeader(
-            node_id=self._node_id, leader_address=self._consensus.get_client_addresses().get(leader, "unknown")
-        )
+        raise self._consensus.build_not_leader_error()
 
-    async def _retry_check(self, check: Callable[[Mapping[int, MemberProgress], bool], None]) -> None:
+    async def _retry_check(self, check: Callable[[Mapping[int, PeerProgress], bool], None]) -> None:
         """Repeat a check for up to _TIMEOUT_S, until it succeeds. Only nodes that send a message from now on count.
 
         A node that has just died still counts as active for up to an election timeout. That is too long for a change
@@ -305,10 +280,14 @@ class ClusterMembers:
         start_tick = self._consensus.get_status().tick
         while True:
             # Raises an error if this node is no longer the leader.
-            self.get_voters_as_leader()
+            self._leadership.get_voters_as_leader()
             is_last_attempt = loop.time() >= deadline
+            progress = {
+                node_id: replace(peer, active=node_id == self._node_id or peer.last_contact_tick > start_tick)
+                for node_id, peer in self._leadership.get_member_progress().items()
+            }
             try:
-                return check(self._serving_control.get_member_progress_since(start_tick), is_last_attempt)
+                return check(progress, is_last_attempt)
             except MembershipChangeRefused:
                 if is_last_attempt:
                     raise

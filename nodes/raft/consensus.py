@@ -13,7 +13,7 @@ import secrets
 import shutil
 import struct
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from operator import itemgetter
@@ -26,14 +26,13 @@ from nodes.raft.applier import Applier, Outcomes, StateMachine
 from nodes.raft.checkpoint_receiver import CheckpointReceiver
 from nodes.raft.checkpoint_sender import CheckpointSender
 from nodes.raft.membership import RemovalWatcher, parse_membership_change
-from nodes.raft.node import ConsensusStatus, PeerProgress, Proposal, RaftEffects, RaftNode, RaftThread, WaitingReader
+from nodes.raft.node import ConsensusStatus, Proposal, RaftEffects, RaftNode, RaftThread, WaitingReader
 from nodes.raft.options import ConsensusOptions
-from nodes.raft.peers import DiskState, Peers, PeerService
+from nodes.raft.peers import Peers, PeerService
 from nodes.raft.startup import recover_raft_state
 from nodes.raft.transport import PeerHandlers
 from quiesce.errors import (
     BatchTooLarge,
-    ClusterDegraded,
     DeadlineExceeded,
     NodeOverloaded,
     NoLeader,
@@ -44,7 +43,7 @@ from quiesce.errors import (
     UnknownNode,
 )
 from quiesce.limits import MEBIBYTE, MESSAGE_BYTES
-from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, NodeRole, StateTransferStatus
+from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, NodeRole
 from quiesce.v1.peer_pb2 import Command, LogEntry, Membership, Outcome
 from quiesce_core.server.shares import PRINCIPAL, SOLE_USER, CallerClass, Pool, Principal, Slot
 
@@ -71,6 +70,8 @@ _SOLE_ADMINISTRATOR = Principal(CallerClass.ADMINISTRATOR, SOLE_USER.name)
 class Consensus:
     """Replicates commands to a state machine. All methods except the constructor must run on the event loop.
 
+    `peers` has the addresses and the reports of the other nodes. `state_transfers` sends checkpoints to them.
+
     Args:
         members: address of each node id. Used until the state contains a Membership. This node's own
             address is always used: it is sent to the peers.
@@ -91,7 +92,7 @@ class Consensus:
         options: ConsensusOptions | None = None,
         cluster_name: str = "",
     ) -> None:
-        self._node_id = node_id
+        self.node_id = node_id
         self._directory = directory
         self._state = state
         self._options = options or ConsensusOptions()
@@ -124,7 +125,7 @@ class Consensus:
         self._leader_change_event = asyncio.Event()
         # When the link to each peer has last failed, by the clock of the event loop.
         self._unreachable_at_s: dict[int, float] = {}
-        self._peers = Peers(
+        self.peers = Peers(
             node_id=node_id,
             cluster_id=cluster_id,
             members=members,
@@ -133,16 +134,16 @@ class Consensus:
             on_refused=lambda peer: self._removal_watcher.record_refusal(peer),  # noqa: PLW0108 - it is created below
         )
         self._removal_watcher = RemovalWatcher(
-            get_other_voters=lambda: self._peers.voters - {node_id},
-            probe=self._peers.probe_all,
+            get_other_voters=lambda: self.peers.voters - {node_id},
+            probe=self.peers.probe_all,
             on_removed=on_removed,
             timeout_s=self._options.removal_timeout_s,
         )
-        self._checkpoints = CheckpointSender(
-            hello=self._peers.hello,
+        self.state_transfers = CheckpointSender(
+            hello=self.peers.hello,
             directory=directory / "outgoing",
             state=state,
-            get_address=self._peers.get_internal_address,
+            get_address=self.peers.get_internal_address,
             get_match_index=lambda node: self._node.get_acknowledged_position(node)[1],
             options=self._options,
             on_created=lambda metadata: self._post(lambda: self._node.on_checkpoint_created(metadata)),
@@ -154,7 +155,7 @@ class Consensus:
             node_id=node_id,
             cluster_id=cluster_id,
             cluster_name=cluster_name or cluster_id,
-            peers=self._peers,
+            peers=self.peers,
             thread=self._thread,
             checkpoints=CheckpointReceiver(
                 node_id=node_id,
@@ -189,13 +190,13 @@ class Consensus:
         self._started = True
         if (membership := self._state.membership) is not None:
             self._update_membership(membership)
-        self._peers.start()
+        self.peers.start()
         self._service.checkpoints.start()
         self._running = True
 
     def _recover_node(self) -> None:
         core, log, applied = recover_raft_state(
-            self._node_id, self._directory, self._state, self._options, priority=self._priority
+            self.node_id, self._directory, self._state, self._options, priority=self._priority
         )
         self._applier = Applier(
             self._state,
@@ -209,28 +210,28 @@ class Consensus:
         )
         incarnation, counter = secrets.randbits(64), itertools.count()
         self._node = RaftNode(
-            node_id=self._node_id,
+            node_id=self.node_id,
             core=core,
             log=log,
             applier=self._applier,
             effects=RaftEffects(
-                send=partial(self._call_on_loop, self._peers.send),
-                send_checkpoint=partial(self._call_on_loop, self._checkpoints.start_transfer),
-                create_checkpoint=partial(self._call_on_loop, self._checkpoints.start_checkpoint),
-                supersede_checkpoint=partial(self._call_on_loop, self._checkpoints.supersede_checkpoint),
+                send=partial(self._call_on_loop, self.peers.send),
+                send_checkpoint=partial(self._call_on_loop, self.state_transfers.start_transfer),
+                create_checkpoint=partial(self._call_on_loop, self.state_transfers.start_checkpoint),
+                supersede_checkpoint=partial(self._call_on_loop, self.state_transfers.supersede_checkpoint),
                 discard_checkpoint=partial(self._call_on_loop, self._discard_checkpoint),
                 refuse_proposals=partial(
-                    self._call_on_loop, lambda ids: self._fail_proposals(ids, self._build_not_leader_error())
+                    self._call_on_loop, lambda ids: self._fail_proposals(ids, self.build_not_leader_error())
                 ),
                 fail_proposals=partial(self._call_on_loop, self._fail_proposals),
                 release_readers=partial(self._call_on_loop, self._release_readers),
                 on_leader_changed=partial(self._call_on_loop, self._on_leader_changed),
-                probe_peers=partial(self._call_on_loop, self._peers.probe_all),
+                probe_peers=partial(self._call_on_loop, self.peers.probe_all),
                 query_acknowledged_index=partial(self._call_on_loop, self._query_acknowledged_index),
             ),
             post=self._post,
             options=self._options,
-            new_read_context=lambda: _READ_CONTEXT.pack(self._node_id, incarnation, next(counter)),
+            new_read_context=lambda: _READ_CONTEXT.pack(self.node_id, incarnation, next(counter)),
         )
 
     async def stop(self) -> None:
@@ -239,9 +240,9 @@ class Consensus:
             return
         self._running = False
         await self._service.checkpoints.stop()
-        await self._checkpoints.stop()
+        await self.state_transfers.stop()
         await self._removal_watcher.stop()
-        await self._peers.stop()
+        await self.peers.stop()
         await asyncio.to_thread(self._thread.stop)
         await asyncio.to_thread(self._applier.stop)
         self._fail_proposals(self._outcome_futures, OutcomeUnknown(detail="the node was stopped"))
@@ -270,7 +271,7 @@ class Consensus:
         """
         proposal_id = command.proposal_id = next(self._proposal_ids) % _PROPOSAL_ID_MODULUS
         if not command.time_ms:
-            command.time_ms = self.get_quorum_time_ms()
+            command.time_ms = self.peers.get_quorum_time_ms()
         proposal = Proposal(proposal_id, LogEntry(commands=[command]).SerializeToString())
         change = self._build_membership_event(proposal, command) if command.HasField("change_membership") else None
         principal = _SOLE_ADMINISTRATOR if PRINCIPAL.get() == SOLE_USER else PRINCIPAL.get()
@@ -303,7 +304,7 @@ class Consensus:
     ) -> Sequence[Outcome]:
         """Pass a proposal to the Raft thread, or the event that changes the members, and wait for the outcomes."""
         if not self._running or self._node.status.role != NODE_ROLE_LEADER:
-            raise self._build_not_leader_error()
+            raise self.build_not_leader_error()
         proposal_id, data, commands = proposal
         size = len(data)
         if size > _MAX_COMMAND_BYTES:
@@ -360,7 +361,7 @@ class Consensus:
             NotLeader, NoLeader, NodeOverloaded: it would not.
         """
         if not self._running or self._node.status.role != NODE_ROLE_LEADER:
-            raise self._build_not_leader_error()
+            raise self.build_not_leader_error()
         pool = self.proposal_bytes
         # In a pool that is half empty, each user has a share. This saves the exact check for nearly all writes.
         if pool.used > pool.capacity // 2:
@@ -370,7 +371,7 @@ class Consensus:
 
     def get_write_limit(self) -> float:
         """Return the bytes per second that clients may write, so that state transfers end. Infinity: no limit."""
-        return self._checkpoints.pacer.get_write_limit()
+        return self.state_transfers.pacer.get_write_limit()
 
     def _build_membership_event(self, proposal: Proposal, command: Command) -> Callable[[], None]:
         """Return the event that proposes a change of the members."""
@@ -397,12 +398,12 @@ class Consensus:
             if future is not None and not future.done():
                 future.set_exception(type(error)(**error.fields))
 
-    def _build_not_leader_error(self) -> QuiesceError:
+    def build_not_leader_error(self) -> QuiesceError:
         """Return the error that sends a caller to the leader."""
         leader = self._node.status.leader if self._running else 0
-        if leader in (0, self._node_id) or leader in self._peers.removed:
+        if leader in (0, self.node_id) or leader in self.peers.removed:
             return NoLeader()
-        return NotLeader(node_id=self._node_id, leader_address=self._peers.addresses.get(leader, "unknown"))
+        return NotLeader(node_id=self.node_id, leader_address=self.peers.addresses.get(leader, "unknown"))
 
     # --- reads
 
@@ -418,7 +419,7 @@ class Consensus:
             raise NoLeader
         if len(self._readers) >= self._options.waiting_readers:
             raise NodeOverloaded(
-                node_id=self._node_id, detail=f"{len(self._readers)} reads are waiting", retry_ms=_RETRY_MS
+                node_id=self.node_id, detail=f"{len(self._readers)} reads are waiting", retry_ms=_RETRY_MS
             )
         reader: asyncio.Future[int] = self._loop.create_future()
         self._readers.add(reader)
@@ -455,19 +456,8 @@ class Consensus:
 
     # --- leadership
 
-    async def transfer_leadership(
-        self,
-        target: int = 0,
-        *,
-        timeout_s: float,
-        avoid: Collection[int | None] = (),
-        without: Collection[int | None] = (),
-        leaving: bool = False,
-    ) -> int:
+    async def transfer_leadership(self, target: int, *, timeout_s: float, leaving: bool = False) -> int:
         """Transfer leadership to node `target`, and return the new leader.
-
-        If `target` is 0, the voter with the longest log is chosen among those that answer. A node in `avoid` or with a
-        full disk is chosen only if there is no other, and a node in `without` never.
 
         With `leaving`, do not wait until the successor is elected, and give up as soon as the link to it fails. If all
         nodes of a cluster stop, no successor is ever elected.
@@ -475,22 +465,15 @@ class Consensus:
         Raises:
             NotLeader, NoLeader: this node is not the leader, or it lost leadership and there is no new leader.
             UnknownNode: `target` is not a voter.
-            ClusterDegraded: no other node can become the leader.
             DeadlineExceeded: this node is still the leader. Nothing has changed.
             Unavailable: with `leaving`, the link to the successor has failed.
         """
         node, started_at = self._node, self._loop.time()
         if not self.is_leader:
-            raise self._build_not_leader_error()
-        target = target or choose_next_leader(
-            self.get_status().peers,
-            leader=self._node_id,
-            avoid={*avoid, *self.get_peers_with_full_disk()},
-            without=without,
-        )
+            raise self.build_not_leader_error()
         if target not in node.status.voters:
             raise UnknownNode(node_id=target, known=", ".join(map(str, node.status.voters)))
-        if target == self._node_id:
+        if target == self.node_id:
             return target
         term, requested = node.status.term, False
 
@@ -505,7 +488,7 @@ class Consensus:
             self._leader_change_event.clear()
             # Read `requested` first: if it is set, the status already reflects the request.
             was_requested, status = requested, node.status
-            if status.leader not in (0, self._node_id):
+            if status.leader not in (0, self.node_id):
                 return status.leader
             is_leader = status.role == NODE_ROLE_LEADER
             if leaving and not is_leader:
@@ -540,9 +523,9 @@ class Consensus:
         _log.info("leader changed", leader=status.leader, term=status.term, role=role)
         self._leader_change_event.set()
         if status.role != NODE_ROLE_LEADER:
-            self._checkpoints.cancel_transfers()
+            self.state_transfers.cancel_transfers()
 
-    # --- the state of the cluster
+    # --- status
 
     async def await_progress(self) -> None:
         """Return when the Raft thread and the applier have processed what is waiting, and the state is durable."""
@@ -552,66 +535,12 @@ class Consensus:
 
     def get_status(self) -> ConsensusStatus:
         """Return the node's status. The numbers are up to one tick old."""
-        return self._node.build_status(removed=self._peers.removed) if self._started else ConsensusStatus()
+        return self._node.build_status(removed=self.peers.removed) if self._started else ConsensusStatus()
 
     @property
     def is_leader(self) -> bool:
         """Whether this node is the leader, as far as it knows."""
         return self._started and self._node.status.role == NODE_ROLE_LEADER
-
-    def get_quorum_time_ms(self) -> int:
-        """Return the latest time that the clocks of a majority of the voters have reached, or 0 if it is unknown."""
-        return self._peers.get_quorum_time_ms()
-
-    def report_disk_state(self, disk_state: DiskState) -> None:
-        """Report this state of the disk to the other nodes from now on."""
-        self._peers.report_disk_state(disk_state)
-
-    def get_peers_with_full_disk(self) -> Collection[int]:
-        """Return the other voters that have reported a full disk."""
-        return {node for node, state in self._peers.disk_states.items() if state.disk_full} & self._peers.voters
-
-    def get_peers_without_reserve(self) -> Collection[int]:
-        """Return the other voters that have reported that their reserve is used up."""
-        return {node for node, state in self._peers.disk_states.items() if state.reserve_exhausted} & self._peers.voters
-
-    def list_change_log_limits(self) -> list[int]:
-        """Return the limits for the change log that the other members have reported, in bytes."""
-        members, states = self.get_member_addresses(), self._peers.disk_states
-        return [state.change_log_limit for node, state in states.items() if node in members and state.change_log_limit]
-
-    def get_leader_disk_state(self) -> DiskState:
-        """Return what the leader has reported about its disk. The default if there is none, or if this node leads."""
-        return self._peers.disk_states.get(self._node.status.leader if self._started else 0, DiskState())
-
-    def list_state_transfers(self) -> list[StateTransferStatus]:
-        """Return the state transfers that this leader sends."""
-        return self._checkpoints.pacer.list_transfers() if self.is_leader else []
-
-    async def remove_outgoing_checkpoint(self, checkpoint_id: str) -> None:
-        """Remove a checkpoint that was made for other nodes, and cancel its transfers."""
-        await self._checkpoints.remove_checkpoint(checkpoint_id)
-
-    async def release_outgoing_checkpoint(self, checkpoint_id: str) -> bool:
-        """Free the old tables of such a checkpoint, and return whether it exists. Its transfers continue."""
-        return await self._checkpoints.release_checkpoint(checkpoint_id)
-
-    def get_supported_levels(self) -> Mapping[int, int]:
-        """Return the highest level that each connected node supports, and this one."""
-        peers = {node: hello.level for node, hello in self._peers.callers.items()}
-        return peers | {self._node_id: self._options.level}
-
-    def get_client_addresses(self) -> Mapping[int, str]:
-        """Return the address of each member for clients, as far as this node knows."""
-        return self._peers.addresses
-
-    def get_member_addresses(self) -> Mapping[int, str]:
-        """Return the address of each member with its internal port, as far as this node knows."""
-        return dict(self._peers.members)
-
-    def add_alternative_address(self, node: int, address: str) -> None:
-        """Note an alternative address of a node. It is used if the address in the membership fails."""
-        self._peers.record_contact(node, address)
 
     # --- between threads
 
@@ -636,12 +565,12 @@ class Consensus:
         self._post(propagate_membership)
 
     def _update_membership(self, membership: Membership) -> None:
-        self._peers.update_membership(membership)
-        if self._node_id in membership.removed:
+        self.peers.update_membership(membership)
+        if self.node_id in membership.removed:
             self._removal_watcher.start()
 
     def _query_acknowledged_index(self, leader: int) -> None:
-        self._peers.query_acknowledged_index(
+        self.peers.query_acknowledged_index(
             leader,
             lambda term, index: self._post(lambda: self._node.check_log_has_acknowledged_entries(leader, term, index)),
         )
@@ -673,25 +602,3 @@ def encode_protobuf_field(field_number: int, data: bytes) -> bytes:
         length >>= 7
     header.append(length)
     return bytes(header) + data
-
-
-def choose_next_leader(
-    peers: Mapping[int, PeerProgress],
-    *,
-    leader: int,
-    avoid: Collection[int | None] = (),
-    without: Collection[int | None] = (),
-) -> int:
-    """Return the voter that should lead next. The arguments are those of `Consensus.transfer_leadership`.
-
-    Raises:
-        ClusterDegraded: no other node can become the leader.
-    """
-    candidates = [
-        (node not in avoid, peer.match, -node)
-        for node, peer in peers.items()
-        if peer.active and not peer.learner and node != leader and node not in without
-    ]
-    if not candidates:
-        raise ClusterDegraded(detail="no other node is available as the leader")
-    return -max(candidates)[2]

@@ -85,9 +85,10 @@ class Peers:
         self._options = options
         self._on_unreachable = on_unreachable
         self._on_refused = on_refused
-        self._disk_state = DiskState()
+        # What this node reports about its disk.
+        self.disk_state = DiskState()
         # What the voters have reported about their disks.
-        self.disk_states: dict[int, DiskState] = {}
+        self._disk_states: dict[int, DiskState] = {}
         self._clocks = PeerClocks(options.monotonic)
         self._links: dict[int, PeerLink] = {}
         self._non_members: list[int] = []
@@ -153,9 +154,17 @@ class Peers:
 
     def report_disk_state(self, disk_state: DiskState) -> None:
         """Send this state with all further messages to the peers."""
-        self._disk_state = disk_state
+        self.disk_state = disk_state
         for link in self._links.values():
             link.disk_state = disk_state
+
+    def get_voter_disk_states(self) -> dict[int, DiskState]:
+        """Return what the other voters have reported about their disks. A removed node no longer counts."""
+        return {node: state for node, state in self._disk_states.items() if node in self.voters}
+
+    def get_supported_levels(self) -> Mapping[int, int]:
+        """Return the highest level that each connected node supports, and this one."""
+        return {hello.from_node_id: hello.level for hello in (*self.callers.values(), self.hello)}
 
     def get_quorum_time_ms(self) -> int:
         """Return the latest time that the clocks of a majority of the voters have reached, or 0 if it is unknown."""
@@ -169,7 +178,7 @@ class Peers:
         """
         if node in self.voters:
             self._clocks.record_peer_time(node, clock_ms)
-            self.disk_states[node] = disk_state or DiskState()
+            self._disk_states[node] = disk_state or DiskState()
         if not address or node == self._node_id:
             return
         link = self._links.get(node)
@@ -242,7 +251,7 @@ class Peers:
             address=address,
             max_bytes=self._options.peer_outbox_bytes,
             clock=self._options.clock,
-            disk_state=self._disk_state,
+            disk_state=self.disk_state,
             on_unreachable=self._on_unreachable,
             on_refused=self._on_refused,
         )

@@ -13,30 +13,27 @@ from collections.abc import Awaitable, Callable
 import structlog
 
 from nodes.raft import Consensus
+from nodes.serving.calls import ClientCalls
 from nodes.serving.gate import (
     ApplyStallDetector,
     CaughtUp,
     FellBehind,
     LeaseEnded,
     LeaseGranted,
-    MemberProgress,
     ServingEffect,
     ServingEvent,
-    ServingGate,
     ServingTick,
     Stopping,
 )
-from nodes.serving.requests import LogClock, Proposer
+from nodes.serving.leadership import Leadership
+from nodes.serving.proposals import Proposer
 from nodes.state import ReplicatedState
-from nodes.state.divergence import list_diverged_members
 from nodes.state.leases import LeaseId, get_drained_node_id
 from quiesce.errors import QuiesceError
 from quiesce.limits import APPLY_STALL_S
 from quiesce.v1 import node_pb2, peer_pb2
 from quiesce_core.base.failpoints import hit_failpoint
 
-# raft-rs: a voter rejects a candidate with a lower priority, unless the candidate's log is longer.
-_PRIORITY, _LOW_PRIORITY = 0, -1
 _POLL_INTERVAL_S = 0.1
 # While the node does not serve, clients or a restore may wait for it.
 _CATCH_UP_PAUSE_S = 0.02
@@ -54,7 +51,6 @@ class ServingControl:
     """Follows the lease in the applied state. `run` must run as long as the node.
 
     Args:
-        cancel_reads: ends all running reads with an error that sends them to another node.
         set_health: called with whether clients may use this node.
         on_lease: called with `own_lease` whenever it changes.
     """
@@ -62,24 +58,22 @@ class ServingControl:
     def __init__(
         self,
         *,
-        node_id: int,
-        gate: ServingGate,
-        cancel_reads: Callable[[], None],
+        calls: ClientCalls,
         consensus: Consensus,
         state: ReplicatedState,
         proposals: Proposer,
-        clock: LogClock,
+        leadership: Leadership,
         set_health: Callable[[bool], Awaitable[None]],
         on_lease: Callable[[LeaseId | None], Awaitable[None]],
     ) -> None:
         self.lease: node_pb2.ReplicaLease | None = None
-        self._node_id = node_id
-        self._gate = gate
-        self._cancel_reads = cancel_reads
+        self._node_id = consensus.node_id
+        self._gate = calls.gate
+        self._cancel_reads = calls.cancel_reads
         self._consensus = consensus
         self._state = state
         self._proposals = proposals
-        self._clock = clock
+        self._leadership = leadership
         self._set_health = set_health
         self._on_lease = on_lease
         self._wake = asyncio.Event()
@@ -88,7 +82,6 @@ class ServingControl:
         self._tasks: asyncio.TaskGroup
         self._catch_up_task: asyncio.Task[None] | None = None
         self._epoch: int | None = None
-        self._avoids_leadership = False
         self._stall_detector = ApplyStallDetector()
 
     async def run(self) -> None:
@@ -108,18 +101,13 @@ class ServingControl:
             self._execute_effects([ServingEffect.CATCH_UP])
             tasks.create_task(self._watch_lease())
             tasks.create_task(self._advance_log_time_periodically())
-            tasks.create_task(self._transfer_leadership_while_drained())
+            tasks.create_task(self._step_down_while_drained())
 
     @property
     def own_lease(self) -> LeaseId | None:
         """The lease on this node and its owner, or None. The node may serve under a lease."""
         lease = self.lease
         return LeaseId.from_lease(lease) if lease is not None and lease.node_id == self._node_id else None
-
-    @property
-    def drained_node_id(self) -> int | None:
-        """The node that is drained under a lease, or None."""
-        return get_drained_node_id(self.lease) or None
 
     async def wait_for_drain_change(self, drained_node_id: int, timeout_s: float) -> None:
         """Wait until the drained node is not `drained_node_id` (0: none), this node stops, or `timeout_s` is over."""
@@ -133,77 +121,15 @@ class ServingControl:
         self._drain_changed.set()
         self._drain_changed.clear()
 
-    @property
-    def diverged_node_ids(self) -> list[int]:
-        """The members that a backup has found to differ from the majority."""
-        return list_diverged_members(self._state.store.state)
-
-    @property
-    def avoids_leadership(self) -> bool:
-        """Whether this node should lead only if no other node can, because its disk is full."""
-        return self._avoids_leadership
-
-    @avoids_leadership.setter
-    def avoids_leadership(self, avoids_leadership: bool) -> None:
-        if avoids_leadership is not self._avoids_leadership:
-            self._avoids_leadership = avoids_leadership
-            self._update_election_priority()
-
     def suspend_until_caught_up(self, reason: str) -> None:
         """Serve no reads until this node has caught up again."""
         self._step_gate(FellBehind(reason))
-
-    def _update_election_priority(self) -> None:
-        low = self._avoids_leadership or self._epoch is not None
-        self._consensus.set_priority(_LOW_PRIORITY if low else _PRIORITY)
 
     def stop_serving(self) -> None:
         """Refuse new reads for good, because the daemon is stopping."""
         self._step_gate(Stopping())
         self._wake_drain_watchers()
         self._wake.set()
-
-    async def try_transfer_leadership(self, timeout_s: float) -> None:
-        """Hand over leadership if this node is the leader and another can take it.
-
-        Prefer a node that is not drained. Never choose one that has diverged.
-        """
-        if self._consensus.is_leader:
-            try:
-                await self._consensus.transfer_leadership(
-                    avoid=(self.drained_node_id,), without=self.diverged_node_ids, timeout_s=timeout_s, leaving=True
-                )
-            except QuiesceError as error:
-                _log.warning("leadership transfer failed", error=str(error))
-
-    def get_voter_progress(self) -> dict[int, MemberProgress]:
-        """Return the voters as this leader sees them, including itself; empty if it is not the leader."""
-        return self._collect_progress(include_learners=False)
-
-    def get_member_progress(self) -> dict[int, MemberProgress]:
-        """Return the voters and learners as this leader sees them; empty if it is not the leader."""
-        return self._collect_progress(include_learners=True)
-
-    def get_member_progress_since(self, tick: int) -> dict[int, MemberProgress]:
-        """Return the voters and learners. Only nodes that have sent a message since `tick` count as active."""
-        peers = self._consensus.get_status().peers
-        return {
-            node_id: voter
-            if node_id == self._node_id
-            else MemberProgress(voter.match_index, node_id in peers and peers[node_id].last_contact_tick > tick)
-            for node_id, voter in self.get_member_progress().items()
-        }
-
-    def _collect_progress(self, *, include_learners: bool) -> dict[int, MemberProgress]:
-        status = self._consensus.get_status()
-        if status.role != node_pb2.NODE_ROLE_LEADER:
-            return {}
-        progress = {
-            node_id: MemberProgress(peer.match, peer.active)
-            for node_id, peer in status.peers.items()
-            if include_learners or not peer.learner
-        }
-        return progress | {self._node_id: MemberProgress(status.last_index, True)}
 
     async def _watch_lease(self) -> None:
         reported_serving: bool | None = None
@@ -239,25 +165,23 @@ class ServingControl:
         if get_drained_node_id(applied.lease) != get_drained_node_id(self.lease):
             self._wake_drain_watchers()
         self.lease = applied.lease
-        self._clock.observe(applied.log_time_ms)
-        own_lease = self.lease if self.drained_node_id == self._node_id else None
+        self._proposals.clock.observe(applied.log_time_ms)
+        own_lease = self.lease if get_drained_node_id(self.lease) == self._node_id else None
         epoch = own_lease.epoch if own_lease is not None else None
         if self._node_id in applied.diverged.named_at:
             epoch = _DIVERGED_EPOCH
         if epoch == self._epoch:
             return
         self._epoch = epoch
+        self._leadership.update_election_priority()
         if epoch == _DIVERGED_EPOCH:
-            self._update_election_priority()
             _log.error("this node serves no reads", reason=_DIVERGED_REASON)
             self._step_gate(LeaseGranted(_DIVERGED_EPOCH, _DIVERGED_REASON))
         elif own_lease is None:
-            self._update_election_priority()
             hit_failpoint("node.lease.ended")
             _log.info("back in service")
             self._step_gate(LeaseEnded())
         else:
-            self._update_election_priority()
             hit_failpoint("node.lease.taken")
             _log.info(
                 "drained", epoch=own_lease.epoch, owner=own_lease.owner, reason=own_lease.reason, soft=own_lease.soft
@@ -301,7 +225,7 @@ class ServingControl:
     async def _advance_log_time_periodically(self) -> None:
         """Advance log time while a lease exists, because the lease must end even if there are no writes."""
         while True:
-            if self.lease is not None and self.get_voter_progress():
+            if self.lease is not None and self._consensus.is_leader:
                 try:
                     await self._proposals.propose(timeout_s=_CONSENSUS_TIMEOUT_S, advance_clock=peer_pb2.AdvanceClock())
                 except QuiesceError as error:
@@ -312,12 +236,12 @@ class ServingControl:
         """Return the seconds until the next advance. A lease must end on time, not at the next regular advance."""
         if self.lease is None:
             return _ADVANCE_S
-        remaining_s = (self.lease.expires_ms - self._clock.now_ms()) / 1000
+        remaining_s = (self.lease.expires_ms - self._proposals.clock.now_ms()) / 1000
         return min(_ADVANCE_S, max(_MIN_ADVANCE_S, remaining_s))
 
-    async def _transfer_leadership_while_drained(self) -> None:
+    async def _step_down_while_drained(self) -> None:
         """If this node is drained and leads, hand over leadership as soon as another node can take it."""
         while True:
-            if self._epoch is not None and self.get_voter_progress():
-                await self.try_transfer_leadership(_CONSENSUS_TIMEOUT_S)
+            if self._epoch is not None:
+                await self._leadership.step_down(_CONSENSUS_TIMEOUT_S)
             await asyncio.sleep(_LEADERSHIP_TRANSFER_INTERVAL_S)

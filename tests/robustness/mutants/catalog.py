@@ -351,7 +351,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "tokens-are-trusted-for-ever",
         breaks="a node that is cut off accepts a revoked token",
         kill="pytest tests/unit/nodes/api/test_users.py -k cut_off",
-        where="nodes.serving.requests:UserTokens.find_cached_caller",
+        where="nodes.api.users:UserTokens.find_cached_caller",
         changes={"time.monotonic() - self._confirmed_at_s > TOKEN_TRUST_S": "False"},
     ),
     Mutant(

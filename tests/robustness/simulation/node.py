@@ -14,7 +14,7 @@ from nodes.raft.log import initialise_log
 from nodes.raft.node import RaftEffects, RaftEvent, RaftNode
 from nodes.raft.options import ConsensusOptions
 from nodes.raft.startup import recover_raft_state
-from nodes.serving.requests import LogClock
+from nodes.serving.proposals import LogClock
 from nodes.state import ReplicatedState
 from quiesce.errors import DiskFailed
 from tests.robustness.simulation.checkpoints import SimulatedStateTransfer

@@ -5,7 +5,8 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING
 
-from nodes.serving.gate import MemberProgress, check_learner_caught_up, check_majority_reachable
+from nodes.membership.checks import check_learner_caught_up, check_majority_reachable
+from nodes.raft import PeerProgress
 from nodes.state import membership
 from quiesce.errors import QuiesceError
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
@@ -96,8 +97,8 @@ class Operators:
         held = leader.state.membership
         after = membership.list_voter_ids(membership.apply_change(held, change))
         status = leader.replica.build_status(removed=leader.peers.removed)
-        seen = {node: MemberProgress(peer.match, peer.active) for node, peer in status.peers.items()}
-        seen[leader.id] = MemberProgress(status.last_index, active=status.role == NODE_ROLE_LEADER)
+        seen = dict(status.peers)
+        seen[leader.id] = PeerProgress(status.last_index, active=status.role == NODE_ROLE_LEADER)
         kind = change.WhichOneof("change")
         if kind == "promote":
             check_learner_caught_up(change.promote, seen.get(change.promote), status.last_index)

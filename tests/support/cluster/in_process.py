@@ -9,7 +9,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple, Protocol, Self, TypeVar
 
-from nodes.serving.requests import raise_on_failure
+from nodes.serving.proposals import raise_on_failure
 from nodes.store import StoreView, keys
 from nodes.store.engine import META, RECORDS, Engine
 from quiesce import AsyncClient, Client

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import math
 import threading
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from types import SimpleNamespace
 from typing import Any
 
-from nodes.raft.consensus import choose_next_leader
 from nodes.raft.node import ConsensusStatus, PeerProgress
+from nodes.raft.peers import DiskState
 from quiesce.errors import NotLeader
 from quiesce.text import clock_ms
 from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER
@@ -41,21 +42,47 @@ class InstantLog:
         return [outcome for _, outcome in outcomes[self.leader_id]]
 
 
+class InstantPeers:
+    """The methods of `Peers` that the services use. No disk is full, and all clocks agree."""
+
+    disk_state = DiskState()
+
+    def __init__(self, log: InstantLog) -> None:
+        self._log = log
+
+    @property
+    def addresses(self) -> dict[int, str]:
+        return {node_id: listener.address for node_id, listener in self._log.listeners.items()}
+
+    members = addresses
+
+    def get_quorum_time_ms(self) -> int:
+        return clock_ms()
+
+    def get_voter_disk_states(self) -> dict[int, DiskState]:
+        return {}
+
+
 class InstantConsensus:
     """The methods of `Consensus` that the services of one node use."""
 
     def __init__(self, log: InstantLog, node_id: int, on_applied: Callable[[Command], None]) -> None:
         self._log = log
-        self._node_id = node_id
+        self.node_id = node_id
         self._on_applied = on_applied
+        self.peers = InstantPeers(log)
+        self.state_transfers = SimpleNamespace(pacer=SimpleNamespace(list_transfers=list))
 
     @property
     def is_leader(self) -> bool:
-        return self._log.leader_id == self._node_id
+        return self._log.leader_id == self.node_id
 
     def check_can_propose(self) -> None:
         if not self.is_leader:
-            raise NotLeader(node_id=self._node_id, leader_address=self.get_client_addresses()[self._log.leader_id])
+            raise self.build_not_leader_error()
+
+    def build_not_leader_error(self) -> NotLeader:
+        return NotLeader(node_id=self.node_id, leader_address=self.peers.addresses[self._log.leader_id])
 
     async def propose(self, command: Command, *, timeout_s: float) -> Outcome:
         return (await self._commit([command]))[0]
@@ -77,18 +104,15 @@ class InstantConsensus:
         return outcomes
 
     async def await_read_barrier(self, *, timeout_s: float) -> int:
-        return self._log.replicas[self._node_id].state.applied[0]
+        return self._log.replicas[self.node_id].state.applied[0]
 
-    async def transfer_leadership(
-        self, target: int = 0, *, avoid: Collection[int] = (), without: Collection[int] = (), **_: object
-    ) -> int:
+    async def transfer_leadership(self, target: int, **_: object) -> int:
         self.check_can_propose()
-        peers = self.get_status().peers
-        self._log.leader_id = target or choose_next_leader(peers, leader=self._node_id, avoid=avoid, without=without)
-        return self._log.leader_id
+        self._log.leader_id = target
+        return target
 
     def get_status(self) -> ConsensusStatus:
-        index, term = self._log.replicas[self._node_id].state.applied
+        index, term = self._log.replicas[self.node_id].state.applied
         peers = {node: PeerProgress(index, listener.is_reachable) for node, listener in self._log.listeners.items()}
         return ConsensusStatus(
             role=NODE_ROLE_LEADER if self.is_leader else NODE_ROLE_FOLLOWER,
@@ -101,19 +125,8 @@ class InstantConsensus:
             peers=peers if self.is_leader else {},
         )
 
-    def get_client_addresses(self) -> dict[int, str]:
-        return {node_id: listener.address for node_id, listener in self._log.listeners.items()}
-
-    get_member_addresses = get_client_addresses
-
-    def get_quorum_time_ms(self) -> int:
-        return clock_ms()
-
     def get_write_limit(self) -> float:
         return math.inf
-
-    def list_state_transfers(self) -> list[object]:
-        return []
 
     def set_priority(self, priority: int) -> None:
         """Do nothing, because there are no elections."""

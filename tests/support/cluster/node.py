@@ -13,19 +13,20 @@ from nodes.api.changes import ChangesService
 from nodes.api.databases import DatabasesService, run_index_builds
 from nodes.api.node import NodeService
 from nodes.api.records import RecordsService
-from nodes.api.views import ReadScheduler
+from nodes.api.views import ReadScheduler, ViewProvider
 from nodes.daemon import run_until_first_completes
 from nodes.data_directory import DataDirectory, NodeIdentity
 from nodes.disk.ballast import Ballast
 from nodes.disk.compactor import Compactor
 from nodes.disk.watermark import Watermark
 from nodes.membership.members import ClusterMembers
+from nodes.serving.calls import ClientCalls
 from nodes.serving.control import ServingControl
 from nodes.serving.gate import CaughtUp, GateState, ServingGate
-from nodes.serving.requests import ClientCalls, LogClock, Proposer, ViewProvider
+from nodes.serving.leadership import Leadership
+from nodes.serving.proposals import LogClock, Proposer
 from nodes.state.leases import LeaseId
 from nodes.worker.runner import SnapshotRunner, VerificationWorker
-from quiesce import __version__
 from quiesce.limits import CHANGE_LOG_BYTES
 from quiesce.text import clock_ms
 from quiesce.v1 import change_pb2_grpc, database_pb2_grpc, node_pb2_grpc, record_pb2_grpc
@@ -80,7 +81,7 @@ class NodeServices(Services):
             admission=self.admission,
             max_scans=64,
         )
-        clock, latencies = LogClock(consensus.get_quorum_time_ms, time.monotonic), ClientLatencies()
+        clock, latencies = LogClock(consensus.peers.get_quorum_time_ms, time.monotonic), ClientLatencies()
         # Otherwise the clock starts at 0 if no virtual time passes before the first command.
         clock.observe(clock_ms())
         proposals = self._proposals = Proposer(consensus, clock, lambda: state.level)
@@ -93,11 +94,9 @@ class NodeServices(Services):
         record_pb2_grpc.add_RecordsServicer_to_server(records, self.grpc)
         database_pb2_grpc.add_DatabasesServicer_to_server(databases, self.grpc)
         change_pb2_grpc.add_ChangesServicer_to_server(changes, self.grpc)
-        node_pb2_grpc.add_NodeServicer_to_server(self._build_node_service(lineage, calls, clock, latencies), self.grpc)
+        node_pb2_grpc.add_NodeServicer_to_server(self._build_node_service(lineage, calls, latencies), self.grpc)
 
-    def _build_node_service(
-        self, lineage: Lineage, calls: ClientCalls, clock: LogClock, latencies: ClientLatencies
-    ) -> NodeService:
+    def _build_node_service(self, lineage: Lineage, calls: ClientCalls, latencies: ClientLatencies) -> NodeService:
         state, data, node_id = self._state, self._data, self._state.node_id
         workers: Any = {
             "node_id": node_id,
@@ -113,25 +112,21 @@ class NodeServices(Services):
             **workers,
         )
         shared: Any = {"consensus": self._consensus, "state": state, "proposals": self._proposals}
+        shared["leadership"] = Leadership(self._consensus, state)
         self._control = ServingControl(
-            node_id=node_id,
-            gate=self._gate,
-            cancel_reads=calls.cancel_reads,
-            clock=clock,
+            calls=calls,
             set_health=lambda _: asyncio.sleep(0),
             on_lease=snapshots.handle_lease_change,
             **shared,
         )
-        shared["serving_control"] = self._control
-        addresses, watermark = self._consensus.get_client_addresses(), Watermark(lambda: 1 << 40, 1 << 30)
+        addresses, watermark = self._consensus.peers.addresses, Watermark(lambda: 1 << 40, 1 << 30)
         return NodeService(
             identity=NodeIdentity.from_lineage(node_id, lineage, addresses),
             address=addresses[node_id],
-            version=__version__,
-            members=ClusterMembers(node_id=node_id, lineage=lineage, backup_priority=0, nobackup=False, **shared),
+            members=ClusterMembers(lineage=lineage, backup_priority=0, nobackup=False, **shared),
             max_lag_entries=10_000,
             data=data,
-            gate=self._gate,
+            serving_control=self._control,
             calls=calls,
             snapshots=snapshots,
             verification=self._verification,

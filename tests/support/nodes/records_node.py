@@ -9,8 +9,8 @@ from typing import Any
 
 from nodes.api.records import RecordsService
 from nodes.api.views import ReadScheduler
+from nodes.serving.calls import ClientCalls
 from nodes.serving.gate import CaughtUp, ServingGate
-from nodes.serving.requests import ClientCalls
 from nodes.store import StoreView
 from quiesce.v1 import record_pb2
 from quiesce.v1.record_pb2 import RecordId

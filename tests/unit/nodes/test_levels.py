@@ -9,7 +9,7 @@ import pytest
 
 from nodes import levels
 from nodes.levels import compute_next_level
-from nodes.serving.requests import Proposer
+from nodes.serving.proposals import Proposer
 from nodes.store import keys
 from nodes.store.engine import META
 from quiesce.errors import LevelTooLow, NodeBelowLevel, NotLeader, UpgradeRequired

@@ -13,8 +13,9 @@ import pytest
 from nodes.api import changes
 from nodes.api.changes import ChangeLogTrimmer, ChangesService, plan_trim
 from nodes.api.views import ReadScheduler
+from nodes.raft.peers import DiskState
+from nodes.serving.calls import ClientCalls
 from nodes.serving.gate import CaughtUp, LeaseGranted, ServingGate, Stopping
-from nodes.serving.requests import ClientCalls
 from quiesce.client import AsyncClient, WatchEvent
 from quiesce.errors import (
     ChangeLogOff,
@@ -352,11 +353,9 @@ class TrimmingLeader:
 
     def __init__(self, replica: LoggingReplica) -> None:
         self.replica = replica
-        self.peer_limits: list[int] = []
+        self.disk_states = {3: DiskState()}
+        self.peers = SimpleNamespace(get_voter_disk_states=lambda: self.disk_states)
         self.proposed: asyncio.Queue[str] = asyncio.Queue()
-
-    def list_change_log_limits(self) -> list[int]:
-        return self.peer_limits
 
     async def propose(self, *, timeout_s: float, **fields: Any) -> None:
         self.replica.apply_ok(Command(**fields))
@@ -382,7 +381,7 @@ async def test_leader_follows_the_smallest_disk_and_frees_a_full_one(
     running = asyncio.create_task(trimmer.run())
     await leader.wait_for("advance_clock")
     assert len(replica.read_changes()) == 20
-    leader.peer_limits = [12 * size_bytes]
+    leader.disk_states[2] = DiskState(change_log_limit=12 * size_bytes)
     await leader.wait_for("trim_changes")
     assert len(replica.read_changes()) == 10
     # The disk stays full beyond the grace period.

@@ -10,15 +10,10 @@ import pytest
 
 from nodes.api.databases import strip_definition_if_too_large
 from nodes.api.records import SCAN_RESPONSE_BYTES, SCAN_RESPONSE_RECORDS, generate_scan_responses, stream_messages
+from nodes.config import parse_node_config
 from nodes.restore_mode import RestoringService, parse_restore_identity
+from nodes.serving.calls import CLUSTER_ID_KEY, MAX_WAIT_S, ClientCalls, get_remaining_timeout_s, start_rejecting_server
 from nodes.serving.gate import CaughtUp, GateState, LeaseGranted, ServingGate
-from nodes.serving.requests import (
-    CLUSTER_ID_KEY,
-    MAX_WAIT_S,
-    ClientCalls,
-    get_remaining_timeout_s,
-    start_rejecting_server,
-)
 from nodes.store.keys import RECORD, RECORD_HEADER
 from nodes.store.view import pack_record_range
 from quiesce.errors import (
@@ -346,7 +341,7 @@ async def test_node_awaiting_restore(tmp_path):
 
     server = RpcServer("127.0.0.1:0")
     port = server.listen()
-    service = RestoringService(node_id=2, address="h:2", data=tmp_path, version="1", load=load, started_ms=5)
+    service = RestoringService(parse_node_config({"node_id": 2, "data": tmp_path}), load, authorizer=None)
     node_pb2_grpc.add_NodeServicer_to_server(service, server.grpc)
     await start_rejecting_server(server, AwaitingRestore(node_id=2))
     async with open_channel(f"127.0.0.1:{port}") as channel:

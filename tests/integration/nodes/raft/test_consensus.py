@@ -8,13 +8,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nodes.raft.applier import CommittedEntry
-from nodes.raft.consensus import choose_next_leader
 from nodes.raft.disk import Disk
-from nodes.raft.node import AppendedProposals, PeerProgress, Proposal, RaftNode, pack_proposals
+from nodes.raft.node import AppendedProposals, Proposal, RaftNode, pack_proposals
 from quiesce.addresses import to_client_address
 from quiesce.errors import (
     BatchTooLarge,
-    ClusterDegraded,
     DeadlineExceeded,
     DiskFailed,
     NodeOverloaded,
@@ -89,11 +87,6 @@ async def test_a_follower_names_the_leader_and_a_transfer_changes_it(tmp_path):
         await group.write("c")
         await group.wait_until_settled()
         assert leader.state.values == {"b": 1, "c": 1}
-        # With equal logs, the lower id would win.
-        full, healthy = sorted(group.nodes.keys() - {follower.id})
-        follower.consensus.get_peers_with_full_disk = lambda: {full}
-        await async_until(lambda: follower.consensus.get_status().peers[healthy].active)
-        assert await follower.consensus.transfer_leadership(0, timeout_s=5) == healthy
 
 
 async def test_a_node_knows_the_levels_of_the_connected_nodes(tmp_path):
@@ -101,7 +94,7 @@ async def test_a_node_knows_the_levels_of_the_connected_nodes(tmp_path):
         leader = await group.leader()
 
         async def until_known(nodes):
-            await async_until(lambda: leader.consensus.get_supported_levels() == dict.fromkeys(nodes, 7))
+            await async_until(lambda: leader.consensus.peers.get_supported_levels() == dict.fromkeys(nodes, 7))
 
         await until_known([1, 2, 3])
         # It may come back with another version.
@@ -320,7 +313,7 @@ async def test_a_node_of_low_priority_does_not_lead_while_another_can(tmp_path):
         await group.wait_until_settled()
         low = (await group.leader()).id
         group.nodes[low].consensus.set_priority(-1)
-        await group.nodes[low].consensus.transfer_leadership(0, timeout_s=5)
+        await group.nodes[low].consensus.transfer_leadership(min(group.nodes.keys() - {low}), timeout_s=5)
         leader = await group.leader()
         await group.wait_until_settled()
         await group.stop(leader.id)
@@ -405,17 +398,3 @@ def test_state_transfer_makes_outcomes_unknown():
     assert appended.pop_proposals_through(8) == [60]
     assert appended.clear() == [90]
     assert not appended
-
-
-def test_next_leader_is_active_and_has_the_longest_log():
-    peers = {1: PeerProgress(100, True), 2: PeerProgress(99, True), 3: PeerProgress(98, True)}
-    assert choose_next_leader(peers, leader=1) == 2
-    assert choose_next_leader(peers, leader=2) == 1
-    assert choose_next_leader({**peers, 2: PeerProgress(100, False)}, leader=1) == 3
-    assert choose_next_leader({**peers, 2: PeerProgress(100, True, learner=True)}, leader=1) == 3
-    assert choose_next_leader({node: PeerProgress(5, True) for node in (1, 2, 3)}, leader=3) == 1
-    assert choose_next_leader(peers, leader=1, avoid=(2,)) == 3
-    assert choose_next_leader(peers, leader=1, avoid=(2, 3)) == 2
-    assert choose_next_leader(peers, leader=1, without=(2, None)) == 3
-    with pytest.raises(ClusterDegraded):
-        choose_next_leader(peers, leader=1, without=(2, 3))

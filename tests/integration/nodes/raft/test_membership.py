@@ -4,9 +4,9 @@ from contextlib import suppress
 
 import pytest
 
-from nodes.raft import peers
+from nodes.membership.checks import MAX_LEARNER_LAG, check_learner_caught_up, check_majority_reachable
+from nodes.raft import PeerProgress, peers
 from nodes.raft.node import RaftNode
-from nodes.serving.gate import MAX_LEARNER_LAG, MemberProgress, check_learner_caught_up, check_majority_reachable
 from quiesce.errors import (
     MembershipChangeRefused,
     MembershipChanging,
@@ -314,7 +314,7 @@ async def test_one_of_two_concurrent_changes_is_refused(tmp_path):
         # The first change is complete when its caller gets the answer. So the next one can follow at once.
         assert (await leader.propose(changes[1], timeout_s=10)).HasField("membership")
         await wait_for_configuration(group, [1, 2, 3], [4, 5])
-        assert leader.get_client_addresses()[5] == "127.0.0.1:5"
+        assert leader.peers.addresses[5] == "127.0.0.1:5"
 
 
 async def test_moved_node_is_reached_at_reported_address(tmp_path):
@@ -327,27 +327,27 @@ async def test_moved_node_is_reached_at_reported_address(tmp_path):
         moved = await group.start(moves, {**group.members, moves: address})
         await group.write("found")
         await async_until(lambda: moved.state.values == {"found": 1})
-        assert leader.consensus.get_member_addresses()[moves] == group.members[moves]
+        assert leader.consensus.peers.members[moves] == group.members[moves]
 
         node = Membership.Node(node_id=moves, address=address)
         await group.propose(Command(time_ms=1, change_addresses=Membership(nodes=[node])))
         await wait_for_configuration(group, [1, 2, 3])
-        await async_until(lambda: leader.consensus.get_member_addresses()[moves] == address)
+        await async_until(lambda: leader.consensus.peers.members[moves] == address)
         await group.write("more")
         await wait_for_configuration(group, [1, 2, 3])
 
 
 def test_only_caught_up_learner_is_promoted() -> None:
-    check_learner_caught_up(4, MemberProgress(5_000 - MAX_LEARNER_LAG, True), 5_000)
+    check_learner_caught_up(4, PeerProgress(5_000 - MAX_LEARNER_LAG, True), 5_000)
     with pytest.raises(MembershipChangeRefused) as refused:
-        check_learner_caught_up(4, MemberProgress(7, True), 5_000)
+        check_learner_caught_up(4, PeerProgress(7, True), 5_000)
     # By these the command line knows that it may wait, and shows how far it is.
     assert (refused.value.fields["match_index"], refused.value.fields["last_index"]) == ("7", "5000")
     with pytest.raises(MembershipChangeRefused, match=f"{MAX_LEARNER_LAG + 1} entries"):
-        check_learner_caught_up(4, MemberProgress(4_999 - MAX_LEARNER_LAG, True), 5_000)
+        check_learner_caught_up(4, PeerProgress(4_999 - MAX_LEARNER_LAG, True), 5_000)
     with pytest.raises(MembershipChangeRefused, match="a copy of the store"):
-        check_learner_caught_up(4, MemberProgress(0, True), 7)
-    for silent in (None, MemberProgress(5_000, False)):
+        check_learner_caught_up(4, PeerProgress(0, True), 7)
+    for silent in (None, PeerProgress(5_000, False)):
         with pytest.raises(MembershipChangeRefused, match="does not answer"):
             check_learner_caught_up(4, silent, 5_000)
 
@@ -365,8 +365,8 @@ def test_only_caught_up_learner_is_promoted() -> None:
     ],
 )
 def test_change_requires_active_majority_of_new_voters(after: list[int], answering: list[int], enough: bool) -> None:
-    seen = {node: MemberProgress(9, node in answering) for node in after[:-1]} | {
-        node: MemberProgress(9, True) for node in answering
+    seen = {node: PeerProgress(9, node in answering) for node in after[:-1]} | {
+        node: PeerProgress(9, True) for node in answering
     }
     if enough:
         check_majority_reachable(after, seen)

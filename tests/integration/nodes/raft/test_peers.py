@@ -178,4 +178,4 @@ async def test_any_leader_knows_quorum_time(tmp_path: Path) -> None:
                 await leader.consensus.transfer_leadership(leader_id, timeout_s=10)
                 leader = await group.leader()
             # The others' clocks stand still here, and this process's monotonic one does not.
-            assert 0 <= leader.consensus.get_quorum_time_ms() - NOW_MS < 60_000
+            assert 0 <= leader.consensus.peers.get_quorum_time_ms() - NOW_MS < 60_000

@@ -211,7 +211,7 @@ async def test_transfer_ends_although_writes_are_faster(tmp_path, logged):
             node = await group.start(LATE)
             await async_until(lambda: node.state.applied[0] or len(logged.of("checkpoint superseded")) > 30, 120)
             assert node.state.applied[0]
-            await async_until(lambda: not leader.consensus.list_state_transfers(), 120)
+            await async_until(lambda: not leader.consensus.state_transfers.pacer.list_transfers(), 120)
             assert leader.consensus.get_write_limit() == math.inf
             assert max(sizes) < options["memory_bytes"]
         await group.wait_until_settled()
@@ -244,12 +244,14 @@ async def test_leader_names_the_obstacle_of_a_transfer_until_it_ends(tmp_path):
         while leader.consensus.get_status().first_index < 40:
             await group.write("k0", padding=500)
         await group.start(LATE)
-        await async_until(lambda: any(transfer.obstacle for transfer in leader.consensus.list_state_transfers()))
-        [transfer] = leader.consensus.list_state_transfers()
+        await async_until(
+            lambda: any(transfer.obstacle for transfer in leader.consensus.state_transfers.pacer.list_transfers())
+        )
+        [transfer] = leader.consensus.state_transfers.pacer.list_transfers()
         assert (transfer.node_id, transfer.write_limit, "free" in transfer.obstacle) == (LATE, 0, True)
         reserve_bytes[0] = 0
         await group.wait_until_settled()
-        await async_until(lambda: not leader.consensus.list_state_transfers())
+        await async_until(lambda: not leader.consensus.state_transfers.pacer.list_transfers())
 
 
 @pytest.mark.usefixtures("stalling_throttle")
@@ -260,7 +262,7 @@ async def test_released_checkpoint_is_replaced_and_follower_keeps_its_files(tmp_
         for number, tables in enumerate((4, 9)):
             await async_until(lambda tables=tables: count_complete_tables(group, LATE) >= tables)
             checkpoint_id = logged.of("checkpoint made")[number]["checkpoint"]
-            assert await leader.consensus.release_outgoing_checkpoint(checkpoint_id)
+            assert await leader.consensus.state_transfers.release_checkpoint(checkpoint_id)
             await async_until(lambda name=checkpoint_id: not list(tmp_path.glob(f"*/raft/outgoing/{name}")))
         await group.wait_until_settled()
         assert node.state.tables() == leader.state.tables()

@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 
 from nodes.api import records
-from nodes.serving.requests import AppliedIndexWaiter
+from nodes.api.views import AppliedIndexWaiter
 from nodes.store import StoreView
 from quiesce.errors import (
     DeadlineExceeded,

@@ -18,8 +18,7 @@ from hypothesis import strategies as st
 from nodes.api import users
 from nodes.api.databases import filter_visible_databases
 from nodes.api.users import UsersService
-from nodes.serving import requests
-from nodes.serving.requests import ViewProvider
+from nodes.api.views import ViewProvider
 from quiesce.errors import (
     InvalidRequest,
     LogInFailed,
@@ -310,11 +309,11 @@ async def test_node_that_is_cut_off_stops_trusting_its_tokens(monkeypatch: pytes
             return False
         return True
 
-    monkeypatch.setattr(requests, "time", SimpleNamespace(monotonic=lambda: now_s))
+    monkeypatch.setattr(users, "time", SimpleNamespace(monotonic=lambda: now_s))
     node.open_view, guard = open_view, Authorizer(lambda: b"")
-    guard.authenticate_user = requests.UserTokens(node, node).authenticate
+    guard.authenticate_user = users.UserTokens(node, node).authenticate
     assert await is_admitted("Records/Scan")
-    now_s, has_majority = requests.TOKEN_TRUST_S, False
+    now_s, has_majority = users.TOKEN_TRUST_S, False
     assert await is_admitted("Records/Scan")
     now_s += 1
     for method in ("Records/Scan", "Records/Get", "Records/OpenView", "Records/Combine", "Changes/Watch", "Users/List"):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Iterable
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -16,55 +17,37 @@ from nodes.config import parse_node_config
 from nodes.disk.ballast import wait_for_free_space
 from nodes.disk.free_space import FreeSpaceMonitor
 from nodes.disk.watermark import SMALL_APPEND_BYTES, Watermark
-from nodes.raft.consensus import choose_next_leader
-from nodes.raft.node import PeerProgress
+from nodes.raft import PeerProgress
 from nodes.raft.peers import DiskState
-from nodes.serving.gate import MemberProgress
-from nodes.serving.requests import Proposer
+from nodes.serving.proposals import Proposer
 from quiesce.errors import DeadlineExceeded, DiskFull, InvalidConfiguration, NotLeader
 from quiesce.records import create_blob
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.peer_pb2 import Outcome
 from quiesce.v1.record_pb2 import WriteRequest
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
+from tests.support.nodes.scripted_consensus import ScriptedConsensus
 from tests.support.virtual_time import in_virtual_time
 
 RESERVE = 1000
+FULL = DiskState(disk_full=True)
 
 
-class FakeNode:
-    """Consensus and rotation of node 1."""
+class FakeNode(ScriptedConsensus):
+    """Also stands for the serving control and the state transfers of node 1."""
 
-    def __init__(self) -> None:
-        self.is_leader = True
-        self.avoids_leadership = False
-        self.full: set[int] = set()
+    def __init__(self, voters: int = 3, down: Iterable[int] = ()) -> None:
+        super().__init__(voters)
+        self.progress |= dict.fromkeys(down, PeerProgress(0, active=False))
+        self.state_transfers = self
         self.behind = False
         self.fallen: list[str] = []
-        self.transferred: list[int] = []
         self.proposed: list[str] = []
-        self.members = [1, 2, 3]
-        self.down: set[int] = set()
-        self.leader_disk_state = DiskState()
-        self.exhausted: set[int] = set()
         self.transfers: list[str] = []
-        self.drained_node_id: int | None = None
-        self.diverged_node_ids: list[int] = []
 
     def check_can_propose(self) -> None:
         if not self.is_leader:
-            raise NotLeader(node_id=1, leader_address="n:2")
-
-    def get_peers_without_reserve(self) -> set[int]:
-        return self.exhausted
-
-    def get_peers_with_full_disk(self) -> set[int]:
-        return self.full
-
-    def get_voter_progress(self) -> dict[int, MemberProgress]:
-        if not self.is_leader:
-            return {}
-        return {node: MemberProgress(10 + node, node not in self.down) for node in self.members}
+            raise self.build_not_leader_error()
 
     def suspend_until_caught_up(self, reason: str) -> None:
         self.fallen.append(reason)
@@ -74,24 +57,11 @@ class FakeNode:
             raise DeadlineExceeded(operation="the read barrier", seconds=timeout_s)
         return 5
 
-    def report_disk_state(self, disk_state: DiskState) -> None:
-        pass
-
-    def get_leader_disk_state(self) -> DiskState:
-        return self.leader_disk_state
-
-    async def transfer_leadership(self, *, without: tuple[int | None, ...], timeout_s: float) -> int:
-        peers = {node: PeerProgress(10 + node, node not in self.down) for node in self.members}
-        to = choose_next_leader(peers, leader=1, without=without)
-        self.transferred.append(to)
-        self.is_leader = False
-        return to
-
     async def propose(self, command, *, timeout_s: float) -> Outcome:
         self.proposed.append(command.WhichOneof("command"))
         return Outcome()
 
-    async def release_outgoing_checkpoint(self, checkpoint_id: str) -> bool:
+    async def release_checkpoint(self, checkpoint_id: str) -> bool:
         self.transfers.remove(checkpoint_id)
         return True
 
@@ -114,7 +84,7 @@ def make_monitor(
     node = node or FakeNode()
     mark = watermark or Watermark(lambda: free, RESERVE)
     watch = FreeSpaceMonitor(
-        node_id=1,
+        leadership=node.leadership,
         path=Path("/data"),
         watermark=mark,
         consensus=node,  # type: ignore[arg-type]
@@ -146,21 +116,16 @@ async def run_monitor_once(watch: FreeSpaceMonitor) -> None:
 async def test_monitor_does_nothing_with_enough_free_space() -> None:
     node, _, watch = make_monitor(5000)
     await run_monitor_once(watch)
-    assert (node.transferred, node.fallen, node.avoids_leadership, find_refusal(watch)) == (
-        [],
-        [],
-        False,
-        None,
-    )
+    assert (node.leader_id, node.fallen, node.priority, find_refusal(watch)) == (1, [], 0, None)
 
 
 @in_virtual_time
 async def test_full_leader_transfers_leadership_to_node_with_free_space() -> None:
     node, _, watch = make_monitor(900)
-    node.full = {3}
+    node.report_disks(FULL, 3)
     await run_monitor_once(watch)
-    assert node.transferred == [2]
-    assert node.avoids_leadership
+    assert node.leader_id == 2
+    assert node.priority < 0
     assert node.fallen == []
 
 
@@ -169,15 +134,15 @@ async def test_leader_that_is_full_of_a_state_transfer_releases_it_and_stays() -
     node, _, watch = make_monitor(900)
     node.transfers = ["c1"]
     await run_monitor_once(watch)
-    assert (node.transfers, node.transferred) == ([], [])
+    assert (node.transfers, node.leader_id) == ([], 1)
 
 
 @in_virtual_time
 async def test_a_full_leader_among_full_nodes_stays_and_refuses_writes() -> None:
     node, _, watch = make_monitor(900)
-    node.full = {2, 3}
+    node.report_disks(FULL, 2, 3)
     await run_monitor_once(watch)
-    assert node.transferred == []
+    assert node.leader_id == 1
     refusal = find_refusal(watch)
     assert isinstance(refusal, DiskFull)
     assert "/data has 900 B left" in str(refusal)
@@ -187,15 +152,16 @@ async def test_a_full_leader_among_full_nodes_stays_and_refuses_writes() -> None
 @in_virtual_time
 async def test_leadership_is_not_transferred_to_drained_node() -> None:
     node, _, watch = make_monitor(900)
-    node.full, node.drained_node_id = {3}, 2
+    node.report_disks(FULL, 3)
+    node.set_state(drained=2)
     await run_monitor_once(watch)
-    assert node.transferred == []
+    assert node.leader_id == 1
 
 
 @in_virtual_time
 async def test_full_follower_that_falls_behind_stops_serving() -> None:
     node, _, watch = make_monitor(100)
-    node.is_leader, node.behind = False, True
+    node.leader_id, node.behind = 2, True
     await run_monitor_once(watch)
     assert node.fallen == ["the disk is full"]
 
@@ -222,23 +188,23 @@ async def test_full_follower_that_falls_behind_stops_serving() -> None:
 def test_leader_refuses_writes_that_no_majority_can_store(
     members: int, down: set[int], full: set[int], refused: str
 ) -> None:
-    node, _, watch = make_monitor(5000)
-    node.members, node.down, node.full = [*range(1, members + 1)], down, full
+    node, _, watch = make_monitor(5000, FakeNode(members, down))
+    node.report_disks(FULL, *full)
     refusal = find_refusal(watch)
     assert (refusal is not None) is bool(refused)
     assert refused in str(refusal)
     # The refusal ends with its cause.
-    node.full = set()
+    node.report_disks(DiskState(), *full)
     assert find_refusal(watch) is None
 
 
 def test_leader_refuses_a_session_only_if_a_majority_has_no_reserve() -> None:
-    node, _, watch = make_monitor(5000)
-    node.members, node.down, node.full = [1, 2, 3], {3}, {2}
+    node, _, watch = make_monitor(5000, FakeNode(down={3}))
+    node.report_disks(FULL, 2)
     watch.exchange_disk_state()
     with watch.admit_command(10, may_use_reserve=True):
         pass
-    node.exhausted = {2}
+    node.report_disks(DiskState(disk_full=True, reserve_exhausted=True), 2)
     watch.exchange_disk_state()
     with pytest.raises(DiskFull, match="node 2"), watch.admit_command(10, may_use_reserve=True):
         pass
@@ -264,7 +230,7 @@ async def test_full_disk_refuses_growth_first_and_backups_last(free: int) -> Non
     with pytest.raises(DiskFull) if free < RESERVE // 8 else contextlib.nullcontext():
         await proposals.propose(timeout_s=1, frees_space=True, alter_schema={"database": "shop"})
     # The leader elsewhere may have free space.
-    node.is_leader = False
+    node.leader_id = 2
     with pytest.raises(NotLeader):
         await proposals.propose_writes([b"data"], timeout_s=1)
 
@@ -299,7 +265,8 @@ def test_commands_count_until_they_are_applied_and_measured() -> None:
 def test_follower_uses_reserve_only_if_that_helps(leader: DiskState, accepted: bool) -> None:
     watermark = Watermark(lambda: LARGE_RESERVE // 4, LARGE_RESERVE)
     node, _, monitor = make_monitor(0, watermark=watermark)
-    node.leader_disk_state = leader
+    node.leader_id = 2
+    node.report_disks(leader, 2)
     monitor.exchange_disk_state()
     assert watermark.admit_append(MEBIBYTE) is accepted
     assert (watermark.get_state_transfer_threshold() < watermark.free) is accepted
@@ -408,6 +375,6 @@ def test_disk_reserve_configuration(tmp_path: Path) -> None:
 @in_virtual_time
 async def test_full_leader_never_chooses_a_diverged_node() -> None:
     node, _, monitor = make_monitor(0)
-    node.diverged_node_ids = [3]
+    node.set_state(diverged=(3,))
     await run_monitor_once(monitor)
-    assert node.transferred == [2]
+    assert node.leader_id == 2

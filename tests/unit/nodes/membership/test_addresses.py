@@ -22,6 +22,7 @@ class FakeNode:
     def __init__(self, directory, *commands):
         self.directory = directory
         self.state = ReplicatedState(directory, 2)
+        self.peers, self.addresses = self, {}
         self.index = 0
         self.refusals = []
         self.proposed = []
@@ -44,10 +45,7 @@ class FakeNode:
 
     is_leader = True
 
-    def get_client_addresses(self):
-        return {}
-
-    def add_alternative_address(self, node_id, address):
+    def record_contact(self, node_id, address):
         self.alternative_addresses[node_id] = address
 
     def create_reconciler(self, configured=MEMBERS):

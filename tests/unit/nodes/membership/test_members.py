@@ -4,76 +4,68 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from nodes.membership.members import ClusterMembers
-from nodes.serving.gate import MemberProgress
+from nodes.raft import ConsensusStatus, PeerProgress
 from nodes.state import membership
-from nodes.store.metadata import StoreState
 from quiesce.errors import MembershipChangeRefused, NoLeader, NotLeader, UnknownNode
 from quiesce.v1.node_pb2 import AddNodeRequest, ClusterLevel
 from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange, Outcome
 from quiesce_core.snapshot.lineage import Lineage
+from tests.support.nodes.scripted_consensus import ScriptedConsensus
 from tests.support.virtual_time import in_virtual_time
 
 LEADER = 1
 
 
-class FakeLeader:
+class FakeLeader(ScriptedConsensus):
     """Node 1 as the leader. The test says which nodes are `dead`. `slow` nodes answer only at the end of the wait."""
 
     def __init__(self, voters: int, *, dead: Iterable[int] = (), learners: Iterable[int] = ()) -> None:
+        super().__init__(voters)
         nodes = [Membership.Node(node_id=node, address=f"h:{node}") for node in range(1, voters + 1)]
         nodes += [Membership.Node(node_id=node, address=f"h:{node}", learner=True) for node in learners]
         self.membership = Membership(nodes=nodes)
         self.level = ClusterLevel(level=1)
-        self.store = SimpleNamespace(state=StoreState())
         self.dead = set(dead)
-        self.leads = True
         # Learners that have never received anything.
         self.empty: set[int] = set()
         self.refuses = False
         self.heard: Callable[[], set[int]] = set
-        status = SimpleNamespace(tick=1, leader_id=LEADER, last_index=9)
+        stand_in: Any = self
         self.members = ClusterMembers(
-            node_id=LEADER, lineage=Lineage("c", "shop"), backup_priority=0, nobackup=False,
-            consensus=SimpleNamespace(
-                get_status=lambda: status, get_client_addresses=dict, get_member_addresses=dict,
-                propose=self._propose, transfer_leadership=self._transfer_leadership,
-            ),
-            state=self, proposals=None, serving_control=self,
-        )  # type: ignore[arg-type]  # fmt: skip
+            lineage=Lineage("c", "shop"),
+            backup_priority=0,
+            nobackup=False,
+            consensus=stand_in,
+            state=stand_in,
+            proposals=stand_in,
+            leadership=self.leadership,
+        )
 
-    async def _propose(self, command: Command, *, timeout_s: float) -> Outcome:
+    async def propose(self, command: Command, *, timeout_s: float) -> Outcome:
         await asyncio.sleep(0)
         if self.refuses and command.change_membership.HasField("add"):
             raise NoLeader
         self.membership = membership.apply_change(self.membership, command.change_membership)
         return Outcome(membership=self.membership)
 
-    async def _transfer_leadership(self, *, avoid: Any, without: Any, timeout_s: float) -> int:
-        assert without == self.diverged_node_ids
-        self.leads = False
-        return 2
-
-    # What `ServingControl` offers.
-    drained_node_id = None
-    diverged_node_ids = (3,)
-
-    def get_voter_progress(self) -> dict[int, MemberProgress]:
-        return (
-            {node: MemberProgress(9, True) for node in membership.list_voter_ids(self.membership)} if self.leads else {}
-        )
-
-    def get_member_progress(self) -> dict[int, MemberProgress]:
-        return {n.node_id: MemberProgress(0 if n.node_id in self.empty else 9, True) for n in self.membership.nodes}
-
-    def get_member_progress_since(self, _tick: int) -> dict[int, MemberProgress]:
+    def get_status(self) -> ConsensusStatus:
+        """A node that has just died still counts as active. Only the tick of its last message shows the death."""
         silent = self.dead | self.heard()
-        return {node: MemberProgress(9, node not in silent) for node in self.get_member_progress()}
+        self.progress = {
+            node.node_id: PeerProgress(
+                match=0 if node.node_id in self.empty else 9,
+                active=True,
+                learner=node.learner,
+                last_contact_tick=0 if node.node_id in silent else 1,
+            )
+            for node in self.membership.nodes
+        }
+        return super().get_status()
 
     async def remove(self, node: int, *, force: bool = False) -> list[int]:
         answer = await self.members.remove(node, 2, force=force)
@@ -157,14 +149,15 @@ async def test_slow_node_is_not_considered_dead() -> None:
 @in_virtual_time
 async def test_leader_transfers_leadership_before_its_removal() -> None:
     leader = FakeLeader(4)
-    with pytest.raises(NotLeader):
+    leader.set_state(diverged=(2,))
+    with pytest.raises(NotLeader, match="h:3"):
         await leader.remove(LEADER)
     assert len(leader.membership.nodes) == 4
     # It is checked first, so that leadership does not move in vain.
     leader = FakeLeader(3)
     with pytest.raises(MembershipChangeRefused):
         await leader.remove(LEADER)
-    assert leader.leads
+    assert leader.is_leader
 
 
 @in_virtual_time
@@ -172,7 +165,7 @@ async def test_leadership_is_lost_during_the_check() -> None:
     leader = FakeLeader(3)
     removal = asyncio.create_task(leader.remove(3))
     await asyncio.sleep(0.02)
-    leader.leads = False
+    leader.leader_id = 0
     with pytest.raises(NoLeader):
         await removal
 

@@ -4,22 +4,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from nodes.membership.checks import MAX_TTL_MS, check_can_drain, check_ttl
+from nodes.raft import PeerProgress
 from nodes.serving.gate import (
-    MAX_TTL_MS,
     CaughtUp,
     FellBehind,
     GateState,
     LeaseEnded,
     LeaseGranted,
-    MemberProgress,
     ServingEffect,
     ServingGate,
     ServingTick,
     Stopping,
-    check_can_drain,
-    check_ttl,
 )
-from nodes.serving.requests import LogClock
+from nodes.serving.proposals import LogClock
 from quiesce.errors import ClusterDegraded, InvalidRequest, LeaseInUse, UnknownNode
 from quiesce.v1 import node_pb2
 
@@ -208,7 +206,7 @@ def test_soft_drains_never_refuse_or_cancel_reads(events):
         assert (gate.state is GateState.DRAINED) == (gate.epoch is not None)
 
 
-HEALTHY = {1: MemberProgress(100, True), 2: MemberProgress(100, True), 3: MemberProgress(95, True)}
+HEALTHY = {1: PeerProgress(100, True), 2: PeerProgress(100, True), 3: PeerProgress(95, True)}
 
 
 def check(node_id=2, voters=HEALTHY, lease=None, last_index=100, keep_serving=False):
@@ -234,8 +232,8 @@ def test_drain_of_unknown_node_is_refused():
 
 
 def test_a_node_that_keeps_serving_needs_no_healthy_cluster():
-    check(1, voters={1: MemberProgress(100, True)}, keep_serving=True)
-    check(2, voters={**HEALTHY, 3: MemberProgress(0, False)}, keep_serving=True)
+    check(1, voters={1: PeerProgress(100, True)}, keep_serving=True)
+    check(2, voters={**HEALTHY, 3: PeerProgress(0, False)}, keep_serving=True)
     with pytest.raises(UnknownNode):
         check(9, keep_serving=True)
 
@@ -248,7 +246,7 @@ def test_second_lease_is_refused():
     check(lease=lease)
 
 
-@pytest.mark.parametrize("bad", [MemberProgress(100, False), MemberProgress(89, True)])
+@pytest.mark.parametrize("bad", [PeerProgress(100, False), PeerProgress(89, True)])
 @pytest.mark.parametrize("node_id", [1, 2, 3])
 def test_drain_is_refused_if_voter_is_down_or_behind(bad, node_id):
     with pytest.raises(ClusterDegraded, match="node 3"):
@@ -257,7 +255,7 @@ def test_drain_is_refused_if_voter_is_down_or_behind(bad, node_id):
 
 def test_only_node_cannot_be_drained():
     with pytest.raises(ClusterDegraded, match="the only one"):
-        check(1, {1: MemberProgress(100, True)})
+        check(1, {1: PeerProgress(100, True)})
 
 
 @pytest.mark.parametrize("ttl_ms", [0, 999, MAX_TTL_MS + 1])

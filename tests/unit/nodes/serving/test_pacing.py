@@ -13,7 +13,7 @@ import pytest
 
 from nodes.serving.gate import ApplyStallDetector
 from nodes.serving.pacing import ProposalPacer
-from nodes.serving.requests import Proposer
+from nodes.serving.proposals import Proposer
 from quiesce.errors import DeadlineExceeded, UserThrottled
 from quiesce.limits import APPLY_DELAY_S, APPLY_STALL_S, MEBIBYTE
 from quiesce.v1.node_pb2 import ClusterLevel

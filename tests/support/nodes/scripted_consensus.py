@@ -1,0 +1,67 @@
+"""The consensus of node 1 without a log, for tests of what a leader decides. The test sets what the leader sees."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+from nodes.raft import ConsensusOptions, ConsensusStatus, PeerProgress
+from nodes.raft.peers import DiskState, Peers
+from nodes.serving.leadership import Leadership
+from nodes.store.metadata import StoreState
+from quiesce.errors import NoLeader, NotLeader, QuiesceError
+from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER, ReplicaLease
+from quiesce.v1.peer_pb2 import DivergedNodes
+
+
+class ScriptedConsensus:
+    """Also stands for the replicated state. At first node 1 leads, and a node with a higher id has a longer log."""
+
+    node_id = 1
+
+    def __init__(self, voters: int = 3) -> None:
+        self.leader_id = 1
+        self.priority = 0
+        self.progress = {node: PeerProgress(10 + node, active=True) for node in range(1, voters + 1)}
+        self.peers = Peers(
+            node_id=1,
+            cluster_id="c",
+            members={node: f"h:{node}" for node in self.progress},
+            options=ConsensusOptions(),
+            on_unreachable=lambda _: None,
+            on_refused=lambda _: None,
+        )
+        self.store = SimpleNamespace(state=StoreState())
+        stand_in: Any = self
+        self.leadership = Leadership(stand_in, stand_in)
+
+    def set_state(self, *, drained: int = 0, diverged: tuple[int, ...] = ()) -> None:
+        self.store.state = StoreState(
+            lease=ReplicaLease(node_id=drained) if drained else None,
+            diverged=DivergedNodes(named_at=dict.fromkeys(diverged, 1)),
+        )
+
+    def report_disks(self, disk_state: DiskState, *node_ids: int) -> None:
+        for node_id in node_ids:
+            if node_id == self.node_id:
+                self.peers.report_disk_state(disk_state)
+            else:
+                self.peers.record_contact(node_id, "", disk_state=disk_state)
+
+    @property
+    def is_leader(self) -> bool:
+        return self.leader_id == self.node_id
+
+    def get_status(self) -> ConsensusStatus:
+        role = NODE_ROLE_LEADER if self.is_leader else NODE_ROLE_FOLLOWER
+        return ConsensusStatus(role=role, leader_id=self.leader_id, peers=self.progress if self.is_leader else {})
+
+    def build_not_leader_error(self) -> QuiesceError:
+        return NotLeader(node_id=1, leader_address=f"h:{self.leader_id}") if self.leader_id else NoLeader()
+
+    def set_priority(self, priority: int) -> None:
+        self.priority = priority
+
+    async def transfer_leadership(self, target: int, **_: object) -> int:
+        self.leader_id = target
+        return target
