@@ -8,7 +8,6 @@ from urllib.parse import quote
 
 from hypothesis import strategies as st
 
-from quiesce_core.server.expiry import CertificateExpiry
 from quiesce_tools.web import server
 from quiesce_tools.web.status import StatusPage
 
@@ -27,7 +26,7 @@ def list_routes() -> list[tuple[str, str]]:
     tables = (server.LOG_IN_FORM_ROUTES, server.SERVER_ROUTES, server.DATABASE_ROUTES)
     return [
         *(route for table in tables for route in table),
-        *((method, f"status/{name}") for method, name in StatusPage("", "", CertificateExpiry()).routes),
+        *((method, f"status/{name}") for method, name in StatusPage("", "").routes),
         *((method, "status/session") for method in ("GET", "POST", "DELETE")),
         *(("GET", path) for path in (*server.STATIC_RESPONSES, "disconnect", "studio", "")),
     ]

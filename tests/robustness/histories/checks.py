@@ -223,12 +223,12 @@ class _Checker:
             )
             targets[format_exact_time(time_ms)] = next(bases) if is_promised else None
         for text, base_id in targets.items():
-            error = self.compare(text, cluster_id=selector)
+            error = self.compare(text, source_cluster=selector)
             if isinstance(error, SeveralClusters) and has_sibling and base_id:
                 error = self.compare(text, snapshot_id=base_id)
             assert not (is_checked and base_id and error), f"{text} is called restorable, but: {error}"
         self.compare("end")
-        error = self.compare("end", cluster_id=selector)
+        error = self.compare("end", source_cluster=selector)
         if is_checked and (offer := re.search(r"`quiesce restore (\S+) --at (\S+)", str(error))):
             assert self.compare(offer[2], snapshot_id=offer[1]) is None, f"the remedy fails: {error}"
         if (

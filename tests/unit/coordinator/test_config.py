@@ -28,7 +28,7 @@ from quiesce_tools.cli.commands.coordinator import start_coordinator
         ({"listen": "7100"}, "listen: `7100`"),
         ({"cluster": ","}, "cluster"),
         ({"cluster": "a:1,b"}, "cluster: `b`"),
-        ({"transfers": 65}, "transfers"),
+        ({"max_imports_exports": 65}, "max_imports_exports"),
         ({"log_format": "xml"}, "log_format"),
         ({"repository": 5}, "repository"),
         ({"repositories": {"off site": "/a"}}, "`off site`"),

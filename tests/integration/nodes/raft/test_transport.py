@@ -35,7 +35,9 @@ from scripts.harness.waiting import async_until
 from tests.support.nodes.raft_group import free_address
 
 CALLER = PeerHello(cluster_id="c", from_node_id=1)
-GREETING = MAGIC + encode_frame(FrameKind.REQUEST, PeerHello(method=PeerHello.METHOD_MEET, from_node_id=1))
+GREETING = MAGIC + encode_frame(
+    FrameKind.REQUEST, PeerHello(method=PeerHello.METHOD_MEET, from_node_id=1, to_node_id=2)
+)
 
 
 @given(st.lists(st.binary(max_size=300), min_size=1, max_size=8), st.data())

@@ -237,7 +237,7 @@ def test_recovery_by_name_around_an_interrupted_replacement(source: ArchivedRepl
     for until, records in ((before, 5), (after, 7)):
         assert (
             recover_whole(
-                cluster, RecoveryPoint(source.repository, snapshot, until=until), target=f"copy{records}"
+                cluster, RecoveryPoint(source.repository, snapshot, until=until), target_database=f"copy{records}"
             ).records
             == records
         )
