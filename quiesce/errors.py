@@ -1083,8 +1083,8 @@ class UpgradeRequired(QuiesceError, status=Status.FAILED_PRECONDITION, exit_code
 class DataDirectoryTooOld(QuiesceError, status=Status.FAILED_PRECONDITION, exit_code=ExitCode.FINAL, scope=Scope.NODE):
     """An older version of Quiesce wrote the data directory {path}, and this version cannot open it. Nothing was
     changed. Move the data through a snapshot: start the cluster with the older version, stop its clients, and run
-    `quiesce backup`. Then run `quiesce restore latest --repository REPOSITORY --data NEW_DIRECTORY` with this version.
-    For nodes on several machines, see docs/guide/upgrades.md.
+    `quiesce backup`. Then run `quiesce restore latest --data restored` with this version, and give it the address of
+    the repository with --repository. For nodes on several machines, see docs/guide/upgrades.md.
     """
 
 

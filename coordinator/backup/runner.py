@@ -567,7 +567,7 @@ class BackupRunner:
             "attempt": job.attempt,
             "lease_ms": job.timeouts.lease_ms,
             "drained": job.drains,
-            "drain_reason": job.drain_reason,
+            "drained_why": job.drain_reason,
             "replicas": job.replicas,
             "confirmed": len(job.agreeing),
             "started_ms": job.started_ms,

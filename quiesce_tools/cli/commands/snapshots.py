@@ -215,7 +215,7 @@ def show_snapshot(output: Output, snapshot_id: str, source_cluster: str, reposit
     try:
         impact = manifest.impact or {}
         if "drained" in impact:
-            lines["Drained"] = format_drain_decision(bool(impact["drained"]), str(impact["drain_reason"]))
+            lines["Drained"] = format_drain_decision(bool(impact["drained"]), str(impact["drained_why"]))
         lines |= build_impact_properties(impact.get("clients"))
     except (AttributeError, KeyError, TypeError, ValueError):
         # Other software may have written the manifest. These lines are optional, so leave them out.

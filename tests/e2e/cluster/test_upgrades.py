@@ -90,10 +90,12 @@ def test_older_data_directory_is_refused_unchanged_and_moves_by_snapshot(tmp_pat
     # The older version has run `quiesce backup` when the directory was recorded.
     backup, restore = re.findall(r"`quiesce ([^`]+)`", answer.error)
     assert backup == "backup"
-    places = {"REPOSITORY": str(cluster.repository), "NEW_DIRECTORY": str(new)}
+    places = {"restored": str(new)}
     address = cluster.members[1]
     layout = ["--nodes=1", f"--first-port={int(address.rpartition(':')[2]) - 1}"]
-    answer = quiesce(*(places.get(word, word) for word in restore.split()), *layout)
+    answer = quiesce(
+        *(places.get(word, word) for word in restore.split()), f"--repository={cluster.repository}", *layout
+    )
     assert answer.code == 0, answer.error
     node_arguments = ["node", "--node-id=1", f"--data={new}/node-1", f"--listen={address}"]
     cluster.nodes[1] = Daemon(node_arguments, tmp_path / "new.log")

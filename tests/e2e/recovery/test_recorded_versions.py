@@ -24,8 +24,10 @@ VERSIONS = sorted(path.name.removesuffix(".tar.xz") for path in ARCHIVES.glob("[
 
 
 def check_policy_and_new_backup(cluster: Cluster) -> None:
-    """Check that a restored cluster has its policy, and that its backup continues the history in the old repository."""
+    """Check that a restored cluster has its policy, and that its backup continues the lineage in the old repository."""
     coordinator = f"--coordinator={cluster.coordinator_address}"
+    old_id = open_repository(cluster.repository).list_snapshots()[0].snapshot_id
+    assert "Drained" in quiesce("snapshots", "show", old_id, coordinator).output
     snapshot_id = back_up(cluster)
     answer = quiesce("snapshots", "verify", snapshot_id, coordinator)
     assert answer.code == 0, answer.error

@@ -315,7 +315,7 @@ async def test_a_degraded_cluster_is_backed_up_without_draining(
     assert (cluster.drained, cluster.kept_serving) == ([], [2])
     impact = open_repository(coordinator.repository).read_manifest(job.snapshot_id).impact
     assert impact is not None
-    assert [impact[key] for key in ("drained", "drain_reason", "replicas", "confirmed")] == [
+    assert [impact[key] for key in ("drained", "drained_why", "replicas", "confirmed")] == [
         False,
         job.drain_reason,
         3,

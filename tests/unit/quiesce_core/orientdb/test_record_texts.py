@@ -117,7 +117,7 @@ def test_native_parser_stops_at_truncated_record() -> None:
     ],
 )
 def test_native_parser_stops_at_unusual_record(text: str | bytes) -> None:
-    assert parse_natively(text) == ([], 0, True, 0, 0)
+    assert parse_natively(text) == ([], 0, True)
 
 
 def test_deep_values_do_not_crash() -> None:
