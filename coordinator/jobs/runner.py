@@ -56,7 +56,8 @@ class JobRunner:
         self._loop = asyncio.get_running_loop()
         self.cancellation: asyncio.Future[str] = self._loop.create_future()
         self._saved, self._written = asyncio.Event(), asyncio.Event()
-        self._progress_s, self._suspension_end_s = self._loop.time(), -math.inf
+        self._progress_s = self._awake_s = self._loop.time()
+        self._suspension_end_s = -math.inf
         self._step_tasks: set[asyncio.Task[Any]] = set()
         if self.job.cancelling:
             self.cancellation.set_result("it was cancelled before a takeover")
@@ -66,7 +67,7 @@ class JobRunner:
         """Call `run_job`, and record its result. After a takeover, cancel the call wherever it waits."""
         # Any caller may cause a takeover. The job must not fail because that caller has used up its threads.
         PRINCIPAL.set(OWN_WORK)
-        self._watch_for_suspension(self._loop.time())
+        self._watch_for_suspension()
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._write_saved_states())
@@ -192,20 +193,24 @@ class JobRunner:
     @property
     def idle_s(self) -> float:
         """The seconds since the last progress, without those in which this process was suspended."""
-        return self._loop.time() - self._progress_s
+        return self._read_clock_s() - self._progress_s
 
     @property
     def was_just_suspended(self) -> bool:
         """Whether a suspension of this process may be the cause of an error that has just occurred."""
-        return self._loop.time() - self._suspension_end_s < _AFTER_SUSPENSION_S
+        return self._read_clock_s() - self._suspension_end_s < _AFTER_SUSPENSION_S
 
-    def _watch_for_suspension(self, due_s: float) -> None:
-        # A callback runs before the tasks that the timeouts of the same suspension wake.
+    def _watch_for_suspension(self) -> None:
+        self._read_clock_s()
+        self._tick = self._loop.call_later(_TICK_S, self._watch_for_suspension)
+
+    def _read_clock_s(self) -> float:
         now_s = self._loop.time()
-        if now_s - due_s >= _TICK_S:
+        pause_s, self._awake_s = now_s - self._awake_s, now_s
+        if pause_s >= 2 * _TICK_S:
             self._suspension_end_s = now_s
-            self._progress_s = min(now_s, self._progress_s + now_s - due_s + _TICK_S)
-        self._tick = self._loop.call_later(_TICK_S, self._watch_for_suspension, now_s + _TICK_S)
+            self._progress_s = min(now_s, self._progress_s + pause_s)
+        return now_s
 
     @property
     def _kind_name(self) -> str:

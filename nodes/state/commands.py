@@ -302,18 +302,14 @@ def _apply_lease_command(working: WorkingState, command: Command, kind: str, pos
         working.set_lease(lease)
         return Outcome(lease=lease)
     if kind == "renew_lease":
-        if command.renew_lease.move_to:
-            _check_is_voter(state.membership, command.renew_lease.move_to)
-        lease = leases.renew_lease(state.lease, command.renew_lease, log_index=index, now_ms=now_ms)
+        lease = leases.renew_lease(state.lease, command.renew_lease, now_ms=now_ms)
         working.set_lease(lease)
         return Outcome(lease=lease)
     if kind == "release_lease":
         if state.lease is not None and state.lease.epoch == command.release_lease.epoch:
-            leases.check_fence(state.lease, command.release_lease.fence)
             working.set_lease(None)
         return Outcome(done=Done())
     lease = leases.require_lease_epoch(state.lease, command.checkpoint.epoch)
-    leases.check_fence(lease, command.checkpoint.fence)
     return Outcome(log_position=CheckpointPosition(term=position.term, index=index, time_ms=now_ms, epoch=lease.epoch))
 
 

@@ -35,37 +35,24 @@ def grant_lease(
         acquired_ms=now_ms,
         expires_ms=now_ms + _validate_ttl(request.ttl_ms),
         epoch=epoch,
-        fence=epoch,
         keep_serving=request.keep_serving,
         soft=request.soft,
     )
 
 
 def renew_lease(
-    current_lease: ReplicaLease | None, request: RenewLeaseRequest, *, log_index: int, now_ms: int
+    current_lease: ReplicaLease | None, request: RenewLeaseRequest, *, now_ms: int
 ) -> ReplicaLease:
-    """Return the lease with its new expiry. On a takeover, it gets a new owner and a new fence.
+    """Return the lease with its new expiry.
 
     Raises:
-        LeaseLost: the lease of that epoch has ended, or another owner has taken it over.
-        InvalidRequest: the duration is not between 1 ms and one day, or the request is a takeover and a move at
-            once.
+        LeaseLost: the lease of that epoch has ended.
+        InvalidRequest: the duration is not between 1 ms and one day.
     """
-    if request.take_over_as and request.move_to:
-        raise InvalidRequest(detail="one request cannot both take over a lease and move it")
     lease = ReplicaLease()
     lease.CopyFrom(require_lease_epoch(current_lease, request.epoch))
-    if request.take_over_as:
-        # The fence is the index of the entry. A second takeover in the same entry would get the same fence.
-        if lease.fence == log_index:
-            raise LeaseLost(epoch=lease.epoch)
-        lease.owner, lease.fence = request.take_over_as, log_index
-    else:
-        check_fence(lease, request.fence)
-    if request.move_to:
-        lease.node_id, lease.keep_serving = request.move_to, request.keep_serving
-    elif request.keep_serving:
-        # Only a move can drain a node again under the same lease.
+    if request.keep_serving:
+        # A late renewal must not drain the node again.
         lease.keep_serving = True
     lease.expires_ms = now_ms + _validate_ttl(request.ttl_ms)
     return lease
@@ -82,15 +69,6 @@ def require_lease_epoch(lease: ReplicaLease | None, epoch: int) -> ReplicaLease:
     return lease
 
 
-def check_fence(lease: ReplicaLease, fence: int) -> ReplicaLease:
-    """Return the lease if `fence` belongs to its current owner. 0 is the fence of the first owner.
-
-    Raises:
-        LeaseLost: another owner has taken it over.
-    """
-    if (fence or lease.epoch) != (lease.fence or lease.epoch):
-        raise LeaseLost(epoch=lease.epoch)
-    return lease
 
 
 def get_drained_node_id(lease: ReplicaLease | None) -> int:
@@ -109,13 +87,3 @@ def _validate_ttl(ttl_ms: int) -> int:
     return ttl_ms
 
 
-class LeaseId(NamedTuple):
-    """The epoch of a lease, and the fence of its current owner."""
-
-    epoch: int
-    fence: int
-
-    @classmethod
-    def from_lease(cls, lease: ReplicaLease) -> LeaseId:
-        """Return the epoch and the fence of a lease. If the lease was never taken over, its fence equals its epoch."""
-        return cls(lease.epoch, lease.fence or lease.epoch)

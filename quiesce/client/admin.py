@@ -190,72 +190,40 @@ class AsyncAdmin:
             lambda node: node.node.AcquireLease, request, "acquiring the lease", Idempotency.NOT_IDEMPOTENT
         )
 
-    async def renew_lease(self, epoch: int, ttl_ms: int, *, fence: int = 0, keep_serving: bool = False) -> ReplicaLease:
+    async def renew_lease(self, epoch: int, ttl_ms: int, *, keep_serving: bool = False) -> ReplicaLease:
         """Extend a lease to `ttl_ms` milliseconds from now. With `keep_serving` the node returns to service now.
 
-        `fence` identifies the owner of the lease, here and in the methods below. It is `fence` of the answer to `drain`
-        or `take_over_lease`; 0 is the first owner.
-
         Raises:
-            LeaseLost: the lease has ended, or another owner has taken it over.
+            LeaseLost: the lease has ended.
         """
         request = arguments.build_message(
-            node_pb2.RenewLeaseRequest, epoch=epoch, ttl_ms=ttl_ms, fence=fence, keep_serving=keep_serving
+            node_pb2.RenewLeaseRequest, epoch=epoch, ttl_ms=ttl_ms, keep_serving=keep_serving
         )
         return await self._calls.call_leader(
             lambda node: node.node.RenewLease, request, "renewing the lease", Idempotency.IDEMPOTENT
         )
 
-    async def move_lease(
-        self, epoch: int, node_id: int, ttl_ms: int, *, fence: int = 0, keep_serving: bool = False
-    ) -> ReplicaLease:
-        """Return the node of a lease to service, and drain another node under the same lease.
 
-        With `keep_serving` the other node is not drained.
 
-        Raises:
-            LeaseLost: the lease has ended, or another owner has taken it over.
-            ClusterDegraded, UnknownNode: the cluster cannot spare the other node.
-        """
-        request = arguments.build_message(
-            node_pb2.RenewLeaseRequest,
-            epoch=epoch,
-            ttl_ms=ttl_ms,
-            fence=fence,
-            move_to=node_id,
-            keep_serving=keep_serving,
-        )
-        return await self._calls.call_leader(
-            lambda node: node.node.RenewLease, request, "moving the lease", Idempotency.IDEMPOTENT
-        )
-
-    async def take_over_lease(self, epoch: int, ttl_ms: int, owner: str) -> ReplicaLease:
-        """Become the owner of a lease. The former owner is refused from now on. LeaseLost if the lease has ended."""
-        request = arguments.build_message(node_pb2.RenewLeaseRequest, epoch=epoch, ttl_ms=ttl_ms, take_over_as=owner)
-        return await self._calls.call_leader(
-            lambda node: node.node.RenewLease, request, "taking over the lease", Idempotency.IDEMPOTENT
-        )
-
-    async def release_lease(self, epoch: int, *, fence: int = 0) -> None:
-        """Release a lease. This is no error if the lease has ended. LeaseLost if another owner has taken it over."""
-        request = arguments.build_message(node_pb2.ReleaseLeaseRequest, epoch=epoch, fence=fence)
+    async def release_lease(self, epoch: int) -> None:
+        """Release a lease. This is no error if the lease has ended."""
+        request = arguments.build_message(node_pb2.ReleaseLeaseRequest, epoch=epoch)
         await self._calls.call_leader(
             lambda node: node.node.ReleaseLease, request, "releasing the lease", Idempotency.IDEMPOTENT
         )
 
-    async def checkpoint(self, epoch: int, *, fence: int = 0, verify: bool = False) -> CheckpointPosition:
+    async def checkpoint(self, epoch: int, *, verify: bool = False) -> CheckpointPosition:
         """Choose a log position. The node with the lease creates a checkpoint of its store at exactly this position.
 
         Args:
             epoch: the epoch of the lease.
-            fence: as in `renew_lease`.
             verify: the other voters keep a checkpoint as well, so that `compute_content_id` can compare them.
 
         Raises:
             LeaseLost: the lease of this epoch has ended.
             OutcomeUnknown: the answer was lost, so the log position is unknown.
         """
-        request = arguments.build_message(node_pb2.CheckpointRequest, epoch=epoch, fence=fence, verify=verify)
+        request = arguments.build_message(node_pb2.CheckpointRequest, epoch=epoch, verify=verify)
         return await self._calls.call_leader(
             lambda node: node.node.Checkpoint, request, "the checkpoint", Idempotency.NOT_IDEMPOTENT
         )
@@ -364,9 +332,9 @@ class AsyncAdmin:
             lambda node: node.databases.PublishRecovered, request, "publishing the database", Idempotency.IDEMPOTENT
         )
 
-    async def delete_checkpoint(self, node_id: int, epoch: int, *, fence: int = 0) -> None:
-        """Remove a checkpoint from a node. LeaseLost if another owner has taken over the lease of the checkpoint."""
-        request = arguments.build_message(node_pb2.DeleteCheckpointRequest, epoch=epoch, fence=fence)
+    async def delete_checkpoint(self, node_id: int, epoch: int) -> None:
+        """Remove a checkpoint from a node."""
+        request = arguments.build_message(node_pb2.DeleteCheckpointRequest, epoch=epoch)
         await self._call_node(node_id, lambda node: node.node.DeleteCheckpoint, request, "deleting the checkpoint")
 
     async def release_space(self, node_id: int) -> node_pb2.ReleaseSpaceResponse:

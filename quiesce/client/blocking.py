@@ -242,8 +242,6 @@ class Admin(Blocking[AsyncAdmin]):
     change_node_address = make_blocking_method(AsyncAdmin.change_node_address)
     acquire_lease = make_blocking_method(AsyncAdmin.acquire_lease)
     renew_lease = make_blocking_method(AsyncAdmin.renew_lease)
-    move_lease = make_blocking_method(AsyncAdmin.move_lease)
-    take_over_lease = make_blocking_method(AsyncAdmin.take_over_lease)
     release_lease = make_blocking_method(AsyncAdmin.release_lease)
     checkpoint = make_blocking_method(AsyncAdmin.checkpoint)
     take_snapshot = make_blocking_iterator(AsyncAdmin.take_snapshot)

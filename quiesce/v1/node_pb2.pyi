@@ -866,7 +866,6 @@ class ReplicaLease(_message.Message):
     ACQUIRED_MS_FIELD_NUMBER: _builtins.int
     EXPIRES_MS_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
-    FENCE_FIELD_NUMBER: _builtins.int
     KEEP_SERVING_FIELD_NUMBER: _builtins.int
     SOFT_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
@@ -879,12 +878,10 @@ class ReplicaLease(_message.Message):
     """The log index at which the lease was granted. So a later lease has a higher epoch, and requests with an old epoch
     are refused.
     """
-    fence: _builtins.int
-    """The log index at which the current owner got the lease, or took it over. Requests with an older fence are refused."""
     keep_serving: _builtins.bool
     """The node is not drained. The lease only determines whose checkpoint may be used, and by which job."""
     soft: _builtins.bool
-    """As in AcquireLeaseRequest. It stays the same if the lease moves."""
+    """As in AcquireLeaseRequest."""
     def __init__(
         self,
         *,
@@ -894,13 +891,12 @@ class ReplicaLease(_message.Message):
         acquired_ms: _builtins.int = ...,
         expires_ms: _builtins.int = ...,
         epoch: _builtins.int = ...,
-        fence: _builtins.int = ...,
         keep_serving: _builtins.bool = ...,
         soft: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquired_ms", b"acquired_ms", "epoch", b"epoch", "expires_ms", b"expires_ms", "fence", b"fence", "keep_serving", b"keep_serving", "node_id", b"node_id", "owner", b"owner", "reason", b"reason", "soft", b"soft"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquired_ms", b"acquired_ms", "epoch", b"epoch", "expires_ms", b"expires_ms", "keep_serving", b"keep_serving", "node_id", b"node_id", "owner", b"owner", "reason", b"reason", "soft", b"soft"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -948,38 +944,25 @@ Global___AcquireLeaseRequest: _TypeAlias = AcquireLeaseRequest  # noqa: Y015
 
 @_typing.final
 class RenewLeaseRequest(_message.Message):
-    """In this and the following requests, `fence` 0 is the fence of the first owner."""
-
     DESCRIPTOR: _descriptor.Descriptor
 
     EPOCH_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
-    FENCE_FIELD_NUMBER: _builtins.int
-    TAKE_OVER_AS_FIELD_NUMBER: _builtins.int
-    MOVE_TO_FIELD_NUMBER: _builtins.int
     KEEP_SERVING_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     ttl_ms: _builtins.int
-    fence: _builtins.int
-    take_over_as: _builtins.str
-    """Not empty: take over the lease from any owner, under this name. The answer has the new fence."""
-    move_to: _builtins.int
-    """Not 0: move the lease to this node. The previous node returns to service."""
     keep_serving: _builtins.bool
-    """The node returns to service, and the lease stays. With `move_to`: do not drain the new node."""
+    """The node returns to service, and the lease stays."""
     def __init__(
         self,
         *,
         epoch: _builtins.int = ...,
         ttl_ms: _builtins.int = ...,
-        fence: _builtins.int = ...,
-        take_over_as: _builtins.str = ...,
-        move_to: _builtins.int = ...,
         keep_serving: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "fence", b"fence", "keep_serving", b"keep_serving", "move_to", b"move_to", "take_over_as", b"take_over_as", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "keep_serving", b"keep_serving", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -990,18 +973,15 @@ class ReleaseLeaseRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     EPOCH_FIELD_NUMBER: _builtins.int
-    FENCE_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
-    fence: _builtins.int
     def __init__(
         self,
         *,
         epoch: _builtins.int = ...,
-        fence: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "fence", b"fence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1028,23 +1008,20 @@ class CheckpointRequest(_message.Message):
 
     EPOCH_FIELD_NUMBER: _builtins.int
     VERIFY_FIELD_NUMBER: _builtins.int
-    FENCE_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     verify: _builtins.bool
     """Every voter takes a checkpoint at this log position, for the verification. It keeps the checkpoint until the lease
     ends.
     """
-    fence: _builtins.int
     def __init__(
         self,
         *,
         epoch: _builtins.int = ...,
         verify: _builtins.bool = ...,
-        fence: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "fence", b"fence", "verify", b"verify"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "verify", b"verify"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1117,7 +1094,6 @@ class TakeSnapshotRequest(_message.Message):
     REPOSITORY_FIELD_NUMBER: _builtins.int
     DATABASES_FIELD_NUMBER: _builtins.int
     RATE_LIMIT_FIELD_NUMBER: _builtins.int
-    FENCE_FIELD_NUMBER: _builtins.int
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     PROTECTION_FIELD_NUMBER: _builtins.int
     FULL_FIELD_NUMBER: _builtins.int
@@ -1126,7 +1102,6 @@ class TakeSnapshotRequest(_message.Message):
     repository: _builtins.str
     rate_limit: _builtins.int
     """Maximum bytes read per second; 0: no limit."""
-    fence: _builtins.int
     max_response_bytes: _builtins.int
     """The largest message that the caller accepts, in bytes. 0: 4 MiB. A manifest may need 24 MiB."""
     full: _builtins.bool
@@ -1147,14 +1122,13 @@ class TakeSnapshotRequest(_message.Message):
         repository: _builtins.str = ...,
         databases: _abc.Iterable[_builtins.str] | None = ...,
         rate_limit: _builtins.int = ...,
-        fence: _builtins.int = ...,
         max_response_bytes: _builtins.int = ...,
         protection: Global___RepositoryProtection | None = ...,
         full: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["protection", b"protection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "epoch", b"epoch", "fence", b"fence", "full", b"full", "max_response_bytes", b"max_response_bytes", "protection", b"protection", "rate_limit", b"rate_limit", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "epoch", b"epoch", "full", b"full", "max_response_bytes", b"max_response_bytes", "protection", b"protection", "rate_limit", b"rate_limit", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1273,18 +1247,15 @@ class DeleteCheckpointRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     EPOCH_FIELD_NUMBER: _builtins.int
-    FENCE_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
-    fence: _builtins.int
     def __init__(
         self,
         *,
         epoch: _builtins.int = ...,
-        fence: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "fence", b"fence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

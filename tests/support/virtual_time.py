@@ -66,6 +66,10 @@ class JumpingLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self._jumping.seconds
 
+    def skip(self, seconds: float) -> None:
+        """Let time pass in which nothing runs, as in a suspended process."""
+        self._jumping.seconds += seconds
+
     def run_in_executor(self, executor: Executor | None, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
         future = super().run_in_executor(executor, func, *args)
         self._jumping.in_threads.add(future)

@@ -3,7 +3,7 @@
 If **the replica** dies or hangs at:
 * check, choose: it is not chosen. The cluster then has no replica to spare, so another one is read while it serves.
   With DRAIN_ALWAYS, or if the request names the dead node, the job fails.
-* leadership, acquire: the attempt fails, and the next one chooses again. Only a lease on it could show who is at fault.
+* leadership, acquire: the attempt fails, and the next one chooses again. No replica is blamed.
 * drain, propose, checkpoint, snapshot: the attempt fails, and the next one avoids this replica.
 * any step after its upload: nothing. The pages are in the repository.
 
@@ -107,6 +107,7 @@ async def run_backup(runner: JobRunner, context: BackupContext) -> Job:
             failure = failure if failure and failed.step is BackupStep.CHOOSE else failed.build_job_error()
             if not _count_failure(job, failed) or backup.failed_attempts >= timeouts.attempts:
                 return build_failure(failure)
+            runner.add_event(f"failed on node {backup.node_id}, attempt {job.attempts}, step {failed.step}")
             await runner.begin_next_attempt()
     return Job(state=JOB_STATE_SUCCEEDED)
 

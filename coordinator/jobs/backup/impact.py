@@ -166,7 +166,7 @@ async def build_manifest_impact(nodes: AsyncAdmin, job: Job) -> dict[str, Any]:
         "attempt": job.attempts,
         "lease_ms": backup.request.lease_ms,
         "drained": backup.drained,
-        "drain_reason": backup.drain_reason,
+        "drained_why": backup.drain_reason,
         "replicas": backup.replicas,
         "confirmed": len(backup.confirmed_nodes),
         "started_ms": job.started_ms,

@@ -186,7 +186,7 @@ def undrain_node(output: Output, node_id: int, cluster: str) -> None:
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         lease = _find_drain_lease(client, node_id)
         if lease is not None:
-            client.admin.release_lease(lease.epoch, fence=lease.fence)
+            client.admin.release_lease(lease.epoch)
     if lease is None:
         output.print_result({"node_id": node_id, "epoch": None}, f"Node {node_id} is not drained.")
     else:

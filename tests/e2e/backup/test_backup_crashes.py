@@ -16,8 +16,6 @@ from tests.support.e2e.people import make_database
 LEASE_S = 6.0
 # A replica serves again at most so many seconds after the end of its lease.
 BACK_S = 10.0
-# A coordinator that is stopped leaves its replica out for so long, for the next one.
-HAND_OVER_S = 10.0
 # A backup waits for the content id of a dead node for a quarter of `stall-timeout`.
 OPTIONS = {"lease": f"{LEASE_S:g}s", "stall-timeout": "20s"}
 # Each test fills an empty one. In the usual one, most pages are there already.
@@ -65,8 +63,8 @@ def test_backup_ends_after_coordinator_is_killed_and_restarted(cluster: Cluster,
     cluster.coordinator.start()
     last = backup.end(90)
     assert last.state == backup_pb2.JOB_STATE_SUCCEEDED, last
-    assert (last.id, last.epoch) == (job.id, job.epoch), "it went on under the same lease"
-    assert sum("the log position is" in event.text for event in last.events) == 1, "at the same mark"
+    assert (last.id, last.attempts, last.backup.failed_attempts) == (job.id, 2, 0)
+    assert last.epoch > job.epoch
     until(serving(cluster, job.node_id), 10, "the replica back in rotation")
 
 
@@ -74,7 +72,7 @@ def test_backup_ends_on_graceful_coordinator_stop(cluster: Cluster, empty: str) 
     backup = Backup(cluster, repository=empty, rate_limit=SLOW, lease_ms=600_000)
     job = backup.wait_for("snapshot")
     assert cluster.coordinator.stop() == 0
-    until(serving(cluster, job.node_id), HAND_OVER_S, "the replica back, long before its lease would end")
+    until(serving(cluster, job.node_id), BACK_S, "the replica back, long before its lease would end")
     cluster.coordinator.start()
     with cluster.backups() as backups:
         cluster.wait_for_coordinators()
@@ -94,9 +92,7 @@ def test_backup_ends_after_replica_is_killed_and_restarted(cluster: Cluster, emp
     last = backup.end()
     assert last.state == backup_pb2.JOB_STATE_SUCCEEDED, last
     assert last.node_id != job.node_id
-    assert last.epoch == job.epoch, "the same lease, which has moved"
-    marks = [event.text for event in last.events if event.text.startswith("the log position is")]
-    assert len(marks) == 1, "the same mark: the other replica has kept a checkpoint too"
+    assert last.epoch > job.epoch
     assert any(f"failed on node {job.node_id}" in event.text for event in last.events)
     until(serving(cluster, job.node_id), 10, "the first replica back in rotation")
 

@@ -69,8 +69,8 @@ def test_standby_coordinator_resumes_job(cluster: Cluster) -> None:
     last = backup.end(90)
     assert last.id == job.id
     assert last.state == backup_pb2.JOB_STATE_SUCCEEDED, last
-    assert last.epoch == job.epoch, f"the replica was out of rotation once: {last}"
-    assert sum("the log position is" in event.text for event in last.events) == 1, "and the mark is the same"
+    assert last.epoch > job.epoch, last
+    assert (last.attempts, last.backup.failed_attempts) == (2, 0)
     until(serving(cluster, job.node_id), 10, "the replica back in rotation")
     cluster.start()
 

@@ -27,7 +27,7 @@ from tests.robustness.deaths.crash_case import (
     DEGRADED,
     DRILL,
     ITSELF,
-    MOVING,
+    RETRYING,
     REPLACED,
     REPLICA,
     RETENTION,
@@ -43,7 +43,7 @@ from tests.robustness.deaths.crash_points import (
     NODE_POINTS,
     RETENTION_POINTS,
     coordinator_points,
-    move_points,
+    retry_points,
     second_death_points,
 )
 from tests.robustness.deaths.harness import CrashHarness, InvariantViolated
@@ -60,7 +60,7 @@ def all_cases() -> list[CrashCase]:
     kills = [
         *(CrashCase(point, COORDINATOR) for point in coordinator_points()),
         *(CrashCase(point, TWICE) for point in second_death_points()),
-        *(CrashCase(point, MOVING) for point in move_points()),
+        *(CrashCase(point, RETRYING) for point in retry_points()),
         *(CrashCase(point, DEGRADED) for point in DEGRADED_POINTS),
         *(CrashCase(point, REPLICA) for point in coordinator_points()),
         *(CrashCase(point, ITSELF, named=True) for point in NODE_POINTS),
@@ -75,7 +75,7 @@ def all_cases() -> list[CrashCase]:
             CrashCase(case.point, case.victim, signal.SIGTERM, named=True)
             for case in kills
             # The lease of a named replica does not move. Retention and drills use no replica.
-            if case.victim not in (MOVING, RETENTION, DRILL)
+            if case.victim not in (RETRYING, RETENTION, DRILL)
         ),
         *(CrashCase(point, victim) for point, victim in list_recovery_cases()),
         *(CrashCase(*case, signal.SIGTERM) for case in list_recovery_cases() if case[1] == COORDINATOR_DIES),

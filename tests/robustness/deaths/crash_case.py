@@ -31,8 +31,8 @@ from tests.robustness.deaths.recovery_crashes import VICTIMS as RECOVERY_VICTIMS
 from tests.support.e2e.backup import Backup
 
 COORDINATOR, REPLICA, ITSELF, TWICE = "coordinator", "replica", "replica itself", "coordinator twice"
-# The replica dies, and then the coordinator that moves its lease.
-MOVING = "both, in a move"
+# The replica dies, and then the coordinator that releases its lease.
+RETRYING = "both, in a retry"
 DEGRADED = "with a node down"
 RETENTION, DRILL = "in retention", "in a drill"
 # The coordinator stands still (SIGSTOP) and continues after so many seconds: while the replica's lease still runs,
@@ -113,13 +113,13 @@ class CrashInjector:
             self._archive.turn_off()
         if case.victim in RECOVERY_VICTIMS:
             recovery = self._recoveries.deal(case.point, case.victim)
-            state = RecoveryState.Name(recovery.state).removeprefix("RECOVERY_STATE_").lower()
+            state = JobState.Name(recovery.state).removeprefix("RECOVERY_STATE_").lower()
             return CrashResult(case, state, recovery.attempts, 0.0)
         before = {job.id for job in field.jobs()}
         back_s = {
             COORDINATOR: self._kill_coordinator,
             TWICE: self._kill_coordinator_twice,
-            MOVING: self._kill_both,
+            RETRYING: self._kill_both,
             DEGRADED: self._kill_coordinator_of_a_degraded_cluster,
             REPLICA: self._kill_replica,
             ITSELF: self._replica_dies,
@@ -140,11 +140,8 @@ class CrashInjector:
         field.back_up(self._preferred if field.leader() != self._preferred else 0)
         field.check_repository()
         field.check_writers()
-        attempts = 1 + sum(
-            event.text.startswith("failed on node") or event.text.endswith("has ended") for event in job.events
-        )
         return CrashResult(
-            case, backup_pb2.JobState.Name(job.state).removeprefix("JOB_STATE_").lower(), attempts, back_s
+            case, backup_pb2.JobState.Name(job.state).removeprefix("JOB_STATE_").lower(), job.attempts, back_s
         )
 
     def _kill_coordinator(self, point: str) -> float:
@@ -159,9 +156,10 @@ class CrashInjector:
 
     def _kill_coordinator_twice(self, point: str) -> float:
         coordinator = self._field.cluster.coordinator
-        self._field.restart(coordinator, "coordinator.TakeSnapshot.before")
+        first_point = "repository.snapshots.written" if ".settle." in point else "backup.snapshot.before"
+        self._field.restart(coordinator, first_point)
         backup = self._begin()
-        self._field.dead(coordinator, "coordinator.TakeSnapshot.before")
+        self._field.dead(coordinator, first_point)
         # At once: while its lease still holds.
         self._field.start(coordinator, point)
         self._field.dead(coordinator, point)

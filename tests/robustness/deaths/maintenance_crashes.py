@@ -54,7 +54,7 @@ class MaintenanceCrashes:
         self._dead(point)
         field.start(field.cluster.coordinator)
         field.expect(field.answers, 30, "a coordinator answers")
-        field.expect(lambda: not self._left(), 30, "nothing left of the drill on the disk")
+        field.expect(lambda: not self._left(), DRILL_S, "nothing left of the repeated drill on the disk")
         return field.expect(self._drills, DRILL_S, "the next drill")
 
     def _make_policy(self) -> None:

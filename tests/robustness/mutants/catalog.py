@@ -185,16 +185,16 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "deadlines-run-while-the-coordinator-is-stopped",
         breaks="a coordinator that was stopped for longer than the lease fails its job",
-        kill="pytest tests/unit/coordinator/backup/test_job.py -k suspended_coordinator_checks",
-        where="coordinator.jobs.backup.machine:_handle_tick",
-        changes={"SUSPENSION_THRESHOLD_MS": "now + 1"},
+        kill="pytest tests/unit/coordinator/backup/test_job_simulation.py",
+        where="coordinator.jobs.runner:JobRunner._read_clock_s",
+        changes={"pause_s >= 2 * _TICK_S": "False"},
     ),
     Mutant(
         "a-publication-is-not-settled",
-        breaks="a job fails after a takeover, although its snapshot is published",
+        breaks="after a takeover, a job ignores that its snapshot is published",
         kill="pytest tests/unit/coordinator/backup/test_job_simulation.py",
-        where="coordinator.jobs.backup.transitions:_settle_if_maybe_published",
-        changes={"(BackupStep.PUBLISH, BackupStep.SETTLE)": "()"},
+        where="coordinator.jobs.backup.attempt:BackupAttempt.clean_up_after_takeover",
+        changes={"await self._settle()": "self._backup.ClearField('publication')"},
     ),
     # P4: Never weaker.
     Mutant(

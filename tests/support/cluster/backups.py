@@ -37,7 +37,7 @@ class BackupCluster(InProcessCluster):
         self.running_workers: set[_Worker] = set()
         self.drained: list[int] = []
         self.kept_serving: list[int] = []
-        self.hooks = {"acquire_lease_answer": self._record_lease, "move_lease_answer": self._record_lease}
+        self.hooks = {"acquire_lease_answer": self._record_lease}
         patch = mock.patch.object(WorkerProcess, "start", self._start_worker)
         patch.start()
         call_after_test(patch.stop)

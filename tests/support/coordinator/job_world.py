@@ -1,351 +1,380 @@
-"""A cluster, a repository, and coordinators that die or stand still: everything that can go wrong around one job."""
+"""Everything that can go wrong around one backup. The real job manager runs in virtual time, against fake seams."""
 
 from __future__ import annotations
 
-import heapq
+import asyncio
+import contextlib
 import itertools
 import random
-from collections.abc import Callable
-from dataclasses import replace
+from collections.abc import AsyncIterator, Callable
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import patch
 
-from coordinator.jobs.backup import effects as e
-from coordinator.jobs.backup import effects as h
-from coordinator.jobs.backup.machine import begin_job, compute_wake_ms, resume_job, step_job
-from coordinator.jobs.backup.model import (
-    BackupJob,
-    BackupRequest,
-    BackupStep,
-    ClockReading,
-    JobFailure,
-    JobOutcome,
-    JobTimeouts,
-    SnapshotPosition,
-    is_lease_of_job,
-)
-from coordinator.jobs.backup.replicas import ClusterSurvey, CurrentLease, ReplicaStatus
-from coordinator.jobs.backup.transitions import LEASE_HOLDING_STEPS
+from coordinator.state.documents import StoredDocument
 from quiesce import errors
+from quiesce.records import RID
+from quiesce.v1 import node_pb2
+from quiesce.v1.latency_pb2 import GetClientLatencyResponse
+from quiesce.v1.node_pb2 import CheckpointPosition, Member, NodeStatus, ReplicaLease, SnapshotProgress
+from quiesce.v1.verify_pb2 import ContentIdProgress
+from quiesce_core.repository.protection import Protection
+from tests.support.virtual_time import JumpingLoop
 
-POLICY = JobTimeouts(lease_ms=3_000, stall_ms=5_000, drain_ms=5_000)
-REASONS: list[errors.QuiesceError] = [
-    errors.Unavailable(addresses="a", seconds=1, detail="x"),
-    errors.DeadlineExceeded(operation="x", seconds=1),
-    errors.LeaseLost(epoch=1),
-    errors.NoLeader(),
-    errors.SnapshotWorkerFailed(node_id=1, code=1, detail="x"),
-    errors.NoCheckpoint(node_id=1, epoch=1),
-    errors.RepositoryFull(repository="r", detail="x"),
-    errors.QuiesceError(detail="x"),
-]
+TIMEOUTS = JobTimeouts(lease_ms=3_000, stall_ms=5_000, drain_ms=5_000)
+NODES = (1, 2, 3)
+# The first three leave open whether the call has had its effect.
+ERRORS = (errors.Unavailable, errors.DeadlineExceeded, errors.QuiesceError, errors.LeaseLost, errors.NoLeader, errors.SnapshotWorkerFailed, errors.NoCheckpoint, errors.RepositoryFull)
+MANIFEST = SimpleNamespace(content_id="c", records_checksum="s", reread_reason="", totals=SimpleNamespace(bytes_raw=1, bytes_uploaded=1))
 
 
 class World:
-    """A cluster, a repository and everything that can go wrong between them and a job."""
+    """The cluster, the repository, the document of the job, and the faults of one seed."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
-        self.now = 1_000
-        self.queue: list[tuple[int, int, Callable[[], None]]] = []
-        self.order = itertools.count()
+        self.loop = JumpingLoop()
+        # The probability of a failure depends on the seed.
+        self.trouble = self.random.choice([0.0, 0.0, 0.02, 0.1, 0.4])
         self.leader = 1
-        self.lease: CurrentLease | None = None
         self.epochs = itertools.count(100)
-        self.granted: set[int] = set()
-        self.told: set[int] = set()
-        self.released: set[int] = set()
-        self.release_by_owner = False
-        self.renewed: dict[int, int] = {}
-        # Coordinators one after another; effect ids are those of one of them.
-        self.generation = 0
-        self.asked: dict[tuple[int, int], e.BackupEffect] = {}
-        self.aborted: set[tuple[int, int]] = set()
-        self.fence = 0
+        self.granted: dict[int, Coordinator] = {}
+        self.checkpoints: list[int] = []
         # The content of the manifest file, by snapshot id.
         self.names: dict[str, str] = {}
-        # The probability of a failure depends on the seed.
-        self.trouble = self.random.choice([0.0, 0.02, 0.1, 0.4])
-        request = BackupRequest("job", "repo", node_id=self.random.choice([0, 0, 0, 1, 2]))
-        self.job, wanted = begin_job(request, POLICY, self.moment())
-        # The job in the journal. It may be older than `job`, except before a manifest is published.
-        self.recorded = self.job
-        self.carry_out(wanted, None)
-        self.deaths = 0
-        for _ in range(self.random.choice([0, 0, 1, 2, 30])):
-            self.later(self.random.randrange(20_000), self.die)
-        if self.random.random() < 0.3:
-            self.later(self.random.randrange(60_000), lambda: self.tell(h.CancelRequested()))
-        if self.random.random() < 0.1:
-            self.later(
-                self.random.randrange(20_000),
-                lambda: self.tell(h.RecordingFailed(JobFailure.from_error(errors.NoLeader()))),
-            )
-        if self.random.random() < 0.2:
-            self.later(self.random.randrange(30_000), self.take_lease_away)
-
-    def moment(self) -> ClockReading:
-        # The wall clock jumps about; nothing may depend on it.
-        return ClockReading(self.now, 1_700_000_000_000 + self.now + self.random.randrange(-5_000, 5_000))
-
-    def later(self, delay: int, action: Callable[[], None]) -> None:
-        heapq.heappush(self.queue, (self.now + delay, next(self.order), action))
-
-    def die(self) -> None:
-        """The coordinator dies or hangs. Soon another one continues with the recorded job."""
-        if not self.job.running and not self.recorded.running:
-            return
-        self.generation += 1
-        self.deaths += 1
-        self.job = self.recorded
-        generation = self.generation
-        self.now += self.random.choice([1, 500, 5_000])
-
-        def go_on() -> None:
-            if generation == self.generation and self.recorded.running:
-                self.job, wanted = resume_job(self.recorded, self.moment())
-                self.recorded = self.job
-                self.carry_out(wanted, None)
-
-        go_on()
+        self.job, self.version = Job(), 0
+        self.coordinators: list[Coordinator] = []
+        # The kinds of faults that have happened, apart from `trouble`.
+        self.faults: set[str] = set()
+        self.unwritable_until_s = 0.0
+        self.violations: list[str] = []
+        self.stored_lease: ReplicaLease | None = None
 
     @property
-    def interrupted(self) -> bool:
-        """Whether the job was left and resumed: its coordinator died, or stood still."""
-        return self.deaths > 0 or self.job.resumed > 0
+    def now_ms(self) -> int:
+        return int(self.loop.time() * 1000)
+
+    @property
+    def lease(self) -> ReplicaLease | None:
+        return self.stored_lease if self.stored_lease and self.now_ms < self.stored_lease.expires_ms else None
+
+    @property
+    def published(self) -> list[str]:
+        return [name for name, content in self.names.items() if content == "published"]
+
+    def require(self, condition: object, violation: str) -> None:
+        """Check an invariant. The job would catch an AssertionError."""
+        if not condition:
+            self.violations.append(violation)
+
+    def has_trouble(self, share: float) -> bool:
+        return self.random.random() < self.trouble * share
+
+    def draw_delay_s(self) -> float:
+        return self.random.uniform(0, 40) if self.has_trouble(1 / 8) else self.random.uniform(0.001, 0.12)
+
+    async def call(self, act: Callable[[], Any], *, honest: bool = False) -> Any:
+        """Send a request. It may be refused, late or repeated, may outlive its caller, and may lose its answer."""
+        answer: asyncio.Future[Any] = self.loop.create_future()
+
+        def perform() -> Any:
+            try:
+                return act()
+            except errors.QuiesceError as error:
+                return error
+
+        def arrive() -> None:
+            if answer.cancelled() and self.random.random() < 0.7:
+                return
+            is_refused = self.has_trouble(1 / 4)
+            acts = not is_refused or self.random.random() < 0.5
+            result = perform() if acts else None
+            if acts and self.has_trouble(1 / 2):
+                self.loop.call_later(self.draw_delay_s(), perform)
+            if is_refused:
+                # Some errors say that nothing was published, and are believed.
+                result = self.random.choice(ERRORS[:3] if honest and acts else ERRORS)()
+            if not self.has_trouble(1 / 16):
+                self.loop.call_later(self.draw_delay_s(), lambda: answer.done() or answer.set_result(result))
+
+        self.loop.call_later(self.draw_delay_s(), arrive)
+        if isinstance(result := await answer, Exception):
+            raise result
+        return result
+
+    def write_job(self, version: int, job: Job) -> StoredDocument[Job]:
+        if version != self.version:
+            raise errors.StaleVersion
+        times = [event.at_ms for event in job.events]
+        self.require(times == sorted(times), "history out of order")
+        self.require(job.events[: len(self.job.events)] == self.job.events[:], "history was rewritten")
+        self.require(not self.version or is_running(self.job), "a job that ended came back")
+        self.require(job.backup.failed_attempts <= TIMEOUTS.attempts, "too many attempts")
+        self.require(job.state != JOB_STATE_SUCCEEDED or self.published == [job.snapshot_id], "success without snapshot")
+        self.job, self.version = job, version + 1
+        return StoredDocument(RID(1, 1), self.version, job)
+
+    def replace_coordinator(self) -> None:
+        """The leader dies, or goes on without knowing that it is replaced. Soon another one leads."""
+        if self.random.random() < 0.6:
+            self.coordinators[-1].task.cancel()
+        self.coordinators.append(Coordinator(self, self.random.choice([0.001, 0.5, 5])))
+
+    def suspend(self) -> None:
+        self.loop.skip(self.random.choice([1.5, 4, 30]))
+        for coordinator in self.coordinators:
+            coordinator.progress_ms = self.now_ms
+
+    def cancel(self) -> None:
+        if runner := self.coordinators[-1].manager.find_runner(self.job.id):
+            runner.cancel("enough")
+
+    def refuse_writes(self) -> None:
+        self.unwritable_until_s = self.loop.time() + self.random.uniform(0, 30)
 
     def take_lease_away(self) -> None:
-        self.lease = None
-
-    def held(self) -> CurrentLease | None:
-        if self.lease is not None and self.now >= self.lease.expires_ms:
-            self.lease = None
-        return self.lease
-
-    # --- what the job asks for
-
-    def carry_out(self, wanted: list[e.BackupEffect], because: h.JobInput | None) -> None:
-        for effect in wanted:
-            if isinstance(effect, e.Abort):
-                self.aborted.add((self.generation, effect.effect_id))
-                continue
-            by = self.generation, self.job.fence if effect.epoch == self.job.epoch else 0
-            assert (self.generation, effect.effect_id) not in self.asked, "an effect id is used once"
-            self.asked[self.generation, effect.effect_id] = effect
-            self.check(effect, because)
-            self.later(self.delay(), lambda effect=effect, by=by: self.arrive(effect, *by))  # type: ignore[misc]
-
-    def check(self, effect: e.BackupEffect, because: h.JobInput | None) -> None:
-        stray = isinstance(effect, e.ReleaseLease) and effect.epoch != self.job.epoch
-        assert stray or effect.epoch == self.job.epoch, "effects carry the epoch"
-        if isinstance(effect, e.AcquireLease):
-            assert self.interrupted or self.told <= self.released, "a second lease is asked for while one is held"
-            assert self.job.node_id == effect.node_id
-        if isinstance(effect, e.ReleaseLease):
-            self.released.add(effect.epoch)
-            self.release_by_owner |= effect.epoch == 0
-        if isinstance(effect, e.Publish):
-            assert isinstance(because, h.LeaseRenewed), "published without a renewal just before"
-            assert self.renewed.get(because.effect_id) == effect.epoch, "published under another epoch"
-            assert effect.draft == self.job.snapshot_id.encode()
-            # It is recorded first: who takes over knows that it may have happened.
-            self.recorded = self.job
-
-    def delay(self) -> int:
-        if self.random.random() < self.trouble / 4:
-            return self.random.randrange(40_000)
-        return self.random.randrange(1, 120)
-
-    def arrive(self, effect: e.BackupEffect, generation: int, fence: int) -> None:
-        """The effect reaches the world, unless it was aborted in time; its answer travels back, if there is anyone."""
-        if (generation, effect.effect_id) in self.aborted and self.random.random() < 0.7:
-            return
-        refuse = self.random.random() < self.trouble / 2
-        acted = self.answer(effect, generation, fence) if not refuse or self.random.random() < 0.5 else None
-        answer: h.EffectResponse | None = acted
-        if refuse:
-            # Some failures say that nothing was published, and are believed.
-            reasons = REASONS if acted is None or not isinstance(effect, e.Publish) else REASONS[:2]
-            answer = h.EffectFailed(effect.effect_id, JobFailure.from_error(self.random.choice(reasons)))
-        if answer is None or self.random.random() < self.trouble / 8:
-            return
-        self.later(self.delay(), lambda: self.tell(answer, generation))
-        if self.random.random() < self.trouble:
-            self.later(self.delay(), lambda: self.tell(answer, generation))
-
-    def holds(self, epoch: int, fence: int) -> bool:
-        held = self.held()
-        return held is not None and held.epoch == epoch and (fence or epoch) == (self.fence or epoch)
-
-    def answer(self, effect: e.BackupEffect, generation: int, fence: int) -> h.EffectResponse | None:  # noqa: C901
-        effect_id = effect.effect_id
-        lost = h.EffectFailed(effect_id, JobFailure.from_error(errors.LeaseLost(epoch=effect.epoch)))
-        match effect:
-            case e.FindLease(job_id=job_id):
-                held = self.held()
-                ours = held if held is not None and is_lease_of_job(held.owner, job_id) else None
-                fresh = f"fresh-{generation}-{effect_id}"
-                if ours is None:
-                    return h.LeaseFound(effect_id, 0, 0, fresh)
-                return h.LeaseFound(effect_id, ours.epoch, ours.node_id, fresh, ours.keep_serving)
-            case e.TakeOver(owner=owner, ttl_ms=ttl_ms):
-                held = self.held()
-                if held is None or held.epoch != effect.epoch:
-                    return lost
-                self.lease = replace(held, owner=owner, expires_ms=self.now + ttl_ms)
-                self.fence = next(self.epochs)
-                return h.LeaseTakenOver(effect_id, self.fence)
-            case e.Withdraw(snapshot_id=snapshot_id):
-                found = self.names.setdefault(snapshot_id, "withdrawn")
-                return h.PublicationSettled(effect_id, found == "published", f"fresh-{generation}-{effect_id}")
-            case e.CheckRepository():
-                return h.RepositoryReady(effect_id)
-            case e.SurveyCluster():
-                down = self.random.random() < self.trouble / 2
-                passing = down and self.random.random() < 0.5
-                replicas = tuple(
-                    ReplicaStatus(n, healthy=not (down and n == 2), serving=True, transient=passing and n == 2)
-                    for n in (1, 2, 3)
-                )
-                held = self.held()
-                if held is not None and is_lease_of_job(held.owner, "job"):
-                    replicas = tuple(
-                        replace(one, serving=one.serving and (held.keep_serving or one.node_id != held.node_id))
-                        for one in replicas
-                    )
-                    held = held if effect.epoch == 0 else None
-                return h.ClusterSurveyed(
-                    effect_id, ClusterSurvey("c", self.leader, replicas, held), f"snapshot-{effect_id}"
-                )
-            case e.TransferLeadership():
-                self.leader = self.random.choice([1, 2, 3])
-                return h.LeadershipTransferred(effect_id, self.leader)
-            case e.AcquireLease(node_id=node_id, owner=owner, reason=reason, ttl_ms=ttl_ms):
-                if (held := self.held()) is not None and not is_lease_of_job(held.owner, "job"):
-                    return h.EffectFailed(effect_id, JobFailure.from_error(errors.LeaseInUse(owner="other")))
-                if held is not None and generation < self.generation:
-                    return None
-                self.fence = 0
-                epoch, serving = next(self.epochs), effect.keep_serving
-                self.lease = CurrentLease(node_id, owner, reason, self.now + ttl_ms, epoch, keep_serving=serving)
-                self.granted.add(self.lease.epoch)
-                return h.LeaseAcquired(effect_id, self.lease.epoch)
-            case e.RenewLease(ttl_ms=ttl_ms):
-                held = self.held()
-                if held is None or not self.holds(effect.epoch, fence):
-                    return lost
-                assert generation == self.generation or not self.taken_over(), "one that was taken over from renews"
-                keep_serving = held.keep_serving or effect.keep_serving
-                self.lease = replace(held, expires_ms=self.now + ttl_ms, keep_serving=keep_serving)
-                self.renewed[effect_id] = effect.epoch
-                return h.LeaseRenewed(effect_id)
-            case e.MoveLease(node_id=node_id, ttl_ms=ttl_ms):
-                held = self.held()
-                if held is None or not self.holds(effect.epoch, fence):
-                    return lost
-                assert generation == self.generation or not self.taken_over(), "one that was taken over from moves"
-                until, serving = self.now + ttl_ms, effect.keep_serving
-                self.lease = replace(held, node_id=node_id, expires_ms=until, keep_serving=serving)
-                return h.LeaseMoved(effect_id, node_id)
-            case e.ReleaseLease(owner=owner):
-                held = self.held()
-                if held is not None and held.epoch == effect.epoch and not self.holds(effect.epoch, fence):
-                    return lost
-                if held is not None and (held.epoch == effect.epoch or (effect.epoch == 0 and held.owner == owner)):
-                    assert generation == self.generation or not self.taken_over(), (
-                        "one that was taken over from gives back"
-                    )
-                    self.lease = None
-                return h.LeaseReleased(effect_id)
-            case e.AwaitDrained():
-                held = self.held()
-                return h.ReplicaDrained(effect_id) if held is not None and not held.keep_serving else None
-            case e.ProposeCheckpoint():
-                return (
-                    h.CheckpointProposed(effect_id, SnapshotPosition(1, 2, 3))
-                    if self.holds(effect.epoch, fence)
-                    else lost
-                )
-            case e.AwaitCheckpoint():
-                return h.CheckpointReady(effect_id)
-            case e.TakeSnapshot(snapshot_id=snapshot_id):
-                for _ in range(self.random.randrange(5)):
-                    self.later(self.random.randrange(4_000), lambda: self.tell(h.StepProgressed(effect_id), generation))
-                taken = h.SnapshotUploaded(effect_id, snapshot_id.encode(), content_id="c")
-                read_ms = self.random.randrange(8_000)
-                if self.random.random() < 0.8:
-                    self.later(read_ms, lambda: self.tell(h.CheckpointRead(effect_id), generation))
-                # The other replicas may take longer.
-                wait_ms = self.random.choice([0, 0, 2_000])
-                self.later(read_ms + wait_ms, lambda: self.tell(taken, generation))
-                return h.StepProgressed(effect_id)
-            case e.Publish(draft=draft):
-                held = self.held()
-                assert held is None or held.keep_serving or generation < self.generation, "drained while it publishes"
-                if self.names.setdefault(draft.decode(), "published") == "withdrawn":
-                    return lost
-                assert list(self.names.values()).count("published") == 1, "published twice"
-                return h.SnapshotPublished(effect_id)
-            case e.AwaitServing():
-                return h.ReplicaServing(effect_id)
-        raise AssertionError(effect)
-
-    # --- what the job hears
-
-    def taken_over(self) -> bool:
-        """Whether the present coordinator has the lease for its own."""
-        return self.job.lease is not None
-
-    @property
-    def published(self) -> int:
-        return list(self.names.values()).count("published")
-
-    def tell(self, received: h.JobInput, generation: int | None = None) -> None:
-        if generation is not None and generation != self.generation:
-            return
-        before = self.job
-        if isinstance(received, h.LeaseAcquired):
-            self.told.add(received.epoch)
-        self.job, wanted = step_job(before, received, self.moment())
-        self.carry_out(wanted, received)
-        if self.random.random() < 0.7 or not self.job.running:
-            self.recorded = self.job
-        self.invariants(before)
-
-    def invariants(self, before: BackupJob) -> None:
-        job = self.job
-        times = [event.at_ms for event in job.events]
-        assert times == sorted(times), "history out of order"
-        assert job.events[: len(before.events)] == before.events, "history was rewritten"
-        assert job.lease is None or job.step in LEASE_HOLDING_STEPS
-        assert job.lease is None or job.lease.epoch == job.epoch
-        assert job.attempt <= POLICY.attempts
-        assert before.running or job.step is BackupStep.DONE, "a job that ended came back"
-        if job.lease is not None and not job.keep_serving and job.step in LEASE_HOLDING_STEPS:
-            # A tick may be late, and what it asks for takes its time.
-            assert self.now - job.progress_at <= POLICY.lease_ms + 1_000, "kept drained for a job that does not get on"
-        if not job.running:
-            assert job.verdict is not None
-            assert (job.failure is None) == (job.verdict is JobOutcome.SUCCEEDED)
-            assert job.verdict is not JobOutcome.SUCCEEDED or self.published == 1
+        self.stored_lease = None
 
     def run(self) -> None:
-        give_up = self.now + 600_000
-        while self.queue or self.job.running:
-            wake = compute_wake_ms(self.job) if self.job.running else None
-            if self.queue and (wake is None or self.queue[0][0] <= wake):
-                at, _, action = heapq.heappop(self.queue)
-                self.now = max(self.now, at)
-                action()
-            elif wake is not None:
-                self.now = max(self.now, wake + self.random.choice([0, 0, 3, 700]))
-                before = self.job
-                self.tell(h.TimePassed())
-                assert self.job != before, "a tick that changes nothing would be asked for again at once"
-            assert self.now < give_up, "the job does not end"
-        uncertain = any("it is unknown whether" in event.text for event in self.job.events)
-        if self.published and not uncertain:
-            assert self.job.verdict is JobOutcome.SUCCEEDED, "a snapshot is there of a job that has not made it"
-        if self.interrupted:
-            # A lease of a dead coordinator expires by itself.
-            return
-        assert self.told <= self.released, "a lease was granted and never given back"
-        assert self.granted <= self.told | self.released or self.release_by_owner, "a lease was forgotten"
+        """Run the backup to its end, and check the invariants."""
+        self.loop.set_exception_handler(lambda _, context: self.violations.append(str(context)))
+        with (
+            # The wall clock jumps about; nothing may depend on it.
+            patch("coordinator.jobs.runner.clock_ms", lambda: 9_000 + self.now_ms + self.random.randrange(-5_000, 5_000)),
+            patch("coordinator.jobs.backup.workers.decode_draft", lambda _: MANIFEST),
+            asyncio.Runner(loop_factory=lambda: self.loop) as runner,
+        ):
+            runner.run(self._run_job())
+        job = self.job
+        assert not self.violations, self.violations
+        assert job.HasField("error") != (job.state == JOB_STATE_SUCCEEDED)
+        assert not any("Error: " in event.text for event in job.events), "an unexpected exception"
+        if self.published and job.state != JOB_STATE_SUCCEEDED:
+            assert "it is unknown whether" in build_job_error(job).message(), "a failed job has a snapshot"
+        if not self.trouble and self.faults <= {"suspend", "replace_coordinator"}:
+            assert not job.backup.failed_nodes, "a replica is blamed for its coordinator"
+            assert not job.backup.failed_attempts, "an interruption has used up an attempt"
+            assert job.state == JOB_STATE_SUCCEEDED or job.attempts > TIMEOUTS.takeovers + 1, "gave up too early"
+        if len(self.coordinators) == 1:
+            # The lease of a dead coordinator expires by itself.
+            assert not self.coordinators[0].held, "a lease was granted and never given back"
+            assert not self.coordinators[0].has_open_request, "a lease was forgotten"
+
+    async def _run_job(self) -> None:
+        def inject(fault: Callable[[], None]) -> None:
+            if is_running(self.job):
+                self.faults.add(fault.__name__)
+                fault()
+
+        self.coordinators.append(Coordinator(self, 0))
+        request = CreateBackupRequest(node_id=self.random.choice([0, 0, 0, 1, 2]))
+        await self.coordinators[0].manager.start(build_backup_job(request))
+        for fault, count in (
+            (self.replace_coordinator, self.random.choice([0, 0, 1, 2, 30])),
+            (self.suspend, self.random.choice([0, 0, 0, 1, 5])),
+            (self.cancel, self.random.random() < 0.2),
+            (self.refuse_writes, self.random.random() < 0.1),
+            (self.take_lease_away, self.random.random() < 0.2),
+        ):
+            for _ in range(count):
+                self.loop.call_later(self.random.uniform(0, 10 + count), inject, fault)
+        while is_running(self.job):
+            assert self.loop.time() < 1_000, "the job does not end"
+            await asyncio.sleep(5)
+        # Late requests still arrive.
+        await asyncio.sleep(100)
+
+
+class Coordinator:
+    """A real job manager. This object is all its seams: leadership, store, nodes, repository and lineage."""
+
+    kind, error, is_follower, is_leader = JOB_KIND_BACKUP, None, False, True
+    location = address_with_profile = "repository"
+    expected_protection = Protection()
+
+    def __init__(self, world: World, start_delay_s: float) -> None:
+        self.world = world
+        self.admin = self.known = self
+        # The leases that it was told of and has not tried to release.
+        self.held: set[int] = set()
+        self.has_open_request = False
+        # The epochs that it has renewed since their upload.
+        self.confirmed: set[int] = set()
+        self.uploaded: set[int] = set()
+        self.progress_ms, self.step = 0, ""
+        seam: Any = self
+        self.manager = JobManager([BackupHandler(seam, seam, seam, seam, TIMEOUTS)], seam, AdmissionController(""), self.load, "")
+        self.task = asyncio.create_task(self._lead(start_delay_s))
+
+    async def _lead(self, delay_s: float) -> None:
+        await asyncio.sleep(delay_s)
+        await self.manager.run_as_leader()
+
+    async def load(self, *_: object, **__: object) -> None:
+        """Succeed at once."""
+
+    ensure_class = prune = check_lineage_conflicts = build_manifest_fields = check_repository = load
+
+    # --- leadership and store
+
+    def check_is_leader(self) -> None:
+        """It never notices by itself that it is replaced."""
+
+    def build_not_leading_error(self) -> errors.QuiesceError:
+        return errors.CoordinatorNotLeader()
+
+    async def create_fenced_document(self, _store: object, job: Job) -> StoredDocument[Job]:
+        return self.world.write_job(0, job)
+
+    async def update_fenced_document(self, _store: object, entry: StoredDocument[Job], job: Job) -> StoredDocument[Job]:
+        await self._reach_store()
+        if self is not self.world.coordinators[-1]:
+            self.task.cancel()
+            raise errors.CoordinatorNotLeader
+        return self.world.write_job(entry.version, job)
+
+    async def list_newest_first(self) -> list[StoredDocument[Job]]:
+        return [StoredDocument(RID(1, 1), self.world.version, self.world.job)] if self.world.version else []
+
+    async def compare_and_set(self, entry: StoredDocument[Job], job: Job) -> None:
+        await self._reach_store()
+        entry.version, entry.value = self.world.write_job(entry.version, job).version, job
+
+    async def _reach_store(self) -> None:
+        await asyncio.sleep(self.world.draw_delay_s())
+        if self.world.loop.time() < self.world.unwritable_until_s:
+            raise errors.NoLeader
+
+    # --- nodes
+
+    def _observe_step(self) -> str:
+        runner = self.manager.find_runner(self.world.job.id)
+        if runner is not None and runner.job.step != self.step:
+            self.step, self.progress_ms = runner.job.step, self.world.now_ms
+        return self.step
+
+    def _build_status(self, node_id: int) -> NodeStatus:
+        world, lease = self.world, self.world.lease
+        is_drained = lease is not None and lease.node_id == node_id and not lease.keep_serving
+        return NodeStatus(
+            node_id=node_id,
+            role=node_pb2.NODE_ROLE_LEADER if node_id == world.leader else node_pb2.NODE_ROLE_FOLLOWER,
+            serving=node_pb2.SERVING_STATE_DRAINED if is_drained else node_pb2.SERVING_STATE_SERVING,
+            members=[Member(node_id=node, active=not world.has_trouble(1 / 8)) for node in NODES],
+            lease=lease,
+            checkpoints=world.checkpoints,
+        )
+
+    async def statuses(self) -> Any:
+        self.has_open_request &= self._observe_step() != "release"
+        down = 2 if self.world.has_trouble(1 / 4) else 0
+        return await self.world.call(lambda: [(Member(node_id=node), errors.Unavailable() if node == down else self._build_status(node)) for node in NODES])
+
+    async def status(self, node_id: int, **_: object) -> Any:
+        self._observe_step()
+        return await self.world.call(lambda: self._build_status(node_id))
+
+    async def get_client_latency(self, *_: object, **__: object) -> GetClientLatencyResponse:
+        # A measurement is no progress of the backup.
+        return GetClientLatencyResponse(seconds=1)
+
+    async def transfer_leadership(self, _to: int) -> Any:
+        def transfer() -> int:
+            world = self.world
+            world.leader = world.random.choice(NODES) if world.trouble else 3
+            return world.leader
+
+        return await self.world.call(transfer)
+
+    async def acquire_lease(self, node_id: int, owner: str, _reason: str, ttl_ms: int, **options: bool) -> Any:
+        world = self.world
+
+        def grant() -> ReplicaLease:
+            if world.lease is not None:
+                raise errors.LeaseInUse
+            epoch = next(world.epochs)
+            world.stored_lease = ReplicaLease(node_id=node_id, owner=owner, epoch=epoch, expires_ms=world.now_ms + ttl_ms, **options)
+            world.granted[epoch] = self
+            return world.stored_lease
+
+        world.require(not self.held, "a second lease is asked for while one is held")
+        self._observe_step()
+        self.has_open_request = True
+        lease = await world.call(grant)
+        self.held.add(lease.epoch)
+        return lease
+
+    def _require_lease(self, epoch: int) -> ReplicaLease:
+        if (lease := self.world.lease) is None or lease.epoch != epoch:
+            raise errors.LeaseLost(epoch=epoch)
+        return lease
+
+    async def renew_lease(self, epoch: int, ttl_ms: int, *, keep_serving: bool) -> None:
+        world, follows_upload = self.world, epoch in self.uploaded and self._observe_step() == "fence"
+
+        def renew() -> None:
+            lease = self._require_lease(epoch)
+            lease.expires_ms, lease.keep_serving = world.now_ms + ttl_ms, lease.keep_serving or keep_serving
+
+        self._observe_step()
+        world.require(world.granted[epoch] is self, "renews the lease of another coordinator")
+        world.require(keep_serving or world.now_ms - self.progress_ms <= ttl_ms + 10, "kept drained without progress")
+        await world.call(renew)
+        if follows_upload:
+            self.confirmed.add(epoch)
+
+    async def release_lease(self, epoch: int) -> None:
+        world, rank = self.world, self.world.coordinators.index
+        world.require(rank(world.granted[epoch]) <= rank(self), "releases the lease of its successor")
+        self.held.discard(epoch)
+        self.has_open_request = False
+        await world.call(lambda: world.lease and world.lease.epoch == epoch and world.take_lease_away())
+
+    async def delete_checkpoint(self, *_: int) -> None:
+        await self.world.call(lambda: None)
+
+    async def checkpoint(self, epoch: int, **_: object) -> CheckpointPosition:
+        await self.world.call(lambda: self.world.checkpoints.append(self._require_lease(epoch).epoch))
+        return CheckpointPosition(term=1, index=2)
+
+    async def take_snapshot(self, _node_id: int, request: Any, **_: object) -> AsyncIterator[SnapshotProgress]:
+        world = self.world
+        await world.call(lambda: self._require_lease(request.epoch))
+        for pages in range(world.random.randrange(4)):
+            await asyncio.sleep(world.random.uniform(0, 8 if world.has_trouble(2) else 4))
+            self.progress_ms = world.now_ms
+            yield SnapshotProgress(pages_done=pages + 1)
+        self.uploaded.add(request.epoch)
+        yield SnapshotProgress(manifest_draft=f"{request.snapshot_id} {request.epoch}".encode(), definitions_digest="d")
+
+    async def compute_content_id(self, *_: object, **__: object) -> AsyncIterator[ContentIdProgress]:
+        await asyncio.sleep(self.world.random.choice([0, 0, 2]))
+        yield await self.world.call(lambda: ContentIdProgress(checksum="s", definitions_digest="d"))
+
+    # --- repository
+
+    def get(self, *_: object) -> Coordinator:
+        return self
+
+    async def check_writable(self, **_: object) -> None:
+        await self.world.call(lambda: None)
+
+    async def publish_snapshot(self, draft: bytes, epoch: int, *_: object) -> None:
+        world, (snapshot_id, draft_epoch) = self.world, draft.decode().split()
+
+        def publish() -> None:
+            if world.names.setdefault(snapshot_id, "published") == "withdrawn":
+                raise errors.LeaseLost(epoch=epoch)
+            world.require(len(world.published) == 1, "published twice")
+
+        world.require(int(draft_epoch) == epoch, "published under another epoch")
+        world.require(epoch in self.confirmed, "published without a renewal just before")
+        world.require(world.job.backup.publication == PUBLICATION_IN_DOUBT, "published before that was recorded")
+        with contextlib.suppress(errors.LeaseLost):
+            world.require(self._require_lease(epoch).keep_serving, "drained while it publishes")
+        await world.call(publish, honest=True)
+        # The manifest is locked after its write.
+        await asyncio.sleep(world.random.random())
+
+    async def withdraw_snapshot(self, snapshot_id: str, _reason: str) -> Any:
+        return await self.world.call(lambda: self.world.names.setdefault(snapshot_id, "withdrawn") == "withdrawn")

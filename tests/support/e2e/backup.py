@@ -54,14 +54,15 @@ class Backup(threading.Thread):
         return self.job
 
     def recorded(self) -> backup_pb2.Job:
-        """Wait until it uploads, and the cluster has stored what another coordinator needs to continue it."""
+        """Wait until it uploads, and the cluster has stored that."""
         job = self.wait_for("snapshot")
 
         def stored() -> bool:
-            return any(job.id.encode() in one.body and b"log position is" in one.body for one in client.scan(SYSTEM))
+            stored_jobs = [decode_job(record.document()) for record in client.scan(SYSTEM, class_name="Job")]
+            return any((stored_job.id, stored_job.step) == (job.id, "snapshot") for stored_job in stored_jobs)
 
         with self.cluster.client() as client:
-            until(stored, 10, "the log position in the record of the job")
+            until(stored, 10, "the step in the record of the job")
         return job
 
     def end(self, timeout_s: float = 60) -> backup_pb2.Job:

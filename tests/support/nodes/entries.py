@@ -131,29 +131,23 @@ def renew(
     epoch: int,
     ttl_ms: int,
     time_ms: int = 0,
-    fence: int = 0,
-    take_over_as: str = "",
-    move_to: int = 0,
     *,
     keep_serving: bool = False,
 ) -> peer_pb2.Command:
     request = node_pb2.RenewLeaseRequest(
         epoch=epoch,
         ttl_ms=ttl_ms,
-        fence=fence,
-        take_over_as=take_over_as,
-        move_to=move_to,
         keep_serving=keep_serving,
     )
     return command(time_ms, renew_lease=request)
 
 
-def checkpoint_command(epoch: int, fence: int = 0, *, verify: bool = False) -> peer_pb2.Command:
-    return command(checkpoint=node_pb2.CheckpointRequest(epoch=epoch, fence=fence, verify=verify))
+def checkpoint_command(epoch: int, *, verify: bool = False) -> peer_pb2.Command:
+    return command(checkpoint=node_pb2.CheckpointRequest(epoch=epoch, verify=verify))
 
 
-def release_lease(epoch: int, fence: int = 0) -> peer_pb2.Command:
-    return command(release_lease=node_pb2.ReleaseLeaseRequest(epoch=epoch, fence=fence))
+def release_lease(epoch: int) -> peer_pb2.Command:
+    return command(release_lease=node_pb2.ReleaseLeaseRequest(epoch=epoch))
 
 
 def adopt(*node_ids: int) -> peer_pb2.Command:

@@ -1,4 +1,4 @@
-"""The job's step machine under seeded disorder: failures, lost and late and doubled answers, cancels, lost leases,
+"""A backup under seeded disorder: failures, lost and late and doubled calls, cancels, lost leases,
 coordinators that die or stand still while what they have asked for still arrives.
 """
 
@@ -19,28 +19,27 @@ def outcomes(seeds: range) -> Iterator[World]:
         try:
             world.run()
         except AssertionError as problem:
-            raise AssertionError(f"seed {seed}: {problem}") from problem
+            raise AssertionError(f"seed {seed}: {problem}\n{[event.text for event in world.job.events]}") from problem
         yield world
 
 
 def test_every_order_of_events_keeps_the_invariants() -> None:
-    verdicts: dict[JobOutcome, int] = dict.fromkeys(JobOutcome, 0)
-    elsewhere = late = survived = settled = moved = 0
+    verdicts: dict[int, int] = dict.fromkeys((JOB_STATE_SUCCEEDED, JOB_STATE_FAILED, JOB_STATE_CANCELLED), 0)
+    elsewhere = late = survived = settled = suspended = 0
     for world in outcomes(SEEDS):
-        assert world.job.verdict is not None
-        verdicts[world.job.verdict] += 1
-        elsewhere += world.job.verdict is JobOutcome.SUCCEEDED and world.job.attempt > 1
-        late += bool(world.granted - {world.job.epoch})
-        survived += world.deaths > 0 and world.job.verdict is JobOutcome.SUCCEEDED
+        verdicts[world.job.state] += 1
+        elsewhere += world.job.state == JOB_STATE_SUCCEEDED and bool(world.job.backup.failed_nodes)
+        late += bool(world.granted.keys() - {world.job.epoch})
+        survived += len(world.coordinators) > 1 and world.job.state == JOB_STATE_SUCCEEDED
         settled += any(event.step == BackupStep.SETTLE for event in world.job.events)
-        moved += any("continues at the same log position" in event.text for event in world.job.events)
+        suspended += any("was suspended" in event.text for event in world.job.events)
     # The disorder must reach every way a job can end, or it proves nothing.
     assert min(verdicts.values()) > 25
     assert elsewhere > 2
     assert late > 2
     assert survived > 50
     assert settled > 12
-    assert moved > 12
+    assert suspended > 12
 
 
 def test_lease_owner_names_job() -> None:

@@ -27,40 +27,17 @@ def test_one_lease_at_a_time(tmp_path: Path) -> None:
     assert told == [1, 1, None, replica.state.applied[0]]
 
 
-def test_previous_owner_is_fenced_after_takeover(tmp_path: Path) -> None:
+def test_previous_owner_is_fenced_by_the_epoch(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
-    replica.apply_ok(acquire_lease(2, time_ms=5000))
-    [outcome] = replica.apply_ok(renew(1, 2000, take_over_as="another"))
-    lease, fence = outcome.lease, replica.state.applied[0]
-    assert (lease.owner, lease.epoch, lease.fence, lease.expires_ms) == ("another", 1, fence, 7000)
-    for late in (0, 1, fence + 1):
-        for command in (renew(1, 9000, fence=late), checkpoint_command(1, late), release_lease(1, late)):
-            assert replica.apply_refused(command)[0] == "LEASE_LOST"
-    assert replica.state.store.state.lease == lease
-    # Two takeovers in one entry would have the same fence.
-    first, second = replica(renew(1, 2000, take_over_as="b"), renew(1, 2000, take_over_as="c"))
-    assert (first.lease.owner, second.failure.reason) == ("b", "LEASE_LOST")
-    assert replica.apply_ok(checkpoint_command(1, first.lease.fence))[0].log_position.epoch == 1
-    replica.apply_ok(release_lease(1, first.lease.fence))
-    assert replica.apply_refused(renew(1, 2000, take_over_as="d"))[0] == "LEASE_LOST"
+    replica.apply_ok(acquire_lease(2))
+    replica.apply_ok(release_lease(1))
+    [outcome] = replica.apply_ok(acquire_lease(2))
+    for command in (renew(1, 9000), checkpoint_command(1)):
+        assert replica.apply_refused(command)[0] == "LEASE_LOST"
+    replica.apply_ok(release_lease(1))
+    assert replica.state.store.state.lease == outcome.lease
 
 
-def test_moved_lease_keeps_its_identity(tmp_path: Path) -> None:
-    replica = Replica(tmp_path)
-    replica.apply_ok(acquire_lease(2, time_ms=5000))
-    assert replica.apply_ok(checkpoint_command(1))[0].log_position.epoch == 1
-    [outcome] = replica.apply_ok(renew(1, 2000, move_to=3))
-    lease = outcome.lease
-    assert (lease.node_id, lease.owner, lease.epoch, lease.fence, lease.expires_ms) == (3, "o", 1, 1, 7000)
-    assert replica.apply_refused(acquire_lease(2))[0] == "LEASE_IN_USE", "one node at a time"
-    [taken] = replica.apply_ok(renew(1, 2000, take_over_as="another"))
-    for late in (renew(1, 9000, move_to=2), renew(1, 9000, fence=1, move_to=2), renew(7, 9000, move_to=2)):
-        assert replica.apply_refused(late)[0] == "LEASE_LOST"
-    assert replica.apply_refused(renew(1, 9000, take_over_as="b", move_to=2))[0] == "INVALID_REQUEST"
-    assert replica.state.store.state.lease == taken.lease
-    replica.apply_ok(renew(1, 2000, fence=taken.lease.fence, move_to=2))
-    replica.apply_ok(release_lease(1, taken.lease.fence))
-    assert replica.apply_refused(renew(1, 2000, move_to=3))[0] == "LEASE_LOST"
 
 
 def test_a_node_may_keep_serving_under_a_lease(tmp_path: Path) -> None:
@@ -72,8 +49,6 @@ def test_a_node_may_keep_serving_under_a_lease(tmp_path: Path) -> None:
     assert not replica.apply_ok(renew(epoch, 1000))[0].lease.keep_serving
     assert replica.apply_ok(renew(epoch, 1000, keep_serving=True))[0].lease.keep_serving
     assert replica.apply_ok(renew(epoch, 1000))[0].lease.keep_serving, "a late renewal does not drain it again"
-    assert not replica.apply_ok(renew(epoch, 1000, move_to=3))[0].lease.keep_serving
-    assert replica.apply_ok(renew(epoch, 1000, move_to=2, keep_serving=True))[0].lease.keep_serving
 
 
 def test_lease_expires_in_log_time_on_any_command(tmp_path: Path) -> None:
