@@ -174,15 +174,9 @@ class NodeService(node_pb2_grpc.NodeServicer):
         return (await self.proposals.propose(timeout_s=timeout_s, acquire_lease=request)).lease
 
     async def RenewLease(self, request: node_pb2.RenewLeaseRequest, context: Context) -> node_pb2.ReplicaLease:
-        """Extend a valid lease, or move it to another node."""
+        """Extend a valid lease."""
         timeout_s = self.calls.admit_change(context, request)
         check_ttl(request.ttl_ms)
-        if request.move_to:
-            check_drainable(request.move_to, self.state.membership)
-            check_timeout_s, keep_serving = min(timeout_s / 2, _DRAIN_CHECK_TIMEOUT_S), request.keep_serving
-            await self._wait_until_drainable(
-                request.move_to, check_timeout_s, moving_epoch=request.epoch, keep_serving=keep_serving
-            )
         return (await self.proposals.propose(timeout_s=timeout_s, renew_lease=request)).lease
 
     async def ReleaseLease(
@@ -290,9 +284,9 @@ class NodeService(node_pb2_grpc.NodeServicer):
         raise NotAwaitingRestore(node_id=self.identity.node_id, address=self.address)
 
     async def _wait_until_drainable(
-        self, node_id: int, timeout_s: float, *, moving_epoch: int = 0, keep_serving: bool
+        self, node_id: int, timeout_s: float, *, keep_serving: bool
     ) -> None:
-        """Check that a node can get the lease. `moving_epoch` is the epoch of a lease that another node passes to it.
+        """Check that a node can get the lease.
 
         A new leader must first hear from the other nodes, so the check is repeated for `timeout_s` seconds.
         """
@@ -301,8 +295,6 @@ class NodeService(node_pb2_grpc.NodeServicer):
         while True:
             with self.state.store.open_view() as view:
                 lease, log_time_ms = view.get_lease(), view.get_log_time_ms()
-            if lease is not None and lease.epoch == moving_epoch:
-                lease = None
             try:
                 check_can_drain(
                     node_id,

@@ -11,7 +11,6 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 from coordinator.api.snapshots import SnapshotsService
-from coordinator.daemon import read_clocks
 from coordinator.jobs.backup.jobs import JOBS, MAX_ENDED_JOBS, BackupJobManager
 from coordinator.jobs.backup.model import JobTimeouts
 from coordinator.policies.scheduler import PolicyStore
@@ -70,10 +69,6 @@ def make_draft(repository: str, snapshot_id: str, node_id: int, epoch: int, cont
     )
 
 
-def make_snapshot_id_generator(name: str = "one") -> Callable[[], str]:
-    numbers = itertools.count(1)
-    seed = sum(name.encode()) << 12
-    return lambda: build_snapshot_id(1_795_000_000_000, seed + next(numbers))
 
 
 class AnyRepositories(Repositories):
@@ -93,7 +88,7 @@ def new_repository(path: Path) -> str:
 def make_lineage_checker(cluster: InProcessCluster) -> LineageChecker:
     return LineageChecker(
         cluster.async_client,
-        RunStore(cluster.async_client, JOBS, max_ended=MAX_ENDED_JOBS),
+        JobStore(cluster.async_client, JOB_KIND_BACKUP),
     )
 
 
@@ -161,39 +156,45 @@ class LeadingJobs:
         address: str = "",
         timeouts: JobTimeouts = POLICY,
         ttl_ms: int = 1_000,
+        repository: str = "",
+        other_handlers: Sequence[JobHandler] = (),
     ) -> None:
         self.leadership = Leadership(
             cluster.async_client,
             holder=name,
             address=address or f"{name}:1",
-            clock_ms=lambda: read_clocks().mono_ms,
+            clock_ms=lambda: time.monotonic_ns() // 1_000_000,
             ttl_ms=ttl_ms,
         )
-        self.snapshots = AnyRepositories()
-        self.jobs = BackupJobManager(
-            client=cluster.async_client,
-            repositories=self.snapshots,
-            timeouts=timeouts,
-            clock=read_clocks,
-            new_snapshot_id=make_snapshot_id_generator(name),
-            addresses="n:1",
-            leadership=self.leadership,
-        )
+        self.snapshots = AnyRepositories(repository)
+        client = cluster.async_client
+        self.backups = BackupHandler(client, JobStore(client, JOB_KIND_BACKUP), self.snapshots, make_lineage_checker(cluster), timeouts)
+        self.jobs = JobManager([self.backups, *other_handlers], self.leadership, AdmissionController(""), self.snapshots.known.load, "n:1")
         self.tasks: list[asyncio.Task[None]] = []
 
     def start(self, *other_loops: Callable[[], Coroutine[Any, Any, None]]) -> None:
         works = [self.jobs.run_as_leader, *other_loops]
         self.tasks = [
             asyncio.create_task(self.leadership.run()),
-            asyncio.create_task(run_while_leading(self.leadership, works, self.jobs.abandon_jobs)),
+            asyncio.create_task(run_while_leading(self.leadership, works)),
         ]
+
+    async def start_backup(self, request: CreateBackupRequest, repository: str) -> JobRunner:
+        job = build_backup_job(request)
+        job.backup.request.repository = repository
+        runner = self.jobs.find_runner(await self.jobs.start(job))
+        assert runner is not None
+        return runner
+
+    async def wait_for_end(self, job_id: str) -> Job:
+        await self.jobs.ready.wait()
+        return [progress async for progress in self.jobs.follow(job_id)][-1].job
 
     async def die(self) -> None:
         """End without giving anything back."""
         for task in self.tasks:
             task.cancel()
         await asyncio.gather(*self.tasks, return_exceptions=True)
-        await self.jobs.abandon_jobs()
 
     async def stop(self) -> None:
         """End in good order."""

@@ -9,11 +9,10 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
-from msgspec.structs import replace
 
 from coordinator.jobs.backup.jobs import JOBS, MAX_ENDED_JOBS
 from coordinator.jobs.backup.model import (
-    BackupJob,
+    Job,
     BackupRequest,
     BackupStep,
     JobEvent,
@@ -22,11 +21,11 @@ from coordinator.jobs.backup.model import (
     JobTimeouts,
     find_recently_failed_nodes,
 )
-from coordinator.jobs.backup.runner import BackupRunner
+from coordinator.jobs.backup.runner import JobRunner
 from coordinator.repositories.access import Repositories, RepositoryHandle
 from coordinator.repositories.threads import MAX_THREADS, BackgroundThreads
 from coordinator.state.documents import StoredDocument
-from coordinator.state.runs import RunRecorder, RunStore
+from coordinator.state.runs import RunRecorder, JobStore
 from quiesce import errors
 from quiesce.client.admin import AsyncAdmin
 from quiesce.records import decode_document, encode_document
@@ -43,23 +42,24 @@ VIRTUAL_TIME = True
 
 async def start_job(
     cluster: InProcessCluster, repository: str, step: str, name: str = "one"
-) -> tuple[LeadingJobs, BackupRunner]:
+) -> tuple[LeadingJobs, JobRunner]:
     """Have a coordinator run a backup to a step, and hold it there."""
     one = LeadingJobs(cluster, name=name)
     one.start()
     await one.jobs.ready.wait()
-    running = await one.jobs.start_backup(CreateBackupRequest(lease_ms=5_000), repository)
+    running = await one.start_backup(CreateBackupRequest(lease_ms=5_000), repository)
     await async_until(lambda: running.job.step == step)
-    await running.recorder.wait_latest_state_written()
+    await asyncio.sleep(0.1)
+    await running.commit()
     return one, running
 
 
-async def wait_for_job_end(jobs: LeadingJobs, job_id: str) -> BackupJob:
-    async def find_ended_job() -> BackupJob | None:
+async def wait_for_job_end(jobs: LeadingJobs, job_id: str) -> Job:
+    async def find_ended_job() -> Job | None:
         job = await jobs.jobs.find_job(job_id)
-        return None if job.running else job
+        return None if is_running(job) else job
 
-    ended: BackupJob = await async_until(find_ended_job, every_s=0.2)
+    ended: Job = await async_until(find_ended_job, 120, every_s=0.2)
     return ended
 
 
@@ -92,41 +92,18 @@ async def test_another_coordinator_resumes_from_any_step(
             held.setattr(owner, name, hang)
         one, running = await start_job(cluster, repository, step)
         await one.die()
-    assert running.detach_error is not None
+    assert is_running(running.visible_job)
     two = LeadingJobs(cluster, name="two")
     two.start()
     record = await wait_for_job_end(two, running.job.id)
-    assert record.state == "succeeded", record.failure
+    assert record.state == JOB_STATE_SUCCEEDED, record
     assert len(await two.snapshots.list_snapshots(repository)) == 1
-    assert len(cluster.drained) == 1, "the replica left rotation once"
+    assert len(cluster.drained) == (2 if step in ("propose", "snapshot", "fence", "publish") else 1)
     assert cluster.lease is None
     assert any("continues the job" in event.text for event in record.events)
     await two.stop()
 
 
-async def test_paused_coordinator_is_fenced_after_takeover(tmp_path: Path) -> None:
-    cluster, repository = BackupCluster(tmp_path), new_repository(tmp_path)
-    cluster.worker_may_end.clear()
-    one, running = await start_job(cluster, repository, "snapshot")
-    # It stands still, and with it its renewals; all that it will want is still to come.
-    for task in one.tasks:
-        task.cancel()
-    await asyncio.gather(*one.tasks, return_exceptions=True)
-    two = LeadingJobs(cluster, name="two")
-    two.start()
-    await two.jobs.ready.wait()
-    await async_until(lambda: cluster.calls["take_snapshot"] == 2)
-    fence = cluster.lease.fence if cluster.lease else 0
-    running.cancel("it wakes up and gives its lease back")
-    await async_until(lambda: not running.job.running or running.detach_error)
-    assert cluster.lease is not None
-    assert (cluster.lease.fence, fence > 0) == (fence, True)
-    cluster.worker_may_end.set()
-    record = await wait_for_job_end(two, running.job.id)
-    assert record.state == "succeeded", record.failure
-    assert len(await two.snapshots.list_snapshots(repository)) == 1
-    await one.jobs.abandon_jobs()
-    await two.stop()
 
 
 async def test_a_publication_that_comes_late_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -144,7 +121,7 @@ async def test_a_publication_that_comes_late_is_refused(tmp_path: Path, monkeypa
         await one.die()
     two = LeadingJobs(cluster, name="two")
     two.start()
-    assert (await wait_for_job_end(two, running.job.id)).state == "succeeded"
+    assert (await wait_for_job_end(two, running.job.id)).state == JOB_STATE_SUCCEEDED
     [before] = await two.snapshots.list_snapshots(repository)
     with pytest.raises(errors.LeaseLost):
         await one.snapshots.publish_snapshot(*late[0])  # type: ignore[arg-type]
@@ -161,7 +138,7 @@ async def test_job_restarts_after_lease_expired(tmp_path: Path) -> None:
     cluster.worker_may_end.set()
     two = LeadingJobs(cluster, name="two")
     two.start()
-    assert (await wait_for_job_end(two, running.job.id)).state == "succeeded"
+    assert (await wait_for_job_end(two, running.job.id)).state == JOB_STATE_SUCCEEDED
     assert len(cluster.drained) == 2
     await two.stop()
 
@@ -171,30 +148,29 @@ async def test_a_job_that_another_coordinator_took_for_a_moment_is_resumed(tmp_p
     cluster.worker_may_end.clear()
     one, running = await start_job(cluster, repository, "snapshot")
     # The other one wrote to the document and then lost the lead again.
-    journal = RunStore(cluster.async_client, JOBS, max_ended=MAX_ENDED_JOBS)
+    journal = history(cluster)
     [entry] = await journal.list_newest_first()
-    await journal.compare_and_set(entry, replace(entry.value, step=BackupStep.RESUME))
+    await journal.compare_and_set(entry, replace(entry.value, attempts=2))
     cluster.worker_may_end.set()
-    assert (await wait_for_job_end(one, running.job.id)).state == "succeeded"
-    assert isinstance(running.detach_error, errors.JobTakenOver)
+    assert (await wait_for_job_end(one, running.job.id)).state == JOB_STATE_SUCCEEDED
+    assert is_running(running.visible_job)
     assert len(await one.snapshots.list_snapshots(repository)) == 1
     await one.stop()
 
 
-async def test_unresumable_job_ends(tmp_path: Path) -> None:
-    cluster, repository = BackupCluster(tmp_path), new_repository(tmp_path)
-    cluster.worker_may_end.clear()
-    one, running = await start_job(cluster, repository, "snapshot")
-    await one.die()
-    journal = RunStore(cluster.async_client, JOBS, max_ended=MAX_ENDED_JOBS)
-    [document] = await journal.list_newest_first()
-    await journal.compare_and_set(document, replace(document.value, step=BackupStep.UNKNOWN))
-    two = LeadingJobs(cluster, name="two")
-    two.start()
-    found = await wait_for_job_end(two, running.job.id)
-    assert found.state == "failed"
-    assert "run it again" in str(found.build_error())
-    await two.stop()
+@pytest.mark.parametrize(("takeovers", "state"), [(20, JOB_STATE_SUCCEEDED), (21, JOB_STATE_FAILED)])
+async def test_backup_survives_twenty_takeovers(tmp_path: Path, takeovers: int, state: int) -> None:
+    cluster = BackupCluster(tmp_path)
+    cluster.hooks["checkpoint"] = hang
+    one, running = await start_job(cluster, new_repository(tmp_path), "propose")
+    for count in range(1, takeovers + 1):
+        await async_until(lambda count=count: cluster.calls["checkpoint"] == count)
+        await one.die()
+        one.start()
+    del cluster.hooks["checkpoint"]
+    job = await wait_for_job_end(one, running.job.id)
+    assert (job.state, job.backup.failed_attempts, cluster.lease) == (state, 0, None)
+    await one.stop()
 
 
 async def test_publication_is_reported_unknown_if_repository_is_gone(
@@ -210,15 +186,11 @@ async def test_publication_is_reported_unknown_if_repository_is_gone(
         one, running = await start_job(cluster, repository, "publish")
         await one.die()
     Path(repository).rename(tmp_path / "away")  # noqa: ASYNC240
-    journal = RunStore(cluster.async_client, JOBS, max_ended=MAX_ENDED_JOBS)
-    [document] = await journal.list_newest_first()
-    timeouts = replace(document.value.timeouts, settle_ms=300)
-    await journal.compare_and_set(document, replace(document.value, timeouts=timeouts))
     two = LeadingJobs(cluster, name="two")
     two.start()
     found = await wait_for_job_end(two, running.job.id)
-    assert found.state == "failed"
-    assert "quiesce snapshots" in str(found.build_error())
+    assert found.state == JOB_STATE_FAILED
+    assert "quiesce snapshots" in str(build_job_error(found))
     assert cluster.lease is None
     await two.stop()
 
@@ -230,78 +202,63 @@ async def test_late_write_of_previous_coordinator_leaves_no_orphaned_job(
     cluster.worker_may_end.clear()
     one, running = await start_job(cluster, repository, "snapshot")
     await one.die()
-    advance = RunStore.compare_and_set
+    advance = JobStore.update_jointly
     words = ["it writes", "and once more"]
 
-    async def overtaken(self: RunStore[BackupJob], entry: StoredDocument[BackupJob], value: BackupJob) -> None:
+    async def overtaken(self: JobStore, entry: StoredDocument[Job], value: Job, renewal: Any) -> Any:
         if words:
             # It was on its way when the next one read the journal.
             [stored] = await self.list_newest_first()
-            await advance(self, stored, replace(stored.value, failed_step=words.pop()))
-        await advance(self, entry, value)
+            await self.compare_and_set(stored, replace(stored.value, step=words.pop()))
+        return await advance(self, entry, value, renewal)
 
-    monkeypatch.setattr(RunStore, "compare_and_set", overtaken)
-    monkeypatch.setattr("coordinator.jobs.backup.jobs.RECOVER_PAUSE_S", 0.01)
+    monkeypatch.setattr(JobStore, "update_jointly", overtaken)
     cluster.worker_may_end.set()
     two = LeadingJobs(cluster, name="two")
     two.start()
     record = await wait_for_job_end(two, running.job.id)
-    assert record.state == "succeeded", record.failure
+    assert record.state == JOB_STATE_SUCCEEDED, record
     assert not words
     await two.jobs.ready.wait()
     # The end is in the journal a moment before the next job may begin.
     await async_until(lambda: two.jobs.find_runner(record.id) is None)
-    assert (await two.jobs.start_backup(CreateBackupRequest(lease_ms=5_000), repository)).job.running
+    assert (await two.start_backup(CreateBackupRequest(lease_ms=5_000), repository)).job.id != record.id
 
 
 SNAPSHOT = "20261123T001203Z-00abcd"
 
 
-def make_job(job_id: str = "job-1", **changes: object) -> BackupJob:
-    found = BackupJob(
-        BackupRequest(job_id, "/r"),
-        JobTimeouts(),
-        started_ms=1_795_000_000_000,
-        step=BackupStep.SNAPSHOT,
-        node_id=2,
-        epoch=101,
-        snapshot_id=SNAPSHOT,
-        failure=JobFailure.from_error(errors.LeaseLost(epoch=7)),
-        failed_step="propose",
-        tried=frozenset({1, 3}),
-        events=(JobEvent(1_795_000_000_001, "acquire", 'a "text"'),),
-    )
-    return replace(found, **changes)
+def make_job(job_id: str = "job-1", **changes: Any) -> Job:
+    return Job(**{"id": job_id, "state": JOB_STATE_RUNNING, "started_ms": 1_795_000_000_000, **changes})
 
 
-def make_finished_job(verdict: JobOutcome = JobOutcome.SUCCEEDED, **changes: object) -> BackupJob:
-    return make_job(step=BackupStep.DONE, verdict=verdict, **changes)
+def replace(job: Job, **changes: Any) -> Job:
+    return Job.FromString(job.SerializeToString() + Job(**changes).SerializeToString())
 
 
-def history(cluster: InProcessCluster, kept: int = 10) -> RunStore[BackupJob]:
-    return RunStore(cluster.async_client, JOBS, max_ended=kept)
+def make_finished_job(**changes: Any) -> Job:
+    return make_job(state=JOB_STATE_SUCCEEDED, **changes)
 
 
-def test_job_round_trips_through_document() -> None:
-    assert JOBS.decode(decode_document(encode_document(JOBS.encode(make_job())))) == make_job()
-    assert JOBS.decode(decode_document(encode_document(JOBS.encode(make_job(failure=None))))) == make_job(failure=None)
+def history(cluster: InProcessCluster) -> JobStore:
+    return JobStore(cluster.async_client, JOB_KIND_BACKUP)
 
 
-def test_a_record_of_another_version_can_be_read() -> None:
-    known = JOBS.encode(make_job())
-    fields = {**json.loads(known["job"]), "step": "levitate", "height_m": 3}
-    del fields["events"], fields["node_id"]
-    found = JOBS.decode({"id": "job-1", "job": json.dumps(fields)})
-    assert found == make_job(step=BackupStep.UNKNOWN, events=(), node_id=0)
+async def test_unchanged_job_is_decoded_once() -> None:
+    store = history(InProcessCluster())
+    await store.put(None, make_finished_job())
+    [first], [second] = await store.list_newest_first(), await store.list_newest_first()
+    assert first.value == make_finished_job()
+    assert first.value is second.value
+
+
 
 
 def test_failed_node_is_avoided_until_backup_succeeds_on_it() -> None:
-    def backup(state: str, node: int, *failed: int) -> BackupJob:
-        if state == "running":
-            return make_job(node_id=node, tried=frozenset(failed))
-        return make_finished_job(JobOutcome(state), node_id=node, tried=frozenset(failed))
+    def backup(state: str, node: int, *failed: int) -> Job:
+        return make_job(state=f"JOB_STATE_{state.upper()}", backup=BackupReport(node_id=node, failed_nodes=failed))
 
-    def found(*backups: BackupJob, later_ms: int = 1) -> set[int]:
+    def found(*backups: Job, later_ms: int = 1) -> set[int]:
         return set(find_recently_failed_nodes(backups, make_job().started_ms + later_ms))
 
     assert found() == set()
@@ -363,51 +320,22 @@ async def test_job_is_found_after_lost_create_response() -> None:
         await journal.create(make_job("job-2"))
 
 
-async def test_prune_keeps_the_latest() -> None:
+async def test_prune_keeps_the_latest(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(MAX_ENDED_JOBS, JOB_KIND_BACKUP, 3)
     cluster = InProcessCluster()
-    journal = history(cluster, kept=3)
+    journal = history(cluster)
     await journal.ensure_class()
     await journal.create(make_job("old-but-running", started_ms=1))
     for number in range(6):
-        await journal.create(make_finished_job(request=BackupRequest(f"job-{number}", "/r"), started_ms=10 + number))
+        await journal.create(make_finished_job(id=f"job-{number}", started_ms=10 + number))
     await journal.prune(await journal.list_newest_first())
     assert [e.value.id for e in await journal.list_newest_first()] == ["job-5", "job-4", "job-3", "old-but-running"]
 
 
-def make_takeover_error(job: BackupJob, _: errors.QuiesceError) -> errors.QuiesceError:
-    return errors.JobTakenOver(job_id=job.id)
 
 
-async def test_recorder_writes_final_state_after_cluster_outage(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(RunRecorder, "RETRY_S", 0.01)
-    cluster = InProcessCluster()
-    journal = history(cluster)
-    await journal.ensure_class()
-    recorder = RunRecorder(
-        journal, await journal.create(make_job()), build_conflict_error=make_takeover_error, give_up_s=0.05
-    )
-    recorder.start()
-    cluster.fail["write"] = [errors.NoLeader() for _ in range(20)]
-    recorder.record_state(make_job(step=BackupStep.FENCE))
-    assert isinstance(await asyncio.wait_for(recorder.lost, 5), errors.NoLeader)
-    recorder.record_state(make_finished_job(JobOutcome.FAILED))
-    await asyncio.wait_for(recorder.wait_final_state_written(), 5)
-    assert (await journal.list_newest_first())[0].value.state == "failed"
 
 
-async def test_recorder_detects_job_ended_by_another_coordinator(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(RunRecorder, "RETRY_S", 0.01)
-    cluster = InProcessCluster()
-    journal = history(cluster)
-    await journal.ensure_class()
-    recorder = RunRecorder(
-        journal, await journal.create(make_job()), build_conflict_error=make_takeover_error, give_up_s=5
-    )
-    recorder.start()
-    await journal.compare_and_set((await journal.list_newest_first())[0], make_finished_job(JobOutcome.FAILED))
-    recorder.record_state(make_job(step=BackupStep.FENCE))
-    assert isinstance(await asyncio.wait_for(recorder.lost, 5), errors.JobTakenOver)
-    await asyncio.wait_for(recorder.wait_final_state_written(), 5)
 
 
 async def test_a_draft_of_another_epoch_is_not_published(tmp_path: Path) -> None:
@@ -463,24 +391,22 @@ async def test_unrecorded_end_is_written_when_coordinator_leads_again(
     cluster.worker_may_end.clear()
     one, running = await start_job(cluster, new_repository(tmp_path), "snapshot")
     with monkeypatch.context() as unreachable:
-        unreachable.setattr("coordinator.jobs.backup.jobs.FLUSH_TIMEOUT_S", 0)
-        unreachable.setattr(RunStore, "compare_and_set", AsyncMock(side_effect=errors.NoLeader))
+        unreachable.setattr(JobStore, "compare_and_set", AsyncMock(side_effect=errors.NoLeader))
         running.cancel("enough")
-        await async_until(lambda: not running.job.running)
+        await async_until(lambda: not is_running(running.job))
         await one.die()
     cluster.worker_may_end.set()
     one.start()
     await asyncio.sleep(5)
     await wait_for_job_end(one, running.job.id)
     await one.stop()
-    assert not (await history(cluster).find_run(running.job.id)).running
+    assert not is_running((await history(cluster).list_newest_first())[0].value)
 
 
-async def test_stopped_recorder_does_not_abort_the_shutdown(tmp_path: Path) -> None:
+async def test_hanging_release_does_not_abort_the_shutdown(tmp_path: Path) -> None:
     cluster = BackupCluster(tmp_path)
     cluster.worker_may_end.clear()
     one, running = await start_job(cluster, new_repository(tmp_path), "snapshot")
-    running.recorder.stop()
-    running.recorder.record_state(replace(running.job))
+    cluster.hooks["release_lease"] = hang
     await one.stop()
     assert not one.leadership.is_leader

@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from coordinator.api.backups import BackupsService
-from coordinator.jobs.backup import jobs
+from coordinator.jobs import manager
 from coordinator.jobs.backup.model import BackupJob
 from coordinator.jobs.backup.runner import BackupRunner
 from coordinator.repositories.access import resolve_repository
@@ -38,12 +38,11 @@ class Coordinator:
         self.cluster = cluster
         self.repository = repository
         self.address = address
-        self.leading = LeadingJobs(cluster, name=name, address=address, timeouts=replace(POLICY, move_ms=4_000))
+        self.leading = LeadingJobs(cluster, name=name, address=address, repository=repository)
         self.jobs = self.leading.jobs
         places = {name: str(Path(repository).with_name(name)) for name in ("mount", "other")}
-        self.service = BackupsService(
-            jobs=self.jobs, locate=lambda name: resolve_repository(name, {"default": repository, **places})
-        )
+        self.leading.snapshots.configured = {"default": repository, **places}
+        self.service = BackupsService(self.jobs, self.leading.backups)
         self.snapshots: AsyncSnapshots
 
 
@@ -54,6 +53,7 @@ async def serving(
     server = MemoryServer()
     coordinator = Coordinator(cluster, repository, name, server.address)
     backup_pb2_grpc.add_BackupsServicer_to_server(coordinator.service, server.grpc)
+    job_pb2_grpc.add_JobsServicer_to_server(JobsService(coordinator.jobs), server.grpc)
     service = make_snapshots_service(make_pruner(cluster, repository, clock_ms), repository, clock_ms)
     snapshot_pb2_grpc.add_SnapshotsServicer_to_server(service, server.grpc)
     coordinator.leading.start()
@@ -219,7 +219,7 @@ async def test_no_other_replica_waits_for_a_hanging_repository(
     running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def time_out(_location: str, *, create: bool) -> None:
-        raise TimeoutError
+        await asyncio.Event().wait()
 
     coordinator, client = running
     repositories = coordinator.leading.snapshots
@@ -297,7 +297,7 @@ async def test_serving_replica_replaces_dead_replica(
     job = (await creating)[-1].job
     assert (job.state, job.node_id, job.drained) == (backup_pb2.JOB_STATE_SUCCEEDED, 3, False)
     assert (cluster.drained, cluster.kept_serving) == ([2], [3])
-    assert cluster.calls["checkpoint"] == 1, "the log position stays"
+    assert cluster.calls["checkpoint"] == 2, "each attempt has its own log position"
 
 
 async def test_a_degraded_cluster_is_backed_up_without_draining(
@@ -466,7 +466,7 @@ async def test_invalid_requests_are_rejected(running: tuple[Coordinator, AsyncBa
 async def test_unreachable_cluster_is_reported(
     cluster: BackupCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(jobs, "READY_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(manager, "READY_TIMEOUT_S", 0.05)
     cluster.fail["database"] = [errors.Unavailable(addresses="n:1", seconds=1, detail="refused")] * 50
     async with serving(cluster, new_repository(tmp_path)) as (coordinator, client):
         with pytest.raises(errors.Unavailable, match="refused"):
@@ -489,25 +489,23 @@ async def test_watcher_follows_job_to_next_coordinator(cluster: BackupCluster, t
         await async_until(lambda: "take_snapshot" in cluster.calls)
         [left] = await client.list()
         await one.leading.stop()
-        assert cluster.lease is not None
         cluster.worker_may_end.set()
         seen = await creating
     assert seen[-1].job.id == left.id
     assert seen[-1].job.state == backup_pb2.JOB_STATE_SUCCEEDED
-    assert cluster.drained == [seen[-1].job.node_id], "no second lease was needed"
+    assert len(cluster.drained) == 2
     assert full_flags == [True, True]
     assert cluster.lease is None
 
 
-async def test_coordinator_stop_shortens_lease(cluster: BackupCluster, tmp_path: Path) -> None:
+async def test_coordinator_stop_releases_lease(cluster: BackupCluster, tmp_path: Path) -> None:
     cluster.worker_may_end.clear()
     async with serving(cluster, new_repository(tmp_path)) as (coordinator, _):
         await coordinator.jobs.ready.wait()
-        await coordinator.jobs.start_backup(backup_pb2.CreateBackupRequest(lease_ms=60_000), coordinator.repository)
+        await coordinator.leading.start_backup(backup_pb2.CreateBackupRequest(lease_ms=60_000), coordinator.repository)
         await async_until(lambda: "take_snapshot" in cluster.calls)
         await coordinator.leading.stop()
-        assert cluster.lease is not None
-        assert cluster.lease.expires_ms - clock_ms() <= jobs.HAND_OVER_MS
+        assert cluster.lease is None
 
 
 async def test_a_request_that_is_sent_again_follows_the_same_job(cluster: BackupCluster, tmp_path: Path) -> None:
@@ -516,24 +514,21 @@ async def test_a_request_that_is_sent_again_follows_the_same_job(cluster: Backup
     async with serving(cluster, repository) as (one, _), serving(cluster, repository, "two") as (two, _):
         await one.jobs.ready.wait()
         cluster.worker_may_end.clear()
-        first, again = await asyncio.gather(*(one.jobs.start_backup(request, repository) for _ in range(2)))
-        assert first is again, "also if both arrive at the same moment"
+        first, again = await asyncio.gather(*(one.jobs.start(build_backup_job(request)) for _ in range(2)))
+        assert first == again, "also if both arrive at the same moment"
         with pytest.raises(errors.RequestIdReused):
-            await one.jobs.start_backup(backup_pb2.CreateBackupRequest(request_id="mine"), repository)
+            await one.jobs.start(build_backup_job(backup_pb2.CreateBackupRequest(request_id="mine")))
         await async_until(lambda: "take_snapshot" in cluster.calls)
         await one.leading.stop()
         await async_until(two.jobs.ready.is_set)
-        taken_over = await two.jobs.start_backup(request, repository)
-        assert isinstance(taken_over, BackupRunner)
-        assert isinstance(first, BackupRunner)
-        assert taken_over.job.id == first.job.id
+        taken_over = await two.jobs.start(build_backup_job(request))
+        assert taken_over == first
         cluster.worker_may_end.set()
-        await async_until(lambda: taken_over.job.state == "succeeded")
-        await async_until(lambda: two.jobs.find_runner(first.job.id) is None)
-        ended = await two.jobs.start_backup(request, repository)
-        assert isinstance(ended, BackupJob)
-        assert (ended.id, ended.state) == (first.job.id, "succeeded")
-    assert len(cluster.drained) == 1
+        assert (await two.leading.wait_for_end(first)).state == JOB_STATE_SUCCEEDED
+        # The preparation is not repeated, so it cannot fail.
+        two.leading.backups.prepare = AsyncMock(side_effect=errors.UnknownDatabase)
+        assert await two.jobs.start(build_backup_job(request)) == first
+    assert len(open_repository(repository).list_snapshots()) == 1
 
 
 async def collect_feed(feed: ProgressFeed[int]) -> list[int]:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from coordinator.jobs.backup.model import BackupJob
+from coordinator.jobs.backup.model import Job
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_core.repository import Repository, storage
@@ -25,19 +25,19 @@ STEP_S = 8
 pytestmark = pytest.mark.parametrize("makes_progress", [True, False])
 
 
-async def run_backup(cluster: BackupCluster, directory: Path) -> BackupJob:
+async def run_backup(cluster: BackupCluster, directory: Path) -> Job:
     leading = LeadingJobs(cluster, timeouts=TIMEOUTS)
     leading.start()
     await leading.jobs.ready.wait()
-    runner = await leading.jobs.start_backup(CreateBackupRequest(), new_repository(directory))
+    runner = await leading.start_backup(CreateBackupRequest(), new_repository(directory))
     async for _ in runner.feed.subscribe():
         pass
     await leading.stop()
     return runner.job
 
 
-def check_outcome(job: BackupJob, step: str, *, makes_progress: bool) -> None:
-    assert job.state == ("succeeded" if makes_progress else "failed")
+def check_outcome(job: Job, step: str, *, makes_progress: bool) -> None:
+    assert job.state == (JOB_STATE_SUCCEEDED if makes_progress else JOB_STATE_FAILED)
     assert (job.ended_ms - job.started_ms >= STEP_S * 1000) is makes_progress
     assert makes_progress or any(event.step == step and "2 s" in event.text for event in job.events), job.events
 

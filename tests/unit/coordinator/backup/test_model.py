@@ -1,10 +1,10 @@
 """The classes of the failures of backup jobs."""
 
 from coordinator.jobs.backup.model import BackupStep, JobFailure, is_replica_fault
-from quiesce.errors import NoAnswer, NoSpaceOnDevice, RepositoryFull
+from quiesce.errors import build_error_from_reason, NoAnswer, NoSpaceOnDevice, RepositoryFull
 
 
 def test_replica_faults_include_subclasses() -> None:
-    failures = [JobFailure.from_error(error()) for error in (NoSpaceOnDevice, NoAnswer, RepositoryFull)]
-    failures.append(JobFailure("ERROR_OF_A_NEWER_VERSION", ""))
+    failures = [error() for error in (NoSpaceOnDevice, NoAnswer, RepositoryFull)]
+    failures.append(build_error_from_reason("ERROR_OF_A_NEWER_VERSION", {}))
     assert [is_replica_fault(BackupStep.SNAPSHOT, failure) for failure in failures] == [True, True, False, False]

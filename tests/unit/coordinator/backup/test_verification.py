@@ -13,8 +13,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from coordinator.jobs.backup import effects as e
-from coordinator.jobs.backup import effects as h
 from coordinator.jobs.backup.cluster import ReplicaVerification
 from coordinator.jobs.backup.jobs import JOBS
 from coordinator.jobs.backup.machine import begin_job, step_job
@@ -140,105 +138,35 @@ def test_a_diverged_node_has_no_vote_and_stays_named_until_it_agrees() -> None:
         assert outcome(compare(2, A, [ReplicaContentId(1, content_id, was_diverged=True)])) == expected
 
 
-def make_upload_response(job: BackupJob, content: str, *said: ReplicaContentId) -> h.SnapshotUploaded:
-    return h.SnapshotUploaded(job.effect_id, b"draft", "all of it", content, said)
+async def back_up_with_wrong_node(directory: Path, wrong_node: int, named_node: int) -> tuple[Job, list[Any]]:
+    cluster, repository = BackupCluster(directory), new_repository(directory)
+    cluster.apply(entries.new_database())
+    for node_id, replica in cluster.log.replicas.items():
+        replica.write(entries.create("V", is_wrong=node_id == wrong_node))
+    coordinator = LeadingJobs(cluster)
+    coordinator.start()
+    runner = await coordinator.start_backup(CreateBackupRequest(node_id=named_node), repository)
+    job = await coordinator.wait_for_end(runner.job.id)
+    await coordinator.stop()
+    assert (await cluster.async_client.admin.status(1)).diverged_nodes == job.backup.diverged_nodes == [wrong_node]
+    return job, open_repository(repository).list_snapshots()
 
 
-def at_snapshot(request: BackupRequest) -> tuple[BackupJob, list[e.BackupEffect]]:
-    job, _ = begin_job(request, JobTimeouts(), ClockReading(0, 0))
-    return continue_job(job, last_node=0)
-
-
-def move_lease(job: BackupJob) -> tuple[BackupJob, e.BackupEffect]:
-    """Bring a job that has failed on node 2 to its snapshot of node 3."""
-    survey = ClusterSurvey("c", 1, tuple(ReplicaStatus(n, healthy=True, serving=n != 2) for n in (1, 2, 3)))
-    job, [move] = step_job(job, h.ClusterSurveyed(job.effect_id, survey, "unused"), ClockReading(3, 3))
-    assert isinstance(move, e.MoveLease)
-    for answer in (h.LeaseMoved(job.effect_id, move.node_id), h.ReplicaDrained, h.CheckpointReady):
-        job, [effect] = step_job(
-            job, answer if isinstance(answer, h.LeaseMoved) else answer(job.effect_id), ClockReading(3, 3)
-        )
-    return job, effect
-
-
-def continue_job(job: BackupJob, last_node: int) -> tuple[BackupJob, list[e.BackupEffect]]:
-    """Bring a job from where it looks around to its snapshot."""
-    survey = ClusterSurvey("c", 1, tuple(ReplicaStatus(n, healthy=True, serving=True) for n in (1, 2, 3)))
-    wanted: list[e.BackupEffect] = []
-    if job.step is BackupStep.CHECK:
-        job, _ = step_job(job, h.RepositoryReady(job.effect_id), ClockReading(1, 1))
-    answers = (
-        lambda: h.ClusterSurveyed(job.effect_id, survey, "snapshot"),
-        lambda: h.LeaseAcquired(job.effect_id, 10 + last_node),
-        lambda: h.ReplicaDrained(job.effect_id),
-        lambda: h.CheckpointProposed(job.effect_id, SnapshotPosition(1, 2, 3)),
-        lambda: h.CheckpointReady(job.effect_id),
-    )
-    for answer in answers:
-        job, wanted = step_job(job, answer(), ClockReading(1, 1))
-    assert job.step is BackupStep.SNAPSHOT
-    return job, wanted
-
-
-def test_a_refused_replica_is_named_and_another_takes_over() -> None:
-    job, [effect] = at_snapshot(BackupRequest("job", "repository"))
-    assert isinstance(effect, e.TakeSnapshot)
-    assert (effect.node_id, effect.verifying_nodes) == (2, (1, 3))
-    job, wanted = step_job(
-        job, make_upload_response(job, B, ReplicaContentId(1, A), ReplicaContentId(3, A)), ClockReading(2, 2)
-    )
-    assert job.step is BackupStep.MOVE
-    assert not any(isinstance(one, e.Publish | e.RenewLease) for one in wanted)
-    job, effect = move_lease(job)
-    assert isinstance(effect, e.TakeSnapshot)
-    assert (job.log_position, effect.epoch) == (SnapshotPosition(1, 2, 3), 10), "at the same mark, under the same lease"
-    assert (effect.node_id, effect.verifying_nodes) == (3, (1,)), "node 2 has no vote any more"
-    job, _ = step_job(job, make_upload_response(job, A, ReplicaContentId(1, A)), ClockReading(4, 4))
-    assert job.step is BackupStep.FENCE
-    job, wanted = step_job(job, h.LeaseRenewed(job.effect_id), ClockReading(5, 5))
-    [publish] = [one for one in wanted if isinstance(one, e.Publish)]
-    assert publish.replica_content_ids == ((1, A), (3, A))
-    for answer in (h.SnapshotPublished, h.LeaseReleased, h.ReplicaServing):
-        job, _ = step_job(job, answer(job.effect_id), ClockReading(6, 6))
-    assert (job.state, job.diverged, job.agreeing) == ("succeeded", {2}, (1, 3))
-    assert JOBS.decode(JOBS.encode(job)) == job
-    assert list(job_to_message(job).diverged_nodes) == [2]
-    # Not soon again; until it attests what the others hold.
-    assert find_diverged_nodes([job]) == {2}
-    assert 2 in find_recently_failed_nodes([job], now_ms=0)
-    healed = replace(job, diverged=frozenset(), agreeing=(1, 2, 3))
+async def test_a_refused_replica_is_named_and_another_takes_over(tmp_path: Path) -> None:
+    job, [manifest] = await back_up_with_wrong_node(tmp_path, 2, 0)
+    assert (job.state, job.backup.node_id, job.backup.confirmed_nodes) == (JOB_STATE_SUCCEEDED, 3, [1, 3])
+    assert manifest.replica_content_ids.keys() == {"1", "3"}, "node 2 has no vote any more"
+    # It is avoided until a verification finds it equal.
+    assert 2 in find_recently_failed_nodes([job], now_ms=2 * job.started_ms)
+    healed = Job(backup=BackupReport(confirmed_nodes=(1, 2, 3)))
     assert find_diverged_nodes([healed, job]) == frozenset()
     assert find_diverged_nodes([job, healed]) == {2}
 
 
-def test_a_backup_does_not_move_to_a_node_without_the_checkpoint() -> None:
-    job, _ = at_snapshot(BackupRequest("job", "repository"))
-    job, _ = step_job(
-        job, make_upload_response(job, B, ReplicaContentId(1, A), ReplicaContentId(3, A)), ClockReading(2, 2)
-    )
-    # Node 3 has joined after the log position. It would be the first choice.
-    replicas = tuple(
-        ReplicaStatus(node, healthy=True, serving=True, applied_index=50, checkpoints=() if node == 3 else (job.epoch,))
-        for node in (1, 2, 3, 4)
-    )
-    job, [move] = step_job(
-        job, h.ClusterSurveyed(job.effect_id, ClusterSurvey("c", 1, replicas), "unused"), ClockReading(3, 3)
-    )
-    assert isinstance(move, e.MoveLease)
-    assert move.node_id == 4
-
-
-def test_requested_diverged_replica_fails_backup() -> None:
-    job, _ = at_snapshot(BackupRequest("job", "repository", node_id=2))
-    job, _ = step_job(
-        job, make_upload_response(job, B, ReplicaContentId(1, A), ReplicaContentId(3, A)), ClockReading(2, 2)
-    )
-    for answer in (h.LeaseReleased, h.ReplicaServing):
-        job, _ = step_job(job, answer(job.effect_id), ClockReading(3, 3))
-    assert job.state == "failed"
-    assert isinstance(job.build_error(), ReplicaDiverged)
-    assert job.diverged == {2}
-    assert job.failed_nodes == {2}
+async def test_requested_diverged_replica_fails_backup(tmp_path: Path) -> None:
+    job, manifests = await back_up_with_wrong_node(tmp_path, 2, 2)
+    assert isinstance(build_job_error(job), ReplicaDiverged)
+    assert (job.backup.failed_nodes, manifests) == ([2], [])
 
 
 OTHER = "ab" * 32
@@ -353,15 +281,6 @@ def test_another_schema_counts_even_if_its_nodes_fail_to_read() -> None:
 
 
 async def test_snapshot_includes_content_ids_of_other_replicas(tmp_path: Path) -> None:
-    cluster, repository = BackupCluster(tmp_path), new_repository(tmp_path)
-    cluster.apply(entries.new_database())
-    for node_id, replica in cluster.log.replicas.items():
-        replica.write(entries.create("V", is_wrong=node_id == 3))
-    coordinator = LeadingJobs(cluster)
-    coordinator.start()
-    await (await coordinator.jobs.start_backup(CreateBackupRequest(node_id=2), repository)).task
-    await coordinator.stop()
-    [manifest] = open_repository(repository).list_snapshots()
+    _, [manifest] = await back_up_with_wrong_node(tmp_path, 3, 2)
     content_ids = manifest.replica_content_ids
     assert manifest.content_id == content_ids["1"] == content_ids["2"] != content_ids["3"]
-    assert (await cluster.async_client.admin.status(1)).diverged_nodes == [3]

@@ -43,7 +43,7 @@ from tests.support.coordinator.parts import AnyRepositories, new_repository
 from tests.support.sampling import examples
 from tests.support.virtual_time import in_virtual_time
 
-STEPS = [step for step in DrillStep if step not in (*ARCHIVE_STEPS, DrillStep.DONE)]
+STEPS = [step for step in DrillStep if step not in ARCHIVE_STEPS]
 BROKEN = errors.QuiesceError(detail="it broke")
 DAMAGED = errors.DamagedObject(object="packs/aa", repository="/r", detail="one bit")
 SHORT_TIMEOUTS = DrillTimeouts(
@@ -52,14 +52,15 @@ SHORT_TIMEOUTS = DrillTimeouts(
 Behaviour = Callable[["DrillHarness"], Any]
 
 
-class FakeRecorder:
-    """Keeps the states that a drill wanted to store."""
+class FakeStore:
+    """Keeps the states that a drill has stored."""
 
     def __init__(self) -> None:
-        self.states: list[Drill] = []
+        self.states: list[Job] = []
 
-    def record_state(self, drill: Drill) -> None:
-        self.states.append(drill)
+    async def compare_and_set(self, entry: StoredDocument[Job], job: Job) -> None:
+        entry.value = job
+        self.states.append(job)
 
 
 class DrillHarness:
@@ -73,19 +74,14 @@ class DrillHarness:
         self.cluster = FakeTemporaryCluster()
         self.cluster.run_step = lambda name: self.perform(DrillStep(name))  # type: ignore[method-assign]
         self.records: list[DrillRecord] = []
-        self.recorded = FakeRecorder()
+        self.recorded = FakeStore()
         self.known_repositories = AnyRepositories().known_repositories
-        loop = asyncio.get_running_loop()
-        self.running = RunningDrill(
-            Drill(id="d1", repository=location, snapshot_id="s1", started_ms=1_700_000_000_000),
-            limits,
-            repositories=self,  # type: ignore[arg-type]
-            cluster=self.cluster,  # type: ignore[arg-type]
-            # The wall clock runs backwards: nothing may depend on it.
-            clock=lambda: ClockReading(int(loop.time() * 1000), 1_700_000_000_000 - int(loop.time())),
-            recorder=self.recorded,  # type: ignore[arg-type]
-            assertions=[DrillAssertion("people", query) for query in ("SELECT a", "SELECT b", "SELECT c")],
-        )
+        self.location = location
+        assertions = [Assertion(database="people", query=f"SELECT {name}") for name in "abc"]
+        job = build_drill_job(RunDrillRequest(repository=location, snapshot_id="s1", assertions=assertions))
+        job.state = JOB_STATE_RUNNING
+        self.runner = JobRunner(self.recorded, StoredDocument(None, 1, job))
+        self.running = RunningDrill(self.runner, limits, self, self.cluster)
 
     async def perform(self, step: DrillStep) -> None:
         self.begun.append(step)
@@ -103,9 +99,9 @@ class DrillHarness:
         await self.perform(DrillStep.RECORD)
         self.records.append(record)
 
-    async def run(self) -> Drill:
-        await self.running.run()
-        return self.running.drill
+    async def run(self) -> Job:
+        await self.runner.run(lambda _: self.running.run())
+        return self.runner.job
 
 
 async def fails(_: DrillHarness) -> None:
@@ -129,7 +125,7 @@ async def hangs(_: DrillHarness) -> None:
 
 
 async def is_interrupted(steps: DrillHarness) -> None:
-    steps.running.interrupt(BROKEN)
+    steps.runner.cancel("enough")
     await asyncio.sleep(0.002)
 
 
@@ -144,7 +140,7 @@ def location(tmp_path_factory: pytest.TempPathFactory) -> str:
 @in_virtual_time
 async def test_bad_archive_fails_the_drill_but_not_the_snapshot(location: str, how: Behaviour) -> None:
     steps = DrillHarness(location, {DrillStep.PROVE: how})
-    assert (await steps.run()).outcome is DrillOutcome.FAILED
+    assert (await steps.run()).state == DRILL_OUTCOME_FAILED
     assert [record.verified for record in steps.records] == [True]
     assert steps.begun[-2:] == [DrillStep.PROVE, DrillStep.CLEAN]
 
@@ -154,15 +150,15 @@ async def test_a_drill_performs_all_steps_in_order_and_measures_each(location: s
     steps = DrillHarness(location, {}, DrillTimeouts())
     drill = await steps.run()
     assert steps.begun == STEPS
-    assert (drill.outcome, drill.step, drill.failure) == (DrillOutcome.VERIFIED, DrillStep.DONE, None)
-    assert [step for step, _ in drill.parts] == STEPS
-    assert (drill.records, drill.index_entries, drill.links, drill.dangling_links) == (10, 3, 4, 1)
+    assert (drill.state, drill.step, drill.error.reason) == (DRILL_OUTCOME_VERIFIED, "done", "")
+    assert [part.step for part in drill.drill.parts] == STEPS
+    assert (drill.drill.records, drill.drill.index_entries, drill.drill.links, drill.drill.dangling_links) == (10, 3, 4, 1)
     assert drill.ended_ms >= drill.started_ms
     [record] = steps.records
     assert (record.verified, list(record.parts)) == (True, STEPS[:7])
     # Every step is stored when it begins. The outcome stays open until the cluster is removed.
-    assert [state.step for state in steps.recorded.states] == STEPS
-    assert all(state.running for state in steps.recorded.states)
+    assert [state.step for state in steps.recorded.states] == [*STEPS, "done"]
+    assert all(map(is_running, steps.recorded.states[:-1]))
 
 
 @pytest.mark.parametrize("at", STEPS)
@@ -186,10 +182,10 @@ async def test_a_failure_at_any_step_ends_the_drill_and_cleans_up(
     assert steps.begun.count(DrillStep.CLEAN) == 1
     if at is DrillStep.CLEAN:
         # Leftover files prove nothing about the snapshot.
-        assert drill.outcome is DrillOutcome.VERIFIED
+        assert drill.state == DRILL_OUTCOME_VERIFIED
         return
-    assert drill.outcome is DrillOutcome.FAILED
-    assert type(drill.get_error()) is error
+    assert drill.state == DRILL_OUTCOME_FAILED
+    assert type(build_job_error(drill)) is error
     # Only damage that the restore has met is the fault of the snapshot, and is recorded beside it.
     rejected = at is DrillStep.RESTORE and how is is_damaged
     assert (DrillStep.RECORD in steps.begun) is (rejected or at is DrillStep.RECORD)
@@ -201,7 +197,7 @@ async def test_an_interruption_gives_no_verdict_on_the_snapshot(location: str, a
     steps = DrillHarness(location, {at: is_interrupted}, DrillTimeouts())
     drill = await steps.run()
     decided = at in (DrillStep.RECORD, DrillStep.CLEAN)
-    assert drill.outcome is (DrillOutcome.VERIFIED if decided else DrillOutcome.INTERRUPTED)
+    assert drill.state == (DRILL_OUTCOME_VERIFIED if decided else DRILL_OUTCOME_INTERRUPTED)
     assert steps.begun[-1] is DrillStep.CLEAN
     assert (DrillStep.RECORD in steps.begun) is decided
 
@@ -225,8 +221,8 @@ async def test_mismatch_is_recorded_in_repository(
     steps.cluster.counts = counts
     steps.cluster.check_result = replace(steps.cluster.check_result, **check)
     drill = await steps.run()
-    assert (drill.outcome, [record.verified for record in steps.records]) == (DrillOutcome.FAILED, [False])
-    error = drill.get_error()
+    assert (drill.state, [record.verified for record in steps.records]) == (DRILL_OUTCOME_FAILED, [False])
+    error = build_job_error(drill)
     assert isinstance(error, errors.DrillFailed)
     assert text in error.message()
     assert error.fields["step"] == (DrillStep.CHECK if check else DrillStep.COUNT)
@@ -240,9 +236,9 @@ async def test_a_failed_assertion_fails_the_drill_but_does_not_hide_damage(locat
     if is_damaged:
         steps.cluster.check_result = replace(steps.cluster.check_result, content_id="bad")
     drill = await steps.run()
-    assert (drill.outcome, [record.verified for record in steps.records]) == (DrillOutcome.FAILED, [False] * is_damaged)
+    assert (drill.state, [record.verified for record in steps.records]) == (DRILL_OUTCOME_FAILED, [False] * is_damaged)
     text = "step assert: assertion 2 on database `people`: it is false. 2 of 3 assertions have failed"
-    assert (text in str(drill.get_error())) is not is_damaged
+    assert (text in str(build_job_error(drill))) is not is_damaged
 
 
 @pytest.mark.parametrize("error", [errors.IndexNotRestored(index="A.k"), errors.DatabaseNotRestored(databases="a")])
@@ -252,8 +248,8 @@ async def test_a_part_that_cannot_be_restored_fails_the_drill(location: str, err
 
     steps = DrillHarness(location, {DrillStep.RESTORE: refuses}, DrillTimeouts())
     drill = await steps.run()
-    assert (drill.outcome, [record.verified for record in steps.records]) == (DrillOutcome.FAILED, [False])
-    assert type(drill.get_error()) is type(error)
+    assert (drill.state, [record.verified for record in steps.records]) == (DRILL_OUTCOME_FAILED, [False])
+    assert type(build_job_error(drill)) is type(error)
 
 
 def test_dangling_links_are_no_failure() -> None:
@@ -269,7 +265,7 @@ async def test_a_step_may_take_any_time_while_it_makes_progress(location: str) -
             await asyncio.sleep(0.05)
 
     limits = DrillTimeouts(stall_ms=200)
-    assert (await DrillHarness(location, {DrillStep.RESTORE: moves}, limits).run()).outcome is DrillOutcome.VERIFIED
+    assert (await DrillHarness(location, {DrillStep.RESTORE: moves}, limits).run()).state == DRILL_OUTCOME_VERIFIED
 
 
 @in_virtual_time
@@ -294,14 +290,14 @@ def test_a_drill_always_cleans_up_and_verifies_only_if_every_step_passed(
     async def run() -> None:
         steps = DrillHarness(location, behaviour)
         drill = await steps.run()
-        assert not drill.running
+        assert not is_running(drill)
         assert steps.begun[-1] is DrillStep.CLEAN
         assert len(steps.begun) == len(set(steps.begun))
-        if drill.outcome is DrillOutcome.VERIFIED:
+        if drill.state == DRILL_OUTCOME_VERIFIED:
             assert steps.begun == STEPS
             assert all(how is is_interrupted for step, how in behaviour.items() if step is not DrillStep.CLEAN)
         else:
-            assert drill.failure is not None
+            assert drill.HasField("error")
 
     asyncio.run(run())
 

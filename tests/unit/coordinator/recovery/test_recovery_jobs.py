@@ -11,7 +11,7 @@ from typing import Any, cast
 import pytest
 
 from coordinator.api.recoveries import RecoveriesService
-from coordinator.jobs.recovery.jobs import MAX_ATTEMPTS, MAX_ENDED_RECOVERIES, RecoveryJobs
+from coordinator.jobs.recovery.jobs import MAX_ATTEMPTS, RecoveryJobs
 from coordinator.jobs.recovery.model import HIDDEN_TEXT, error_to_message
 from coordinator.jobs.recovery.uploads import SnapshotUploads
 from coordinator.state.leadership import Leadership
@@ -30,11 +30,11 @@ from tests.support.nodes import entries
 
 PART: Any = {"classes": ["Order"]}
 NO_CONTEXT: Any = None
-SUCCESS = Recovery(state=pb.RECOVERY_STATE_SUCCEEDED, report={"records": 7})
+SUCCESS = Job(state=JOB_STATE_SUCCEEDED, recovery=Recovery(report={"records": 7}))
 
 
-def fail_with(error: errors.QuiesceError) -> Recovery:
-    return Recovery(state=pb.RECOVERY_STATE_FAILED, error=error_to_message(error))
+class Services(RecoveriesService, JobsService):
+    """Both services of one coordinator."""
 
 
 class World(InProcessCluster):
@@ -45,29 +45,28 @@ class World(InProcessCluster):
         self.uploads = SnapshotUploads(
             Spool(Path("unused"), AdmissionController(""), "upload", max_bytes=0, max_directories=0)
         )
-        self.attempts: list[tuple[Recovery, asyncio.Queue[Recovery | RecoveryEvent | None]]] = []
+        self.attempts: list[tuple[Job, asyncio.Queue[Job | Recovery | RecoveryEvent | None]]] = []
         self.tasks: list[asyncio.Task[Any]] = []
         self._ids = itertools.count(1)
 
     async def choose_snapshot(self, request: RecoverRequest, *_: object) -> None:
         request.snapshot_id = request.snapshot_id or f"s{next(self._ids)}"
 
-    async def run(self, recovery: Recovery, _: object, stop: asyncio.Event) -> AsyncGenerator[RecoveryEvent, None]:
-        queue: asyncio.Queue[Recovery | RecoveryEvent | None] = asyncio.Queue()
-        assert not recovery.id or PRINCIPAL.get() == OWN_WORK
-        self.attempts.append((recovery, queue))
-        if recovery.id and not recovery.request.HasField("selection"):
-            name = format_hidden_name(recovery.id, recovery.attempts)
-            self.apply(entries.new_database(name, importing=True, request_id=recovery.id))
-        self.tasks.append(asyncio.create_task(stop.wait()))
-        self.tasks[-1].add_done_callback(lambda _: queue.put_nowait(None))
+    async def run(self, job: Job, _: object, stop: asyncio.Future[str]) -> AsyncGenerator[RecoveryEvent, None]:
+        queue: asyncio.Queue[Job | Recovery | RecoveryEvent | None] = asyncio.Queue()
+        assert not job.id or PRINCIPAL.get() == OWN_WORK
+        self.attempts.append((copy.deepcopy(job), queue))
+        if job.id and not job.recovery.request.HasField("selection"):
+            name = format_hidden_name(job.id, job.attempts)
+            self.apply(entries.new_database(name, importing=True, request_id=job.id))
+        stop.add_done_callback(lambda _: queue.put_nowait(None))
         while (item := await queue.get()) is not None:
-            yield item if isinstance(item, RecoveryEvent) else RecoveryEvent(recovery=item)
-            if isinstance(item, Recovery) and item.state:
+            yield item if isinstance(item, RecoveryEvent) else JobProgress(job=item if isinstance(item, Job) else Job(recovery=item))
+            if isinstance(item, Job):
                 return
         raise errors.RecoveryInterrupted(detail="its process was killed by SIGKILL")
 
-    async def direct(self, number: int, *items: Recovery | RecoveryEvent | None) -> None:
+    async def direct(self, number: int, *items: Job | Recovery | RecoveryEvent | None) -> None:
         """Wait for the process with this number, from 1, and let it report these items. None kills it."""
         await async_until(lambda: len(self.attempts) >= number)
         for item in items:
@@ -84,33 +83,28 @@ class World(InProcessCluster):
             name for name, database in self.databases.items() if database.definition.state == DATABASE_STATE_IMPORTING
         ]
 
-    async def start_coordinator(self) -> tuple[RecoveriesService, asyncio.Task[None]]:
+    async def start_coordinator(self) -> tuple[Services, asyncio.Task[None]]:
         """Start one that leads at once. The previous one does not notice, as if it stood still."""
         client, processes = self.connect(), cast("Any", self)
         leadership = Leadership(client, holder="me", address="me:1", clock_ms=lambda: 0, ttl_ms=1 << 40)
         self.tasks.append(asyncio.create_task(leadership.run()))
         await leadership.gained.wait()
-        jobs = RecoveryJobs(
-            client=client,
-            processes=processes,
-            leadership=leadership,
-            admission=AdmissionController(""),
-            clock_ms=lambda: next(self._ids),
-            new_id=lambda: str(next(self._ids)),
-        )
-        self.tasks.append(asyncio.create_task(jobs.run_as_leader()))
-        return RecoveriesService(jobs, processes), self.tasks[-1]
+        handler = RecoveryHandler(client, processes, AdmissionController(""))
+        jobs = JobManager([handler], leadership, AdmissionController(""), AsyncMock(), "")
+        self.tasks.append(asyncio.create_task(run_while_leading(leadership, [jobs.run_as_leader, handler.sweep_hidden_databases])))
+        await jobs.ready.wait()
+        return Services(jobs, handler), self.tasks[-1]
 
 
-def call_run(service: RecoveriesService, **fields: Any) -> asyncio.Task[list[RecoveryEvent]]:
+def call_run(service: Services, **fields: Any) -> asyncio.Task[list[RecoveryEvent]]:
     async def collect_events() -> list[RecoveryEvent]:
         return [event async for event in service.Run(RecoverRequest(**{"database": "shop", **fields}), NO_CONTEXT)]
 
     return asyncio.create_task(collect_events())
 
 
-async def list_jobs(service: RecoveriesService) -> list[Recovery]:
-    return list((await service.List(pb.ListRecoveriesRequest(), NO_CONTEXT)).recoveries)
+async def list_jobs(service: Services) -> list[Job]:
+    return list((await service.List(pb.ListRecoveriesRequest(), NO_CONTEXT)).jobs)
 
 
 async def test_watchers_see_the_end_only_after_it_is_recorded() -> None:
@@ -122,7 +116,7 @@ async def test_watchers_see_the_end_only_after_it_is_recorded() -> None:
     await world.direct(1, SUCCESS)
     assert not call.done()
     assert (await list_jobs(service))[0].state == pb.RECOVERY_STATE_RUNNING
-    assert (await call)[-1].recovery.report.records == 7
+    assert (await call)[-1].job.recovery.report.records == 7
     assert not world.fail["write"]
 
 
@@ -140,11 +134,9 @@ async def test_takeover_fences_the_old_attempt_and_publishes_once(published: boo
     assert world.hidden_names == ([] if published else [format_hidden_name(job_id, 2)])
     # The old coordinator wakes up. It neither drops the new attempt's database, nor ends the job.
     await world.direct(1, None)
-    if published:
-        assert (await call)[-1].recovery.state == pb.RECOVERY_STATE_SUCCEEDED
-    else:
-        with pytest.raises(errors.JobTakenOver):
-            await call
+    with pytest.raises(errors.JobTakenOver):
+        await call
+    if not published:
         assert world.hidden_names
         world.publish()
         await world.direct(2, SUCCESS)
@@ -168,20 +160,20 @@ async def test_job_that_ends_each_coordinator_is_given_up() -> None:
 @pytest.mark.parametrize(
     ("selection", "items", "cancel", "error"),
     [
-        (None, [fail_with(errors.DamagedObject())], False, errors.DamagedObject),
+        (None, [build_failure(errors.DamagedObject())], False, errors.DamagedObject),
         (None, [Recovery(writing=True), None], False, errors.RecoveryInterrupted),
         (None, [Recovery(writing=True)], True, errors.RecoveryCancelled),
         (PART, [None], False, errors.RecoveryInterrupted),
         (PART, [], True, errors.RecoveryCancelled),
-        (PART, [fail_with(errors.NoLeader())], False, errors.RecoveryInterrupted),
+        (PART, [build_failure(errors.NoLeader())], False, errors.RecoveryInterrupted),
         (PART, [Recovery(writing=True), None], False, errors.RecoveryUnfinished),
         (PART, [Recovery(writing=True)], True, errors.RecoveryUnfinished),
-        (PART, [Recovery(writing=True), fail_with(errors.NoAnswer())], False, errors.RecoveryUnfinished),
-        (PART, [Recovery(writing=True), fail_with(errors.StaleVersion())], False, errors.StaleVersion),
+        (PART, [Recovery(writing=True), build_failure(errors.NoAnswer())], False, errors.RecoveryUnfinished),
+        (PART, [Recovery(writing=True), build_failure(errors.StaleVersion())], False, errors.StaleVersion),
     ],
 )
 async def test_error_says_whether_anything_was_changed(
-    selection: Any, items: list[Recovery | None], cancel: bool, error: type[errors.QuiesceError]
+    selection: Any, items: list[Job | Recovery | None], cancel: bool, error: type[errors.QuiesceError]
 ) -> None:
     world = World()
     service, _ = await world.start_coordinator()
@@ -203,19 +195,19 @@ async def test_only_the_same_request_continues_an_unfinished_part() -> None:
     await world.direct(1, Recovery(version_floor=7, start_index=9), Recovery(writing=True))
     leader.cancel()
     service, _ = await world.start_coordinator()
-    await world.direct(2, fail_with(errors.RecordsConflict()))
+    await world.direct(2, build_failure(errors.RecordsConflict()))
     message = (await list_jobs(service))[0].error.message
     assert ("may have written" in message, "Nothing was changed" in message) == (True, False)
     for number, snapshot_id in enumerate(["other", "s", "s"], 3):
         call = call_run(service, **{**request, "snapshot_id": snapshot_id})
         await world.direct(number, SUCCESS)
         await call
-    assert [recovery.version_floor for recovery, _ in world.attempts] == [0, 7, 0, 7, 0]
-    assert [recovery.start_index for recovery, _ in world.attempts] == [0, 9, 0, 9, 0]
+    assert [job.recovery.version_floor for job, _ in world.attempts] == [0, 7, 0, 7, 0]
+    assert [job.recovery.start_index for job, _ in world.attempts] == [0, 9, 0, 9, 0]
 
 
-@pytest.mark.parametrize("end", [None, fail_with(errors.OutcomeUnknown())])
-async def test_published_database_is_a_success_whatever_the_process_says(end: Recovery | None) -> None:
+@pytest.mark.parametrize("end", [None, build_failure(errors.OutcomeUnknown())])
+async def test_published_database_is_a_success_whatever_the_process_says(end: Job | Recovery | None) -> None:
     world = World()
     service, _ = await world.start_coordinator()
     call = call_run(service)
@@ -223,7 +215,7 @@ async def test_published_database_is_a_success_whatever_the_process_says(end: Re
     world.publish()
     world.fail["list_databases"] = [errors.NoLeader(), errors.NoLeader()]
     await world.direct(1, end)
-    assert (await call)[-1].recovery.state == pb.RECOVERY_STATE_SUCCEEDED
+    assert (await call)[-1].job.state == pb.RECOVERY_STATE_SUCCEEDED
     assert len(world.attempts) == 1
 
 
@@ -231,9 +223,9 @@ async def test_whole_database_starts_again_after_the_cluster_was_away() -> None:
     world = World()
     service, _ = await world.start_coordinator()
     call = call_run(service)
-    await world.direct(1, fail_with(errors.OutcomeUnknown()))
+    await world.direct(1, build_failure(errors.OutcomeUnknown()))
     await world.direct(2, SUCCESS)
-    assert (await call)[-1].recovery.attempts == 2
+    assert (await call)[-1].job.attempts == 2
 
 
 async def test_hidden_databases_without_a_running_attempt_are_dropped() -> None:
@@ -305,13 +297,13 @@ async def test_job_that_cannot_be_recorded_returns_its_slot() -> None:
 async def test_many_jobs_of_one_user_leave_the_ended_jobs_of_others() -> None:
     world = World()
     service, _ = await world.start_coordinator()
-    for number, user in enumerate(["bob", *["eve"] * (MAX_ENDED_RECOVERIES + 3)], 1):
+    for number, user in enumerate(["bob", *["eve"] * (MAX_ENDED_JOBS[JOB_KIND_RECOVERY] + 3)], 1):
         act_as(user)
         call = call_run(service, selection=PART)
         await world.direct(number, SUCCESS)
         await call
     users = [job.user for job in await list_jobs(service)]
-    assert users == [*["eve"] * MAX_ENDED_RECOVERIES, "bob"]
+    assert users == [*["eve"] * MAX_ENDED_JOBS[JOB_KIND_RECOVERY], "bob"]
 
 
 @pytest.mark.parametrize("may_read", [False, True])
@@ -327,13 +319,30 @@ async def test_only_readers_see_values_of_records(may_read: bool) -> None:
         with errors.wrap_errors_after_change("Some records are recovered"):
             raise errors.DuplicateKey(key="secret", index="User.pin", rid="#1:2")
     except errors.FailedAfterChange as wrapped:
-        await world.direct(2, Recovery(writing=True), fail_with(wrapped))
+        await world.direct(2, Recovery(writing=True), build_failure(wrapped))
     with pytest.raises(errors.QuiesceError) as raised:
         await call
     [job] = await list_jobs(service)
-    for text in (str(raised.value), job.request.selection.where, str(job.error)):
+    for text in (str(raised.value), job.recovery.request.selection.where, str(job.error)):
         assert ("secret" in text, HIDDEN_TEXT in text) == (may_read, not may_read)
     CALLER.set(Caller("other", frozenset({RIGHT_MONITOR, RIGHT_READ}), frozenset({"other"})))
     assert await list_jobs(service) == []
     with pytest.raises(errors.UnknownJob):
         await service.Get(pb.RecoveryRequest(job_id=job.id), NO_CONTEXT)
+
+
+async def test_upload_stays_if_its_job_cannot_be_recorded(tmp_path: Path) -> None:
+    world = World()
+    world.uploads = SnapshotUploads(Spool(tmp_path / "spool", AdmissionController(""), "upload", max_bytes=9, max_directories=6))
+    service, _ = await world.start_coordinator()
+    with world.uploads.create("", "file", "") as upload:
+        world.fail["write"] = [errors.NoLeader()]
+        with pytest.raises(errors.NoLeader):
+            await call_run(service, upload_id=upload.id)
+        assert not upload.taken_by_job.is_set()
+        call = call_run(service, upload_id=upload.id)
+        await upload.taken_by_job.wait()
+    assert upload.directory.path.exists()
+    await world.direct(1, SUCCESS)
+    await call
+    assert not upload.directory.path.exists()

@@ -1,0 +1,112 @@
+"""What holds for every kind of job: takeover, repeated requests, and the rights to cancel and to read it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from quiesce import errors
+from quiesce.v1.access_pb2 import ROLE_BACKUP, ROLE_MONITOR, ROLE_OPERATOR, User
+from quiesce.v1.recovery_pb2 import RecoverRequest
+from quiesce_core.server.access import CALLER, Caller, get_required_right
+from tests.support.cluster.backups import BackupCluster
+from tests.support.coordinator.drills import FakeTemporaryCluster, put_snapshot
+
+VIRTUAL_TIME = True
+every_kind = pytest.mark.parametrize("kind", ["backup", "recovery", "undo", "drill"])
+
+
+class Site:
+    """A cluster whose jobs cannot end until `gate` is set."""
+
+    def __init__(self, directory: Path) -> None:
+        self.cluster, self.repository = BackupCluster(directory), new_repository(directory)
+        self.drilled_repository = new_repository(directory / "drilled")
+        put_snapshot(self.drilled_repository, "s1")
+        self.temporary = FakeTemporaryCluster()
+        self.gate = self.temporary.gate = self.cluster.worker_may_end
+        self.gate.clear()
+        self.ended: list[Job] = []
+
+    async def run_recovery(self, _job: Job, _document: object, stop: asyncio.Future[str]) -> AsyncIterator[JobProgress]:
+        await async_until(lambda: stop.done() or self.gate.is_set())
+        if stop.done():
+            raise errors.RecoveryInterrupted(detail="killed")
+        yield JobProgress(job=Job(state=JOB_STATE_SUCCEEDED))
+
+    async def start_coordinator(self, **options: Any) -> LeadingJobs:
+        client, processes = self.cluster.async_client, Mock(run=self.run_recovery, choose_snapshot=AsyncMock())
+        handlers = [RecoveryHandler(client, processes, AdmissionController("")), DrillHandler(client, AnyRepositories(self.drilled_repository), lambda: self.temporary, DrillTimeouts())]
+        coordinator = LeadingJobs(self.cluster, repository=self.repository, other_handlers=handlers, timeouts=JobTimeouts(), **options)
+        coordinator.jobs.on_ended.append(self.ended.append)
+        coordinator.start()
+        await coordinator.jobs.ready.wait()
+        return coordinator
+
+
+def build_job(kind: str, **fields: Any) -> Job:
+    fields["request_id"] = "mine"
+    if kind == "backup":
+        return build_backup_job(CreateBackupRequest(**fields))
+    if kind == "drill":
+        return build_drill_job(RunDrillRequest(snapshot_id="s1", assertions=[Assertion(database="shop", query="secret")], **fields))
+    fields |= {"undo": {"statement_ids": [1]}} if kind == "undo" else {"selection": {"where": "secret"}}
+    return build_recovery_job(RecoverRequest(database="shop", **fields), "")
+
+
+@every_kind
+@pytest.mark.parametrize("end", ["die", "stop", "goes on unaware"])
+async def test_next_coordinator_takes_over(tmp_path: Path, kind: str, end: str) -> None:
+    site = Site(tmp_path)
+    # With such a lease, only the cluster can tell it that it is replaced.
+    old = await site.start_coordinator(ttl_ms=1 << 40)
+    job_id = await old.jobs.start(build_job(kind))
+    watcher = asyncio.create_task(old.wait_for_end(job_id))
+    await asyncio.sleep(1)
+    if end != "goes on unaware":
+        await getattr(old, end)()
+    new = await site.start_coordinator(name="two")
+    assert await new.jobs.start(build_job(kind)) == job_id
+    with pytest.raises(errors.RequestIdReused):
+        await new.jobs.start(build_job(kind, repository="other"))
+    if runner := old.jobs.find_runner(job_id):
+        runner.cancel("it must neither end the job nor take it back")
+    with pytest.raises((errors.JobTakenOver, errors.CoordinatorNotLeader)):
+        await watcher
+    await asyncio.sleep(3)
+    site.gate.set()
+    job = await new.wait_for_end(job_id)
+    assert (job.state, job.attempts, site.cluster.lease) == (JOB_STATE_SUCCEEDED, 2, None)
+    assert site.ended == await new.jobs.list_jobs() == [job]
+    assert not old.leadership.is_leader
+
+
+@every_kind
+@pytest.mark.parametrize(
+    ("role", "databases", "cancels"),
+    [(ROLE_MONITOR, [], ""), (ROLE_BACKUP, [], "backup"), (ROLE_OPERATOR, [], "backup recovery undo"), (ROLE_OPERATOR, ["shop"], "recovery undo"), (ROLE_OPERATOR, ["other"], "")],
+)
+async def test_each_kind_has_its_rights(tmp_path: Path, kind: str, role: Any, databases: list[str], cancels: str) -> None:
+    jobs = (await Site(tmp_path).start_coordinator()).jobs
+    service, request = JobsService(jobs), JobRequest(job_id=await jobs.start(build_job(kind)))
+    CALLER.set(caller := Caller.from_user(User(roles=[role], databases=databases)))
+    listed = (await service.List(ListJobsRequest(), None)).jobs
+    if kind in ("recovery", "undo") and databases == ["other"]:
+        assert not listed
+        for call in (service.Get(request, None), anext(service.Watch(request, None))):
+            with pytest.raises(errors.UnknownJob):
+                await call
+    else:
+        for job in (listed[0], await service.Get(request, None), (await anext(service.Watch(request, None))).job):
+            assert ("secret" in str(job), job.request_digest) == (False, b"")
+    with contextlib.suppress(errors.NotAllowed, errors.UnknownJob, errors.InvalidRequest):
+        caller.authorize_request(request, get_required_right("/quiesce.v1.Jobs/Cancel"))
+        assert (await service.Cancel(request, None)).state == JOB_STATE_CANCELLED
+    assert (await jobs.find_job(request.job_id)).cancelling == (kind in cancels)
+
+
+async def test_leader_loop_that_returns_ends_the_daemon(tmp_path: Path) -> None:
+    coordinator = await Site(tmp_path).start_coordinator()
+    with pytest.raises(AssertionError, match="has returned"):
+        await run_while_leading(coordinator.leadership, [AsyncMock()])
