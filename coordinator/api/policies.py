@@ -5,189 +5,46 @@ from __future__ import annotations
 import asyncio
 import heapq
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
-from typing import Any
 
-from coordinator.jobs.backup.replicas import drain_from_message, drain_to_message
 from coordinator.jobs.drill.assertions import assertions_from_messages
 from coordinator.jobs.drill.drill import Drill, RunningDrill, drill_to_message
 from coordinator.jobs.drill.drills import RestoreDrills
 from coordinator.policies.policies import (
     BackupPolicy,
-    BackupPolicySpec,
-    DrillSpec,
-    RetentionSettings,
     RunKind,
-    ScheduleSpec,
 )
-from coordinator.policies.scheduler import PolicyStore, Scheduler
-from coordinator.policies.timetable import MissedRunMode, OverlapMode
+from coordinator.policies.scheduler import Scheduler
+from coordinator.policies.spec import apply_spec_update, estimate_retention_ms, list_repository_names, normalize_spec
+from coordinator.upkeep.queue import UpkeepContext, WorkQueue
+from coordinator.upkeep.results import UpkeepResults
 from quiesce.errors import DeadlineExceeded, InvalidRequest
 from quiesce.text import DAY_MS, format_amount, format_duration
 from quiesce.v1 import drill_pb2, policy_pb2
 from quiesce.v1.access_pb2 import RIGHT_READ
 from quiesce.v1.drill_pb2_grpc import DrillsServicer
-from quiesce.v1.policy_pb2 import RetentionRules
 from quiesce.v1.policy_pb2_grpc import PoliciesServicer
-from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.server.access import CALLER
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context
 from quiesce_core.snapshot.manifest import LATEST
 
 
-def rules_from_message(message: RetentionRules) -> RetentionSettings:
-    """Return the rules in a message."""
-    return RetentionSettings(
-        last=message.keep_last,
-        hourly=message.hourly,
-        daily=message.daily,
-        weekly=message.weekly,
-        monthly=message.monthly,
-        yearly=message.yearly,
-        within_ms=message.within_ms,
-        minimum=message.minimum or 1,
-    )
-
-
-def rules_to_message(rules: RetentionSettings) -> RetentionRules:
-    """Return the protocol message for rules."""
-    return RetentionRules(
-        keep_last=rules.last,
-        hourly=rules.hourly,
-        daily=rules.daily,
-        weekly=rules.weekly,
-        monthly=rules.monthly,
-        yearly=rules.yearly,
-        within_ms=rules.within_ms,
-        minimum=rules.minimum,
-    )
-
-
-_OVERLAP = {
-    OverlapMode.SKIP: policy_pb2.OVERLAP_SKIP,
-    OverlapMode.WAIT: policy_pb2.OVERLAP_WAIT,
-    OverlapMode.CANCEL: policy_pb2.OVERLAP_CANCEL,
-}
-_MISSED = {MissedRunMode.RUN_ONCE: policy_pb2.MISSED_RUN_ONCE, MissedRunMode.SKIP: policy_pb2.MISSED_SKIP}
-
-
-def spec_from_message(message: policy_pb2.PolicySpec) -> BackupPolicySpec:
-    """Return the settings in a message, with defaults for missing values.
-
-    Raises:
-        InvalidRequest: a value is invalid.
-    """
-    schedule = _schedule_from_message(message.schedule, "UTC", retries=3)
-    has_drill = message.HasField("drill")
-    return BackupPolicySpec(
-        name=message.name,
-        databases=tuple(message.databases),
-        repositories=tuple(
-            "" if name == DEFAULT_REPOSITORY else name for name in (message.repository, *message.copy_to)
-        ),
-        rate_limit=message.rate_limit,
-        lease_ms=message.lease_ms,
-        drain=drain_from_message(message.drain),
-        drill=DrillSpec(**_schedule_from_message(message.drill.schedule, schedule["zone"], retries=0))
-        if has_drill
-        else None,
-        retention=rules_from_message(message.retention),
-        assertions=assertions_from_messages(message.assertions),
-        continuous_ms=message.continuous_ms,
-        **schedule,
-    )
-
-
-def _schedule_from_message(message: policy_pb2.Schedule, zone: str, *, retries: int) -> dict[str, Any]:
-    """Return the settings of a schedule. `zone` and `retries` are defaults."""
-    return {
-        "cron": message.cron,
-        "zone": message.zone or zone,
-        "every_ms": message.every_ms,
-        "jitter_ms": message.jitter_ms,
-        "overlap": next(
-            (option for option, wire_value in _OVERLAP.items() if wire_value == message.overlap), OverlapMode.SKIP
-        ),
-        "missed": next(
-            (option for option, wire_value in _MISSED.items() if wire_value == message.missed), MissedRunMode.RUN_ONCE
-        ),
-        "retries": message.retries if message.HasField("retries") else retries,
-        "retry_pause_ms": message.retry_pause_ms or 60_000,
-    }
-
-
-def apply_spec_update(spec: BackupPolicySpec, request: policy_pb2.UpdatePolicyRequest) -> BackupPolicySpec:
-    """Return the settings with the changes of a request.
-
-    Raises:
-        InvalidRequest: a path does not exist or cannot be changed, or a value is invalid.
-    """
-    message, new_spec = _spec_to_message(spec), policy_pb2.PolicySpec()
-    new_spec.CopyFrom(request.spec)
-    paths = request.fields.paths
-    if not paths or "name" in paths or not request.fields.IsValidForDescriptor(new_spec.DESCRIPTOR):
-        raise InvalidRequest(detail=f"`{', '.join(paths)}` cannot be changed in a policy")
-    for path in paths:
-        parent: Any = new_spec
-        for name in path.split(".")[:-1]:
-            parent = getattr(parent, name)
-            # Set the parent message. Otherwise MergeMessage would skip a field that returns to its default.
-            parent.SetInParent()
-    request.fields.MergeMessage(new_spec, message, True, True)
-    return spec_from_message(message)
-
-
-def _schedule_to_message(spec: ScheduleSpec) -> policy_pb2.Schedule:
-    schedule = policy_pb2.Schedule(
-        zone=spec.zone,
-        jitter_ms=spec.jitter_ms,
-        overlap=_OVERLAP[spec.overlap],
-        missed=_MISSED[spec.missed],
-        retries=spec.retries,
-        retry_pause_ms=spec.retry_pause_ms,
-    )
-    if spec.cron:
-        schedule.cron = spec.cron
-    else:
-        schedule.every_ms = spec.every_ms
-    return schedule
-
-
-def _spec_to_message(spec: BackupPolicySpec) -> policy_pb2.PolicySpec:
-    return policy_pb2.PolicySpec(
-        name=spec.name,
-        schedule=_schedule_to_message(spec),
-        databases=spec.databases,
-        repository=spec.repository_names[0],
-        copy_to=[name or DEFAULT_REPOSITORY for name in spec.repository_names[1:]],
-        rate_limit=spec.rate_limit,
-        lease_ms=spec.lease_ms,
-        drain=drain_to_message(spec.drain),
-        drill=policy_pb2.Drill(schedule=_schedule_to_message(spec.drill)) if spec.drill else None,
-        retention=rules_to_message(spec.retention),
-        assertions=[
-            drill_pb2.Assertion(database=assertion.database, query=assertion.query) for assertion in spec.assertions
-        ],
-        continuous_ms=spec.continuous_ms,
-    )
-
-
-def policy_to_message(policy: BackupPolicy, now_ms: int) -> policy_pb2.Policy:
+def policy_to_message(policy: BackupPolicy, results: UpkeepResults, now_ms: int) -> policy_pb2.Policy:
     """Return the protocol message for a policy, as of `now_ms`."""
     backups, drills = policy.backups, policy.drills
     verified_ms = drills.last_success_ms if drills else 0
     return policy_pb2.Policy(
-        spec=_spec_to_message(policy.spec),
+        spec=policy.spec,
         paused=policy.paused,
         running=backups.table.running,
         job_id=backups.run_id,
         next_ms=policy.compute_next_run_ms(RunKind.BACKUP, now_ms),
         last_success_ms=backups.last_success_ms,
         failures=backups.table.failures,
-        alarm=policy.alarm,
+        alarm=results.has_alarm(policy),
         last_error=backups.last_error,
         events=[policy_pb2.PolicyEvent(at_ms=event.at_ms, text=event.text) for event in policy.events],
         last_verified_ms=verified_ms,
@@ -203,14 +60,14 @@ def policy_to_message(policy: BackupPolicy, now_ms: int) -> policy_pb2.Policy:
         verified_age_ms=max(0, now_ms - verified_ms) if verified_ms else None,
         copies=[
             policy_pb2.PolicyCopies(
-                repository=repository or DEFAULT_REPOSITORY,
+                repository=repository,
                 behind=policy.is_copy_behind(repository),
-                last_success_ms=state.last_success_ms,
-                failures=state.failures,
-                last_error=state.last_error,
+                last_success_ms=policy.get_copy_state(repository).last_success_ms,
+                failures=result.failures,
+                last_error=result.error,
             )
-            for repository in policy.spec.repository_names[1:]
-            for state in (policy.get_copy_state(repository),)
+            for repository in policy.spec.copy_to
+            for result in (results.get_copy_result(policy, repository),)
         ],
     )
 
@@ -220,45 +77,40 @@ MAX_RUNS = 1_000
 
 
 class PoliciesService(PoliciesServicer):
-    """Implements `Policies` of policy.proto.
-
-    `clock` returns Unix milliseconds; `locate` returns a repository's path. `lock_days` returns for how many days the
-    repository at a path locks its snapshots. New settings are stored inside the context of `admit`.
-    """
+    """Implements `Policies` of policy.proto. New settings are stored inside the context of `admit`."""
 
     def __init__(
         self,
-        *,
-        policies: PolicyStore,
+        context: UpkeepContext,
+        queue: WorkQueue,
         scheduler: Scheduler,
-        clock: Callable[[], int],
-        locate: Callable[[str], str],
-        lock_days: Callable[[str], Awaitable[int]],
-        admit: Callable[[BackupPolicySpec], AbstractAsyncContextManager[object]] = nullcontext,
+        admit: Callable[[policy_pb2.PolicySpec], AbstractAsyncContextManager[object]] = nullcontext,
     ) -> None:
-        self._admit = admit
-        self._policies = policies
+        self._policies = context.policies
+        self._repositories = context.repositories
+        self._clock = context.clock
+        self._queue = queue
         self._scheduler = scheduler
-        self._clock = clock
-        self._locate = locate
-        self._read_lock_days = lock_days
+        self._admit = admit
 
     async def Create(self, request: policy_pb2.CreatePolicyRequest, context: Context) -> policy_pb2.Policy:  # noqa: ARG002, N802
         """Store a new policy. Its first run starts when it is next due."""
         now_ms = self._clock()
-        spec = spec_from_message(request.spec)
+        spec = normalize_spec(request.spec)
         await self._validate_spec(spec)
         policy = BackupPolicy.from_spec(spec, now_ms).with_event(now_ms, "created")
         async with self._admit(spec):
             await self._policies.add_policy(policy)
         self._scheduler.wake()
-        return await self._to_message_with_warnings(policy)
+        return await self._to_message_with_warnings(policy, UpkeepResults())
 
     async def Update(self, request: policy_pb2.UpdatePolicyRequest, context: Context) -> policy_pb2.Policy:  # noqa: ARG002, N802
         """Change some settings of a policy."""
         old_spec = (await self._policies.find_policy(request.name)).value.spec
         spec = apply_spec_update(old_spec, request)
         await self._validate_spec(spec)
+        # Read this before the change, because an error afterwards would hide that the change was made.
+        results = await self._queue.load_results()
         changed_fields = ", ".join(request.fields.paths)
 
         def apply_update(policy: BackupPolicy) -> BackupPolicy:
@@ -268,7 +120,7 @@ class PoliciesService(PoliciesServicer):
         async with self._admit(spec):
             entry = await self._policies.update_policy(request.name, apply_update)
         self._scheduler.wake()
-        message = await self._to_message_with_warnings(entry.value)
+        message = await self._to_message_with_warnings(entry.value, results)
         if spec.continuous_ms < old_spec.continuous_ms:
             effect = f"shrinks to {format_duration(spec.continuous_ms / 1000)}" if spec.continuous_ms else "ends"
             message.warnings.append(
@@ -277,16 +129,16 @@ class PoliciesService(PoliciesServicer):
             )
         return message
 
-    async def _to_message_with_warnings(self, policy: BackupPolicy) -> policy_pb2.Policy:
+    async def _to_message_with_warnings(self, policy: BackupPolicy, results: UpkeepResults) -> policy_pb2.Policy:
         """Return a policy with warnings about its settings."""
-        message, retention_ms = self._to_message(policy), policy.spec.estimate_retention_ms(self._clock())
-        if policy.spec.assertions and policy.spec.drill is None:
+        message, retention_ms = self._to_message(policy, results), estimate_retention_ms(policy.spec, self._clock())
+        if policy.spec.assertions and not policy.spec.HasField("drill"):
             message.warnings.append(
                 "only restore drills check assertions, and this policy schedules none. Add --drill-every"
             )
-        names = policy.spec.repository_names
+        names = policy.repositories
         # All at once, because each repository that hangs takes its whole timeout.
-        lock_days = await asyncio.gather(*(self._read_lock_days(self._locate(name)) for name in names))
+        lock_days = await asyncio.gather(*(self._repositories.get(name).read_lock_days() for name in names))
         for repository, days in zip(names, lock_days, strict=True):
             if days and retention_ms > days * DAY_MS:
                 retention_text = (
@@ -294,16 +146,14 @@ class PoliciesService(PoliciesServicer):
                     if retention_ms == math.inf
                     else f"for {format_amount(math.ceil(retention_ms / DAY_MS), 'days')}"
                 )
-                lock_text = (
-                    f"repository `{repository or DEFAULT_REPOSITORY}` locks it for {format_amount(days, 'days')}"
-                )
+                lock_text = f"repository `{repository}` locks it for {format_amount(days, 'days')}"
                 message.warnings.append(
                     f"this policy can keep a snapshot {retention_text}, but {lock_text}. After that, "
                     "an attacker could delete it"
                 )
         return message
 
-    async def _validate_spec(self, spec: BackupPolicySpec) -> None:
+    async def _validate_spec(self, spec: policy_pb2.PolicySpec) -> None:
         """Check the databases and repositories of a policy now, not only at its first run.
 
         Raises:
@@ -311,7 +161,8 @@ class PoliciesService(PoliciesServicer):
             UnknownRepository: the coordinator's configuration does not name a repository.
             InvalidRequest: a database or repository is named twice.
         """
-        locations = [self._locate(repository) for repository in spec.repository_names]
+        assertions_from_messages(spec.assertions)
+        locations = [self._repositories.get(name).location for name in list_repository_names(spec)]
         if len(set(locations)) < len(locations):
             raise InvalidRequest(detail=f"two of the repositories are the same: {', '.join(locations)}")
         if len(set(spec.databases)) < len(spec.databases):
@@ -325,13 +176,15 @@ class PoliciesService(PoliciesServicer):
         context: Context,  # noqa: ARG002
     ) -> policy_pb2.ListPoliciesResponse:
         """List the policies by name, without their event logs."""
-        policies = [self._to_message(replace(entry.value, events=())) for entry in await self._policies.list_policies()]
+        results, stored = await self._queue.load_results(), await self._policies.load_policies()
+        policies = [self._to_message(replace(policy, events=()), results) for policy in stored]
         page_items, token = paginate(request, policies, lambda policy: policy.spec.name)
         return policy_pb2.ListPoliciesResponse(policies=page_items, next_page_token=token)
 
     async def Get(self, request: policy_pb2.GetPolicyRequest, context: Context) -> policy_pb2.Policy:  # noqa: ARG002, N802
         """Return one policy."""
-        return self._to_message((await self._policies.find_policy(request.name)).value)
+        results = await self._queue.load_results()
+        return self._to_message((await self._policies.find_policy(request.name)).value, results)
 
     async def Pause(self, request: policy_pb2.PausePolicyRequest, context: Context) -> policy_pb2.Policy:  # noqa: ARG002, N802
         """Start no further runs of a policy."""
@@ -341,19 +194,22 @@ class PoliciesService(PoliciesServicer):
                 self._clock(), "paused"
             )
 
-        return self._to_message((await self._policies.update_policy(request.name, pause_policy)).value)
+        results = await self._queue.load_results()
+        return self._to_message((await self._policies.update_policy(request.name, pause_policy)).value, results)
 
     async def Resume(self, request: policy_pb2.ResumePolicyRequest, context: Context) -> policy_pb2.Policy:  # noqa: ARG002, N802
         """Start the runs of a paused policy again. After a restore, its repositories may be missing."""
-        for repository in (await self._policies.find_policy(request.name)).value.spec.repository_names:
-            self._locate(repository)
+        for repository in (await self._policies.find_policy(request.name)).value.repositories:
+            self._repositories.get(repository)
+        results = await self._queue.load_results()
         entry = await self._policies.update_policy(request.name, lambda policy: policy.resume(self._clock()))
         self._scheduler.wake()
-        return self._to_message(entry.value)
+        return self._to_message(entry.value, results)
 
     async def Run(self, request: policy_pb2.RunPolicyRequest, context: Context) -> policy_pb2.Policy:  # noqa: ARG002, N802
         """Start a run now."""
-        return self._to_message(await self._scheduler.start_manual_backup(request.name))
+        results = await self._queue.load_results()
+        return self._to_message(await self._scheduler.start_manual_backup(request.name), results)
 
     async def Delete(  # noqa: N802
         self,
@@ -392,8 +248,8 @@ class PoliciesService(PoliciesServicer):
             heapq.heapreplace(upcoming, (schedule.find_next_ms(at_ms), name, schedule))
         return policy_pb2.ListNextRunsResponse(runs=runs)
 
-    def _to_message(self, policy: BackupPolicy) -> policy_pb2.Policy:
-        message, caller = policy_to_message(policy, self._clock()), CALLER.get()
+    def _to_message(self, policy: BackupPolicy, results: UpkeepResults) -> policy_pb2.Policy:
+        message, caller = policy_to_message(policy, results, self._clock()), CALLER.get()
         for assertion in message.spec.assertions:
             # A query may quote records.
             if caller is not None and not (RIGHT_READ in caller.rights and caller.can_use_database(assertion.database)):

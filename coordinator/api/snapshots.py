@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 
 import msgspec
 
@@ -18,18 +18,16 @@ from coordinator.api.restore import (
     plan_restore,
     restore_cluster,
 )
-from coordinator.policies.retention import SnapshotDecision
-from coordinator.repositories.access import Repositories, RepositoryHandle, require_snapshot_id
-from coordinator.repositories.lineage import LineageChecker
+from coordinator.policies.policies import list_copy_routes
+from coordinator.repositories.access import RepositoryHandle, require_snapshot_id
 from coordinator.state.runs import ProgressFeed
 from coordinator.upkeep.pruner import Pruner
+from coordinator.upkeep.queue import UpkeepContext, WorkPostponed, WorkQueue
 from coordinator.upkeep.repository_monitor import RepositoryMonitor
+from coordinator.upkeep.results import WorkKind
 from quiesce.addresses import to_client_address
 from quiesce.client import AsyncAdmin
 from quiesce.errors import DamagedObject, InvalidRequest, LastSnapshot, QuiesceError, UnknownPolicy, UnknownSnapshot
-
-# gRPC determines the names and arguments of the handlers.
-# ruff: noqa: N802, ARG002
 from quiesce.limits import RESPONSE_BYTES
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import node_pb2, retention_pb2, snapshot_pb2, snapshot_pb2_grpc
@@ -65,11 +63,10 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
     """Implements `Snapshots` of snapshot.proto.
 
     Args:
-        repositories: the repositories.
+        context: the cluster and its repositories.
+        queue: runs the upkeep.
         pruner: the retention of snapshots.
         monitor: knows the snapshots that have disappeared, and the recovery windows.
-        lineage_checker: the decisions about snapshots of other lineages.
-        clock: returns Unix milliseconds.
         connect: opens a client to new nodes, for a restore.
         idle_s: maximum time without progress of a node during a restore.
     """
@@ -77,21 +74,22 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
     def __init__(
         self,
         *,
-        repositories: Repositories,
+        context: UpkeepContext,
+        queue: WorkQueue,
         pruner: Pruner,
         monitor: RepositoryMonitor,
-        lineage_checker: LineageChecker,
-        clock: Callable[[], int],
         connect: Callable[[list[str]], contextlib.AbstractAsyncContextManager[AsyncAdmin]],
         idle_s: float,
     ) -> None:
-        self._repositories = repositories
+        self._repositories = context.repositories
+        self._policies = context.policies
+        self._queue = queue
         self._pruner = pruner
         self._monitor = monitor
-        self._lineage_checker = lineage_checker
+        self._lineage_checker = context.lineage_checker
         # The number of restores that run.
         self.running_restores = 0
-        self._clock = clock
+        self._clock = context.clock
         self._connect = connect
         self._idle_s = idle_s
 
@@ -225,7 +223,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         response.window_short = bool(window and (window.gap or window.loss))
         if response.window_short and not request.dry_run:
             await self._lineage_checker.accept_window_loss(repository.location)
-        self._monitor.wake()
+        self._queue.request(WorkKind.CHECK)
         return response
 
     async def HandOver(
@@ -241,7 +239,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             require_right(RIGHT_PURGE)
         if not request.dry_run:
             await self._lineage_checker.adopt_snapshots(manifests)
-            self._monitor.wake()
+            self._queue.request(WorkKind.CHECK)
         return _build_other_snapshots_message(manifests)
 
     async def Explain(
@@ -250,10 +248,10 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         """Explain why a snapshot is kept or will be removed."""
         repository, now_ms = self._repositories.get(request.repository), self._clock()
         manifest = await repository.find_manifest(require_snapshot_id(request.snapshot_id))
-        decision: SnapshotDecision | None = None
+        decision: retention_pb2.RetentionDecision | None = None
         if manifest.policy:
             try:
-                decision = await self._pruner.explain_snapshot(manifest.policy, repository.location, manifest)
+                decision = await self._pruner.explain_snapshot(manifest.policy, repository.name, manifest)
             except UnknownPolicy:
                 fallback_reason = f"its policy {manifest.policy} no longer exists: only an operator deletes it"
             else:
@@ -268,8 +266,10 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         if decision is None:
             pins = await repository.run(lambda opened: read_pin_reasons(opened, now_ms, manifest.snapshot_id))
             reasons = (*(f"pinned: {reason}" for reason in pins.values()), fallback_reason)
-            decision = SnapshotDecision(manifest.snapshot_id, manifest.log_position.time_ms, keep=True, reasons=reasons)
-        return snapshot_pb2.SnapshotExplanation(decision=decision_to_message(decision), policy=manifest.policy)
+            decision = retention_pb2.RetentionDecision(
+                snapshot_id=manifest.snapshot_id, at_ms=manifest.log_position.time_ms, keep=True, reasons=reasons
+            )
+        return snapshot_pb2.SnapshotExplanation(decision=decision, policy=manifest.policy)
 
     async def Delete(
         self, request: snapshot_pb2.DeleteSnapshotRequest, context: Context
@@ -296,14 +296,14 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
                 raise
             require_right(RIGHT_PURGE)
             existed = await repository.run(delete_unchecked)
-        self._monitor.wake()
+        self._queue.request(WorkKind.CHECK)
         if not existed:
             if not any(
                 summary.id == request.snapshot_id for summary in self._monitor.list_missing(repository.location, ())
             ):
                 raise UnknownSnapshot(snapshot_id=request.snapshot_id, repository=repository.location)
             # If this fails, the next look finds the deletion.
-            with contextlib.suppress(QuiesceError):
+            with contextlib.suppress(QuiesceError, WorkPostponed):
                 await self._monitor.check_repository(repository.location)
         return snapshot_pb2.DeleteSnapshotResponse(snapshot_id=request.snapshot_id)
 
@@ -339,31 +339,15 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         self, request: snapshot_pb2.ListRepositoriesRequest, context: Context
     ) -> snapshot_pb2.ListRepositoriesResponse:
         """Return the protection of the repositories."""
-        statuses = await self.list_repositories(
-            self._repositories.get(request.repository).location if request.repository else None
-        )
+        location = self._repositories.get(request.repository).location if request.repository else None
+        names = [name for name, address in self._repositories.configured.items() if location in (None, address)]
+        routes = list_copy_routes(await self._policies.load_policies(), self._repositories.find_location)
+        statuses = await self._repositories.list_statuses(names, routes)
         if request.measure:
             usable = (status for status in statuses if not status.error_reason)
             await asyncio.gather(*(self._repositories.get(status.name).add_stored_bytes(status) for status in usable))
         page_items, token = paginate(request, statuses, lambda status: status.name)
         return snapshot_pb2.ListRepositoriesResponse(repositories=page_items, next_page_token=token)
-
-    async def list_repositories(
-        self, location: str | None = None, *, skipped: Collection[str] = ()
-    ) -> list[snapshot_pb2.RepositoryStatus]:
-        """Return the state of all repositories, or of those at one address, except the `skipped` names.
-
-        Raises:
-            QuiesceError: the cluster does not answer.
-        """
-        await self._repositories.known.load()
-        routes = await self._pruner.list_copy_routes()
-        statuses = (
-            self._repositories.get(name).get_status(name, [source for source, target in routes if target == address])
-            for name, address in self._repositories.configured.items()
-            if location in (None, address) and name not in skipped
-        )
-        return await asyncio.gather(*statuses)
 
     async def AcceptRepository(
         self, request: snapshot_pb2.AcceptRepositoryRequest, context: Context
@@ -373,6 +357,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             raise InvalidRequest(detail="the id of the repository is missing; ListRepositories returns it")
         repository = self._repositories.get(request.repository)
         await repository.accept(Protection(request.id, request.encrypted, request.lock_days))
+        self._queue.request(WorkKind.COPY_SNAPSHOTS)
         return await repository.get_status(request.repository)
 
 
@@ -407,9 +392,7 @@ class RetentionService(RetentionServicer):
         """Return what the rules of a policy would do."""
         decisions = await self._pruner.plan_retention(request.policy, after_next_run=request.after_next_run)
         page_items, token = paginate(
-            request,
-            map(decision_to_message, decisions),
-            lambda decision: f"{decision.repository}/{decision.snapshot_id}",
+            request, decisions, lambda decision: f"{decision.repository}/{decision.snapshot_id}"
         )
         return retention_pb2.PlanRetentionResponse(decisions=page_items, next_page_token=token)
 
@@ -417,16 +400,7 @@ class RetentionService(RetentionServicer):
         self, request: retention_pb2.ApplyRetentionRequest, context: Context
     ) -> retention_pb2.ApplyRetentionResponse:
         """Remove the snapshots that no rule of a policy keeps."""
-        result = await self._pruner.apply_retention(request.policy)
-        response = retention_pb2.ApplyRetentionResponse(
-            decisions=map(decision_to_message, result.decisions),
-            removed=result.removed,
-            removed_change_files=result.removed_change_files,
-            refused=[
-                retention_pb2.RefusedRemoval(snapshot_id=snapshot_id, reason=reason)
-                for snapshot_id, reason in result.refused.items()
-            ],
-        )
+        response = await self._pruner.apply_retention(request.policy)
         # The snapshots are deleted, so the call must not fail.
         for field_name in ("decisions", "refused", "removed"):
             if response.ByteSize() > RESPONSE_BYTES:
@@ -449,17 +423,6 @@ class RetentionService(RetentionServicer):
             waiting_bytes=result.waiting_bytes,
             superseded=result.superseded,
         )
-
-
-def decision_to_message(decision: SnapshotDecision) -> retention_pb2.RetentionDecision:
-    """Return the protocol message for a decision."""
-    return retention_pb2.RetentionDecision(
-        snapshot_id=decision.snapshot_id,
-        at_ms=decision.at_ms,
-        keep=decision.keep,
-        reasons=decision.reasons,
-        repository=decision.repository,
-    )
 
 
 def _hide_policy_settings(encoded_manifest: bytes) -> bytes:

@@ -10,7 +10,9 @@ from coordinator.health.conditions import ConditionKind as Kind
 from coordinator.health.state import OBSERVER, ClockOffset, HealthState, compute_clock_skews, get_cluster_levels
 from coordinator.health.window_rules import check_inventories, check_windows, format_run_command
 from coordinator.policies.policies import BackupPolicy, RunKind, find_continuous_policy, format_suggested_policy
+from coordinator.policies.spec import list_repository_names
 from coordinator.policies.timetable import Schedule
+from coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind
 from quiesce.errors import (
     NotAllowed,
     NotAuthenticated,
@@ -23,7 +25,6 @@ from quiesce.errors import (
 from quiesce.text import DAY_MS, format_age, format_duration, format_size, format_time
 from quiesce.v1.health_pb2 import CoordinatorStatus
 from quiesce.v1.node_pb2 import SERVING_STATE_SERVING, NodeStatus, SpaceHolder
-from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.repository.recovery_kit import format_write_command
 from quiesce_core.server.expiry import EXPIRY_WARNING_MS
 
@@ -367,7 +368,7 @@ def _check_policies(state: HealthState) -> Iterator[Condition]:
         yield from _check_backups(policy, state.now_ms)
         if policy.spec.continuous_ms:
             yield from _check_archive(policy, state)
-        yield from _check_copies(policy, state.now_ms)
+        yield from _check_copies(policy, state.upkeep, state.now_ms)
         # With continuous backup, the recovery window tells whether a snapshot is missing.
         if (
             any(policy.last_snapshot_id in inventory.lost for inventory in state.inventories.values())
@@ -454,36 +455,36 @@ def _check_archive(policy: BackupPolicy, state: HealthState) -> Iterator[Conditi
     name, archive = policy.spec.name, state.archive
     if archive is None or policy.paused or state.diverged_archive:
         return
-    delay_ms = archive.compute_delay_ms(state.now_ms)
-    if archive.error or delay_ms > _ARCHIVE_DELAY_WARNING_MS:
+    delay_ms, error = archive.compute_delay_ms(state.now_ms), state.upkeep.get_worst(WorkKey(WorkKind.ARCHIVE)).error
+    if error or delay_ms > _ARCHIVE_DELAY_WARNING_MS:
         since = format_time(state.now_ms - delay_ms)
         remedy = "Check that a coordinator leads, and that the repository keeps up with the writes."
-        if archive.error:
+        if error:
             remedy = "Check the repository, and correct the cause. The archiver retries, but fails until then."
         yield Condition(
             Kind.ARCHIVE_BEHIND, name, _ERROR if delay_ms > _ARCHIVE_DELAY_ERROR_MS else _WARNING,
             f"The archive of policy {name} is {format_duration(delay_ms // 1000)} behind: it ends at {since}.",
-            f"{remedy} If the change log becomes full, the archive gets a gap.", detail=archive.error,
+            f"{remedy} If the change log becomes full, the archive gets a gap.", detail=error,
         )  # fmt: skip
 
 
-def _check_copies(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
+def _check_copies(policy: BackupPolicy, results: UpkeepResults, now_ms: int) -> Iterator[Condition]:
     name, schedule = policy.spec.name, policy.get_schedule(RunKind.BACKUP)
-    for repository in policy.spec.repository_names[1:]:
-        copies, target = policy.get_copy_state(repository), repository or DEFAULT_REPOSITORY
+    for repository in policy.spec.copy_to:
+        copies, result = policy.get_copy_state(repository), results.get_copy_result(policy, repository)
         # Later backups must not move the time since which the repository is behind.
         next_due_ms = schedule.find_next_ms(copies.last_success_ms or policy.backups.since_ms)
         behind_ms = now_ms - min(policy.backups.last_success_ms, next_due_ms)
         is_late = policy.is_copy_behind(repository) and behind_ms > _MAX_COPY_DELAY_MS
-        if copies.failures or is_late:
+        if result.failures or is_late:
             is_about_changes = policy.spec.continuous_ms and not policy.is_copy_behind(repository)
             subject = f"changes of policy {name} are" if is_about_changes else f"snapshot of policy {name} is"
             yield Condition(
-                Kind.COPY_BEHIND, f"{name}/{target}",
-                _ERROR if copies.failures > schedule.retry.attempts else _WARNING,
-                f"The newest {subject} not copied to repository {target}.",
+                Kind.COPY_BEHIND, f"{name}/{repository}",
+                _ERROR if result.failures > schedule.retry.attempts else _WARNING,
+                f"The newest {subject} not copied to repository {repository}.",
                 "Correct the cause. The copy is tried again by itself, and after each backup.",
-                format_run_command(policy), copies.last_error,
+                format_run_command(policy), result.error,
             )  # fmt: skip
 
 
@@ -492,7 +493,7 @@ def _check_drills(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
     command = f"quiesce drills run --policy {name}"
     verified_ms = drills.last_success_ms if drills else 0
     if drills is not None and drills.table.failures:
-        repository = policy.spec.repository_names[0] or DEFAULT_REPOSITORY
+        repository = policy.repositories[0]
         full_backup = ["quiesce", "backup", "--full", "--repository", repository]
         yield Condition(
             Kind.DRILL_FAILED, name, _ERROR, f"The last test restore of policy {name} failed.",
@@ -501,7 +502,7 @@ def _check_drills(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
             command, drills.last_error,
         )  # fmt: skip
         return
-    if policy.spec.drill is not None:
+    if policy.spec.HasField("drill"):
         is_overdue, remedy = policy.compute_overdue_ms(RunKind.DRILL, now_ms) > _MAX_DRILL_DELAY_MS, "Run one now."
     else:
         is_overdue = verified_ms < now_ms - _MAX_DRILL_AGE_MS
@@ -545,7 +546,7 @@ def _check_repositories(state: HealthState) -> Iterator[Condition]:
 def _describe_window_space(state: HealthState, repository: str) -> str:
     """Return advice about the recovery window in a repository, if it has one. No --keep-… rule frees that space."""
     for spec in (policy.spec for policy in state.policies or ()):
-        if spec.continuous_ms and repository in (name or DEFAULT_REPOSITORY for name in spec.repository_names):
+        if spec.continuous_ms and repository in list_repository_names(spec):
             return (
                 f". The recovery window of policy {spec.name} keeps {format_duration(spec.continuous_ms / 1000)} of "
                 "changes, and their snapshots. To shorten it, see `--continuous` in `quiesce policies update --help`."

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from coordinator.policies.policies import BackupPolicy, find_continuous_policy
 from coordinator.upkeep.archive_state import ArchiveState
+from coordinator.upkeep.results import UpkeepResults
 from quiesce.client import AsyncAdmin
 from quiesce.errors import NoAnswer, NotAuthenticated, QuiesceError, Unavailable, WrongCluster
 from quiesce.records.changes import ChangePosition
@@ -19,7 +20,6 @@ from quiesce.v1.database_pb2 import Database
 from quiesce.v1.health_pb2 import ArchiveStatus, CoordinatorStatus
 from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, ClusterLevel, Member, NodeStatus
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
-from quiesce_core.base.paths import DEFAULT_REPOSITORY
 
 if TYPE_CHECKING:
     from coordinator.upkeep.repository_monitor import RepositoryInventory
@@ -85,6 +85,7 @@ class HealthState:
     staging: bool = False
     # None: continuous backup is off, or has not begun.
     archive: ArchiveState | None = None
+    upkeep: UpkeepResults = field(default_factory=UpkeepResults)
     # By the name of the policy: why this coordinator cannot decode it.
     unreadable_policies: Mapping[str, str] = field(default_factory=dict)
     # The address of the repository whose archive has changes that the cluster lacks.
@@ -116,7 +117,7 @@ def build_archive_status(state: HealthState) -> ArchiveStatus | None:
     change_logs = (status.change_log for status in state.statuses.values() if status.change_log.enabled)
     last_change = max((ChangePosition.from_message(change_log.last) for change_log in change_logs), default=None)
     statuses: list[ArchiveStatus] = []
-    for name in (name or DEFAULT_REPOSITORY for name in policy.spec.repository_names):
+    for name in policy.repositories:
         status = ArchiveStatus.FromString(state.windows[name].status if name in state.windows else b"")
         status.policy, status.repository = policy.spec.name, name
         is_complete = last_change is not None and last_change <= ChangePosition.from_message(status.archived)

@@ -9,6 +9,7 @@ from coordinator.health.conditions import Condition, Severity
 from coordinator.health.conditions import ConditionKind as Kind
 from coordinator.health.state import HealthState, build_archive_status
 from coordinator.policies.policies import BackupPolicy, find_continuous_policy
+from coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce.text import format_amount, format_duration, format_time
 
 _ERROR, _WARNING = Severity.ERROR, Severity.WARNING
@@ -43,8 +44,8 @@ def check_windows(state: HealthState) -> Iterator[Condition]:
         return
     name = policy.spec.name
     yield from _check_window(policy, first.repository, name, state)
-    for repository, copy in zip(policy.spec.repository_names[1:], first.copies, strict=True):
-        subject, copies = f"{name}/{copy.repository}", policy.get_copy_state(repository)
+    for repository, copy in zip(policy.spec.copy_to, first.copies, strict=True):
+        subject, copies = f"{name}/{copy.repository}", state.upkeep.get_copy_result(policy, repository)
         yield from _check_window(policy, copy.repository, subject, state)
         # A copy that fails, or that lacks a snapshot, has its own rule.
         if copy.lag_ms - first.lag_ms > _MAX_COPY_LAG_MS and not (copies.failures or policy.is_copy_behind(repository)):
@@ -80,10 +81,11 @@ def check_inventories(state: HealthState) -> Iterator[Condition]:
     """Yield what the last check of each repository has found about its snapshots."""
     unusable_names = {status.name for status in state.repositories if status.error_reason}
     for name, inventory in state.inventories.items():
-        if inventory.error and name not in unusable_names:
+        keys = (WorkKey(kind, inventory.location) for kind in (WorkKind.CHECK, WorkKind.SCRUB))
+        if (error := state.upkeep.get_worst(*keys).error) and name not in unusable_names:
             yield Condition(
                 Kind.CHECK_FAILED, name, _ERROR, f"Repository {name} is not checked, so its damage would go unnoticed.",
-                "Correct the cause. The check is repeated by itself.", detail=inventory.error,
+                "Correct the cause. The check is repeated by itself.", detail=error,
             )  # fmt: skip
         if inventory.missing:
             yield Condition(

@@ -1,6 +1,5 @@
-"""Scheduled backups and restore drills: policies, and when their runs are due.
+"""Policies: their settings, when their runs are due, and which snapshots they keep. `upkeep` acts on them.
 
-Start with `policies.py`, the settings and results of a policy, and `scheduler.py`, which starts the runs.
-`timing.py`, `timetable.py` and `policies.py` are pure: they never read a clock, so that a test can simulate two years
-in a second.
+Start with `spec.py`, the settings, and `policies.py`, the stored state. All modules but `store.py` are pure: they never
+read a clock, so that a test can simulate two years in a second.
 """

@@ -6,27 +6,12 @@ time and attempt, so another coordinator can find it, or start it if it does not
 
 from __future__ import annotations
 
-import enum
 import zlib
 from dataclasses import dataclass, field, replace
 
 from coordinator.policies.timing import Timing
 from quiesce.text import format_duration
-
-
-class OverlapMode(enum.StrEnum):
-    """What to do if a run is due while the previous one is still running."""
-
-    SKIP = "skip"
-    WAIT = "wait"
-    CANCEL = "cancel"
-
-
-class MissedRunMode(enum.StrEnum):
-    """What to do about runs that were due while no coordinator was running."""
-
-    RUN_ONCE = "run-once"
-    SKIP = "skip"
+from quiesce.v1.policy_pb2 import MISSED_RUN_ONCE, MISSED_SKIP, OVERLAP_CANCEL, OVERLAP_SKIP, Missed, Overlap
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,8 +38,8 @@ class Schedule:
     name: str
     timing: Timing
     jitter_ms: int = 0
-    overlap: OverlapMode = OverlapMode.SKIP
-    missed: MissedRunMode = MissedRunMode.RUN_ONCE
+    overlap: Overlap.ValueType = OVERLAP_SKIP
+    missed: Missed.ValueType = MISSED_RUN_ONCE
     retry: RunRetry = field(default_factory=RunRetry)
     # A run that starts later than this counts as missed.
     late_ms: int = 300_000
@@ -154,7 +139,7 @@ class Timetable:
             last_missed_ms = schedule.find_previous_ms(last_due_ms - 1)
             decisions.append(SkipRuns(first_due_ms, last_missed_ms, "they were missed, and the latest stands for them"))
         table = replace(self, decided_ms=last_due_ms)
-        if now_ms - last_due_ms > schedule.late_ms and schedule.missed is MissedRunMode.SKIP:
+        if now_ms - last_due_ms > schedule.late_ms and schedule.missed == MISSED_SKIP:
             decisions.append(
                 SkipRuns(
                     last_due_ms, last_due_ms, f"it was missed by {format_duration((now_ms - last_due_ms) // 1000)}"
@@ -198,12 +183,12 @@ class Timetable:
 def _handle_due_run(table: Timetable, schedule: Schedule, due_ms: int) -> tuple[Timetable, list[ScheduleDecision]]:
     if not table.running:
         return _start_run(table, due_ms, 0, manual=False)
-    if schedule.overlap is OverlapMode.SKIP:
+    if schedule.overlap == OVERLAP_SKIP:
         return table, [SkipRuns(due_ms, due_ms, "the previous run has not ended")]
     decisions: list[ScheduleDecision] = []
     if table.waiting_ms:
         decisions.append(SkipRuns(table.waiting_ms, table.waiting_ms, "a later one waits in its place"))
-    elif schedule.overlap is OverlapMode.CANCEL:
+    elif schedule.overlap == OVERLAP_CANCEL:
         decisions.append(CancelRun("the next run is due"))
     return replace(table, waiting_ms=due_ms, waiting_manual=False), decisions
 

@@ -12,7 +12,7 @@ import shlex
 import threading
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from enum import Enum, auto
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
@@ -151,11 +151,26 @@ class Repositories:
         self.running_probes: set[asyncio.Task[_Inspection | QuiesceError]] = set()
         # By location: the result of the probe that has ended last.
         self.probe_results: dict[str, _Inspection | QuiesceError] = {}
-        self.on_accepted: Callable[[], None] = lambda: None
 
     def get(self, name: str, lane: Lane = Lane.REQUESTS) -> RepositoryHandle:
         """Return the repository with a name or an address; see `resolve_repository`. Raises UnknownRepository."""
         return RepositoryHandle(self, resolve_repository(name, self.configured), lane)
+
+    async def list_statuses(
+        self, names: Iterable[str], copy_routes: Collection[tuple[str, str]]
+    ) -> list[snapshot_pb2.RepositoryStatus]:
+        """Return the states of repositories. `copy_routes` has the addresses of sources and their targets.
+
+        Raises:
+            QuiesceError: the cluster does not answer.
+        """
+
+        async def get_status(name: str) -> snapshot_pb2.RepositoryStatus:
+            sources = [source for source, target in copy_routes if target == self.configured[name]]
+            return await self.get(name).get_status(name, sources)
+
+        await self.known.load()
+        return await asyncio.gather(*map(get_status, names))
 
     def find_location(self, name: str) -> str:
         """Return the address of a repository, or an empty text if the configuration does not name it."""
@@ -416,7 +431,6 @@ class RepositoryHandle:
         """
         await self.run_blocking(lambda: self._open(actual))
         await self._known.store_protection(self.location, actual, accept=True)
-        self._owner.on_accepted()
 
     async def publish_snapshot(
         self,

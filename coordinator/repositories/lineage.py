@@ -156,7 +156,7 @@ class LineageChecker:
 
     async def load_decisions(self) -> LineageDecisions:
         """Return what operators have decided."""
-        return next((entry.value for entry in await self._store.load_all()), LineageDecisions())
+        return await self._store.load_single() or LineageDecisions()
 
     async def fetch_timeline_id(self) -> str:
         """Return the timeline to which the cluster adds snapshots and changes. Raises ArchiveDiverged."""

@@ -189,6 +189,14 @@ class DocumentStore(Generic[Value]):
         self.unreadable = unreadable
         return entries
 
+    async def load_single(self) -> Value | None:
+        """Return the value of a class that has one document at most."""
+        return next((entry.value for entry in await self.load_all()), None)
+
+    async def store_single(self, value: Value) -> None:
+        """Write the only document of a class. Raises StaleVersion or DuplicateKey if another process does the same."""
+        await self.put(next(iter(await self.load_all()), None), value)
+
     def _encode_document(self, value: Value) -> dict[str, Any]:
         return {"@class": self._class.name, **self._class.encode(value)}
 

@@ -1,8 +1,8 @@
-"""Continuous backup: the committed changes of the cluster go into the archive of a repository, within seconds.
+"""What the leading coordinator does by itself: scheduled jobs, the archive, copies, retention and checks.
 
-Start with `supervisor.py`, which runs in the leading coordinator. It turns the change log on and off, keeps one child
-process alive, and starts a backup if the archive needs a snapshot. `archiver.py` is that process. `window.py` computes
-what can be restored, and `model.py` has the messages and the stored state.
+`scheduler.py` starts the backups and drills of policies. Everything else is an item of the work queue in `queue.py`:
+read the `plan` methods of `supervisor.py`, `copier.py`, `pruner.py` and `repository_monitor.py`.
 
-No position is reported to the cluster before its file is durable and locked. The daemon itself never reads a change.
+No position is reported to the cluster before its change file is durable and locked. The daemon itself never reads a
+change: `archiver.py` does, in a child process.
 """

@@ -1,47 +1,52 @@
-"""Copies the snapshots of policies to their other repositories, beside the backups.
+"""Copies the snapshots and the change files of policies to their other repositories, beside the backups.
 
-The repositories show which snapshots are missing. So after a crash, the next coordinator continues where the copy
-ended. A policy only stores up to which snapshot everything is copied.
+The repositories show what is missing. So after a crash, the next coordinator continues where the copy ended. A policy
+only stores up to which snapshot everything is copied. The cluster says whether there are new changes, so an idle
+cluster causes few requests.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable
-from dataclasses import replace
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
 import msgspec
 import structlog
 
 from coordinator.policies.policies import BackupPolicy, CopyState, RunKind
-from coordinator.policies.scheduler import PolicyStore, run_periodically
-from coordinator.repositories.access import (
-    Lane,
-    Repositories,
-)
-from coordinator.repositories.lineage import LineageChecker
+from coordinator.repositories.lineage import LineageDecisions
 from coordinator.repositories.threads import stop_on_exit
+from coordinator.state.change_log import fetch_change_log
 from coordinator.upkeep.pruner import SnapshotOwner
+from coordinator.upkeep.queue import UpkeepContext, WorkItem, postpone_on_error
+from coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce.errors import (
+    ArchiveDiverged,
     DamagedObject,
     QuiesceError,
     SnapshotBeingRemoved,
     SnapshotExists,
-    UnknownPolicy,
     UnknownRepository,
     UnknownSnapshot,
 )
+from quiesce.records.changes import ChangePosition
 from quiesce.text import format_amount
-from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository
+from quiesce_core.repository.archive import Archive
+from quiesce_core.repository.archive_format import ChangeFileHeader
+from quiesce_core.repository.archive_upkeep import copy_archive
 from quiesce_core.repository.copying import copy_snapshot
 from quiesce_core.repository.removal import copy_pins
 
 log = structlog.get_logger("copies")
 
-CHECK_INTERVAL_S = 60.0
+CHANGE_COPY_INTERVAL_MS = 10_000
+# Files without changes only say that time has passed.
+IDLE_COPY_INTERVAL_MS = 1_800_000
 
 
 def find_uncopied_snapshots(
@@ -73,127 +78,62 @@ def find_uncopied_snapshots(
 
 
 class Copier:
-    """Copies the snapshots of policies after each backup. A failure does not affect the backup, and is tried again.
+    """Plans and makes the copies. A failure does not affect the backups.
 
-    Args:
-        repositories: what the cluster remembers about its repositories.
-        policies: the policies of the cluster.
-        cluster_id: returns the cluster's id, or None before the cluster was reached.
-        lineage_checker: says whether the cluster may add snapshots to a repository.
-        clock: returns Unix milliseconds.
-        locate: returns the address of a repository that a policy names.
-        rate_limit: the maximum bytes per second of all copies together; 0: no limit.
+    `throttle` limits all copies together. `add_file` gets the address of a repository, and the header of each change
+    file that was copied to it.
     """
 
     def __init__(
-        self,
-        *,
-        repositories: Repositories,
-        policies: PolicyStore,
-        cluster_id: Callable[[], str | None],
-        lineage_checker: LineageChecker,
-        clock: Callable[[], int],
-        locate: Callable[[str], str],
-        rate_limit: int = 0,
+        self, context: UpkeepContext, throttle: Throttle, add_file: Callable[[str, ChangeFileHeader], None]
     ) -> None:
-        self._policies = policies
-        self._cluster_id = cluster_id
-        self._lineage_checker = lineage_checker
-        self._clock = clock
-        self._locate = locate
-        self.throttle = Throttle(rate_limit)
-        self._repositories = repositories
-        # One copy at a time for each source and target, so that a site that hangs does not delay the others.
-        self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}
-        # When to try again after a failure, by policy and repository.
-        self._retry_at_ms: dict[tuple[str, str], int] = {}
-        self._wake_event = asyncio.Event()
+        self._context = context
+        self._throttle = throttle
+        self._add_file = add_file
+        # Policies with the same source and target take turns.
+        self._route_locks = defaultdict[tuple[str, str], asyncio.Lock](asyncio.Lock)
+        # By target: the inputs of the last successful copy of change files, its position, and its time.
+        self._copied_changes: dict[str, tuple[object, ChangePosition, int]] = {}
 
-    def wake(self) -> None:
-        """Check all policies now: a backup has succeeded."""
-        self._wake_event.set()
+    def plan(self, policies: Sequence[BackupPolicy], decisions: LineageDecisions) -> Iterator[WorkItem]:
+        """Yield the copies. Each backup ends their back-off, because an operator runs the policy after a repair."""
+        for policy in (policy for policy in policies if not policy.paused):
+            for target in policy.spec.copy_to:
+                build_item = partial(
+                    WorkItem, retry=policy.get_schedule(RunKind.BACKUP).retry, title=f"the copy to {target}"
+                )
+                name, state = policy.spec.name, policy.get_copy_state(target)
+                inputs: object = policy.last_snapshot_id, self._is_replaced(state)
+                run = partial(self._copy_snapshots, policy, target)
+                yield build_item(WorkKey(WorkKind.COPY_SNAPSHOTS, target, name), run, inputs)
+                # The first copy of a snapshot creates the target, and checks its protection and its lineage.
+                if policy.spec.continuous_ms and state.snapshot_id:
+                    inputs = policy.last_snapshot_id, state, decisions.timeline
+                    run = partial(self._copy_changes, policy, target, inputs)
+                    yield build_item(WorkKey(WorkKind.COPY_CHANGES, target, name), run, inputs, CHANGE_COPY_INTERVAL_MS)
 
-    def reset_backoff(self) -> None:
-        """End the pauses after failures: their cause may be gone."""
-        self._retry_at_ms.clear()
-        self.wake()
-
-    async def run(self, ready: asyncio.Event) -> None:
-        """Copy what is missing, until cancelled."""
-        await ready.wait()
-        try:
-            await run_periodically(
-                self.start_due_copies, self._wake_event, retry_s=CHECK_INTERVAL_S, on_error=_log_check_failure
-            )
-        finally:
-            for task in self._tasks.values():
-                task.cancel()
-
-    async def start_due_copies(self) -> float:
-        """Start the copies that are due. Return the seconds until the next check.
-
-        Raises:
-            QuiesceError: the cluster does not answer.
-        """
-        wait_ms, due = int(CHECK_INTERVAL_S * 1000), list[tuple[int, str, str, str]]()
-        for policy in [entry.value for entry in await self._policies.list_policies()]:
-            source, *targets = policy.spec.repository_names
-            for repository in targets:
-                if policy.paused or not (policy.is_copy_behind(repository) or self._is_replaced(policy, repository)):
-                    continue
-                pause_ms = self._retry_at_ms.get((policy.spec.name, repository), 0) - self._clock()
-                if pause_ms > 0:
-                    wait_ms = min(wait_ms, pause_ms)
-                else:
-                    due.append(
-                        (policy.get_copy_state(repository).last_success_ms, policy.spec.name, source, repository)
-                    )
-        # The policy that has waited for the longest time comes first.
-        for _, name, source, repository in sorted(due):
-            if (source, repository) not in self._tasks:
-                self._tasks[source, repository] = asyncio.create_task(self._copy_and_record(name, source, repository))
-        return wait_ms / 1000
-
-    def _is_replaced(self, policy: BackupPolicy, repository: str) -> bool:
+    def _is_replaced(self, state: CopyState) -> bool:
         """Return whether the cluster knows another repository under this name than the one that got the copies."""
         try:
-            return policy.get_copy_state(repository).is_for_other_repository(
-                self._repositories.get(self._locate(repository), Lane.UPKEEP).expected_protection.id
-            )
+            return state.is_for_other_repository(self._context.get_repository(state.repository).expected_protection.id)
         except UnknownRepository:
             return False
 
-    async def _copy_and_record(self, policy_name: str, source: str, repository: str) -> None:
-        """Copy all missing snapshots of a policy to one repository, and store the result in the policy."""
-        target_name = repository or DEFAULT_REPOSITORY
-        try:
-            try:
-                policy = (await self._policies.find_policy(policy_name)).value
-                state, count = await self._copy_missing_snapshots(policy, repository)
-            except UnknownPolicy:
-                return
-            except Exception as error:  # noqa: BLE001 — no error of a copy may end the coordinator, which makes backups
-                reason = error.message() if isinstance(error, QuiesceError) else repr(error)
-                log.warning("copy of snapshots failed", policy=policy_name, to=target_name, error=reason)
-                entry = await self._policies.update_policy(
-                    policy_name, lambda current: record_copy_failure(current, repository, reason, self._clock())
-                )
-                failures = entry.value.get_copy_state(repository).failures
-                pause_ms = entry.value.get_schedule(RunKind.BACKUP).retry.compute_backoff_ms(failures)
-                self._retry_at_ms[policy_name, repository] = self._clock() + pause_ms
-            else:
-                await self._policies.update_policy(
-                    policy_name, lambda current: record_copy_success(current, state, count)
-                )
-        except QuiesceError as error:
-            # The result cannot be stored now. The next check finds that nothing is missing, or copies the rest.
-            log.warning(
-                "the result of a copy is not recorded", policy=policy_name, to=target_name, error=error.message()
-            )
-            self._retry_at_ms[policy_name, repository] = self._clock() + int(CHECK_INTERVAL_S * 1000)
-        finally:
-            del self._tasks[source, repository]
-            self.wake()
+    async def _copy_snapshots(self, policy: BackupPolicy, target: str) -> None:
+        """Copy all missing snapshots of a policy to one repository, and store in the policy how far it is."""
+        if not policy.is_copy_behind(target) and not self._is_replaced(policy.get_copy_state(target)):
+            return
+        async with self._route_locks[policy.spec.repository, target]:
+            with postpone_on_error():
+                policy = (await self._context.policies.find_policy(policy.spec.name)).value
+            state, count = await self._copy_missing_snapshots(policy, target)
+
+        def record_copy(current: BackupPolicy) -> BackupPolicy:
+            text = f"{format_amount(count, 'snapshots')} copied to {target}"
+            return (current.with_event(state.last_success_ms, text) if count else current).with_copy_state(state)
+
+        with postpone_on_error():
+            await self._context.policies.update_policy(policy.spec.name, record_copy)
 
     async def _copy_missing_snapshots(self, policy: BackupPolicy, repository: str) -> tuple[CopyState, int]:
         """Return the new state, and the number of copied snapshots.
@@ -203,34 +143,24 @@ class Copier:
             LineageConflict: the target has snapshots of this name from another lineage.
             QuiesceError: a repository cannot be used.
         """
-        state = policy.get_copy_state(repository)
-        source, target = self._locate(policy.spec.repository_names[0]), self._locate(repository)
-        handle, original = self._repositories.get(target, Lane.UPKEEP), self._repositories.get(source, Lane.UPKEEP)
-        await handle.check_copy_target(original, is_first_copy=not state.snapshot_id)
-        target_protection = handle.expected_protection
-        if state.is_for_other_repository(target_protection.id):
+        context, state = self._context, policy.get_copy_state(repository)
+        source, target = context.get_repository(policy.spec.repository), context.get_repository(repository)
+        await target.check_copy_target(source, is_first_copy=not state.snapshot_id)
+        if state.is_for_other_repository(target_id := target.expected_protection.id):
             state = CopyState(repository)
-        await self._lineage_checker.check_lineage_conflicts(self._repositories.get(target, Lane.UPKEEP))
+        await context.lineage_checker.check_lineage_conflicts(target)
         # Snapshots that were handed over are not copied: their log indexes are those of another log.
-        decisions = msgspec.structs.replace(await self._lineage_checker.load_decisions(), handed_over={})
-        owner = SnapshotOwner(self._cluster_id() or "", policy.spec.name, policy.spec.rules, decisions)
+        decisions = msgspec.structs.replace(await context.lineage_checker.load_decisions(), handed_over={})
+        owner = SnapshotOwner(context.client.cluster_id or "", policy.spec, decisions)
         errors, log_indexes, count = dict[str, QuiesceError](), dict[str, int](), 0
 
-        def copy_next_snapshot(source_repository: Repository, target_repository: Repository) -> tuple[str, int]:
+        def copy_next_snapshot(original: Repository, copy: Repository) -> tuple[str, int]:
             """Copy the newest missing snapshot, and return its id. If none is missing, return the newest log index."""
-            for snapshot_id in find_uncopied_snapshots(
-                source_repository, target_repository, owner, state.index, log_indexes
-            ):
+            for snapshot_id in find_uncopied_snapshots(original, copy, owner, state.index, log_indexes):
                 if snapshot_id in errors:
                     continue
                 try:
-                    copy_snapshot(
-                        source_repository,
-                        target_repository,
-                        source_repository.read_manifest(snapshot_id),
-                        check_stopped,
-                        self.throttle,
-                    )
+                    copy_snapshot(original, copy, original.read_manifest(snapshot_id), check_stopped, self._throttle)
                 except (DamagedObject, SnapshotExists) as error:
                     errors[snapshot_id] = error
                 except (UnknownSnapshot, SnapshotBeingRemoved):
@@ -238,44 +168,45 @@ class Copier:
                     continue
                 else:
                     return snapshot_id, 0
-            copy_pins(source_repository, target_repository, self._clock())
+            copy_pins(original, copy, context.clock())
             with contextlib.suppress(UnknownSnapshot):
-                return "", source_repository.read_manifest(policy.last_snapshot_id).log_position.index
+                return "", original.read_manifest(policy.last_snapshot_id).log_position.index
             return "", state.index
 
         with stop_on_exit() as check_stopped:
             # List again after each snapshot: if a backup has succeeded in the meantime, its snapshot is the next one.
-            while (result := await handle.run_copy(original, copy_next_snapshot))[0]:
+            while (result := await target.run_copy(source, copy_next_snapshot))[0]:
                 count += 1
-                log.info("snapshot copied", policy=policy.spec.name, snapshot=result[0], to=target)
+                log.info("snapshot copied", policy=policy.spec.name, snapshot=result[0], to=target.location)
         for error in errors.values():
             raise error
-        new_state = CopyState(
-            repository, policy.last_snapshot_id, result[1], self._clock(), repository_id=target_protection.id
-        )
-        return new_state, count
+        return CopyState(repository, policy.last_snapshot_id, result[1], context.clock(), target_id), count
 
+    async def _copy_changes(self, policy: BackupPolicy, repository: str, inputs: object) -> None:
+        """Copy all missing change files, if the target may lack any."""
+        context, loop = self._context, asyncio.get_running_loop()
+        with postpone_on_error():
+            change_log = await fetch_change_log(context.client)
+        archived, last_change = map(ChangePosition.from_message, (change_log.archived, change_log.last))
+        needed = min(archived, max(last_change, ChangePosition(policy.get_copy_state(repository).index)))
+        last_inputs, position, copied_ms = self._copied_changes.get(repository, (None, needed, 0))
+        if last_inputs == inputs and position >= needed and 0 <= context.clock() - copied_ms < IDLE_COPY_INTERVAL_MS:
+            return
+        # After a failure, only a real copy counts as a success.
+        self._copied_changes.pop(repository, None)
+        source, target = context.get_repository(policy.spec.repository), context.get_repository(repository)
+        timeline_id = await context.lineage_checker.fetch_timeline_id()
 
-def record_copy_success(policy: BackupPolicy, state: CopyState, count: int) -> BackupPolicy:
-    """Return the policy after `count` snapshots were copied, and none is missing."""
-    # The retention rules were applied when the backup ended. Now they must be applied to the copies.
-    policy = replace(policy.with_copy_state(state), retained_ms=0 if count else policy.retained_ms)
-    target_name = state.repository or DEFAULT_REPOSITORY
-    return (
-        policy.with_event(state.last_success_ms, f"{format_amount(count, 'snapshots')} copied to {target_name}")
-        if count
-        else policy
-    )
+        def copy_new_files(original: Repository, opened: Repository) -> ChangePosition | None:
+            copy = Archive(opened, timeline_id)
+            copy.on_stored = lambda header: loop.call_soon_threadsafe(self._add_file, target.location, header)
+            return copy_archive(Archive(original, timeline_id), copy, check_stopped, self._throttle).position
 
-
-def record_copy_failure(policy: BackupPolicy, repository: str, reason: str, now_ms: int) -> BackupPolicy:
-    """Return the policy after a failed copy."""
-    before = policy.get_copy_state(repository)
-    state = replace(before, failures=before.failures + 1, last_error=reason)
-    return policy.with_copy_state(state).with_event(
-        now_ms, f"the copy to {repository or DEFAULT_REPOSITORY} failed: {reason}"
-    )
-
-
-def _log_check_failure(error: QuiesceError) -> None:
-    log.warning("copies cannot be made", error=error.message())
+        with stop_on_exit() as check_stopped:
+            try:
+                position = await target.run_copy(source, copy_new_files) or ChangePosition(0)
+            except ArchiveDiverged:
+                # The first repository was set back with the nodes, so only the copy has the lost writes.
+                await context.lineage_checker.record_divergence(timeline_id, target.location)
+                raise
+        self._copied_changes[repository] = inputs, position, context.clock()

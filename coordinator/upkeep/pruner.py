@@ -8,32 +8,34 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import sys
-from collections.abc import Awaitable, Callable, Collection, Mapping
-from dataclasses import dataclass, field, replace
-from typing import NamedTuple, TypeVar
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
 
 import structlog
 
-from coordinator.policies.policies import BackupPolicy, RetentionSettings, RunKind
-from coordinator.policies.retention import RetentionCandidate, SnapshotDecision, plan_retention
-from coordinator.policies.scheduler import PolicyStore, run_periodically
+from coordinator.policies.policies import BackupPolicy, RunKind, list_copy_routes
+from coordinator.policies.retention import RetentionCandidate, keeps_all, plan_retention
+from coordinator.policies.timetable import RunRetry
 from coordinator.repositories.access import (
-    Lane,
-    Repositories,
+    RepositoryHandle,
 )
 from coordinator.repositories.lineage import LineageDecisions
+from coordinator.upkeep.queue import UpkeepContext, WorkItem
+from coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce.errors import (
     QuiesceError,
     RepositoryFull,
     RepositoryMissing,
     RepositoryStalled,
-    UnknownRepository,
     wrap_errors_after_change,
 )
 from quiesce.records.changes import ChangePosition
-from quiesce.text import DAY_MS, format_amount, format_exact_duration
+from quiesce.text import format_amount, format_exact_duration
+from quiesce.v1.policy_pb2 import PolicySpec
+from quiesce.v1.retention_pb2 import ApplyRetentionResponse, RetentionDecision
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive_upkeep import delete_abandoned_archives, find_first_needed_group, prune_archive
@@ -63,15 +65,12 @@ class SnapshotOwner:
     """
 
     cluster_id: str
-    policy: str
-    rules: RetentionSettings
+    spec: PolicySpec
     decisions: LineageDecisions = field(default_factory=LineageDecisions)
-    # The length of the recovery window. 0: no continuous backup.
-    window_ms: int = 0
 
     def owns_snapshot(self, manifest: Manifest) -> bool:
         """Return whether a run of this policy made the snapshot, in this cluster or in one that has handed it over."""
-        if manifest.policy != self.policy or manifest.snapshot_id in self.decisions.abandoned_snapshots:
+        if manifest.policy != self.spec.name or manifest.snapshot_id in self.decisions.abandoned_snapshots:
             return False
         handed_over = manifest.log_position.index <= self.decisions.handed_over.get(manifest.cluster_id, -1)
         return manifest.timeline_id == self.timeline_id or handed_over
@@ -85,7 +84,11 @@ class SnapshotOwner:
         """Return from which log index on the policy's recovery window needs each timeline."""
         adopted_ids = sorted(self.decisions.handed_over, key=self.decisions.handed_over.__getitem__, reverse=True)
         timeline_ids = [self.timeline_id, *(timeline.id for timeline in window.list_timelines(*adopted_ids))]
-        return window.find_retention_starts(timeline_ids, self.window_ms, self.owns_snapshot) if self.window_ms else {}
+        return (
+            window.find_retention_starts(timeline_ids, self.spec.continuous_ms, self.owns_snapshot)
+            if self.spec.continuous_ms
+            else {}
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +115,7 @@ def plan_repository_retention(
     constraints: CopyConstraints,
     now_ms: int,
     upcoming: RetentionCandidate | None = None,
-) -> list[SnapshotDecision]:
+) -> list[RetentionDecision]:
     """Return a decision for each snapshot of the policy, newest first. `upcoming` is one that does not exist yet."""
     # Skip unreadable manifests. Their snapshots may belong to another policy.
     manifests = repository.list_snapshots(lambda _: None)
@@ -129,25 +132,21 @@ def _plan_from_manifests(
     pins: dict[str, str],
     now_ms: int,
     upcoming: RetentionCandidate | None = None,
-) -> list[SnapshotDecision]:
+) -> list[RetentionDecision]:
     own_manifests = [manifest for manifest in manifests if owner.owns_snapshot(manifest)]
     intact_ids = {manifest.snapshot_id for manifest in select_intact_snapshots(repository, own_manifests)}
     verified = read_verified_times(repository, intact_ids)
-    window_starts = owner.find_window_starts(compute_window(repository)) if owner.window_ms else {}
+    window_starts = owner.find_window_starts(compute_window(repository)) if owner.spec.continuous_ms else {}
 
     def explain_window(manifest: Manifest) -> str:
         # The first snapshot would be enough without gaps. But a restore would then read all changes of the window.
-        window, start = (
-            f"the recovery window of {format_exact_duration(owner.window_ms)}",
-            window_starts.get(manifest.timeline_id),
-        )
+        window = f"the recovery window of {format_exact_duration(owner.spec.continuous_ms)}"
+        start = window_starts.get(manifest.timeline_id)
         if start is None or not manifest.complete or manifest.log_position.index < start:
             return ""
-        return (
-            f"in {window}"
-            if manifest.log_position.index > start
-            else f"{window} starts from it, and older change files are deleted"
-        )
+        if manifest.log_position.index > start:
+            return f"in {window}"
+        return f"{window} starts from it, and older change files are deleted"
 
     snapshots = [
         RetentionCandidate(
@@ -164,12 +163,12 @@ def _plan_from_manifests(
         for manifest in own_manifests
     ]
     candidates = [*snapshots, upcoming] if upcoming else snapshots
-    return plan_retention(candidates, owner.rules, {**constraints.pins, **pins}, now_ms)
+    return plan_retention(candidates, owner.spec, {**constraints.pins, **pins}, now_ms)
 
 
 def prune_change_files(repository: Repository, owner: SnapshotOwner, now_ms: int) -> int:
     """Delete the change files before the policy's window, and abandoned archives. Return the number of files."""
-    window, live_id = compute_window(repository), owner.timeline_id if owner.window_ms else ""
+    window, live_id = compute_window(repository), owner.timeline_id if owner.spec.continuous_ms else ""
     deleted = delete_abandoned_archives(window, {owner.cluster_id, *owner.decisions.handed_over}, live_id, now_ms)
     if live_id:
         archive, start = window.get_timeline(live_id).archive, ChangePosition(owner.find_window_starts(window)[live_id])
@@ -194,7 +193,7 @@ def remove_expired_snapshot(
         StillRetained: the rules keep the snapshot now.
         LastSnapshot, SnapshotPinned: too few snapshots would be left, or the snapshot is in use.
     """
-    check_minimum = build_min_redundancy_check(repository, owner.rules.minimum, owner.owns_snapshot)
+    check_minimum = build_min_redundancy_check(repository, owner.spec.retention.minimum, owner.owns_snapshot)
 
     def check_still_expired(state: RemovalContext) -> None:
         if state.target is None or not owner.owns_snapshot(state.target):
@@ -210,149 +209,65 @@ def remove_expired_snapshot(
     return remove_snapshot(repository, snapshot_id, check_still_expired, now_ms=now_ms, other_ids=kept_ids)
 
 
-CHECK_INTERVAL_S = 60.0
 # A policy's event log is short, so it lists this many removals. The log has all of them.
 _MAX_LISTED_REMOVALS = 10
 # A second site that hangs must not make `quiesce snapshots pin` fail.
 _COPY_PINS_TIMEOUT_S = 3.0
-Result = TypeVar("Result")
-
-
-@dataclass(slots=True)
-class PruneResult:
-    """The decisions, the removed snapshots, and the reasons why others could not be removed."""
-
-    decisions: list[SnapshotDecision]
-    removed: list[str]
-    refused: dict[str, str]
-    removed_change_files: int = 0
-
-
-class RetentionRoute(NamedTuple):
-    """The address of a repository to prune, and that of the first repository of its policies, which has the pins.
-
-    The retention of a route depends on no other repository.
-    """
-
-    primary: str
-    location: str
+# Retention frees the space that backups need, so its pause does not grow.
+_RETRY = RunRetry(max_ms=60_000)
 
 
 class Pruner:
     """Removes snapshots that no rule keeps, and objects that no snapshot needs.
 
     Args:
-        policies: the policies of the cluster.
-        cluster_id: returns the cluster's id, or None before the cluster was reached.
-        load_decisions: returns what operators have decided about snapshots of other lineages.
-        repositories: the repositories.
-        clock: returns Unix milliseconds.
+        context: the cluster and its repositories.
         cluster_clock: returns the Unix milliseconds that the clocks of most nodes have reached; 0: unknown.
-        locate: returns the path of a repository that a policy names.
-        default_repository: the coordinator's default repository; empty: none.
         grace_ms: how long an object must be unused before it is removed.
     """
 
-    def __init__(
-        self,
-        *,
-        policies: PolicyStore,
-        cluster_id: Callable[[], str | None],
-        load_decisions: Callable[[], Awaitable[LineageDecisions]],
-        repositories: Repositories,
-        clock: Callable[[], int],
-        cluster_clock: Callable[[], Awaitable[int]],
-        locate: Callable[[str], str],
-        default_repository: str,
-        grace_ms: int,
-    ) -> None:
-        self._policies = policies
-        self._cluster_id = cluster_id
-        self._load_decisions = load_decisions
-        self._repositories = repositories
-        self._clock = clock
+    def __init__(self, context: UpkeepContext, cluster_clock: Callable[[], Awaitable[int]], grace_ms: int) -> None:
+        self._context = context
+        self._policies = context.policies
+        self._clock = context.clock
         self._cluster_clock = cluster_clock
-        self._locate = locate
-        self._default_repository = default_repository
         self.grace_ms = grace_ms
-        self._collected_at_ms: dict[str, int] = {}
-        # By policy and repository: when the rules were last applied there, and the policy at that time.
-        self._applied: dict[str, dict[str, tuple[int, BackupPolicy]]] = {}
-        self._wake_event = asyncio.Event()
+        # Work takes turns if it has the same repository, and the same first repository, which has the pins.
+        self._route_locks = defaultdict[tuple[str, str], asyncio.Lock](asyncio.Lock)
 
-    def wake(self) -> None:
-        """Check all policies now: a run has succeeded."""
-        self._wake_event.set()
+    def plan(self, policies: Sequence[BackupPolicy], _decisions: LineageDecisions) -> Iterator[WorkItem]:
+        """Yield the retention of each policy in each repository, and the garbage collection of each repository."""
+        names = {DEFAULT_REPOSITORY}
+        # In a restored cluster, the repositories of a paused policy may belong to the original cluster.
+        for policy in (policy for policy in policies if not policy.paused):
+            names.update(policy.retention_repositories)
+            # Snapshots may have waited for a copy. The rules are no input, so that new rules can be previewed.
+            inputs = policy.backups.last_success_ms, policy.copies
+            for name in policy.retention_repositories:
+                key = WorkKey(WorkKind.RETENTION, name, policy.spec.name)
+                yield WorkItem(key, partial(self._run_retention, policy, name), inputs, retry=_RETRY, title="retention")
+        for location in {*map(self._context.repositories.find_location, names)} - {""}:
+            yield WorkItem(WorkKey(WorkKind.GARBAGE, location), partial(self._run_collection, location), retry=_RETRY)
 
-    async def run(self, ready: asyncio.Event) -> None:
-        """Check the policies regularly until cancelled. A repository that hangs does not delay the others."""
-        await ready.wait()
-        # Each route has a loop, which works once whenever its event is set.
-        wake_events: dict[RetentionRoute, asyncio.Event] = {}
-
-        async def run_route(route: RetentionRoute) -> None:
-            while await wake_events[route].wait():
-                wake_events[route].clear()
-                try:
-                    await self.run_due_retention(route)
-                except QuiesceError as error:
-                    _log_retention_failure(error)
-
-        async def wake_routes() -> float:
-            for route in await self.list_routes():
-                if route not in wake_events:
-                    wake_events[route] = asyncio.Event()
-                    group.create_task(run_route(route))
-                wake_events[route].set()
-            return CHECK_INTERVAL_S
-
-        async with asyncio.TaskGroup() as group:
-            await run_periodically(
-                wake_routes, self._wake_event, retry_s=CHECK_INTERVAL_S, on_error=_log_retention_failure
-            )
-
-    async def list_routes(self) -> set[RetentionRoute]:
-        """Return where retention has work. Raises QuiesceError if the cluster does not answer."""
-        default = self._default_repository
-        routes = {RetentionRoute(default, default)} if default else set()
-        for entry in await self._policies.list_policies():
-            # In a restored cluster, the repositories of a paused policy may belong to the original cluster.
-            if not entry.value.paused:
-                routes.update(self._find_route(entry.value, name) for name in entry.value.retention_repositories)
-        return routes
-
-    def _find_route(self, policy: BackupPolicy, repository: str) -> RetentionRoute:
+    async def _run_retention(self, policy: BackupPolicy, name: str) -> None:
+        if keeps_all(policy.spec.retention) and not policy.spec.continuous_ms:
+            return
+        primary, repository = map(self._context.get_repository, (policy.spec.repository, name))
         try:
-            return RetentionRoute(self._locate(policy.spec.repository_names[0]), self._locate(repository))
-        except UnknownRepository:
-            # The loop of this route records the error in the policy.
-            return RetentionRoute("", "")
+            async with self._route_locks[primary.location, repository.location]:
+                await self.apply_retention(policy.spec.name, name)
+        except RepositoryMissing:
+            # The first backup creates it.
+            if policy.backups.last_success_ms:
+                raise
 
-    async def run_due_retention(self, route: RetentionRoute) -> None:
-        """Apply the rules that are due in one repository, and collect its garbage once a day.
+    async def _run_collection(self, location: str) -> None:
+        async with self._route_locks[location, location]:
+            # A missing repository has no garbage. If it should exist, the status says so.
+            with contextlib.suppress(RepositoryMissing):
+                await self.collect_garbage(location)
 
-        Raises:
-            QuiesceError: the cluster does not answer.
-        """
-        for entry in await self._policies.list_policies():
-            policy = entry.value
-            names = [name for name in policy.retention_repositories if self._find_route(policy, name) == route]
-            if names and policy.is_retention_due(self._clock()):
-                try:
-                    await self.apply_retention(policy.spec.name, names)
-                except QuiesceError as error:
-                    if isinstance(error, RepositoryMissing) and not policy.backups.last_success_ms:
-                        continue  # the first backup creates it
-                    log.warning("retention failed", policy=policy.spec.name, error=error.message())
-                    await self._add_policy_events(policy.spec.name, [f"retention failed: {error.message()}"])
-        # This is also true if the clock was set back.
-        if route.location and not 0 <= self._clock() - self._collected_at_ms.get(route.location, -DAY_MS) < DAY_MS:
-            try:
-                await self.collect_garbage(route.location)
-            except QuiesceError as error:
-                log.warning("removal of unused objects failed", repository=route.location, error=error.message())
-
-    async def plan_retention(self, policy_name: str, *, after_next_run: bool = False) -> list[SnapshotDecision]:
+    async def plan_retention(self, policy_name: str, *, after_next_run: bool = False) -> list[RetentionDecision]:
         """Return what the rules of a policy decide now, for all its repositories. Raises UnknownPolicy.
 
         With `after_next_run`, it is what they will decide after the next scheduled backup.
@@ -362,17 +277,14 @@ class Pruner:
         upcoming = None
         if after_next_run and (next_ms := policy.compute_next_run_ms(RunKind.BACKUP, now_ms)):
             databases = frozenset(policy.spec.databases) or None
-            now_ms, upcoming = (
-                next_ms,
-                RetentionCandidate(_UPCOMING_SNAPSHOT_ID, next_ms, databases=databases, log_index=sys.maxsize),
-            )
-        decisions: list[SnapshotDecision] = []
-        for repository in policy.retention_repositories:
-            planned = await self._plan_repository(self._locate(repository), policy, now_ms, upcoming)
-            decisions += _label_decisions(planned, repository)
+            upcoming = RetentionCandidate(_UPCOMING_SNAPSHOT_ID, next_ms, databases=databases, log_index=sys.maxsize)
+            now_ms = next_ms
+        decisions: list[RetentionDecision] = []
+        for name in policy.retention_repositories:
+            decisions += await self._plan_repository(name, policy, now_ms, upcoming)
         return [decision for decision in decisions if decision.snapshot_id != _UPCOMING_SNAPSHOT_ID]
 
-    async def explain_snapshot(self, policy_name: str, location: str, manifest: Manifest) -> SnapshotDecision | None:
+    async def explain_snapshot(self, policy_name: str, repository: str, manifest: Manifest) -> RetentionDecision | None:
         """Return what the rules of a policy decide about a snapshot; None if it is not one of the policy.
 
         Raises:
@@ -381,30 +293,29 @@ class Pruner:
         policy = (await self._policies.find_policy(policy_name)).value
         if not (await self._build_owner(policy)).owns_snapshot(manifest):
             return None
-        decisions = await self._plan_repository(location, policy, await self._read_retention_clock_ms())
+        decisions = await self._plan_repository(repository, policy, await self._read_retention_clock_ms())
         return next((decision for decision in decisions if decision.snapshot_id == manifest.snapshot_id), None)
 
     async def _plan_repository(
-        self, location: str, policy: BackupPolicy, now_ms: int, upcoming: RetentionCandidate | None = None
-    ) -> list[SnapshotDecision]:
-        owner, constraints = (
-            await self._build_owner(policy),
-            await self._load_copy_constraints(location, policy, now_ms),
+        self, name: str, policy: BackupPolicy, now_ms: int, upcoming: RetentionCandidate | None = None
+    ) -> list[RetentionDecision]:
+        repository, owner = self._context.get_repository(name), await self._build_owner(policy)
+        constraints = await self._load_copy_constraints(repository, policy, now_ms)
+        decisions = await repository.run(
+            lambda opened: plan_repository_retention(opened, owner, constraints, now_ms, upcoming)
         )
-        return await self._repositories.get(location, Lane.UPKEEP).run(
-            lambda repository: plan_repository_retention(repository, owner, constraints, now_ms, upcoming)
-        )
+        for decision in decisions:
+            decision.repository = name
+        return decisions
 
-    async def _load_copy_constraints(self, location: str, policy: BackupPolicy, now_ms: int) -> CopyConstraints:
-        """Return what retention at `location` must respect. No copy is deleted while the first repository fails."""
-        primary, *targets = policy.spec.repository_names
-        if location == self._locate(primary):
-            return CopyConstraints({name or DEFAULT_REPOSITORY: policy.get_copy_state(name).index for name in targets})
-        return CopyConstraints(
-            pins=await self._repositories.get(self._locate(primary), Lane.UPKEEP).run(
-                lambda source: read_pin_reasons(source, now_ms)
-            )
-        )
+    async def _load_copy_constraints(
+        self, repository: RepositoryHandle, policy: BackupPolicy, now_ms: int
+    ) -> CopyConstraints:
+        """Return what retention in a repository must respect. No copy is deleted while the first repository fails."""
+        primary = self._context.get_repository(policy.spec.repository)
+        if repository.location == primary.location:
+            return CopyConstraints({name: policy.get_copy_state(name).index for name in policy.spec.copy_to})
+        return CopyConstraints(pins=await primary.run(lambda source: read_pin_reasons(source, now_ms)))
 
     async def copy_pins(self, location: str) -> None:
         """Copy the pins of a repository to the repositories with its copies, if they answer quickly.
@@ -413,172 +324,110 @@ class Pruner:
         """
         try:
             async with asyncio.timeout(_COPY_PINS_TIMEOUT_S):
-                targets = {target for source, target in await self.list_copy_routes() if source == location}
+                routes = list_copy_routes(
+                    await self._policies.load_policies(), self._context.repositories.find_location
+                )
+                targets = {target for source, target in routes if source == location}
                 await asyncio.gather(*(self._copy_pins_to_target(location, target) for target in targets))
         except (QuiesceError, TimeoutError) as error:
             log.warning("pins are not copied yet", repository=location, error=repr(error))
 
     async def _copy_pins_to_target(self, source: str, target: str) -> None:
-        now_ms, original = (
-            self._clock(),
-            await self._repositories.get(source, Lane.UPKEEP).run(lambda repository: repository),
-        )
-        await self._repositories.get(target, Lane.UPKEEP).run(
-            lambda repository: copy_pins(original, repository, now_ms), source=self._repositories.get(source)
-        )
-
-    async def list_copy_routes(self) -> set[tuple[str, str]]:
-        """Return the addresses (source, target) between which policies copy their snapshots."""
-        routes = set[tuple[str, str]]()
-        for entry in await self._policies.list_policies():
-            primary, *targets = entry.value.spec.repository_names
-            for target in targets:
-                with contextlib.suppress(UnknownRepository):
-                    routes.add((self._locate(primary), self._locate(target)))
-        return routes
+        original, copy = map(self._context.get_repository, (source, target))
+        if original.location != copy.location:
+            await copy.run_copy(original, partial(copy_pins, now_ms=self._clock()))
 
     async def _read_retention_clock_ms(self) -> int:
         """Return the time for the rules. The earlier clock counts: one that is ahead would make all snapshots old."""
         return min(await self._cluster_clock() or sys.maxsize, self._clock())
 
-    async def apply_retention(self, policy_name: str, repositories: Collection[str] = ()) -> PruneResult:
-        """Remove the snapshots that no rule of a policy keeps, in these of its repositories, or in all.
+    async def apply_retention(self, policy_name: str, only_repository: str = "") -> ApplyRetentionResponse:
+        """Remove the snapshots that no rule of a policy keeps, in one of its repositories, or in all.
 
         Raises:
             UnknownPolicy: no policy has this name.
         """
-        policy = (await self._policies.find_policy(policy_name)).value
-        started_ms, now_ms = self._clock(), await self._read_retention_clock_ms()
-        result, pruned_locations = PruneResult([], [], {}), []
+        policy, now_ms = (await self._policies.find_policy(policy_name)).value, await self._read_retention_clock_ms()
+        result, pruned_names = ApplyRetentionResponse(), []
         last_error: QuiesceError | None = None
-        for repository in policy.retention_repositories:
-            if repositories and repository not in repositories:
-                continue
+        for name in (name for name in policy.retention_repositories if only_repository in ("", name)):
             removed_before = len(result.removed)
             try:
-                await self._prune_repository(repository, policy, now_ms, result)
-                self._applied.setdefault(policy_name, {})[repository] = started_ms, policy
+                await self._prune_repository(name, policy, now_ms, result)
             except QuiesceError as error:
                 # Continue with the other repositories, and raise the error at the end.
                 last_error = error
             if len(result.removed) > removed_before:
-                pruned_locations.append(self._locate(repository))
-        warnings = {decision.snapshot_id: decision.reasons[1:] for decision in result.decisions if not decision.keep}
-        lines = [
-            "; ".join((f"snapshot {snapshot_id} deleted: no rule keeps it", *warnings[snapshot_id]))
-            for snapshot_id in result.removed[:_MAX_LISTED_REMOVALS]
-        ]
-        if len(result.removed) > _MAX_LISTED_REMOVALS:
-            lines.append(f"and {len(result.removed) - _MAX_LISTED_REMOVALS} more snapshots were deleted")
-        lines += [
-            f"snapshot {snapshot_id} was not deleted: {reason}" for snapshot_id, reason in result.refused.items()
-        ][:_MAX_LISTED_REMOVALS]
-        if result.removed_change_files:
-            lines.append(f"{format_amount(result.removed_change_files, 'change files')} deleted: no restore needs them")
+                pruned_names.append(name)
         with wrap_errors_after_change("Snapshots were deleted", has_changed=bool(result.removed)):
-            await self._add_policy_events(policy_name, lines)
-            if last_error is None:
-                await self._policies.update_policy(policy_name, self._mark_retained)
-        for location in pruned_locations:
+            await self._policies.add_events(policy_name, self._clock(), list(_describe_removals(result)))
+        for name in pruned_names:
             with contextlib.suppress(QuiesceError):
-                await self.collect_garbage(location)
+                await self.collect_garbage(name)
         if last_error is not None:
             raise last_error
         return result
 
-    def _mark_retained(self, policy: BackupPolicy) -> BackupPolicy:
-        """Return the policy with the time up to which its rules were applied in all its repositories."""
-        # If a copy has ended in the meantime, the rules are due again: snapshots may have waited for it.
-        applied_ms = {
-            repository: started_ms
-            for repository, (started_ms, earlier) in self._applied.get(policy.spec.name, {}).items()
-            if (earlier.spec, earlier.copies) == (policy.spec, policy.copies)
-        }
-        return replace(policy, retained_ms=min(applied_ms.get(name, 0) for name in policy.retention_repositories))
-
-    async def _prune_repository(self, repository: str, policy: BackupPolicy, now_ms: int, result: PruneResult) -> None:
-        location = self._locate(repository)
-        if location != (primary := self._locate(policy.spec.repository_names[0])):
-            await self._copy_pins_to_target(primary, location)
-        decisions = _label_decisions(await self._plan_repository(location, policy, now_ms), repository)
+    async def _prune_repository(
+        self, name: str, policy: BackupPolicy, now_ms: int, result: ApplyRetentionResponse
+    ) -> None:
+        await self._copy_pins_to_target(policy.spec.repository, name)
+        repository, decisions = self._context.get_repository(name), await self._plan_repository(name, policy, now_ms)
         result.decisions.extend(decisions)
         kept_ids = [decision.snapshot_id for decision in decisions if decision.keep]
+
+        async def remove(snapshot_id: str) -> bool:
+            owner = await self._build_owner(policy)
+            constraints = await self._load_copy_constraints(repository, policy, now_ms)
+            return await repository.run(
+                lambda opened: remove_expired_snapshot(opened, owner, constraints, snapshot_id, kept_ids, now_ms)
+            )
+
         # Remove the oldest snapshots first. After an interruption, the newer ones are still there.
         for decision in reversed(decisions):
             action = "keep" if decision.keep else "remove"
             log.info(action, policy=policy.spec.name, snapshot=decision.snapshot_id, reason="; ".join(decision.reasons))
-            if not decision.keep:
-                await self._prune_snapshot(location, policy, decision.snapshot_id, kept_ids, now_ms, result)
+            try:
+                if not decision.keep and await remove(decision.snapshot_id):
+                    result.removed.append(decision.snapshot_id)
+            except (RepositoryStalled, RepositoryFull):
+                # Each further snapshot would fail in the same way.
+                raise
+            except (StillRetained, QuiesceError) as error:
+                reason = error.message() if isinstance(error, QuiesceError) else str(error)
+                result.refused.add(snapshot_id=decision.snapshot_id, reason=reason)
+                log.warning("snapshot not deleted", snapshot=decision.snapshot_id, reason=reason)
         owner = await self._build_owner(policy)
-        result.removed_change_files += await self._repositories.get(location, Lane.UPKEEP).run(
-            lambda opened: prune_change_files(opened, owner, now_ms)
-        )
-
-    async def _prune_snapshot(
-        self,
-        location: str,
-        policy: BackupPolicy,
-        snapshot_id: str,
-        kept_ids: list[str],
-        now_ms: int,
-        result: PruneResult,
-    ) -> None:
-        try:
-            owner, constraints = (
-                await self._build_owner(policy),
-                await self._load_copy_constraints(location, policy, now_ms),
-            )
-            if await self._repositories.get(location, Lane.UPKEEP).run(
-                lambda repository: remove_expired_snapshot(
-                    repository, owner, constraints, snapshot_id, kept_ids, now_ms
-                ),
-            ):
-                result.removed.append(snapshot_id)
-        except StillRetained as refusal:
-            result.refused[snapshot_id] = str(refusal)
-        except (RepositoryStalled, RepositoryFull):
-            # Each further snapshot would fail in the same way.
-            raise
-        except QuiesceError as error:
-            result.refused[snapshot_id] = error.message()
-        if snapshot_id in result.refused:
-            log.warning("snapshot not deleted", snapshot=snapshot_id, reason=result.refused[snapshot_id])
+        result.removed_change_files += await repository.run(lambda opened: prune_change_files(opened, owner, now_ms))
 
     async def collect_garbage(
-        self, location: str, *, grace_ms: int | None = None, dry_run: bool = False
+        self, name: str, *, grace_ms: int | None = None, dry_run: bool = False
     ) -> CollectionResult:
         """Record unused objects of a repository, and remove those that were recorded a grace time ago."""
-        location = self._locate(location)
-        now_ms, effective_grace_ms = self._clock(), self.grace_ms if grace_ms is None else grace_ms
-        result = await self._repositories.get(location, Lane.UPKEEP).run(
-            lambda repository: collect_garbage(repository, now_ms, grace_ms=effective_grace_ms, dry_run=dry_run),
+        repository, grace_ms = self._context.get_repository(name), self.grace_ms if grace_ms is None else grace_ms
+        result = await repository.run(
+            partial(collect_garbage, now_ms=self._clock(), grace_ms=grace_ms, dry_run=dry_run)
         )
         if not dry_run:
-            self._collected_at_ms[location] = now_ms
             log.info(
-                "garbage", repository=location, removed=len(result.removed), bytes=result.removed_bytes,
+                "garbage", repository=repository.location, removed=len(result.removed), bytes=result.removed_bytes,
                 waiting=result.waiting, superseded=result.superseded,
             )  # fmt: skip
         return result
 
     async def _build_owner(self, policy: BackupPolicy) -> SnapshotOwner:
-        spec, decisions = policy.spec, await self._load_decisions()
-        return SnapshotOwner(self._cluster_id() or "", spec.name, spec.rules, decisions, spec.continuous_ms)
-
-    async def _add_policy_events(self, policy_name: str, lines: list[str]) -> None:
-        def append_events(policy: BackupPolicy) -> BackupPolicy:
-            for line in lines:
-                policy = policy.with_event(self._clock(), line)
-            return policy
-
-        if lines:
-            await self._policies.update_policy(policy_name, append_events)
+        decisions = await self._context.lineage_checker.load_decisions()
+        return SnapshotOwner(self._context.client.cluster_id or "", policy.spec, decisions)
 
 
-def _log_retention_failure(error: QuiesceError) -> None:
-    log.warning("retention cannot run", error=error.message())
-
-
-def _label_decisions(decisions: list[SnapshotDecision], repository: str) -> list[SnapshotDecision]:
-    """Return the decisions with the name of their repository. An empty name means the default one."""
-    return [dataclasses.replace(decision, repository=repository or DEFAULT_REPOSITORY) for decision in decisions]
+def _describe_removals(result: ApplyRetentionResponse) -> Iterator[str]:
+    """Yield the lines for the event log of a policy."""
+    warnings = {decision.snapshot_id: decision.reasons[1:] for decision in result.decisions if not decision.keep}
+    for snapshot_id in result.removed[:_MAX_LISTED_REMOVALS]:
+        yield "; ".join((f"snapshot {snapshot_id} deleted: no rule keeps it", *warnings[snapshot_id]))
+    if len(result.removed) > _MAX_LISTED_REMOVALS:
+        yield f"and {len(result.removed) - _MAX_LISTED_REMOVALS} more snapshots were deleted"
+    for refusal in result.refused[:_MAX_LISTED_REMOVALS]:
+        yield f"snapshot {refusal.snapshot_id} was not deleted: {refusal.reason}"
+    if result.removed_change_files:
+        yield f"{format_amount(result.removed_change_files, 'change files')} deleted: no restore needs them"

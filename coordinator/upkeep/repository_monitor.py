@@ -8,12 +8,11 @@ copy gets its lost objects again. A deletion by Quiesce leaves a note, so all ot
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 import shlex
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from operator import attrgetter
@@ -24,25 +23,22 @@ import structlog
 from msgspec.structs import replace
 
 from coordinator.policies.policies import BackupPolicy, find_continuous_policy
-from coordinator.policies.scheduler import PolicyStore, run_periodically
+from coordinator.policies.timetable import RunRetry
 from coordinator.repositories.access import (
-    Lane,
-    Repositories,
-    resolve_repository,
+    RepositoryHandle,
 )
-from coordinator.repositories.lineage import LineageChecker, WindowMark
+from coordinator.repositories.lineage import LineageDecisions, WindowMark
 from coordinator.repositories.threads import stop_on_exit
 from coordinator.state.documents import DocumentStore, StoredDocument, define_json_class
 from coordinator.upkeep.archive_state import ArchiveStateStore
+from coordinator.upkeep.queue import UpkeepContext, WorkItem, WorkPostponed, WorkQueue, postpone_on_error
+from coordinator.upkeep.results import WorkKey, WorkKind
 from coordinator.upkeep.window import WindowPromise, WindowState, assess_window, describe_timeline
-from quiesce.client import AsyncClient
 from quiesce.errors import (
     DamagedObject,
-    QuiesceError,
     RepositoryBusy,
     RepositoryMissing,
     RepositoryUnusable,
-    UnknownRepository,
 )
 from quiesce.text import format_time
 from quiesce.v1.health_pb2 import ArchiveStatus
@@ -84,8 +80,6 @@ class RepositoryInventory(msgspec.Struct, frozen=True):
     strangers: list[str] = []
     # The scrub has read the objects whose turn was before this time.
     scrubbed_ms: int = 0
-    # Why the last check or scrub has failed.
-    error: str = ""
 
 
 Document = TypeVar("Document", RepositoryInventory, WindowState)
@@ -110,9 +104,7 @@ class _Watch:
     """What this process knows about one repository. Times in seconds are on the monotonic clock."""
 
     location: str
-    wake_event: asyncio.Event = field(default_factory=asyncio.Event)
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    next_check_s: float = -math.inf
     next_refresh_s: float = -math.inf
     # With continuous backup: the cluster's timeline, the files that it still lacks, and what it must cover.
     timeline: Timeline | None = None
@@ -120,23 +112,19 @@ class _Watch:
     promise: WindowPromise = WindowPromise()  # noqa: RUF009 - immutable
     # By timeline: the cache of its `Archive`.
     headers: dict[str, dict[Any, Any]] = field(default_factory=dict)
-    upkeep: asyncio.Task[None] | None = None
-    upkeep_error: str = ""
+    # The number of groups of change files.
+    groups: float = 0
+    # What the last check has left for the scrub, with the repositories from which this one gets copies.
+    checked: tuple[RecoveryWindow, RepositoryInventory, list[RepositoryHandle]] | None = None
     scrubbed_ms: int = 0
-
-    def request_check(self) -> None:
-        self.next_check_s = -math.inf
-        self.wake_event.set()
 
 
 class RepositoryMonitor:
     """Checks all repositories of the configuration.
 
     Args:
-        client: the cluster.
-        repositories: the repositories. The cluster learns the protection of each at the first check.
-        lineage_checker: the lineage of the cluster, and the decisions of operators.
-        clock: returns Unix milliseconds.
+        context: the cluster and its repositories. The cluster learns the protection of each at the first check.
+        queue: runs the checks.
         start_backup: gets the name of a policy, and the reason for a backup.
         throttle: limits all copies together.
         scrub_period_ms: each byte in the repositories of policies is read once in this time. 0: never.
@@ -144,100 +132,80 @@ class RepositoryMonitor:
 
     def __init__(
         self,
-        client: AsyncClient,
-        repositories: Repositories,
-        lineage_checker: LineageChecker,
-        *,
-        clock: Callable[[], int],
+        context: UpkeepContext,
+        queue: WorkQueue,
         start_backup: Callable[[str, str], Awaitable[object]],
         throttle: Throttle,
         scrub_period_ms: int,
     ) -> None:
+        client = context.client
         self._inventories = DocumentStore(client, define_json_class("Repository", RepositoryInventory, _get_location))
         self._windows = DocumentStore(client, define_json_class("Window", WindowState, _get_location))
         self._archives = ArchiveStateStore(client)
-        self._policies = PolicyStore(client)
-        self._lineage_checker = lineage_checker
-        self._clock = clock
+        self._context = context
+        self._repositories = context.repositories
+        self._queue = queue
         self._start_backup = start_backup
         self._throttle = throttle
         self._scrub_period_ms = scrub_period_ms
         self._max_interval_s = min(MAX_CHECK_INTERVAL_S, scrub_period_ms / 4_000 or math.inf)
-        self._repositories = repositories
         self._watches = {location: _Watch(location) for location in self._repositories.configured.values()}
-        self._is_running = False
         self._missing: dict[str, dict[str, int]] = {}
         # By policy: the cause of the last backup that this process has started, and when it may repeat that.
         self._backups: dict[str, tuple[str, float]] = {}
 
-    def wake(self) -> None:
-        """Check now, because snapshots, policies or decisions have changed."""
-        for watch in self._watches.values():
-            watch.request_check()
+    def plan(self, policies: Sequence[BackupPolicy], decisions: LineageDecisions) -> Iterator[WorkItem]:
+        """Yield the work for each repository. A check requests the scrub, and a new change file the extension."""
+        policy = find_continuous_policy(policies)
+        # Each change of the policy, and each of its backups, copies and deletions, is in its event log.
+        inputs = decisions, policy and (policy.spec, policy.copies, policy.events[-1:])
+        retry = RunRetry(max_ms=int(1000 * min(_RETRY_S, self._max_interval_s)))
+        for location, watch in self._watches.items():
+            period_ms = 1000 * min(max(CHECK_INTERVAL_S, watch.groups * _PAUSE_PER_GROUP_S), self._max_interval_s)
+            yield WorkItem(
+                WorkKey(WorkKind.CHECK, location), partial(self.check_repository, location), inputs, period_ms, retry
+            )
+            yield WorkItem(WorkKey(WorkKind.EXTEND_WINDOW, location), partial(self._extend_window, watch), retry=retry)
+            yield WorkItem(WorkKey(WorkKind.SCRUB, location), partial(self._heal_and_scrub, watch))
 
     def add_file(self, location: str, header: ChangeFileHeader) -> None:
         """Extend the window of a repository by a change file that was just stored there."""
         self._watches[location].new_files.append(header)
-        self._watches[location].wake_event.set()
+        self._queue.request(WorkKind.EXTEND_WINDOW, location)
 
     async def refresh(self) -> None:
         """Check now, as far as that is cheap, and wait for the result. The checks continue after a cancellation."""
-        watches = [watch for watch in self._watches.values() if time.monotonic() >= watch.next_refresh_s]
-        for watch in watches:
-            watch.request_check()
-        while self._is_running and any(watch.lock.locked() or watch.next_check_s < 0 for watch in watches):  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
-
-    async def run(self, ready: asyncio.Event) -> None:
-        """Check regularly until cancelled. A repository that hangs does not delay the others."""
-        await ready.wait()
-        self.wake()
-        self._is_running = True
-        try:
-            async with asyncio.TaskGroup() as group:
-                for watch in self._watches.values():
-                    step = partial(self._follow_repository, watch)
-                    group.create_task(run_periodically(step, watch.wake_event, retry_s=_RETRY_S, on_error=_log_failure))
-            # There is no repository. A return would restart all work of the leader, again and again.
-            await asyncio.Event().wait()
-        finally:
-            self._is_running = False
-            for upkeep in filter(None, (watch.upkeep for watch in self._watches.values())):
-                upkeep.cancel()
-
-    async def _follow_repository(self, watch: _Watch) -> float:
-        if time.monotonic() >= watch.next_check_s:
-            await self.check_repository(watch.location)
-        else:
-            async with watch.lock:
-                await self._store_window(watch)
-        return max(watch.next_check_s - time.monotonic(), 0)
+        locations = [location for location, watch in self._watches.items() if time.monotonic() >= watch.next_refresh_s]
+        for location in locations:
+            self._queue.request(WorkKind.CHECK, location)
+        await self._queue.wait_idle([WorkKey(WorkKind.CHECK, location) for location in locations])
 
     async def check_repository(self, location: str) -> None:
-        """Check one repository, and store the result or the error. Raises QuiesceError if the cluster fails."""
+        """Check one repository, and store the result. Raises its errors, or WorkPostponed if the cluster fails."""
         async with (watch := self._watches[location]).lock:
-            began_s = time.monotonic()
-            watch.next_check_s, watch.next_refresh_s = began_s + min(_RETRY_S, self._max_interval_s), math.inf
+            began_s, watch.next_refresh_s, watch.timeline = time.monotonic(), math.inf, None
             try:
-                # Read this first. If another coordinator stores snapshots meanwhile, the result is refused.
-                entry = await _load_document(self._inventories, location)
-                try:
+                with postpone_on_error(unless=(RepositoryUnusable, RepositoryMissing, RepositoryBusy, DamagedObject)):
+                    # Read this first. If another coordinator stores snapshots meanwhile, the result is refused.
+                    entry = await _load_document(self._inventories, location)
                     await self._check_window(watch, entry)
-                except (RepositoryUnusable, RepositoryMissing, RepositoryBusy, DamagedObject) as error:
-                    # Without an entry, the first backup or copy creates the repository.
-                    if entry or not isinstance(error, RepositoryMissing):
-                        before = entry.value if entry else RepositoryInventory(location, "", [], {})
-                        await self._inventories.put(entry, replace(before, error=error.message()))
+            except RepositoryMissing:
+                if entry is not None:
+                    raise
+                # The first backup or copy creates the repository. Look again soon, without an alarm.
+                self._queue.record_result(WorkKey(WorkKind.CHECK, location))
+                raise WorkPostponed from None
             finally:
                 watch.next_refresh_s = began_s + (time.monotonic() - began_s) / _MAX_REFRESH_SHARE
 
     async def _check_window(self, watch: _Watch, entry: StoredDocument[RepositoryInventory] | None) -> None:
         # These come before the repository, so that a snapshot which is published meanwhile does not count as lost.
-        policies = [stored.value for stored in await self._policies.list_policies()]
+        policies = await self._context.policies.load_policies()
         policies = [policy for policy in policies if watch.location in self._locate_all(policy)]
         active = [policy for policy in policies if not policy.paused]
         own = [policy for policy in policies if self._locate_all(policy)[0] == watch.location]
-        lineage, decisions = await self._lineage_checker.fetch_lineage(), await self._lineage_checker.load_decisions()
+        lineage = await self._context.lineage_checker.fetch_lineage()
+        decisions = await self._context.lineage_checker.load_decisions()
         continuous, archive = find_continuous_policy(policies), await self._archives.load_state()
         timeline_id, since_ms = decisions.get_timeline_id(lineage.cluster_id), archive.since_ms if archive else 0
         await self._repositories.known.load()
@@ -253,14 +221,13 @@ class RepositoryMonitor:
             absent_ids = {*before.present, *before.missing} - present_ids
             deleted_ids = markers.find_deleted_snapshots(repository.objects, absent_ids) if absent_ids else ()
             inventory = replace(
-                update_inventory(before, present_ids, deleted_ids, self._clock()),
+                update_inventory(before, present_ids, deleted_ids, self._context.clock()),
                 lost=sorted({policy.last_snapshot_id for policy in own} - present_ids - {""}),
                 damaged=len(window.damaged_ids) + len(window.damaged_manifests),
                 strangers=sorted({other.cluster_id for other in decisions.list_strangers(window, lineage)})
                 if active
                 else [],
-                scrubbed_ms=watch.scrubbed_ms or before.scrubbed_ms or self._clock(),
-                error=watch.upkeep_error,
+                scrubbed_ms=watch.scrubbed_ms or before.scrubbed_ms or self._context.clock(),
             )
             for snapshot_id in inventory.missing.keys() - before.missing.keys():
                 log.error("a snapshot has disappeared", snapshot=snapshot_id, repository=watch.location)
@@ -268,8 +235,7 @@ class RepositoryMonitor:
             earlier = [describe_timeline(other) for other in related if other.id != timeline_id]
             return window, inventory, [status for status in earlier if status.snapshot_id][:_MAX_EARLIER_WINDOWS]
 
-        watch.timeline = None
-        window, inventory, earlier = await self._repositories.get(watch.location, Lane.UPKEEP).run(read_window)
+        window, inventory, earlier = await self._context.get_repository(watch.location).run(read_window)
         await self._repositories.known.store_protection(watch.location, window.repository.protection)
         await self._inventories.put(entry, inventory)
         self._missing[watch.location] = inventory.missing
@@ -282,22 +248,20 @@ class RepositoryMonitor:
         unusable_ids = {*window.damaged_ids, *window.damaged_manifests, *inventory.missing}
         for policy in own:
             await self._back_up_if_needed(policy, unusable_ids, watch.timeline if policy is continuous else None)
-        if active and (watch.upkeep is None or watch.upkeep.done()):
+        if active and not self._queue.is_running(WorkKey(WorkKind.SCRUB, watch.location)):
             sources = {self._locate_all(policy)[0] for policy in active} - {watch.location, ""}
-            watch.upkeep = asyncio.create_task(self._heal_and_scrub(watch, window, inventory, sources))
-        groups = sum(len(other.outline.numbers) for other in window.timelines.values() if policies) / GROUP_FILES
-        # An earlier request for the next check stays in force, because its time is minus infinity.
-        watch.next_check_s += max(
-            min(max(CHECK_INTERVAL_S, groups * _PAUSE_PER_GROUP_S), self._max_interval_s) - _RETRY_S, 0
-        )
+            watch.checked = window, inventory, list(map(self._context.get_repository, sources))
+            self._queue.request(WorkKind.SCRUB, watch.location)
+        watch.groups = sum(len(other.outline.numbers) for other in window.timelines.values() if policies) / GROUP_FILES
 
     def _locate_all(self, policy: BackupPolicy) -> list[str]:
         """Return the addresses of the repositories of a policy. An unknown name gives an empty one."""
-        locations = [""] * len(policy.spec.repository_names)
-        for index, name in enumerate(policy.spec.repository_names):
-            with contextlib.suppress(UnknownRepository):
-                locations[index] = resolve_repository(name, self._repositories.configured)
-        return locations
+        return list(map(self._repositories.find_location, policy.repositories))
+
+    async def _extend_window(self, watch: _Watch) -> None:
+        async with watch.lock:
+            with postpone_on_error():
+                await self._store_window(watch)
 
     async def _store_window(self, watch: _Watch) -> None:
         if (timeline := watch.timeline) is None:
@@ -309,7 +273,7 @@ class RepositoryMonitor:
                 header.number in timeline.outline.numbers and header.span.until <= timeline.outline.spans[-1].until
             )
             if header.cluster_id != timeline.id or not (is_known or timeline.add_file(header)):
-                watch.request_check()
+                self._queue.request(WorkKind.CHECK, watch.location)
         entry = await _load_document(self._windows, watch.location)
         previous = entry.value if entry else WindowState(watch.location, 0)
         await self._windows.put(entry, assess_window(previous, timeline, watch.promise))
@@ -328,12 +292,14 @@ class RepositoryMonitor:
                 self._backups[name] = cause, time.monotonic() + _BACKUP_PAUSE_S
                 hit_failpoint("archive.backup")
 
-    async def _heal_and_scrub(
-        self, watch: _Watch, window: RecoveryWindow, inventory: RepositoryInventory, sources: set[str]
-    ) -> None:
-        """Give a copy its lost objects from `sources`, and read the bytes whose turn it is. This may take minutes."""
+    async def _heal_and_scrub(self, watch: _Watch) -> None:
+        """Read the bytes whose turn it is, and give a copy its lost objects. This may take minutes."""
+        if watch.checked is None:
+            raise WorkPostponed
+        (window, inventory, sources), watch.checked = watch.checked, None
+        repository = self._context.get_repository(watch.location)
         has_holes = any(timeline.outline.lost_numbers for timeline in window.timelines.values())
-        has_changed, error, period_ms, now_ms = False, "", self._scrub_period_ms, self._clock()
+        has_changed, period_ms, now_ms = False, self._scrub_period_ms, self._context.clock()
         # After a long pause or a jump of the clock, one period is enough.
         since_ms = now_ms - min(now_ms - inventory.scrubbed_ms, period_ms)
         until_ms = min(now_ms, since_ms + int(2_000 * self._max_interval_s))
@@ -341,25 +307,18 @@ class RepositoryMonitor:
             try:
                 if period_ms and abs(now_ms - since_ms) >= 500 * min(CHECK_INTERVAL_S, self._max_interval_s):
                     scrub = partial(scrub_repository, window, since_ms, until_ms, period_ms, check_stopped)
-                    has_changed, watch.scrubbed_ms = (
-                        await self._repositories.get(watch.location, Lane.UPKEEP).run_blocking(scrub),
-                        until_ms,
-                    )
+                    has_changed, watch.scrubbed_ms = await repository.run_blocking(scrub), until_ms
                 for source in sources if has_holes or inventory.damaged or inventory.missing else ():
-                    original = await self._repositories.get(source, Lane.UPKEEP).run(lambda repository: repository)
+                    original = await source.run(lambda opened: opened)
                     heal = partial(heal_copy, original, window, inventory.missing, check_stopped, self._throttle)
-                    if count := await self._repositories.get(watch.location, Lane.UPKEEP).run_blocking(
-                        heal, source=self._repositories.get(source)
-                    ):
+                    if count := await repository.run_blocking(heal, source=source):
                         log.warning(
                             "a copy had lost objects, and is repaired", repository=watch.location, repairs=count
                         )
                         has_changed = True
-            except Exception as failure:  # noqa: BLE001 — the status must show every cause
-                error = failure.message() if isinstance(failure, QuiesceError) else repr(failure)
-        if has_changed or bool(error) != bool(watch.upkeep_error):
-            watch.request_check()
-        watch.upkeep_error = error
+            finally:
+                if has_changed:
+                    self._queue.request(WorkKind.CHECK, watch.location)
 
     async def load_inventories(self) -> dict[str, RepositoryInventory]:
         """Return what the leading coordinator has found, by the name of the repository."""
@@ -382,7 +341,7 @@ class RepositoryMonitor:
     def list_missing(self, location: str, present_ids: Collection[str]) -> list[SnapshotSummary]:
         """Return the missing snapshots of a repository, except `present_ids`, without asking the cluster."""
         # With an address, a command would not ask the coordinator, and would need the repository's key.
-        name = next((name for name, address in self._repositories.configured.items() if address == location), location)
+        name = self._repositories.get(location).name
         return [
             SnapshotSummary(id=snapshot_id, damage=_format_missing_message(snapshot_id, name, since_ms))
             for snapshot_id, since_ms in self._missing.get(location, {}).items()
@@ -413,7 +372,3 @@ def _format_missing_message(snapshot_id: str, repository: str, since_ms: int) ->
         f"it has been missing since {format_time(since_ms)}, and Quiesce has not deleted it. Copy it back (see "
         f"`quiesce repository copy --help`), or accept the loss with `{command}`"
     )
-
-
-def _log_failure(error: QuiesceError) -> None:
-    log.warning("a repository is not checked", error=error.message())

@@ -1,0 +1,250 @@
+"""The one work queue for upkeep, as in the controllers of Kubernetes. It runs in the leading coordinator.
+
+Planners turn the policies into work items. The queue runs one task for each key, so a repository that hangs delays no
+other. An item runs when it is new, when its inputs have changed, on request, and after its period or its back-off.
+A new leader runs every item once, so each item derives what remains to be done from the repository and the cluster.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
+
+import structlog
+
+from coordinator.policies.policies import BackupPolicy
+from coordinator.policies.store import PolicyStore
+from coordinator.policies.timetable import RunRetry
+from coordinator.repositories.access import Lane, Repositories, RepositoryHandle
+from coordinator.repositories.lineage import LineageChecker, LineageDecisions
+from coordinator.state.documents import DocumentStore
+from coordinator.upkeep.results import UPKEEP_RESULTS, UpkeepResults, WorkKey, WorkKind, WorkResult
+from quiesce.client import AsyncClient
+from quiesce.errors import QuiesceError
+from quiesce.text import DAY_MS
+
+log = structlog.get_logger("upkeep")
+
+# A coordinator that does not lead may have changed a policy, or the clock may have been set.
+PLAN_INTERVAL_S = 5.0
+_RETRY_S = 2.0
+
+
+class UpkeepContext(NamedTuple):
+    """What all upkeep works with. `clock` returns Unix milliseconds."""
+
+    client: AsyncClient
+    policies: PolicyStore
+    repositories: Repositories
+    lineage_checker: LineageChecker
+    clock: Callable[[], int]
+
+    def get_repository(self, name: str) -> RepositoryHandle:
+        """Return a repository with the threads of upkeep. Raises UnknownRepository."""
+        return self.repositories.get(name, Lane.UPKEEP)
+
+
+class WorkItem(NamedTuple):
+    """A piece of upkeep."""
+
+    key: WorkKey
+    run: Callable[[], Awaitable[object]]
+    # What the work depends on. A change makes it due, also during its back-off.
+    inputs: object = None
+    # The pause after a success, and the pauses after failures.
+    period_ms: float = DAY_MS
+    retry: RunRetry = RunRetry()
+    # The work does not end by itself, so new inputs cancel it.
+    is_endless: bool = False
+    # Its name in the event log of its policy, which gets its failures.
+    title: str = ""
+
+
+Planner = Callable[[Sequence[BackupPolicy], LineageDecisions], Iterable[WorkItem]]
+
+
+class WorkPostponed(Exception):
+    """The work has neither succeeded nor failed. It keeps its last result, and is tried again."""
+
+
+@contextlib.contextmanager
+def postpone_on_error(*, unless: tuple[type[QuiesceError], ...] = ()) -> Iterator[None]:
+    """Turn errors into WorkPostponed, so that an outage of the cluster raises no alarm about a repository."""
+    try:
+        yield
+    except unless:
+        raise
+    except QuiesceError as error:
+        log.warning("upkeep waits for the cluster", error=error.message())
+        raise WorkPostponed from error
+
+
+@dataclass(slots=True)
+class _QueueEntry:
+    item: WorkItem
+    is_requested: bool = True
+    # The attempts since the last success, the end of the last one in Unix milliseconds, and the pause after it.
+    attempts: int = 0
+    ended_ms: int = 0
+    pause_ms: float = 0
+    timer: asyncio.TimerHandle | None = None
+
+
+class WorkQueue:
+    """Runs the upkeep."""
+
+    def __init__(self, context: UpkeepContext) -> None:
+        self._store = DocumentStore(context.client, UPKEEP_RESULTS)
+        self._store_lock = asyncio.Lock()
+        self._policies = context.policies
+        self._lineage_checker = context.lineage_checker
+        self._clock = context.clock
+        self._entries: dict[WorkKey, _QueueEntry] = {}
+        self._tasks: dict[WorkKey, asyncio.Task[None]] = {}
+        self._failed: dict[WorkKey, WorkResult] = {}
+
+    async def run(self, planners: Sequence[Planner]) -> None:
+        """Follow the policies until cancelled. All tasks have ended afterwards."""
+        try:
+            await run_periodically(partial(self.plan, planners), self._policies.changed, _RETRY_S, "upkeep")
+        finally:
+            self._entries.clear()
+            for key in self._tasks:
+                self._cancel_task(key)
+            await self.wait_idle()
+
+    async def plan(self, planners: Sequence[Planner]) -> float:
+        """Start the work that is due, and cancel the work that no policy needs. Return the seconds to the next plan."""
+        if not self._entries:
+            # A takeover must not end an alarm.
+            self._failed = dict((await self.load_results()).failed)
+        decisions, policies = await self._lineage_checker.load_decisions(), await self._policies.load_policies()
+        items = {item.key: item for planner in planners for item in planner(policies, decisions)}
+        for key in self._entries.keys() - items.keys():
+            del self._entries[key]
+            self._cancel_task(key)
+        for key, item in items.items():
+            entry = self._entries.setdefault(key, _QueueEntry(item))
+            if item.inputs != entry.item.inputs:
+                entry.is_requested = True
+                if item.is_endless:
+                    self._cancel_task(key)
+            entry.item = item
+            self._start_if_due(key)
+        # A pause must not end an alarm either.
+        paused = {policy.spec.name for policy in policies if policy.paused}
+        self._failed = {key: result for key, result in self._failed.items() if key in items or key.policy in paused}
+        await self._store_results()
+        return PLAN_INTERVAL_S
+
+    def request(self, kind: WorkKind, repository: str | None = None) -> None:
+        """Run the work of a kind now, or once more if it is running. Only the leader has any work."""
+        for key, entry in self._entries.items():
+            if key.kind is kind and repository in (None, key.repository):
+                entry.is_requested = True
+                self._start_if_due(key)
+
+    def is_running(self, key: WorkKey) -> bool:
+        """Return whether the work of a key is running."""
+        return key in self._tasks
+
+    async def wait_idle(self, keys: Sequence[WorkKey] | None = None) -> None:
+        """Wait until the work of these keys, or all work, has ended. It continues after a cancellation."""
+        while tasks := [task for key, task in self._tasks.items() if keys is None or key in keys]:
+            await asyncio.wait(tasks)
+
+    async def load_results(self) -> UpkeepResults:
+        """Return the results that the leading coordinator has stored."""
+        return await self._store.load_single() or UpkeepResults()
+
+    def record_result(self, key: WorkKey, error: str = "") -> None:
+        """Record a failure, or a success without `error`. Endless work calls this while it runs."""
+        before = self._failed.pop(key, WorkResult())
+        if error:
+            self._failed[key] = WorkResult(before.failures + 1, error)
+        elif key in self._entries:
+            self._entries[key].attempts = 0
+        if error != before.error:
+            if error:
+                log.warning("upkeep failed", **key._asdict(), error=error)
+            else:
+                log.info("upkeep works again", **key._asdict())
+            # The next plan stores the result.
+            self._policies.changed.set()
+
+    def _cancel_task(self, key: WorkKey) -> None:
+        # A second cancellation would interrupt the cleanup, such as the wait for the death of the archiver.
+        if (task := self._tasks.get(key)) and not task.cancelling():
+            task.cancel()
+
+    def _start_if_due(self, key: WorkKey) -> None:
+        if (entry := self._entries.get(key)) is None or key in self._tasks:
+            return
+        if entry.timer is not None:
+            entry.timer.cancel()
+        # The work is also due if the clock was set back.
+        if not entry.is_requested and 0 <= (idle_ms := self._clock() - entry.ended_ms) < entry.pause_ms:
+            wait_s = (entry.pause_ms - idle_ms) / 1000
+            entry.timer = asyncio.get_running_loop().call_later(wait_s, self._start_if_due, key)
+            return
+
+        def start_next(_ended: object) -> None:
+            del self._tasks[key]
+            self._start_if_due(key)
+
+        entry.is_requested = False
+        # Any caller may request work. It must not run with that caller's rights, or in its share of the threads.
+        self._tasks[key] = asyncio.create_task(self._run_item(entry), context=contextvars.Context())
+        self._tasks[key].add_done_callback(start_next)
+
+    async def _run_item(self, entry: _QueueEntry) -> None:
+        item, error, is_postponed = entry.item, "", False
+        try:
+            await item.run()
+        except WorkPostponed:
+            is_postponed = True
+        except Exception as failure:  # noqa: BLE001 — no error of upkeep may end the coordinator, which makes backups
+            error = failure.message() if isinstance(failure, QuiesceError) else repr(failure)
+        entry.attempts += 1
+        entry.ended_ms, backoff_ms = self._clock(), item.retry.compute_backoff_ms(entry.attempts)
+        if is_postponed:
+            entry.pause_ms = min(backoff_ms, item.period_ms)
+            return
+        entry.pause_ms = backoff_ms if error else item.period_ms
+        had_failed = item.key in self._failed
+        self.record_result(item.key, error)
+        with contextlib.suppress(QuiesceError):
+            if error or had_failed:
+                await self._store_results()
+            if error and item.title:
+                await self._policies.add_events(item.key.policy, entry.ended_ms, [f"{item.title} failed: {error}"])
+
+    async def _store_results(self) -> None:
+        async with self._store_lock:
+            # Compare with the cluster, so that a late write of an earlier leader does not stay.
+            if (results := UpkeepResults(tuple(sorted(self._failed.items())))) != await self.load_results():
+                await self._store.store_single(results)
+
+
+async def run_periodically(
+    check: Callable[[], Awaitable[float]], wake_event: asyncio.Event, retry_s: float, name: str
+) -> None:
+    """Call `check` until cancelled. It returns the seconds until the next call, and `wake_event` ends the pause early.
+
+    A QuiesceError is logged with `name`, and the next call follows after `retry_s` seconds.
+    """
+    while True:
+        wake_event.clear()
+        try:
+            wait_s = await check()
+        except QuiesceError as error:
+            log.warning("the cluster cannot be used", by=name, error=error.message())
+            wait_s = retry_s
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(wait_s):
+                await wake_event.wait()
