@@ -1,17 +1,21 @@
-"""Keeps the conditions of a coordinator up to date, and offers them to clients. It runs whether or not it leads."""
+"""Keeps the one view of the cluster up to date, with its conditions. It runs whether or not the coordinator leads."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import math
+import os
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import structlog
+from quiesce.v1.job_pb2 import Job
 
+from coordinator.config import CoordinatorConfig
 from coordinator.health.conditions import Condition, ConditionKind, Severity
 from coordinator.health.coordinators import CoordinatorRegistry
 from coordinator.health.report import build_report
@@ -25,19 +29,18 @@ from coordinator.health.state import (
     compute_clock_skews,
     fetch_node_state,
 )
-from coordinator.policies.policies import BackupPolicy, find_continuous_policy
-from coordinator.policies.scheduler import PolicyStore
-from coordinator.repositories.lineage import LineageChecker
+from coordinator.policies.policies import find_continuous_policy, list_copy_routes
+from coordinator.repositories.threads import BackgroundThreads
 from coordinator.state.leadership import Leadership
 from coordinator.upkeep.archive_state import ArchiveStateStore
+from coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from coordinator.upkeep.repository_monitor import RepositoryMonitor
-from quiesce.client import AsyncClient
-from quiesce.errors import QuiesceError, UnknownDatabase
+from quiesce.errors import QuiesceError, RepositoryBusy, UnknownDatabase
 from quiesce.text import clock_ms
 from quiesce.v1 import health_pb2
 from quiesce.v1.health_pb2_grpc import ConditionsServicer
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
-from quiesce_core.base.paths import DEFAULT_REPOSITORY
+from quiesce_core.base.paths import parse_repository_address
 from quiesce_core.schema.system import STAGING, SYSTEM
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
@@ -51,6 +54,7 @@ FULL_REFRESH_INTERVAL_S = 30.0
 # The change files of continuous backup show that their buckets work. So these buckets are opened less often.
 ARCHIVE_PROBE_INTERVAL_S = 1_800.0
 _READ_TIMEOUT_S = 6.0
+_STATVFS_TIMEOUT_S = 1.0
 # The result of a slower check of a repository is in a later answer.
 _CHECK_WAIT_S = 0.8
 # After this time, a client gets the previous conditions.
@@ -74,63 +78,51 @@ class HealthMonitor(ConditionsServicer):
     """Collects the state regularly, and implements `Conditions` of health.proto.
 
     Args:
-        client: the cluster.
-        addresses: the configured addresses of the nodes.
-        address: the address of this coordinator.
+        config: the settings of this coordinator.
+        context: the cluster and its repositories.
         leadership: says whether a coordinator leads.
-        registry: the coordinators.
-        policies: the policies of the cluster.
-        list_repositories: asks the repositories for their states, except those with the given names.
-        read_spaces: returns the free space by the name of the repository.
+        queue: has the results of the upkeep.
         checks: has the results of the checks of repositories.
-        lineage_checker: knows whether an archive has diverged.
-        expected_policies: the names of the policies that have a heartbeat.
-        databases_without_backup: the names of the databases that need no policy.
-        get_diverged_nodes: returns the nodes that differed in their last verification.
+        list_backups: returns the backup jobs, newest first.
 
     Attributes:
         state: the last facts.
         conditions: what follows from them.
         refreshed: set after the first refresh.
-        on_refreshed: called after each refresh.
     """
 
     def __init__(
         self,
-        *,
-        client: AsyncClient,
-        addresses: Sequence[str],
-        address: str,
+        config: CoordinatorConfig,
+        context: UpkeepContext,
         leadership: Leadership,
-        registry: CoordinatorRegistry,
-        policies: PolicyStore,
-        list_repositories: Callable[[Collection[str]], Awaitable[Sequence[RepositoryStatus]]],
-        read_spaces: Callable[[], Awaitable[Mapping[str, RepositorySpace]]],
+        queue: WorkQueue,
         checks: RepositoryMonitor,
-        lineage_checker: LineageChecker,
-        expected_policies: Collection[str],
-        databases_without_backup: Collection[str],
-        get_diverged_nodes: Callable[[], Collection[int]],
+        list_backups: Callable[[], Awaitable[Sequence[Job]]],
     ) -> None:
-        async def load_policies() -> list[BackupPolicy]:
-            return [entry.value for entry in await policies.list_policies()]
-
-        self._client = client
-        self._addresses = addresses
-        self._policies = policies
+        client = self._client = context.client
+        self._addresses = config.cluster
+        self._policies = context.policies
+        self._repositories = context.repositories
         self._leadership = leadership
-        self._registry = registry
         self._checks = checks
-        self._list_repositories = list_repositories
-        self._get_diverged_nodes = get_diverged_nodes
+        self._registry = CoordinatorRegistry(
+            client,
+            holder=config.own_name,
+            address=config.own_address,
+            is_leader=lambda: leadership.is_leader,
+            lacks_alarm=not (config.webhook or config.heartbeats or config.external_alarms),
+        )
         # By the field of HealthState that they fill.
         self._readers: dict[str, Callable[[], Awaitable[Any]]] = {
-            "policies": load_policies,
+            "policies": context.policies.load_policies,
+            "backups": list_backups,
+            "upkeep": queue.load_results,
             "archive": ArchiveStateStore(client).load_state,
             "inventories": checks.load_inventories,
             "windows": checks.load_windows,
-            "diverged_archive": lineage_checker.load_diverged_location,
-            "spaces": read_spaces,
+            "diverged_archive": context.lineage_checker.load_diverged_location,
+            "spaces": FreeSpaceReader(config.repositories).read_free_space,
         }
         self._costly_readers: dict[str, Callable[[], Awaitable[Any]]] = {
             "repositories": self._read_repositories,
@@ -144,13 +136,12 @@ class HealthMonitor(ConditionsServicer):
         self._next_refresh_ended = asyncio.Event()
         self.state = HealthState(
             now_ms=clock_ms(),
-            observer=address,
-            expected_policies=expected_policies,
-            databases_without_backup=databases_without_backup,
+            observer=config.own_address,
+            expected_policies=list(config.heartbeats),
+            databases_without_backup=config.databases_without_backup,
         )
         self.conditions: Sequence[Condition] = (_NOT_READ_YET,)
         self.refreshed = asyncio.Event()
-        self.on_refreshed: list[Callable[[], None]] = []
 
     async def run(self) -> None:
         """Refresh the conditions, and renew the document of this coordinator, until cancelled."""
@@ -222,7 +213,6 @@ class HealthMonitor(ConditionsServicer):
             cluster_error=error,
             awaits_restore=node_state.awaits_restore,
             clocks=node_state.clocks,
-            diverged_nodes=self._get_diverged_nodes(),
             coordinators=self._registry.list_coordinators(),
             leadership_error=self._find_leadership_error(),
             read_error=read_error,
@@ -237,7 +227,8 @@ class HealthMonitor(ConditionsServicer):
             self._next_bucket_probe_s = time.monotonic() + ARCHIVE_PROBE_INTERVAL_S
         else:
             skipped = find_working_buckets(self.state, self.conditions)
-        statuses = [*await self._list_repositories(skipped)]
+        routes = list_copy_routes(await self._policies.load_policies(), self._repositories.find_location)
+        statuses = await self._repositories.list_statuses(self._repositories.configured.keys() - skipped, routes)
         statuses += (status for status in self.state.repositories if status.name in skipped)
         return sorted(statuses, key=lambda status: status.name)
 
@@ -269,8 +260,6 @@ class HealthMonitor(ConditionsServicer):
             log.info("condition ends", kind=kind, subject=subject)
         self.state, self.conditions = state, conditions
         self.refreshed.set()
-        for callback in self.on_refreshed:
-            callback()
 
 
 def find_working_buckets(state: HealthState, conditions: Sequence[Condition]) -> set[str]:
@@ -278,7 +267,7 @@ def find_working_buckets(state: HealthState, conditions: Sequence[Condition]) ->
     policy = find_continuous_policy(state.policies or ())
     if policy is None or state.archive is None or any(condition.kind in _DOUBTING_KINDS for condition in conditions):
         return set()
-    names = {name or DEFAULT_REPOSITORY for name in policy.spec.repository_names}
+    names = policy.repositories
     return {status.name for status in state.repositories if status.name in names and status.address.startswith("s3://")}
 
 
@@ -289,3 +278,27 @@ def _keep_unread_kits(statuses: Sequence[RepositoryStatus], previous_statuses: S
         if not status.HasField("kits") and (previous := readable_statuses.get(status.name)) is not None:
             status.kits.CopyFrom(previous.kits)
             status.actual.CopyFrom(previous.actual)
+
+
+class FreeSpaceReader:
+    """Reads the free space of the repositories in directories. `repositories` has their addresses by name."""
+
+    def __init__(self, repositories: Mapping[str, str]) -> None:
+        locations = {name: parse_repository_address(address) for name, address in repositories.items()}
+        # One thread for each: a file system that hangs must not hide the others, and gets no second thread.
+        self._directories = {
+            name: (location, BackgroundThreads(1)) for name, location in locations.items() if isinstance(location, Path)
+        }
+
+    async def read_free_space(self) -> dict[str, RepositorySpace]:
+        """Return the free space by the name of the repository, without those that do not answer within a second."""
+        spaces = await asyncio.gather(*(self._stat_file_system(*directory) for directory in self._directories.values()))
+        return {name: space for name, space in zip(self._directories, spaces, strict=True) if space is not None}
+
+    async def _stat_file_system(self, path: Path, threads: BackgroundThreads) -> RepositorySpace | None:
+        try:
+            async with asyncio.timeout(_STATVFS_TIMEOUT_S):
+                disk = await threads.run(str(path), lambda: os.statvfs(path))
+        except (OSError, RepositoryBusy):
+            return None
+        return RepositorySpace(disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize)

@@ -79,7 +79,6 @@ class ArchiveState(msgspec.Struct, frozen=True):
         location: the address of the repository.
         since_ms: since when a policy asks for this archive.
         progress: None until the first file is written.
-        error: why the archiver fails.
         timeline_id: another timeline begins another archive, too.
     """
 
@@ -87,7 +86,6 @@ class ArchiveState(msgspec.Struct, frozen=True):
     location: str
     since_ms: int
     progress: ArchiveProgress | None = None
-    error: str = ""
     timeline_id: str = ""
 
     def compute_delay_ms(self, now_ms: int) -> int:
@@ -105,7 +103,3 @@ class ArchiveStateStore(DocumentStore[ArchiveState]):
         """Return the state of this cluster's archive, or None if there is none."""
         states = (entry.value for entry in await self.load_all())
         return next((state for state in states if state.cluster_id == self._client.cluster_id), None)
-
-    async def store_state(self, state: ArchiveState) -> None:
-        """Write the document. Raises StaleVersion or DuplicateKey if another coordinator does the same."""
-        await self.put(next(iter(await self.load_all()), None), state)
