@@ -46,7 +46,7 @@ time.time_ns = lambda: real_time_ns() + int(pathlib.Path({offset_file!r}).read_b
 time.time = lambda: time.time_ns() / 1e9
 
 from coordinator.health import alerts
-from coordinator.policies import scheduler
+from coordinator.upkeep import scheduler
 
 scheduler.MAX_PAUSE_S = 3
 alerts.RESOLVE_MS = 1_000

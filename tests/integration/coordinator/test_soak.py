@@ -18,17 +18,18 @@ from pathlib import Path
 
 import pytest
 import structlog
+from coordinator.upkeep.scheduler import Scheduler
 
 from coordinator.jobs.backup import impact as impact_module
 from coordinator.jobs.backup import jobs as jobs_module
 from coordinator.jobs.backup.jobs import BackupJobManager
 from coordinator.jobs.backup.model import ClockReading, JobTimeouts
-from coordinator.policies import scheduler as scheduler_module
-from coordinator.policies.policies import EVENT_LIMIT, BackupPolicy, BackupPolicySpec, PolicyEvent
-from coordinator.policies.scheduler import PolicyStore, Scheduler
-from coordinator.policies.timetable import MissedRunMode, OverlapMode
+from coordinator.policies.policies import EVENT_LIMIT, BackupPolicy, PolicyEvent
+from coordinator.policies.store import PolicyStore
 from coordinator.state.leadership import Leadership
+from coordinator.upkeep import scheduler as scheduler_module
 from quiesce import errors
+from quiesce.v1 import policy_pb2
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.storage import format_manifest_name
 from quiesce_core.snapshot import build_snapshot_id
@@ -36,6 +37,7 @@ from scripts.harness.waiting import async_until
 from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.drills import NoRuns
 from tests.support.coordinator.parts import AnyRepositories, new_repository
+from tests.support.coordinator.specs import make_spec
 
 VIRTUAL_TIME = True
 MINUTE = 60_000
@@ -53,16 +55,16 @@ DEADLINES = JobTimeouts(
     return_ms=MINUTE,
 )
 SPECS = [
-    BackupPolicySpec("usual", every_ms=6 * HOUR, jitter_ms=10 * MINUTE),
-    BackupPolicySpec("often", cron="7 */3 * * *", zone="America/New_York", retries=1),
-    BackupPolicySpec("patient", every_ms=6 * HOUR, overlap=OverlapMode.WAIT),
-    BackupPolicySpec("impatient", cron="40,41 */4 * * *", overlap=OverlapMode.CANCEL),
-    BackupPolicySpec("nightly", cron="30 2 * * *", zone="Europe/Berlin"),
-    BackupPolicySpec("at-midnight", cron="0 0 * * *", zone="America/Santiago", jitter_ms=30 * MINUTE),
-    BackupPolicySpec("lord-howe", cron="15 2 * * *", zone="Australia/Lord_Howe"),
-    BackupPolicySpec("workdays", cron="0 6 * * 1-5", zone="Asia/Kolkata", missed=MissedRunMode.SKIP),
-    BackupPolicySpec("one-database", cron="0 12 * * *", databases=("shop",)),
-    BackupPolicySpec("never-works", cron="0 3,15 * * *", databases=("nowhere",), retries=2),
+    make_spec("usual", every_ms=6 * HOUR, jitter_ms=10 * MINUTE),
+    make_spec("often", cron="7 */3 * * *", zone="America/New_York", retries=1),
+    make_spec("patient", every_ms=6 * HOUR, overlap=policy_pb2.OVERLAP_WAIT),
+    make_spec("impatient", cron="40,41 */4 * * *", overlap=policy_pb2.OVERLAP_CANCEL),
+    make_spec("nightly", cron="30 2 * * *", zone="Europe/Berlin"),
+    make_spec("at-midnight", cron="0 0 * * *", zone="America/Santiago", jitter_ms=30 * MINUTE),
+    make_spec("lord-howe", cron="15 2 * * *", zone="Australia/Lord_Howe"),
+    make_spec("workdays", cron="0 6 * * 1-5", zone="Asia/Kolkata", missed=policy_pb2.MISSED_SKIP),
+    make_spec("one-database", cron="0 12 * * *", databases=("shop",)),
+    make_spec("never-works", cron="0 3,15 * * *", databases=("nowhere",), retries=2),
 ]
 
 

@@ -16,7 +16,6 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from coordinator.policies.policies import RetentionSettings
 from coordinator.repositories.lineage import LineageDecisions
 from coordinator.state.change_log import has_diverged
 from coordinator.upkeep import pruner
@@ -40,6 +39,7 @@ from quiesce_core.snapshot import ManifestPosition, build_snapshot_id
 from quiesce_core.snapshot.checksums import RecordTally
 from quiesce_core.snapshot.lineage import Lineage
 from scripts.harness.archives import MemoryObjects
+from tests.support.coordinator.specs import make_rules
 from tests.support.nodes.snapshots import MemoryStore, take_snapshot
 
 START_MS, WINDOW_MS = 1_700_000_000_000, 15_000
@@ -242,7 +242,7 @@ class World:
         cluster, repository = self._choose_cluster(), self.random.choice(self.sites).repository
         decisions, constraints = LineageDecisions(timeline=cluster.timeline_id), pruner.CopyConstraints()
         owner = pruner.SnapshotOwner(
-            cluster.lineage.cluster_id, "nightly", RetentionSettings(last=1), decisions, WINDOW_MS
+            cluster.lineage.cluster_id, make_rules(keep_last=1, continuous_ms=WINDOW_MS), decisions
         )
         now_ms = self.true_ms + min(self.node_error_ms, self.archiver_error_ms)
         # Retention trusts a snapshot until a check has found its damage.

@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 import msgspec
 
-from coordinator.policies.policies import BackupPolicy, BackupPolicySpec
-from coordinator.policies.scheduler import PolicyStore
-from coordinator.repositories.access import Repositories, resolve_repository
+from coordinator.policies.policies import BackupPolicy
+from coordinator.repositories.access import Repositories
 from coordinator.upkeep.copier import Copier
+from coordinator.upkeep.queue import WorkQueue
+from coordinator.upkeep.results import WorkResult
+from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot import ManifestPosition, decode_manifest
 from tests.support.cluster import InProcessCluster
-from tests.support.coordinator.parts import make_draft, make_lineage_checker, run_with_started_tasks
+from tests.support.coordinator.parts import (
+    make_context,
+    make_draft,
+)
+from tests.support.coordinator.specs import make_spec
 
 HOUR = 3_600_000
 START = 1_795_000_000_000
@@ -28,19 +33,23 @@ class CopierFixture:
         self.time_ms = START
         self.here, self.there = source or directory / "here", directory / "there"
         cluster = self.cluster = InProcessCluster()
-        self.policies = PolicyStore(cluster.async_client)
-        self.lineage_checker = make_lineage_checker(cluster)
-        names = {"default": str(self.here), "offsite": str(self.there)}
-        self.known = Repositories(cluster.async_client, names)
-        self.locate = partial(resolve_repository, repositories=names)
-        self.copier = Copier(
-            repositories=self.known,
-            policies=self.policies,
-            cluster_id=lambda: "c1",
-            lineage_checker=self.lineage_checker,
-            clock=lambda: self.time_ms,
-            locate=self.locate,
-        )
+        self.repositories = Repositories(cluster.async_client, {"default": str(self.here), "offsite": str(self.there)})
+        context = make_context(cluster, self.repositories, lambda: self.time_ms)
+        self.policies, self.lineage_checker = context.policies, context.lineage_checker
+        self.queue = WorkQueue(context)
+        self.copier = Copier(context, Throttle(0), lambda *_: None)
+
+    async def run_due_copies(self) -> WorkResult:
+        """Do what is due now, and return the stored result."""
+        await self.queue.plan([self.copier.plan])
+        await self.queue.wait_idle()
+        return await self.result()
+
+    async def result(self) -> WorkResult:
+        return (await self.queue.load_results()).get_copy_result(await self.policy(), "offsite")
+
+    async def has_alarm(self) -> bool:
+        return (await self.queue.load_results()).has_alarm(await self.policy())
 
     async def backup(self, index: int, *, policy: str = "nightly", cluster_id: str = "c1") -> str:
         """Publish a snapshot with this log index. Its id is not in the order of time, as if a clock was set back."""
@@ -56,7 +65,7 @@ class CopierFixture:
             )
         )
         if policy:
-            spec = BackupPolicySpec("nightly", every_ms=HOUR, repositories=("", "offsite"))
+            spec = make_spec("nightly", every_ms=HOUR, copy_to=["offsite"])
             if not await self.policies.load_all():
                 await self.policies.add_policy(BackupPolicy.from_spec(spec, START))
             await self.policies.update_policy("nightly", lambda now: replace(now, last_snapshot_id=snapshot_id))
@@ -64,7 +73,7 @@ class CopierFixture:
 
     async def copy(self) -> list[str]:
         """Do what is due now, and return which snapshots are at the other place."""
-        await run_with_started_tasks(self.copier.start_due_copies())
+        await self.run_due_copies()
         return self.copied()
 
     def copied(self) -> list[str]:

@@ -8,16 +8,17 @@ from typing import Any
 from coordinator.health.conditions import Condition
 from coordinator.health.rules import find_conditions
 from coordinator.health.state import HealthState
-from coordinator.policies.policies import BackupPolicy, BackupPolicySpec, RunKind
+from coordinator.policies.policies import BackupPolicy, RunKind
 from quiesce.text import DAY_MS
 from quiesce.v1.node_pb2 import SERVING_STATE_SERVING, Member, NodeStatus
+from tests.support.coordinator.specs import make_spec
 
 NOW_MS = 20_000 * DAY_MS
 
 
 def make_policy(success_ms: int = NOW_MS, **settings: Any) -> BackupPolicy:
     """Return a policy whose backup and drill have both succeeded at `success_ms`."""
-    spec = BackupPolicySpec(name="p", **{"every_ms": DAY_MS} | settings)
+    spec = make_spec(name="p", **{"every_ms": DAY_MS} | settings)
     policy = replace(BackupPolicy.from_spec(spec, success_ms), last_snapshot_id="s")
     for kind in RunKind:
         policy = policy.with_runs(kind, last_success_ms=success_ms)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
@@ -14,12 +14,13 @@ from coordinator.api.snapshots import SnapshotsService
 from coordinator.daemon import read_clocks
 from coordinator.jobs.backup.jobs import JOBS, MAX_ENDED_JOBS, BackupJobManager
 from coordinator.jobs.backup.model import JobTimeouts
-from coordinator.policies.scheduler import PolicyStore
+from coordinator.policies.store import PolicyStore
 from coordinator.repositories.access import Lane, Repositories, RepositoryHandle
 from coordinator.repositories.lineage import LineageChecker
 from coordinator.state.leadership import Leadership, run_while_leading
 from coordinator.state.runs import RunStore
 from coordinator.upkeep.pruner import Pruner
+from coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from coordinator.upkeep.repository_monitor import RepositoryMonitor
 from nodes.levels import LEVEL
 from quiesce import AsyncClient
@@ -97,16 +98,14 @@ def make_lineage_checker(cluster: InProcessCluster) -> LineageChecker:
     )
 
 
-def make_monitor(cluster: InProcessCluster, known: Repositories, clock: Callable[[], int]) -> RepositoryMonitor:
-    return RepositoryMonitor(
-        cluster.async_client,
-        known,
-        make_lineage_checker(cluster),
-        clock=clock,
-        start_backup=AsyncMock(),
-        throttle=Throttle(0),
-        scrub_period_ms=0,
-    )
+def make_context(cluster: InProcessCluster, repositories: Repositories, clock: Callable[[], int]) -> UpkeepContext:
+    client = cluster.async_client
+    return UpkeepContext(client, PolicyStore(client), repositories, make_lineage_checker(cluster), clock)
+
+
+def make_monitor(cluster: InProcessCluster, repositories: Repositories, clock: Callable[[], int]) -> RepositoryMonitor:
+    context = make_context(cluster, repositories, clock)
+    return RepositoryMonitor(context, WorkQueue(context), AsyncMock(), Throttle(0), scrub_period_ms=0)
 
 
 def make_pruner(
@@ -117,17 +116,7 @@ def make_pruner(
     async def ask_nodes() -> int:
         return cluster_clock()
 
-    return Pruner(
-        policies=PolicyStore(cluster.async_client),
-        cluster_id=lambda: "c1",
-        load_decisions=make_lineage_checker(cluster).load_decisions,
-        repositories=AnyRepositories(repository),
-        clock=clock,
-        cluster_clock=ask_nodes,
-        locate=lambda name: name or repository,
-        default_repository=repository,
-        grace_ms=DAY_MS,
-    )
+    return Pruner(make_context(cluster, AnyRepositories(repository), clock), ask_nodes, DAY_MS)
 
 
 def make_snapshots_service(pruner: Pruner, repository: str, clock: Callable[[], int]) -> SnapshotsService:
@@ -139,14 +128,10 @@ def make_snapshots_service(pruner: Pruner, repository: str, clock: Callable[[], 
     async def connect(_addresses: list[str]) -> AsyncIterator[AsyncClient]:
         yield cluster.async_client
 
+    context = make_context(cluster, AnyRepositories(repository), clock)
+    monitor = make_monitor(cluster, context.repositories, clock)
     return SnapshotsService(
-        repositories=AnyRepositories(repository),
-        pruner=pruner,
-        monitor=make_monitor(cluster, Repositories(cluster.async_client, {"default": repository}), clock),
-        lineage_checker=make_lineage_checker(cluster),
-        clock=clock,
-        connect=connect,
-        idle_s=1.0,
+        context=context, queue=WorkQueue(context), pruner=pruner, monitor=monitor, connect=connect, idle_s=1.0
     )
 
 
@@ -200,13 +185,6 @@ class LeadingJobs:
         await self.jobs.stop(4.0)
         await self.leadership.release(3)
         await self.die()
-
-
-async def run_with_started_tasks(start: Awaitable[object]) -> int:
-    """Await a call, and then the background tasks of the coordinator that it has started. Return their number."""
-    earlier_tasks = asyncio.all_tasks()
-    await start
-    return len(await asyncio.gather(*list_coordinator_tasks() - earlier_tasks))
 
 
 def list_coordinator_tasks() -> set[asyncio.Task[Any]]:

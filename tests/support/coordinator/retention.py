@@ -7,14 +7,15 @@ from pathlib import Path
 
 import msgspec
 
-from coordinator.policies.policies import BackupPolicy, BackupPolicySpec, CopyState, RetentionSettings
-from coordinator.policies.scheduler import PolicyStore
-from coordinator.upkeep.pruner import DAY_MS
+from coordinator.policies.policies import BackupPolicy, CopyState
+from coordinator.upkeep.queue import WorkQueue
 from quiesce.client import AsyncSnapshots
+from quiesce.text import DAY_MS
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot import ManifestPosition, decode_manifest
 from tests.support.cluster import InProcessCluster
-from tests.support.coordinator.parts import make_draft, make_pruner, new_repository
+from tests.support.coordinator.parts import AnyRepositories, make_context, make_draft, make_pruner, new_repository
+from tests.support.coordinator.specs import make_spec
 
 HOUR = 3_600_000
 START = 1_795_000_000_000 // DAY_MS * DAY_MS
@@ -26,7 +27,8 @@ class Coordinator:
     def __init__(self, cluster: InProcessCluster, repository: str) -> None:
         self.time_ms = START
         self.repository = repository
-        self.policies = PolicyStore(cluster.async_client)
+        context = make_context(cluster, AnyRepositories(repository), lambda: self.time_ms)
+        self.policies, self.queue = context.policies, WorkQueue(context)
         # 0: the nodes do not report their clocks.
         self.cluster_time_ms = 0
         self.keeper = make_pruner(cluster, repository, lambda: self.time_ms, lambda: self.cluster_time_ms)
@@ -61,14 +63,14 @@ class Coordinator:
         )
 
     async def run_due_retention(self) -> None:
-        for route in await self.keeper.list_routes():
-            await self.keeper.run_due_retention(route)
+        await self.queue.plan([self.keeper.plan])
+        await self.queue.wait_idle()
 
     def snapshot_ids(self) -> list[str]:
         return [manifest.snapshot_id for manifest in open_repository(self.repository).list_snapshots()]
 
     async def add(self, name: str = "nightly", **rules: int) -> None:
-        spec = BackupPolicySpec(name, every_ms=HOUR, retention=RetentionSettings(**rules))
+        spec = make_spec(name, every_ms=HOUR, retention=rules)
         await self.policies.add_policy(BackupPolicy.from_spec(spec, START))
 
     async def events(self, name: str = "nightly") -> list[str]:
@@ -78,7 +80,7 @@ class Coordinator:
 async def add_second_site(coordinator: Coordinator, directory: Path) -> str:
     """Add a policy that keeps one snapshot, and has copied `s0` of `s0` to `s2`. Return the address of the copies."""
     offsite = new_repository(directory / "offsite")
-    spec = BackupPolicySpec("nightly", every_ms=HOUR, retention=RetentionSettings(last=1), repositories=("", offsite))
+    spec = make_spec("nightly", every_ms=HOUR, retention={"keep_last": 1}, copy_to=[offsite])
     state = CopyState(offsite, "s0", START // 1_000)
     await coordinator.policies.add_policy(replace(BackupPolicy.from_spec(spec, START), copies=(state,)))
     for number in range(3):

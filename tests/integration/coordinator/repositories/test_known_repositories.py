@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.repositories.access import Repositories, RepositoryThreads
+from coordinator.repositories.access import Repositories
 from quiesce.errors import NoLeader, NotAllowed, RepositoryChanged, RepositoryMissing
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR, User
 from quiesce.v1.backup_pb2 import CreateBackupRequest
@@ -27,7 +27,7 @@ KEY = generate_key()
 
 
 def start(cluster: InProcessCluster, location: str) -> Repositories:
-    return Repositories(RepositoryThreads(Repositories(cluster.async_client, {"default": location})))
+    return Repositories(cluster.async_client, {"default": location})
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ async def location(cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytes
     monkeypatch.setenv(KEY_FILE_VARIABLE, str(tmp_path / "key"))
     address = str(tmp_path / "repository")
     create_repository(address, {"cluster": KEY}, 1)
-    await make_monitor(cluster, start(cluster, address).known_repositories, lambda: 1).check_repository(address)
+    await make_monitor(cluster, start(cluster, address), lambda: 1).check_repository(address)
     return address
 
 
@@ -51,7 +51,7 @@ async def test_a_replaced_repository_is_refused_until_it_is_accepted(
     cluster: InProcessCluster, location: str, change: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     running = start(cluster, location)
-    await running.check_writable(location)
+    await running.get(location).check_writable()
     manifest = make_draft(location, "s1", 2, 5)
     shutil.rmtree(location)
     if change == "exempted":
@@ -61,17 +61,17 @@ async def test_a_replaced_repository_is_refused_until_it_is_accepted(
     create_repository(location, {"cluster": KEY} if change == "same key" else {}, 1)
     make_draft(location, "s1", 2, 5)
     with pytest.raises(RepositoryChanged):
-        await running.publish_snapshot(location, manifest, 5, {}, {})
+        await running.get(location).publish_snapshot(manifest, 5, {}, {})
     with pytest.raises(RepositoryChanged, match="quiesce repository accept"):
-        await start(cluster, location).check_writable(location, create=True)
+        await start(cluster, location).get(location).check_writable(create=True)
     with pytest.raises(RepositoryChanged):
-        await start(cluster, location).list_snapshots(location)
-    assert (await running.get_status("default", location)).error_reason == RepositoryChanged.reason()
+        await start(cluster, location).get(location).list_snapshots()
+    assert (await running.get(location).get_status("default")).error_reason == RepositoryChanged.reason()
     actual = open_repository(location).protection
     with pytest.raises(RepositoryChanged):
-        await running.accept_repository(location, actual._replace(id="what the administrator saw before"))
-    await start(cluster, location).accept_repository(location, actual)
-    await running.check_writable(location)
+        await running.get(location).accept(actual._replace(id="what the administrator saw before"))
+    await start(cluster, location).get(location).accept(actual)
+    await running.get(location).check_writable()
 
 
 @pytest.mark.xdist_group("s3")
@@ -80,9 +80,9 @@ async def test_the_remedy_for_a_missing_copy_has_the_locks_of_its_source(
 ) -> None:
     source, target = (s3.address(os.urandom(8).hex(), bucket=LOCKED_BUCKET) for _ in range(2))
     create_repository(source, {}, 1, lock_days=3)
-    repositories = start(cluster, source)
-    await repositories.check_writable(source)
-    assert "--lock-days 3`" in (await repositories.get_status("offsite", target, [source])).error_fields["detail"]
+    repositories = Repositories(cluster.async_client, {"default": source, "offsite": target})
+    await repositories.get(source).check_writable()
+    assert "--lock-days 3`" in (await repositories.get(target).get_status("offsite", [source])).error_fields["detail"]
 
 
 async def test_a_lost_or_new_address_never_gets_a_weaker_repository(
@@ -94,32 +94,32 @@ async def test_a_lost_or_new_address_never_gets_a_weaker_repository(
     for address in (location, moved):
         for create in (False, True):
             with pytest.raises(RepositoryMissing, match=r"init \S+ --key-file"):
-                await start(cluster, address).check_writable(address, create=create)
+                await start(cluster, address).get(address).check_writable(create=create)
     create_repository(moved, {}, 1)
     with pytest.raises(RepositoryChanged):
-        await start(cluster, moved).check_writable(moved)
-    await start(cluster, moved).accept_repository(moved, open_repository(moved).protection)
-    await start(cluster, f"{moved}-again").check_writable(f"{moved}-again")
+        await start(cluster, moved).get(moved).check_writable()
+    await start(cluster, moved).get(moved).accept(open_repository(moved).protection)
+    await start(cluster, f"{moved}-again").get(f"{moved}-again").check_writable()
 
 
 @pytest.mark.xdist_group("s3")
 async def test_locks_cannot_be_shortened_and_return_after_a_wipe(cluster: InProcessCluster, s3: S3Server) -> None:
     address = s3.address(os.urandom(8).hex(), bucket=LOCKED_BUCKET)
     create_repository(address, {}, 1, 30)
-    await start(cluster, address).check_writable(address)
+    await start(cluster, address).get(address).check_writable()
     repository = open_repository(address)
     for changed in ({"version": 2, "lock_days": 1}, {"version": 1}):
         repository.objects.replace(
             storage.FORMAT, seal_json({"format": "quiesce-repository", "id": repository.id, **changed})
         )
         with pytest.raises(RepositoryChanged, match="locked for 30 days"):
-            await start(cluster, address).check_writable(address)
+            await start(cluster, address).get(address).check_writable()
     repository.objects.delete(storage.FORMAT)
     with pytest.raises(RepositoryMissing, match=r"--lock-days 30.* `--bucket-time`"):
-        await start(cluster, address).check_writable(address, create=False)
-    await start(cluster, address).check_writable(address, create=True)
+        await start(cluster, address).get(address).check_writable(create=False)
+    await start(cluster, address).get(address).check_writable(create=True)
     assert open_repository(address).protection.lock_days == 30
-    await start(cluster, address).check_writable(address, create=False)
+    await start(cluster, address).get(address).check_writable(create=False)
 
 
 @pytest.mark.xdist_group("s3")
@@ -130,20 +130,18 @@ async def test_a_policy_copies_to_a_site_without_locks_only_after_it_is_accepted
     # `copy` creates the plain target when it lists the copies.
     for remedy in ("use a bucket with object lock", "quiesce repository accept"):
         assert await site.copy() == []
-        assert remedy in (await site.policy()).get_copy_state("offsite").last_error
+        assert remedy in (await site.result()).error
         site.time_ms += HOUR
-    await Repositories(RepositoryThreads(site.known)).accept_repository(
-        str(site.there), open_repository(site.there).protection
-    )
+    await site.repositories.get("offsite").accept(open_repository(site.there).protection)
     assert await site.copy() == [snapshot_id]
 
 
 async def test_without_the_cluster_snapshots_are_read_but_not_written(cluster: InProcessCluster, location: str) -> None:
     cluster.fail["scan"] = [NoLeader(), NoLeader()]
     repositories = start(cluster, location)
-    assert await repositories.list_snapshots(location) == []
+    assert await repositories.get(location).list_snapshots() == []
     with pytest.raises(NoLeader):
-        await repositories.check_writable(location)
+        await repositories.get(location).check_writable()
 
 
 def test_only_an_administrator_replaces_a_repository() -> None:

@@ -12,11 +12,12 @@ from typing import Any
 
 import msgspec
 import pytest
+from coordinator.upkeep.scheduler import Scheduler
 
-from coordinator.api.policies import PoliciesService, policy_to_message, spec_from_message
-from coordinator.policies.policies import BackupPolicy, BackupPolicySpec, PolicyRuns
-from coordinator.policies.scheduler import POLICIES, PolicyStore, Scheduler
-from coordinator.policies.timetable import MissedRunMode, OverlapMode, Timetable
+from coordinator.api.policies import PoliciesService, spec_from_message
+from coordinator.policies.policies import BackupPolicy, PolicyRuns
+from coordinator.policies.store import POLICIES, PolicyStore
+from coordinator.policies.timetable import Timetable
 from coordinator.policies.timing import Cron
 from coordinator.repositories.access import resolve_repository
 from quiesce import errors
@@ -31,6 +32,7 @@ from tests.support.cluster.backups import BackupCluster
 from tests.support.cluster.network import MemoryServer
 from tests.support.coordinator.drills import NoRuns
 from tests.support.coordinator.parts import AnyRepositories, LeadingJobs, make_draft, new_repository
+from tests.support.coordinator.specs import make_spec
 
 VIRTUAL_TIME = True
 MINUTE = 60_000
@@ -275,7 +277,7 @@ async def test_failed_run_is_retried_then_alarms_until_success(
 async def test_a_run_that_cannot_begin_fails_or_waits(
     running: tuple[Coordinator, AsyncPolicies], cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coordinator.policies.scheduler.RETRY_PAUSE_S", 0.05)
+    monkeypatch.setattr("coordinator.upkeep.scheduler.RETRY_PAUSE_S", 0.05)
     coordinator, client = running
     # A run that can never succeed counts as failed.
     wrong = make_policy_spec("wrong")
@@ -334,7 +336,7 @@ async def test_repository_that_leaves_the_configuration_does_not_stop_other_poli
     await async_until(lambda: cluster.drained)
     # As after a takeover by a coordinator with other repositories.
     await coordinator.policies.update_policy(
-        "a", lambda policy: replace(policy, spec=replace(policy.spec, repositories=("unknown",)))
+        "a", lambda policy: replace(policy, spec=make_spec("a", every_ms=HOUR, repository="unknown"))
     )
     await client.run("b")
     cluster.worker_may_end.set()
@@ -342,10 +344,10 @@ async def test_repository_that_leaves_the_configuration_does_not_stop_other_poli
 
 
 async def test_policy_with_unknown_time_zone_is_named(cluster: BackupCluster) -> None:
-    store, spec = PolicyStore(cluster.async_client), BackupPolicySpec(name="p", every_ms=HOUR)
+    store, spec = PolicyStore(cluster.async_client), make_spec(name="p", every_ms=HOUR)
     await store.add_policy(BackupPolicy.from_spec(spec, START))
     [entry] = await store.list_policies()
-    object.__setattr__(entry.value.spec, "zone", "Lost/Zone")
+    entry.value.spec.schedule.zone = "Lost/Zone"
     await store.compare_and_set(entry, entry.value)
     assert await store.list_policies() == []
     assert "Lost/Zone" in store.unreadable["p"]
@@ -609,26 +611,36 @@ async def test_the_manifest_has_the_policies(tmp_path: Path) -> None:
         raise errors.NoLeader
 
     for snapshot_id, ask, expected in (("one", known, policies), ("two", unknown, None)):
-        snapshots = AnyRepositories(load_policies=ask)
-        await snapshots.publish_snapshot(location, make_draft(location, snapshot_id, 2, 5), 5, {}, {})
-        assert (await snapshots.find_manifest(location, snapshot_id)).policies == expected
+        snapshots = AnyRepositories(load_policies=ask).get(location)
+        await snapshots.publish_snapshot(make_draft(location, snapshot_id, 2, 5), 5, {}, {})
+        assert (await snapshots.find_manifest(snapshot_id)).policies == expected
 
 
-def test_stored_policy_with_latency_budget_is_read() -> None:
-    policy = BackupPolicy(BackupPolicySpec("hourly", every_ms=HOUR), PolicyRuns(Timetable(decided_ms=START)))
-    document = POLICIES.encode(policy)
-    stored = {key: text.replace('"spec":{', '"spec":{"latency_budget_ms":50,') for key, text in document.items()}
-    assert stored != document
-    assert POLICIES.decode(stored) == policy
+def test_policy_of_an_old_manifest_is_read() -> None:
+    common: dict[str, Any] = {
+        "name": "nightly", "cron": "30 2 * * *", "zone": "Europe/Berlin", "jitter_ms": 5, "retries": 0,
+        "retry_pause_ms": 2_000, "databases": ["a"], "rate_limit": 7, "lease_ms": 9_000,
+        "assertions": [{"database": "a", "query": "SELECT true"}],
+    }  # fmt: skip
+    flat = common | {
+        "every_ms": 0, "overlap": "wait", "missed": "skip", "drain": "never", "latency_budget_ms": 50,
+        "repositories": ["offsite", ""], "retention": {"last": 3, "daily": 4, "minimum": 2, "zone": "UTC"},
+        "drill": {"cron": "", "every_ms": HOUR, "missed": "run-once"},
+    }  # fmt: skip
+    stored = {"spec": flat, "backups": {"table": {"decided_ms": 0, "paused": True}}, "retained_ms": 0}
+    assert POLICIES.decode({"policy": msgspec.json.encode(stored).decode()}).spec == make_spec(
+        overlap="OVERLAP_WAIT", missed="MISSED_SKIP", drain="DRAIN_NEVER", repository="offsite", copy_to=["default"],
+        retention={"keep_last": 3, "daily": 4, "minimum": 2}, drill={"every_ms": HOUR, "zone": "UTC"}, **common,
+    )  # fmt: skip
 
 
-def test_policy_round_trips_through_document_and_message() -> None:
-    spec = BackupPolicySpec(
+def test_policy_round_trips_through_its_document() -> None:
+    spec = make_spec(
         "nightly",
         cron="30 2 * * *",
         zone="Europe/Berlin",
-        overlap=OverlapMode.CANCEL,
-        missed=MissedRunMode.SKIP,
+        overlap=policy_pb2.OVERLAP_CANCEL,
+        missed=policy_pb2.MISSED_SKIP,
         retries=0,
         databases=("a", "b"),
         lease_ms=60_000,
@@ -636,17 +648,13 @@ def test_policy_round_trips_through_document_and_message() -> None:
     policy = BackupPolicy(spec, PolicyRuns(Timetable(decided_ms=START, running=True), "job", START, "why"))
     policy = policy.with_event(START, "created")
     assert POLICIES.decode(decode_document(encode_document(POLICIES.encode(policy)))) == policy
-    assert spec_from_message(policy_to_message(policy, START).spec) == spec
-    assert spec_from_message(
-        policy_to_message(replace(policy, spec=BackupPolicySpec("a", every_ms=HOUR)), START).spec
-    ) == BackupPolicySpec("a", every_ms=HOUR)
     for text in ("", "{}", '{"spec": {"name": "a", "cron": "at noon"}, "backups": {"table": {"decided_ms": 0}}}'):
         with pytest.raises((ValueError, InvalidRequest), match=r"truncated|spec|cron"):
             POLICIES.decode({"@class": "Policy", "name": "x", "policy": text})
 
 
 def test_policy_history_is_bounded_and_deduplicated() -> None:
-    policy = BackupPolicy.from_spec(BackupPolicySpec("a", every_ms=HOUR), 0)
+    policy = BackupPolicy.from_spec(make_spec("a", every_ms=HOUR), 0)
     for number in range(200):
         policy = policy.with_event(number, f"{number // 2}")
     assert len(policy.events) == 50

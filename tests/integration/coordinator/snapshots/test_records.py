@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from coordinator.api import snapshot_records as records
 from coordinator.api.snapshot_records import SnapshotRecordsService
-from coordinator.repositories.access import Repositories, resolve_repository
+from coordinator.repositories.access import Repositories
 from coordinator.repositories.statements import StatementSearch
 from quiesce.client import AsyncSnapshotRecords, ServedDatabase, SnapshotRecords
 from quiesce.errors import (
@@ -49,7 +49,7 @@ from quiesce_core.snapshot import compress, decode_manifest
 from quiesce_core.snapshot.manifest import PolicyDocument
 from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
-from tests.support.coordinator.parts import AnyRepositories, make_pruner, make_snapshots_service
+from tests.support.coordinator.parts import make_pruner, make_snapshots_service
 from tests.support.nodes.entries import alter, create, new_class, new_database, write
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot, take_snapshot_with_delta
 from tests.support.repository.archived import ArchivedReplica
@@ -100,9 +100,8 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
 
     service = SnapshotRecordsService(
         repositories=Repositories(InProcessCluster().async_client, configured),
-        locate=lambda name: resolve_repository(name, configured),
         fetch_members=fetch_members,
-        statements=StatementSearch(cast("Any", None), AnyRepositories(), cast("Any", None)),
+        statements=StatementSearch(cast("Any", None), cast("Any", None)),
         admission=AdmissionController("here"),
     )
     server = RpcServer("127.0.0.1:0", lambda: None, lambda: None)

@@ -6,13 +6,19 @@ import asyncio
 import shutil
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
-from coordinator.policies.policies import BackupPolicy, BackupPolicySpec
-from coordinator.policies.scheduler import PolicyStore
+from coordinator.policies.policies import BackupPolicy
+from coordinator.policies.store import PolicyStore
 from coordinator.repositories.access import Repositories
-from coordinator.upkeep.repository_monitor import RepositoryMonitor
+from coordinator.upkeep.queue import WorkQueue
+from coordinator.upkeep.repository_monitor import CHECK_INTERVAL_S, RepositoryMonitor
+from coordinator.upkeep.results import WorkKey, WorkKind
+from quiesce.errors import RepositoryMissing
+from quiesce.text import clock_ms
+from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import open_repository, storage
 from quiesce_core.repository.check import check_repository, repair_repository
 from quiesce_core.repository.copying import copy_snapshot
@@ -20,7 +26,8 @@ from quiesce_core.repository.garbage import ABANDONED_MS, collect_garbage
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.snapshot import decode_manifest
 from tests.support.cluster import InProcessCluster
-from tests.support.coordinator.parts import make_draft, make_monitor
+from tests.support.coordinator.parts import make_context, make_draft, make_monitor
+from tests.support.coordinator.specs import make_spec
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot, take_snapshot_with_delta
 from tests.support.repository.contents import overwrite_object
 
@@ -51,8 +58,7 @@ def test_missing_snapshot_is_reported_until_restored_or_force_deleted(place: str
         return [one.id for one in watch.list_missing(place, repository.list_snapshot_ids())]
 
     async def check() -> None:
-        for location in names.values():
-            await watch.check_repository(location)
+        await watch.check_repository(place)
         assert reported() == []
         # Another process deletes s1 with Quiesce. The file of another snapshot is removed without it.
         remove_snapshot(repository, "s1", lambda _: None, now_ms=START)
@@ -74,8 +80,9 @@ def test_missing_snapshot_is_reported_until_restored_or_force_deleted(place: str
         assert await count_missing(other) == {"default": 0, "unused": 0}
         # A new repository in the same place has nothing to miss.
         shutil.rmtree(place)
-        await watch.check_repository(place)
-        await Repositories(cluster.async_client, names).store_protection(
+        with pytest.raises(RepositoryMissing):
+            await watch.check_repository(place)
+        await Repositories(cluster.async_client, names).known.store_protection(
             place, open_repository(place, create=True).protection, accept=True
         )
         await watch.check_repository(place)
@@ -87,7 +94,7 @@ def test_missing_snapshot_is_reported_until_restored_or_force_deleted(place: str
 async def test_last_snapshot_of_a_policy_is_lost_also_after_a_deletion(place: str) -> None:
     cluster = InProcessCluster()
     for snapshot_id, repository in (("s4", ""), ("elsewhere", "offsite"), ("", "")):
-        spec = BackupPolicySpec(name=f"p{snapshot_id}", every_ms=60_000, repositories=(repository,))
+        spec = make_spec(name=f"p{snapshot_id}", every_ms=60_000, repository=repository)
         await PolicyStore(cluster.async_client).add_policy(
             replace(BackupPolicy.from_spec(spec, 1), last_snapshot_id=snapshot_id)
         )
@@ -141,9 +148,17 @@ async def test_damaged_snapshot_counts_until_it_is_repaired_or_deleted(
     assert await count_damaged() == 0
 
 
-async def test_monitor_without_repositories_runs_until_cancelled() -> None:
-    cluster, ready = InProcessCluster(), asyncio.Event()
-    ready.set()
-    with pytest.raises(TimeoutError):
-        async with asyncio.timeout(1):
-            await make_monitor(cluster, Repositories(cluster.async_client, {}), lambda: 0).run(ready)
+async def test_failed_check_is_recorded_until_the_next_one_succeeds(place: str, tmp_path: Path) -> None:
+    cluster, names = InProcessCluster(), {"default": place, "unused": str(tmp_path / "unused")}
+    context = make_context(cluster, Repositories(cluster.async_client, names), clock_ms)
+    queue = WorkQueue(context)
+    running = asyncio.create_task(queue.run([RepositoryMonitor(context, queue, AsyncMock(), Throttle(0), 0).plan]))
+    await asyncio.sleep(1)
+    shutil.move(place, tmp_path / "away")
+    await asyncio.sleep(CHECK_INTERVAL_S)
+    assert [key for key, _ in (await queue.load_results()).failed] == [WorkKey(WorkKind.CHECK, place)]
+    shutil.move(tmp_path / "away", place)
+    await asyncio.sleep(30)
+    assert not (await queue.load_results()).failed
+    running.cancel()
+    await asyncio.wait([running])

@@ -8,7 +8,6 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from coordinator.policies.policies import RetentionSettings
 from coordinator.repositories.lineage import LineageDecisions, OwnLog, find_conflicts, inherit_decisions
 from coordinator.state.cluster_watch import find_replacement_cluster
 from coordinator.upkeep.pruner import (
@@ -36,6 +35,7 @@ from tests.support.coordinator.parts import (
     make_snapshots_service,
     new_repository,
 )
+from tests.support.coordinator.specs import make_rules
 from tests.support.repository.manifests import (
     FIRST_LINEAGE,
     LATER_INDEX,
@@ -101,21 +101,21 @@ async def test_a_confirmed_history_is_kept_and_the_next_one_is_refused(
 ) -> None:
     repository, lineage_checker = new_repository(tmp_path), make_lineage_checker(InProcessCluster())
     publish(repository, "old", cluster_id, 5_000)
-    assert (await lineage_checker.confirm_new_lineage(repository, AnyRepositories(), dry_run=True))[0]
+    assert (await lineage_checker.confirm_new_lineage(AnyRepositories().get(repository), dry_run=True))[0]
     with pytest.raises(LineageConflict, match=f"{words}.*quiesce restore old .*snapshots new-lineage"):
-        await lineage_checker.check_lineage_conflicts(repository)
-    await lineage_checker.confirm_new_lineage(repository, AnyRepositories(), dry_run=False)
-    await lineage_checker.check_lineage_conflicts(repository)
+        await lineage_checker.check_lineage_conflicts(AnyRepositories().get(repository))
+    await lineage_checker.confirm_new_lineage(AnyRepositories().get(repository), dry_run=False)
+    await lineage_checker.check_lineage_conflicts(AnyRepositories().get(repository))
 
     publish(repository, "new", "c1", 2, await lineage_checker.fetch_timeline_id())
-    owner = SnapshotOwner("c1", "nightly", RetentionSettings(last=1), await lineage_checker.load_decisions())
+    owner = SnapshotOwner("c1", make_rules(keep_last=1), await lineage_checker.load_decisions())
     assert [
         decision.snapshot_id
         for decision in plan_repository_retention(open_repository(repository), owner, CopyConstraints(), 0)
     ] == ["new"]
     publish(repository, "third", "another", 5)
     with pytest.raises(LineageConflict, match="third"):
-        await lineage_checker.check_lineage_conflicts(repository)
+        await lineage_checker.check_lineage_conflicts(AnyRepositories().get(repository))
 
 
 async def test_a_refused_job_fails_before_it_drains_a_replica(tmp_path: Path) -> None:
@@ -137,12 +137,12 @@ async def test_retention_deletes_what_was_handed_over_and_nothing_later(tmp_path
     publish(repository, "old", "lost", 5)
     publish(repository, "new", "c1", 7)
     with pytest.raises(UnknownSnapshot):
-        await lineage_checker.find_other_cluster_snapshots(repository, AnyRepositories(), "id:c1")
+        await lineage_checker.find_other_cluster_snapshots(AnyRepositories().get(repository), "id:c1")
     await lineage_checker.adopt_snapshots(
-        (await lineage_checker.find_other_cluster_snapshots(repository, AnyRepositories(), "lo"))[0]
+        (await lineage_checker.find_other_cluster_snapshots(AnyRepositories().get(repository), "lo"))[0]
     )
     publish(repository, "later", "lost", 6)
-    owner = SnapshotOwner("c1", "nightly", RetentionSettings(last=1), await lineage_checker.load_decisions())
+    owner = SnapshotOwner("c1", make_rules(keep_last=1), await lineage_checker.load_decisions())
     opened = open_repository(repository)
     assert {d.snapshot_id: d.keep for d in plan_repository_retention(opened, owner, CopyConstraints(), 0)} == {
         "new": True,

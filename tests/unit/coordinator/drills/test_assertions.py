@@ -10,12 +10,12 @@ import pytest
 
 from coordinator.jobs.drill.assertion_process import check_assertion
 from coordinator.jobs.drill.assertions import DrillAssertion, assertions_from_messages
-from coordinator.policies.policies import BackupPolicySpec
 from quiesce.errors import InvalidDatabaseName, InvalidRequest
 from quiesce.limits import ASSERTIONS
 from quiesce.sql.execution import run_query
 from quiesce.sql.parser import parse_statement
 from quiesce.v1.drill_pb2 import Assertion
+from tests.support.coordinator.specs import make_spec
 from tests.support.core.site import Site
 
 
@@ -60,4 +60,4 @@ def test_assertions_that_can_never_hold_are_refused() -> None:
         with pytest.raises((InvalidRequest, InvalidDatabaseName)):
             assertions_from_messages(messages)
     with pytest.raises(InvalidRequest, match="does not back it up"):
-        BackupPolicySpec("a", every_ms=60_000, databases=("other",), assertions=assertions_from_messages([valid]))
+        make_spec("a", every_ms=60_000, databases=("other",), assertions=assertions_from_messages([valid]))

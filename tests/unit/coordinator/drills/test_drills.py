@@ -10,6 +10,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from coordinator.upkeep.scheduler import Scheduler
 
 from coordinator.api.policies import (
     DrillsService,
@@ -21,8 +22,8 @@ from coordinator.jobs.backup.model import ClockReading
 from coordinator.jobs.drill.assertions import DrillAssertion
 from coordinator.jobs.drill.drill import DrillOutcome, DrillTimeouts
 from coordinator.jobs.drill.drills import HEARTBEAT_TIMEOUT_MS, RestoreDrills
-from coordinator.policies.policies import BackupPolicy, BackupPolicySpec, DrillSpec
-from coordinator.policies.scheduler import PolicyStore, Scheduler
+from coordinator.policies.policies import BackupPolicy
+from coordinator.policies.store import PolicyStore
 from coordinator.state.scratch import ScratchDirectory
 from quiesce import errors
 from quiesce.client import AsyncDrills as Client
@@ -38,6 +39,7 @@ from tests.support.cluster import InProcessCluster
 from tests.support.cluster.network import MemoryServer
 from tests.support.coordinator.drills import FakeTemporaryCluster, NoRuns, put_snapshot, release_file_locks
 from tests.support.coordinator.parts import AnyRepositories, list_coordinator_tasks, new_repository
+from tests.support.coordinator.specs import make_spec
 
 HOUR = 3_600_000
 START = 1_795_000_000_000 // HOUR * HOUR
@@ -85,9 +87,7 @@ class Coordinator:
 
     async def add(self, **changes: object) -> None:
         """Keep a policy that drills every hour, and has the snapshot s1."""
-        policy = BackupPolicy.from_spec(
-            BackupPolicySpec("hourly", cron="0 0 1 1 *", drill=DrillSpec(every_ms=HOUR)), self.time_ms
-        )
+        policy = BackupPolicy.from_spec(make_spec("hourly", cron="0 0 1 1 *", drill={"every_ms": HOUR}), self.time_ms)
         await self.policies.add_policy(replace(policy, **{"last_snapshot_id": "s1", **changes}))  # type: ignore[arg-type]
         self.scheduler.wake()
 
@@ -251,7 +251,7 @@ async def test_failed_drill_raises_alarm_until_next_success(coordinator: Coordin
 
 
 async def test_manual_drill_counts_for_its_policy(coordinator: Coordinator) -> None:
-    await coordinator.add(spec=BackupPolicySpec("hourly", cron="0 0 1 1 *"), drills=None)
+    await coordinator.add(spec=make_spec("hourly", cron="0 0 1 1 *"), drills=None)
     async with serving(coordinator) as client:
         _ = [answer async for answer in client.run(policy="hourly")]
         await wait_for_outcomes(coordinator, ["verified"])
@@ -375,7 +375,7 @@ async def test_only_readers_see_the_query_of_an_assertion(
     coordinator: Coordinator, role: int, databases: list[str], query: str
 ) -> None:
     assertions = (DrillAssertion("shop", "SELECT secret"),)
-    await coordinator.add(spec=BackupPolicySpec("hourly", cron="0 0 1 1 *", assertions=assertions))
+    await coordinator.add(spec=make_spec("hourly", cron="0 0 1 1 *", assertions=assertions))
     service = PoliciesService(
         policies=coordinator.policies, scheduler=coordinator.scheduler, clock=lambda: START, locate=str, lock_days=None
     )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -12,9 +11,10 @@ from coordinator.health.coordinators import CoordinatorRecord, is_obsolete
 from coordinator.health.monitor import find_working_buckets
 from coordinator.health.rules import find_conditions
 from coordinator.health.state import ClockOffset, HealthState, build_archive_status
-from coordinator.policies.policies import CopyState, DrillSpec, RunKind
+from coordinator.policies.policies import CopyState, RunKind
 from coordinator.upkeep.archive_state import ArchiveProgress, ArchiveState
 from coordinator.upkeep.repository_monitor import RepositoryInventory
+from coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind, WorkResult
 from coordinator.upkeep.window import WindowState
 from quiesce.errors import Unavailable
 from quiesce.records.changes import ChangePosition
@@ -26,6 +26,7 @@ from quiesce_core.repository.archive import ArchiveEnd
 from quiesce_core.repository.window import Period
 from quiesce_core.server.expiry import CertificateExpiry
 from tests.support.coordinator.health import NOW_MS, find_problems, make_policy
+from tests.support.coordinator.specs import make_spec
 
 HOUR_MS = 3_600_000
 NO_ANSWER = Unavailable(addresses="x", seconds=1, detail="refused")
@@ -55,7 +56,7 @@ def test_scrub_is_overdue_by_the_clock_of_its_node() -> None:
 def test_only_a_snapshot_ends_too_old() -> None:
     old = make_policy(NOW_MS - 3 * DAY_MS)
     paused = old.with_runs(RunKind.BACKUP, table=old.backups.table.pause())
-    rescheduled = old.with_spec(replace(old.spec, every_ms=HOUR_MS), NOW_MS, "schedule")
+    rescheduled = old.with_spec(make_spec("p", every_ms=HOUR_MS), NOW_MS, "schedule")
     for policy in (paused, paused.resume(NOW_MS), rescheduled):
         assert find_problems(policies=[policy])[ConditionKind.SNAPSHOT_TOO_OLD].severity is Severity.ERROR
     assert find_problems(policies=[paused])[ConditionKind.SNAPSHOT_TOO_OLD].command.startswith(
@@ -97,7 +98,7 @@ def test_unread_state_is_an_error() -> None:
 
 
 def test_scheduled_drills_are_not_asked_for() -> None:
-    policy = make_policy(drill=DrillSpec(every_ms=7 * DAY_MS)).with_runs(RunKind.DRILL, last_success_ms=0)
+    policy = make_policy(drill={"every_ms": 7 * DAY_MS}).with_runs(RunKind.DRILL, last_success_ms=0)
     assert not find_problems(policies=[policy])
     overdue = find_problems(policies=[policy], now_ms=NOW_MS + 9 * DAY_MS)[ConditionKind.DRILL_OVERDUE]
     assert "--drill-every" not in overdue.remedy
@@ -105,7 +106,7 @@ def test_scheduled_drills_are_not_asked_for() -> None:
 
 @pytest.mark.parametrize(("copied_hours_ago", "is_behind"), [(2, False), (14, True)])
 def test_new_backups_do_not_hide_a_copy_that_hangs(copied_hours_ago: int, is_behind: bool) -> None:
-    policy = make_policy(every_ms=HOUR_MS, repositories=("", "offsite"))
+    policy = make_policy(every_ms=HOUR_MS, copy_to=["offsite"])
     policy = policy.with_copy_state(
         CopyState("offsite", "earlier", last_success_ms=NOW_MS - copied_hours_ago * HOUR_MS)
     )
@@ -115,10 +116,14 @@ def test_new_backups_do_not_hide_a_copy_that_hangs(copied_hours_ago: int, is_beh
 def make_archive(delay_ms: int = 0, error: str = "", **window: Any) -> dict[str, Any]:
     """Return the facts of a policy with continuous backup."""
     state = WindowState("r", 1, ArchiveStatus(archived=ChangePosition(5).to_message()).SerializeToString(), **window)
-    archive = ArchiveState(
-        "c", "r", 1, ArchiveProgress(ArchiveEnd(1, ChangePosition(5), 0, 0, ""), NOW_MS - delay_ms), error
-    )
-    return {"policies": [make_policy(continuous_ms=DAY_MS)], "archive": archive, "windows": {"default": state}}
+    archive = ArchiveState("c", "r", 1, ArchiveProgress(ArchiveEnd(1, ChangePosition(5), 0, 0, ""), NOW_MS - delay_ms))
+    upkeep = UpkeepResults(((WorkKey(WorkKind.ARCHIVE), WorkResult(1, error)),) if error else ())
+    return {
+        "policies": [make_policy(continuous_ms=DAY_MS)],
+        "archive": archive,
+        "upkeep": upkeep,
+        "windows": {"default": state},
+    }
 
 
 @pytest.mark.parametrize(

@@ -33,23 +33,24 @@ from coordinator.jobs.backup.model import (
     JobOutcome,
     JobTimeouts,
 )
-from coordinator.policies.policies import BackupPolicy, BackupPolicySpec, CopyState, DrillSpec, PolicyRuns, RunKind
+from coordinator.policies.policies import BackupPolicy, CopyState, PolicyRuns, RunKind
 from coordinator.policies.timetable import Timetable
 from quiesce.errors import NoLeader
+from tests.support.coordinator.specs import make_spec
 from tests.support.virtual_time import ThreadGate
 
 HOUR = 3_600_000
 NOW = 1_795_000_000_000
 RUNS = PolicyRuns(Timetable(decided_ms=NOW), since_ms=NOW - 60_000)
-NEW = BackupPolicy(BackupPolicySpec("new", every_ms=HOUR), RUNS)
+NEW = BackupPolicy(make_spec("new", every_ms=HOUR), RUNS)
 PROVEN = BackupPolicy(
-    BackupPolicySpec("proven", every_ms=HOUR),
+    make_spec("proven", every_ms=HOUR),
     replace(RUNS, last_success_ms=NOW - HOUR),
     drills=replace(RUNS, last_success_ms=NOW - 2 * HOUR),
 )
 # Of a clock that was set back since.
 AHEAD = BackupPolicy(
-    BackupPolicySpec("ahead", every_ms=HOUR, drill=DrillSpec(every_ms=HOUR)),
+    make_spec("ahead", every_ms=HOUR, drill={"every_ms": HOUR}),
     replace(RUNS, last_success_ms=NOW + HOUR),
     drills=RUNS,
 )
@@ -72,7 +73,7 @@ def job(number: int, *, diverged: tuple[int, ...] = (), agreeing: tuple[int, ...
 
 
 def test_a_copy_that_is_missing_is_shown_until_it_is_made() -> None:
-    spec = BackupPolicySpec("far", every_ms=HOUR, repositories=("", "offsite"))
+    spec = make_spec("far", every_ms=HOUR, copy_to=["offsite"])
     policy = BackupPolicy(spec, RUNS, last_snapshot_id="s2", copies=(CopyState("offsite", "s1", failures=2),))
     done = policy.with_copy_state(CopyState("offsite", "s2"))
     for shown, expected in (([NEW, policy], (1, 2)), ([done], (0, 0))):
@@ -88,7 +89,7 @@ def test_the_age_of_a_policy_without_a_success_counts_from_its_creation() -> Non
 
 
 def test_a_backup_is_overdue_from_the_moment_when_its_next_run_was_due() -> None:
-    due = BackupPolicySpec("nightly", cron="0 2 * * *", drill=DrillSpec(cron="0 4 * * 0"))
+    due = make_spec("nightly", cron="0 2 * * *", drill={"cron": "0 4 * * 0"})
     created = 1_795_003_200_000  # a Wednesday, 12:00 UTC
     policy = BackupPolicy.from_spec(due, created)
 

@@ -10,8 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.repositories.access import MAX_THREADS, Repositories, RepositoryThreads
-from coordinator.upkeep.pruner import RetentionRoute
+from coordinator.repositories.threads import MAX_THREADS
 from quiesce.errors import RepositoryBusy, RepositoryMissing, RepositoryStalled
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.removal import read_pin_reasons
@@ -19,7 +18,7 @@ from quiesce_core.repository.storage import ObjectStore
 from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.copies import CopierFixture
-from tests.support.coordinator.parts import AnyRepositories, new_repository, run_with_started_tasks
+from tests.support.coordinator.parts import AnyRepositories, new_repository
 from tests.support.coordinator.retention import HOUR, START, Coordinator, add_second_site
 from tests.support.repository.stores import OPERATIONS, HangingMount
 from tests.support.virtual_time import ThreadGate
@@ -35,12 +34,6 @@ def mount(monkeypatch: pytest.MonkeyPatch) -> Iterator[HangingMount]:
     hanging_mount.repair()
 
 
-def new_impatient_threads() -> RepositoryThreads:
-    threads = AnyRepositories()
-    threads.known_repositories.stalls.timeout_s = TIMEOUT_S
-    return threads
-
-
 @pytest.mark.parametrize("operation", OPERATIONS)
 async def test_each_storage_operation_has_a_deadline(tmp_path: Path, mount: HangingMount, operation: str) -> None:
     location = new_repository(tmp_path)
@@ -54,14 +47,14 @@ async def test_each_storage_operation_has_a_deadline(tmp_path: Path, mount: Hang
 
     mount.hang(location, operation)
     with pytest.raises(RepositoryStalled, match=location):
-        await new_impatient_threads().run_with_repository(location, call_operation)
+        await AnyRepositories(stall_s=TIMEOUT_S).get(location).run(call_operation)
 
 
 async def test_long_call_without_a_pending_operation_has_no_deadline(tmp_path: Path) -> None:
-    threads, location = new_impatient_threads(), new_repository(tmp_path)
+    repositories, location = AnyRepositories(stall_s=TIMEOUT_S), new_repository(tmp_path)
     may_end = ThreadGate()
     asyncio.get_running_loop().call_later(10 * TIMEOUT_S, may_end.set)
-    assert await threads.run(location, may_end.wait)
+    assert await repositories.get(location).run_blocking(may_end.wait)
 
 
 async def test_hanging_repository_takes_only_its_own_threads(tmp_path: Path, mount: HangingMount) -> None:
@@ -69,60 +62,60 @@ async def test_hanging_repository_takes_only_its_own_threads(tmp_path: Path, mou
     repositories = AnyRepositories()
     mount.hang(hanging)
     calls = [
-        asyncio.create_task(call(hanging))
-        for call in (repositories.list_snapshots, repositories.check_writable)
+        asyncio.create_task(call())
+        for call in (repositories.get(hanging).list_snapshots, repositories.get(hanging).check_writable)
         for _ in range(MAX_THREADS * 7 // 8)
     ]
     await async_until(lambda: len(mount.waiting_calls) == len(calls))
     with pytest.raises(RepositoryBusy):
-        await repositories.list_snapshots(hanging)
-    assert await repositories.list_snapshots(healthy) == []
-    await repositories.check_writable(healthy)
+        await repositories.get(hanging).list_snapshots()
+    assert await repositories.get(healthy).list_snapshots() == []
+    await repositories.get(healthy).check_writable()
     mount.repair()
     await asyncio.gather(*calls)
 
 
 async def test_status_reports_a_hanging_write_until_it_returns(tmp_path: Path, mount: HangingMount) -> None:
-    location, threads = new_repository(tmp_path), new_impatient_threads()
-    repositories, detector = Repositories(threads), threads.known_repositories.stalls
+    location, repositories = new_repository(tmp_path), AnyRepositories(stall_s=TIMEOUT_S)
+    detector = repositories.stalls
     mount.hang(location, "check_writable")
     with pytest.raises(RepositoryStalled):
-        await repositories.check_writable(location)
+        await repositories.get(location).check_writable()
     await async_until(lambda: mount.waiting_calls and detector.is_stalled(location))
     detector.timeout_s = 60
-    assert (await repositories.get_status("default", location)).error_reason == RepositoryStalled.reason()
+    assert (await repositories.get(location).get_status("default")).error_reason == RepositoryStalled.reason()
     # Later calls do not fail because of it.
-    assert await repositories.list_snapshots(location) == []
+    assert await repositories.get(location).list_snapshots() == []
     mount.repair()
     await async_until(lambda: not detector.is_stalled(location))
 
 
 async def test_slow_repository_keeps_its_status_until_the_probe_times_out(tmp_path: Path, mount: HangingMount) -> None:
     location, repositories = new_repository(tmp_path), AnyRepositories()
-    status = await repositories.get_status("default", location)
+    status = await repositories.get(location).get_status("default")
     assert status.actual.id
     mount.hang(location)
-    assert await repositories.get_status("default", location) == status
+    assert await repositories.get(location).get_status("default") == status
     await asyncio.sleep(60)
-    assert (await repositories.get_status("default", location)).error_reason == RepositoryStalled.reason()
+    assert (await repositories.get(location).get_status("default")).error_reason == RepositoryStalled.reason()
 
 
 async def test_only_a_hanging_repository_counts_as_stalled(tmp_path: Path, mount: HangingMount) -> None:
     location, repositories = new_repository(tmp_path), AnyRepositories()
     for answering in (location, str(tmp_path / "missing")):
-        assert await repositories.find_stall(answering) is None
+        assert await repositories.get(answering).find_stall() is None
     mount.hang(location)
-    assert isinstance(await repositories.find_stall(location), RepositoryStalled)
+    assert isinstance(await repositories.get(location).find_stall(), RepositoryStalled)
 
 
 async def test_pin_of_a_stalled_call_is_removed(tmp_path: Path, mount: HangingMount) -> None:
     coordinator = Coordinator(InProcessCluster(), new_repository(tmp_path))
     coordinator.snapshot("s0", START)
-    repository, repositories = open_repository(coordinator.repository), Repositories(new_impatient_threads())
+    repository, repositories = open_repository(coordinator.repository), AnyRepositories(stall_s=TIMEOUT_S)
     mount.hang(coordinator.repository, "put_if_absent")
     earlier_threads = set(threading.enumerate())
     with pytest.raises(RepositoryStalled):
-        async with repositories.pin_temporarily(coordinator.repository, "s0", "a test"):
+        async with repositories.get(coordinator.repository).pin_temporarily("s0", "a test"):
             pass
     mount.repair()
     await async_until(lambda: set(threading.enumerate()) <= earlier_threads)
@@ -131,43 +124,43 @@ async def test_pin_of_a_stalled_call_is_removed(tmp_path: Path, mount: HangingMo
 
 async def test_retention_continues_beside_a_hanging_repository(tmp_path: Path, mount: HangingMount) -> None:
     coordinator = Coordinator(InProcessCluster(), new_repository(tmp_path))
-    offsite, ready = await add_second_site(coordinator, tmp_path), asyncio.Event()
-    await coordinator.add("other", last=1)
+    offsite = await add_second_site(coordinator, tmp_path)
+    await coordinator.add("other", keep_last=1)
     mount.hang(offsite)
-    ready.set()
-    retention = asyncio.create_task(coordinator.keeper.run(ready))
+    retention = asyncio.create_task(coordinator.queue.run([coordinator.keeper.plan]))
     await async_until(lambda: mount.waiting_calls and "s0" not in coordinator.snapshot_ids())
     for number in range(3):
         coordinator.snapshot(f"other{number}", START + (3 + number) * HOUR, policy="other")
     coordinator.time_ms += 24 * HOUR
-    coordinator.keeper.wake()
+    coordinator.policies.changed.set()
     await async_until(lambda: coordinator.snapshot_ids() == ["s1", "s2", "other2"])
     retention.cancel()
     await asyncio.wait([retention])
 
 
-async def test_retention_stays_due_until_all_repositories_are_pruned(tmp_path: Path) -> None:
-    coordinator = Coordinator(InProcessCluster(), new_repository(tmp_path))
-    offsite = await add_second_site(coordinator, tmp_path)
-    for location, is_due in ((coordinator.repository, True), (offsite, False)):
-        await coordinator.keeper.run_due_retention(RetentionRoute(coordinator.repository, location))
-        policy = (await coordinator.policies.find_policy("nightly")).value
-        assert policy.is_retention_due(coordinator.time_ms) is is_due
+async def test_hanging_source_takes_no_threads_of_its_target(tmp_path: Path, mount: HangingMount) -> None:
+    repositories = AnyRepositories(stall_s=TIMEOUT_S)
+    source, target = (repositories.get(new_repository(tmp_path / name)) for name in ("source", "target"))
+    mount.hang(source.location, "list_objects")
+    for _ in range(MAX_THREADS):
+        with pytest.raises((RepositoryStalled, RepositoryBusy)):
+            await target.run_copy(source, lambda original, _: original.list_snapshot_ids())
+    assert await target.list_snapshots() == []
 
 
 async def test_stalled_copy_counts_as_failed(tmp_path: Path, mount: HangingMount) -> None:
     site = CopierFixture(tmp_path)
     await site.backup(10)
-    site.known.stalls.timeout_s = TIMEOUT_S
+    site.repositories.stalls.timeout_s = TIMEOUT_S
     mount.hang(site.there)
-    await run_with_started_tasks(site.copier.start_due_copies())
-    state = (await site.policy()).get_copy_state("offsite")
-    assert (state.failures, "has not answered" in state.last_error) == (1, True)
+    await site.run_due_copies()
+    state = await site.result()
+    assert (state.failures, "has not answered" in state.error) == (1, True)
 
 
 async def test_new_repository_that_hangs_is_not_reported_as_missing(tmp_path: Path, mount: HangingMount) -> None:
     location, repositories = str(tmp_path / "new"), AnyRepositories()
-    assert (await repositories.get_status("default", location)).error_reason == RepositoryMissing.reason()
-    await repositories.check_writable(location)
+    assert (await repositories.get(location).get_status("default")).error_reason == RepositoryMissing.reason()
+    await repositories.get(location).check_writable()
     mount.hang(location)
-    assert (await repositories.get_status("default", location)).error_reason == RepositoryStalled.reason()
+    assert (await repositories.get(location).get_status("default")).error_reason == RepositoryStalled.reason()

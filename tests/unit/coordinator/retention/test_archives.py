@@ -5,15 +5,16 @@ from __future__ import annotations
 import shutil
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
-from coordinator.policies.policies import BackupPolicy, BackupPolicySpec, RetentionSettings
-from coordinator.upkeep.change_copier import IDLE_COPY_INTERVAL_MS, ChangeCopier
+from coordinator.policies.policies import BackupPolicy
+from coordinator.upkeep import copier
+from coordinator.upkeep.copier import CHANGE_COPY_INTERVAL_MS, IDLE_COPY_INTERVAL_MS
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
 from quiesce.v1.change_pb2 import ChangeLogStatus
-from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import archive_format, open_repository
 from quiesce_core.repository.archive import Archive
 from quiesce_core.repository.archive_upkeep import ABANDONED_ARCHIVE_MS
@@ -22,11 +23,10 @@ from scripts.harness.archives import START_MS, make_change, publish_empty_snapsh
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.copies import CopierFixture
 from tests.support.coordinator.parts import (
-    make_lineage_checker,
     new_repository,
-    run_with_started_tasks,
 )
 from tests.support.coordinator.retention import HOUR, Coordinator
+from tests.support.coordinator.specs import make_spec
 
 CHANGES = [make_change(index) for index in range(1, 31)]
 
@@ -38,7 +38,7 @@ def small_groups(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def start(tmp_path: Path, window_ms: int, snapshots: list[int], **rules: int) -> tuple[Coordinator, Archive]:
     coordinator = Coordinator(InProcessCluster(), new_repository(tmp_path))
-    spec = BackupPolicySpec("nightly", every_ms=HOUR, retention=RetentionSettings(**rules), continuous_ms=window_ms)
+    spec = make_spec("nightly", every_ms=HOUR, retention=rules, continuous_ms=window_ms)
     await coordinator.policies.add_policy(BackupPolicy.from_spec(spec, START_MS))
     repository = open_repository(coordinator.repository)
     for index in snapshots:
@@ -48,9 +48,11 @@ async def start(tmp_path: Path, window_ms: int, snapshots: list[int], **rules: i
 
 
 async def test_retention_keeps_the_whole_window_restorable(tmp_path: Path) -> None:
-    coordinator, archive = await start(tmp_path, 10_000, [2, 9, 13, 22, 28], last=1)
+    coordinator, archive = await start(tmp_path, 10_000, [2, 9, 13, 22, 28], keep_last=1)
     other = write_archive(archive.repository, "other", CHANGES)
-    plan = {decision.snapshot_id: decision.reasons for decision in await coordinator.keeper.plan_retention("nightly")}
+    plan = {
+        decision.snapshot_id: tuple(decision.reasons) for decision in await coordinator.keeper.plan_retention("nightly")
+    }
     assert plan["c1-22"] == ("in the recovery window of 10 s",)
     assert plan["c1-13"] == ("the recovery window of 10 s starts from it, and older change files are deleted",)
     result = await coordinator.keeper.apply_retention("nightly")
@@ -71,13 +73,13 @@ async def test_changes_expire_also_if_all_snapshots_stay(tmp_path: Path) -> None
 async def test_changes_stay_if_they_are_in_the_window_or_needed(
     tmp_path: Path, snapshots: list[int], first_group: int
 ) -> None:
-    coordinator, archive = await start(tmp_path, 10_000, snapshots, last=1)
+    coordinator, archive = await start(tmp_path, 10_000, snapshots, keep_last=1)
     await coordinator.keeper.apply_retention("nightly")
     assert archive.list_groups()[0] == first_group
 
 
 async def test_an_archive_that_has_ended_goes_with_its_last_snapshot(tmp_path: Path) -> None:
-    coordinator, archive = await start(tmp_path, 0, [5, 40], last=2)
+    coordinator, archive = await start(tmp_path, 0, [5, 40], keep_last=2)
     later_ms = max(clock_ms(), START_MS) + ABANDONED_ARCHIVE_MS + HOUR
     coordinator.time_ms = later_ms
     assert (await coordinator.keeper.apply_retention("nightly")).removed_change_files == 0
@@ -91,27 +93,17 @@ async def test_an_archive_that_has_ended_goes_with_its_last_snapshot(tmp_path: P
 
 
 async def test_clock_that_is_ahead_does_not_shorten_the_window(tmp_path: Path) -> None:
-    coordinator, _ = await start(tmp_path, 10_000, [2, 13, 22, 28], last=1)
+    coordinator, _ = await start(tmp_path, 10_000, [2, 13, 22, 28], keep_last=1)
     coordinator.time_ms += 1_000 * HOUR
     assert (await coordinator.keeper.apply_retention("nightly")).removed == ["c1-2"]
 
 
-async def test_new_changes_are_copied_and_failures_are_recorded(tmp_path: Path) -> None:
+async def test_new_changes_are_copied_and_failures_are_recorded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     site, change_log = CopierFixture(tmp_path), ChangeLogStatus()
-
-    async def read_change_log() -> ChangeLogStatus:
-        return change_log
-
-    copier = ChangeCopier(
-        known_repositories=site.known,
-        policies=site.policies,
-        lineage_checker=(lineage_checker := make_lineage_checker(InProcessCluster())),
-        on_stored=lambda *_: None,
-        read_change_log=read_change_log,
-        clock=lambda: site.time_ms,
-        locate=site.locate,
-        throttle=Throttle(0),
-    )
+    monkeypatch.setattr(copier, "fetch_change_log", AsyncMock(return_value=change_log))
+    monkeypatch.setattr(site.repositories.known, "refresh", opening := AsyncMock())
 
     def archive_changes(first: int, last: int) -> None:
         write_archive(open_repository(str(site.here)), "c1", CHANGES[first - 1 : last])
@@ -119,14 +111,19 @@ async def test_new_changes_are_copied_and_failures_are_recorded(tmp_path: Path) 
         change_log.archived.CopyFrom(ChangePosition(last).to_message())
 
     async def copy() -> int:
-        """Do what is due, and return the number of copies that were started."""
-        return await run_with_started_tasks(copier.start_due_copies())
+        """Do what is due after one interval, and return 1 if that has used a repository."""
+        opening.reset_mock()
+        site.time_ms += CHANGE_COPY_INTERVAL_MS
+        await site.run_due_copies()
+        return int(opening.called)
 
     await site.backup(1)
-    await site.policies.update_policy("nightly", lambda old: replace(old, spec=replace(old.spec, continuous_ms=HOUR)))
+    await site.policies.update_policy(
+        "nightly", lambda old: replace(old, spec=make_spec(every_ms=HOUR, copy_to=["offsite"], continuous_ms=HOUR))
+    )
     archive_changes(1, 10)
-    assert await copy() == 0, "the target does not exist before its first snapshot"
     await site.copy()
+    assert not Archive(open_repository(str(site.there)), "c1").read_end(), "the first snapshot comes first"
     assert [await copy(), await copy()] == [1, 0]
     site.time_ms += IDLE_COPY_INTERVAL_MS
     assert [await copy(), await copy()] == [1, 0]
@@ -134,16 +131,16 @@ async def test_new_changes_are_copied_and_failures_are_recorded(tmp_path: Path) 
     archive_changes(11, 20)
     shutil.move(site.there, tmp_path / "away")
     assert [await copy(), await copy()] == [1, 0]
-    assert (await site.policy()).get_copy_state("offsite").failures == 1
+    assert (await site.result()).failures == 1
     shutil.move(tmp_path / "away", site.there)
     site.time_ms += 60_000
     assert await copy() == 1
-    assert (await site.policy()).get_copy_state("offsite").failures == 0
+    assert (await site.result()).failures == 0
     assert list(Archive(open_repository(str(site.there)), "c1").read_changes(ChangePosition(0))) == CHANGES[:20]
     # The first repository is set back together with the nodes, so only the copy can show that.
     shutil.rmtree(site.here)
     shutil.move(old_disk, site.here)
     archive_changes(15, 15)
-    copier.reset_backoff()
+    site.time_ms += IDLE_COPY_INTERVAL_MS
     await copy()
-    assert await lineage_checker.load_diverged_location() == str(site.there)
+    assert await site.lineage_checker.load_diverged_location() == str(site.there)

@@ -39,7 +39,7 @@ async def call(coordinator: Coordinator, caller: Caller, method: str, request: A
     service, name = method.split("/")
     services = {
         "Snapshots": make_snapshots_service(coordinator.keeper, coordinator.repository, lambda: coordinator.time_ms),
-        "Retention": RetentionService(pruner=coordinator.keeper, locate=lambda _: coordinator.repository),
+        "Retention": RetentionService(pruner=coordinator.keeper),
     }
     token = CALLER.set(caller)
     try:

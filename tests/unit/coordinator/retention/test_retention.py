@@ -20,21 +20,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coordinator.api.snapshots import RetentionService
-from coordinator.policies.policies import (
-    BackupPolicy,
-    BackupPolicySpec,
-    CopyState,
-    PolicyRuns,
-    RetentionSettings,
-    RunKind,
-)
+from coordinator.policies.policies import BackupPolicy, CopyState, PolicyRuns, RunKind
 from coordinator.policies.retention import RetentionCandidate, plan_retention
 from coordinator.policies.timetable import Timetable
-from coordinator.upkeep.copier import record_copy_success
 from coordinator.upkeep.pruner import DAY_MS, CopyConstraints, SnapshotOwner, StillRetained, remove_expired_snapshot
 from quiesce import errors
 from quiesce.client import AsyncRetention, AsyncSnapshots
-from quiesce.errors import InvalidRequest
 from quiesce.limits import COPY_WAIT_DAYS
 from quiesce.v1 import retention_pb2_grpc, snapshot_pb2_grpc
 from quiesce_core.repository import Repository, open_repository
@@ -45,15 +36,14 @@ from tests.support.cluster import InProcessCluster
 from tests.support.cluster.network import MemoryServer
 from tests.support.coordinator.parts import make_snapshots_service, new_repository
 from tests.support.coordinator.retention import HOUR, START, Coordinator, add_second_site
+from tests.support.coordinator.specs import make_rules, make_spec
 
 
 @pytest.fixture
 async def running(tmp_path: Path) -> AsyncIterator[tuple[Coordinator, AsyncRetention]]:
     coordinator = Coordinator(InProcessCluster(), new_repository(tmp_path))
     server = MemoryServer()
-    retention_pb2_grpc.add_RetentionServicer_to_server(
-        RetentionService(pruner=coordinator.keeper, locate=lambda name: name or coordinator.repository), server.grpc
-    )
+    retention_pb2_grpc.add_RetentionServicer_to_server(RetentionService(pruner=coordinator.keeper), server.grpc)
     service = make_snapshots_service(coordinator.keeper, coordinator.repository, lambda: coordinator.time_ms)
     snapshot_pb2_grpc.add_SnapshotsServicer_to_server(service, server.grpc)
     async with AsyncRetention(server.address) as client, AsyncSnapshots(server.address) as snapshots:
@@ -64,7 +54,7 @@ async def running(tmp_path: Path) -> AsyncIterator[tuple[Coordinator, AsyncReten
 
 async def test_retention_deletes_only_expired_snapshots_of_policy(running: tuple[Coordinator, AsyncRetention]) -> None:
     coordinator, client = running
-    await coordinator.add(last=2)
+    await coordinator.add(keep_last=2)
     for number in range(5):
         coordinator.snapshot(f"s{number}", START + number * HOUR)
     coordinator.snapshot("by-hand", START, policy="")
@@ -105,9 +95,7 @@ async def test_failing_repository_does_not_block_retention_in_others(
     coordinator, client = running
     (tmp_path / "off-site").mkdir()
     second = new_repository(tmp_path / "off-site")
-    spec = BackupPolicySpec(
-        "nightly", every_ms=HOUR, retention=RetentionSettings(last=1), repositories=("", "/nowhere", second, "/new")
-    )
+    spec = make_spec("nightly", every_ms=HOUR, retention={"keep_last": 1}, copy_to=["/nowhere", second, "/new"])
     # Nothing was copied to the last one yet, so nothing is missing there.
     states = (CopyState("/nowhere", "far2", START), CopyState(second, "far2", START), CopyState("/new", "", START))
     await coordinator.policies.add_policy(replace(BackupPolicy.from_spec(spec, START), copies=states))
@@ -118,12 +106,17 @@ async def test_failing_repository_does_not_block_retention_in_others(
         await client.apply("nightly")
     assert coordinator.snapshot_ids() == ["near2"]
     assert [one.snapshot_id for one in open_repository(second).list_snapshots()] == ["far2"]
-    assert not (await coordinator.policies.find_policy("nightly")).value.retained_ms, "it is tried again"
+    await coordinator.policies.update_policy("nightly", lambda old: old.with_runs(RunKind.BACKUP, last_success_ms=1))
+    for failures in (1, 2):
+        await coordinator.run_due_retention()
+        [(key, result)] = (await coordinator.queue.load_results()).failed
+        assert (key.repository, result.failures) == ("/nowhere", failures), "it is tried again"
+        coordinator.time_ms += 60_000
 
 
 async def test_a_manual_run_deletes_no_scheduled_snapshot(running: tuple[Coordinator, AsyncRetention]) -> None:
     coordinator, client = running
-    await coordinator.add(last=1, daily=14)
+    await coordinator.add(keep_last=1, daily=14)
     coordinator.snapshot("good", START + HOUR)
     coordinator.snapshot("after-the-mistake", START + 2 * HOUR, manual_run=True)
     assert not (await client.apply("nightly")).removed
@@ -134,8 +127,9 @@ async def test_retention_waits_for_a_copy(running: tuple[Coordinator, AsyncReten
     offsite = await add_second_site(coordinator, tmp_path)
     assert (await client.apply("nightly")).removed == ["s0"]
     assert "waits for its copy" in (await coordinator.snapshots.explain("s1")).decision.reasons[0]
+    await coordinator.run_due_retention()
     done = CopyState(offsite, "s2", (START + 2 * HOUR) // 1_000)
-    await coordinator.policies.update_policy("nightly", lambda policy: record_copy_success(policy, done, 2))
+    await coordinator.policies.update_policy("nightly", lambda policy: policy.with_copy_state(done))
     await coordinator.run_due_retention()
     assert coordinator.snapshot_ids() == ["s2"]
 
@@ -196,7 +190,7 @@ async def test_a_long_plan_reads_each_manifest_a_few_times(
     running: tuple[Coordinator, AsyncRetention], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     coordinator, client = running
-    await coordinator.add(last=1)
+    await coordinator.add(keep_last=1)
     for number in range(30):
         coordinator.snapshot(f"s{number}", START + number * HOUR)
     read_manifest, reads = Repository.read_manifest, []
@@ -209,7 +203,7 @@ async def test_prune_fails_if_the_repository_has_no_space_for_its_notes(
     running: tuple[Coordinator, AsyncRetention], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     coordinator, client = running
-    await coordinator.add(last=1)
+    await coordinator.add(keep_last=1)
     for number in range(2):
         coordinator.snapshot(f"s{number}", START + number * HOUR)
     with monkeypatch.context() as patch:
@@ -221,7 +215,7 @@ async def test_prune_fails_if_the_repository_has_no_space_for_its_notes(
 
 async def test_manual_snapshot_deletion(running: tuple[Coordinator, AsyncRetention]) -> None:
     coordinator, _ = running
-    await coordinator.add(last=2)
+    await coordinator.add(keep_last=2)
     for number in range(3):
         coordinator.snapshot(f"s{number}", START + number)
     with pytest.raises(errors.UnknownSnapshot):
@@ -241,7 +235,7 @@ async def test_manual_snapshot_deletion(running: tuple[Coordinator, AsyncRetenti
 
 async def test_the_last_snapshot_of_all_databases_stays(running: tuple[Coordinator, AsyncRetention]) -> None:
     coordinator, client = running
-    await coordinator.add(last=1)
+    await coordinator.add(keep_last=1)
     coordinator.snapshot("all", START)
     for number in range(2):
         coordinator.snapshot(f"some{number}", START + 1 + number, complete=False)
@@ -270,7 +264,7 @@ async def test_a_snapshot_that_is_being_read_stays(running: tuple[Coordinator, A
 
 async def test_damaged_snapshot_counts_for_no_rule(running: tuple[Coordinator, AsyncRetention]) -> None:
     coordinator, client = running
-    await coordinator.add(last=1)
+    await coordinator.add(keep_last=1)
     coordinator.snapshot("good", START)
     coordinator.snapshot("bad", START + HOUR)
     path = Path(coordinator.repository) / "snapshots" / "bad.manifest"
@@ -291,12 +285,12 @@ async def test_damaged_snapshot_counts_for_no_rule(running: tuple[Coordinator, A
 
 async def test_snapshot_retained_since_plan_is_not_deleted(running: tuple[Coordinator, AsyncRetention]) -> None:
     coordinator, client = running
-    await coordinator.add(last=1)
+    await coordinator.add(keep_last=1)
     coordinator.snapshot("old", START)
     coordinator.snapshot("new", START + HOUR)
     assert not (await client.plan("nightly"))[-1].keep
     await coordinator.snapshots.delete("new")
-    owner = SnapshotOwner("c1", "nightly", RetentionSettings(last=1))
+    owner = SnapshotOwner("c1", make_rules(keep_last=1))
     with pytest.raises(StillRetained, match="last 1 of 1"):
         remove_expired_snapshot(
             open_repository(coordinator.repository), owner, CopyConstraints(), "old", ["new"], START
@@ -306,27 +300,25 @@ async def test_snapshot_retained_since_plan_is_not_deleted(running: tuple[Coordi
 
 async def test_retention_runs_after_each_success_and_daily(running: tuple[Coordinator, AsyncRetention]) -> None:
     coordinator, _ = running
-    await coordinator.add(last=1)
+    await coordinator.add(keep_last=1)
     await coordinator.add("all")
-    ready = asyncio.Event()
-    ready.set()
-    task = asyncio.create_task(coordinator.keeper.run(ready))
+    task = asyncio.create_task(coordinator.queue.run([coordinator.keeper.plan]))
     try:
         coordinator.snapshot("s0", START)
         coordinator.snapshot("s1", START + 1)
         coordinator.snapshot("a0", START, policy="all")
         coordinator.snapshot("a1", START + 1, policy="all")
         coordinator.time_ms += DAY_MS
-        coordinator.keeper.wake()
+        coordinator.policies.changed.set()
         await async_until(lambda: sorted(coordinator.snapshot_ids()) == ["a0", "a1", "s1"])
         coordinator.snapshot("s2", START + 2)
-        coordinator.keeper.wake()
+        coordinator.policies.changed.set()
         await asyncio.sleep(0.2)
         assert "s1" in coordinator.snapshot_ids(), "nothing was due"
         await coordinator.policies.update_policy(
             "nightly", lambda one: one.with_runs(RunKind.BACKUP, last_success_ms=coordinator.time_ms + 1)
         )
-        coordinator.keeper.wake()
+        coordinator.policies.changed.set()
         await async_until(lambda: "s1" not in coordinator.snapshot_ids())
     finally:
         task.cancel()
@@ -341,7 +333,7 @@ def list_files(directory: str) -> set[Path]:
 async def test_a_paused_policy_removes_nothing(running: tuple[Coordinator, AsyncRetention], tmp_path: Path) -> None:
     coordinator, _ = running
     elsewhere = new_repository(tmp_path / "elsewhere")
-    spec = BackupPolicySpec("nightly", every_ms=HOUR, retention=RetentionSettings(last=1), repositories=(elsewhere,))
+    spec = make_spec("nightly", every_ms=HOUR, retention={"keep_last": 1}, repository=elsewhere)
     paused = Timetable(decided_ms=START, paused=True)
     await coordinator.policies.add_policy(BackupPolicy(spec, PolicyRuns(paused)))
     for number in range(3):
@@ -386,12 +378,12 @@ def plan_kept_ids(snapshots, rules, pins=None) -> set[str]:
 
 
 def test_keep_last_keeps_newest_snapshots():
-    assert plan_kept_ids(make_regular_snapshots(HOUR, 10), RetentionSettings(last=3)) == {"0", "1", "2"}
+    assert plan_kept_ids(make_regular_snapshots(HOUR, 10), make_rules(keep_last=3)) == {"0", "1", "2"}
 
 
 def test_the_last_snapshot_of_each_day_stays():
     # At noon: the days before have 24 each, and their last is at 23:00.
-    assert plan_kept_ids(make_regular_snapshots(HOUR, 100), RetentionSettings(daily=3)) == {"0", "13", "37"}
+    assert plan_kept_ids(make_regular_snapshots(HOUR, 100), make_rules(daily=3)) == {"0", "13", "37"}
 
 
 def test_snapshots_of_one_database_do_not_replace_those_of_all() -> None:
@@ -403,11 +395,11 @@ def test_snapshots_of_one_database_do_not_replace_those_of_all() -> None:
         RetentionCandidate("1", NOW - 3 * HOUR),
         RetentionCandidate("0", NOW - 4 * HOUR),
     ]
-    assert plan_kept_ids(snapshots, RetentionSettings(last=1)) == {"4", "2", "1"}
+    assert plan_kept_ids(snapshots, make_rules(keep_last=1)) == {"4", "2", "1"}
     # Those of all replace those of one.
-    assert plan_kept_ids([RetentionCandidate("new", NOW + 1), *snapshots], RetentionSettings(last=1)) == {"new"}
+    assert plan_kept_ids([RetentionCandidate("new", NOW + 1), *snapshots], make_rules(keep_last=1)) == {"new"}
     verified = [*snapshots[:4], RetentionCandidate("0", NOW - 4 * HOUR, verified_ms=1)]
-    assert plan_kept_ids(verified, RetentionSettings(last=1)) == {"4", "2", "1", "0"}
+    assert plan_kept_ids(verified, make_rules(keep_last=1)) == {"4", "2", "1", "0"}
 
 
 def test_days_without_a_snapshot_do_not_count():
@@ -416,14 +408,14 @@ def test_days_without_a_snapshot_do_not_count():
         RetentionCandidate("old", NOW - 400 * DAY),
         RetentionCandidate("older", NOW - 800 * DAY),
     ]
-    assert plan_kept_ids(snapshots, RetentionSettings(daily=2)) == {"new", "old"}
+    assert plan_kept_ids(snapshots, make_rules(daily=2)) == {"new", "old"}
 
 
 def test_periods_use_policy_time_zone():
     at = [int(datetime(2026, 5, 1, hour, tzinfo=ZoneInfo("UTC")).timestamp() * 1000) for hour in (21, 23)]
     snapshots = [RetentionCandidate("evening", at[0]), RetentionCandidate("night", at[1])]
-    assert plan_kept_ids(snapshots, RetentionSettings(daily=5)) == {"night"}
-    assert plan_kept_ids(snapshots, RetentionSettings(daily=5, zone="Europe/Berlin")) == {"evening", "night"}
+    assert plan_kept_ids(snapshots, make_rules(daily=5)) == {"night"}
+    assert plan_kept_ids(snapshots, make_rules(daily=5, zone="Europe/Berlin")) == {"evening", "night"}
 
 
 def test_weeks_are_those_of_the_iso_calendar():
@@ -434,25 +426,25 @@ def test_weeks_are_those_of_the_iso_calendar():
         RetentionCandidate("sunday", sunday),
         RetentionCandidate("monday", sunday + DAY),
     ]
-    assert plan_kept_ids(snapshots, RetentionSettings(weekly=5)) == {"sunday", "monday"}
+    assert plan_kept_ids(snapshots, make_rules(weekly=5)) == {"sunday", "monday"}
 
 
 def test_repeated_dst_hour_counts_as_two_periods():
     first = int(datetime(2026, 10, 25, 2, 30, tzinfo=ZoneInfo("Europe/Berlin")).timestamp() * 1000)
     snapshots = [RetentionCandidate("summer", first), RetentionCandidate("winter", first + HOUR)]
-    assert plan_kept_ids(snapshots, RetentionSettings(hourly=5, zone="Europe/Berlin")) == {"summer", "winter"}
+    assert plan_kept_ids(snapshots, make_rules(hourly=5, zone="Europe/Berlin")) == {"summer", "winter"}
 
 
 def test_keep_within_keeps_recent_and_future_snapshots():
     snapshots = [RetentionCandidate("future", NOW + DAY), *make_regular_snapshots(HOUR, 10)]
-    assert plan_kept_ids(snapshots, RetentionSettings(within_ms=3 * HOUR)) == {"future", "0", "1", "2"}
+    assert plan_kept_ids(snapshots, make_rules(within_ms=3 * HOUR)) == {"future", "0", "1", "2"}
 
 
 def test_a_snapshot_from_the_future_stays_and_replaces_none():
     snapshots = [RetentionCandidate("future", NOW + 400 * DAY), *make_regular_snapshots(DAY, 3)]
     assert (
-        plan_kept_ids(snapshots, RetentionSettings(last=1))
-        == plan_kept_ids(snapshots, RetentionSettings(daily=1))
+        plan_kept_ids(snapshots, make_rules(keep_last=1))
+        == plan_kept_ids(snapshots, make_rules(daily=1))
         == {"future", "0"}
     )
 
@@ -464,8 +456,8 @@ def test_the_last_snapshot_of_the_log_stays_if_the_clocks_were_behind():
         RetentionCandidate("a", NOW - DAY, log_index=7),
     ]
     assert (
-        plan_kept_ids(snapshots, RetentionSettings(last=1))
-        == plan_kept_ids(snapshots, RetentionSettings(within_ms=HOUR))
+        plan_kept_ids(snapshots, make_rules(keep_last=1))
+        == plan_kept_ids(snapshots, make_rules(within_ms=HOUR))
         == {"newest", "b"}
     )
 
@@ -475,34 +467,32 @@ def test_manual_runs_stay_until_the_next_scheduled_backup():
         RetentionCandidate("good", NOW - 2 * HOUR, manual=True),
         RetentionCandidate("bad", NOW - HOUR, manual=True),
     ]
-    assert plan_kept_ids(snapshots, RetentionSettings(daily=14)) == {"good", "bad"}
-    assert plan_kept_ids([*snapshots, RetentionCandidate("scheduled", NOW)], RetentionSettings(daily=14)) == {
-        "scheduled"
-    }
-    assert plan_kept_ids(snapshots, RetentionSettings(last=1)) == {"bad"}
+    assert plan_kept_ids(snapshots, make_rules(daily=14)) == {"good", "bad"}
+    assert plan_kept_ids([*snapshots, RetentionCandidate("scheduled", NOW)], make_rules(daily=14)) == {"scheduled"}
+    assert plan_kept_ids(snapshots, make_rules(keep_last=1)) == {"bad"}
 
 
 def test_pin_keeps_snapshot_with_reason():
     decisions = plan_retention(
-        make_regular_snapshots(HOUR, 5), RetentionSettings(last=1), {"4": "before the migration"}, NOW
+        make_regular_snapshots(HOUR, 5), make_rules(keep_last=1), {"4": "before the migration"}, NOW
     )
     assert decisions[4].keep
-    assert decisions[4].reasons == ("pinned: before the migration",)
-    assert decisions[3].reasons == ("no rule of the policy keeps it",)
+    assert decisions[4].reasons == ["pinned: before the migration"]
+    assert decisions[3].reasons == ["no rule of the policy keeps it"]
 
 
 def test_decision_lists_all_reasons():
-    (first, *_) = plan_retention(make_regular_snapshots(DAY, 3), RetentionSettings(last=1, daily=2, monthly=1), {}, NOW)
-    assert first.reasons == ("last 1 of 1", "daily 1 of 2", "monthly 1 of 1")
+    (first, *_) = plan_retention(make_regular_snapshots(DAY, 3), make_rules(keep_last=1, daily=2, monthly=1), {}, NOW)
+    assert first.reasons == ["last 1 of 1", "daily 1 of 2", "monthly 1 of 1"]
 
 
 def test_no_rules_keep_all_snapshots():
-    assert len(plan_kept_ids(make_regular_snapshots(DAY, 50), RetentionSettings())) == 50
+    assert len(plan_kept_ids(make_regular_snapshots(DAY, 50), make_rules())) == 50
 
 
 def test_minimum_is_kept_even_if_all_are_old():
     old = [RetentionCandidate(str(n), NOW - 1000 * DAY - n) for n in range(5)]
-    assert plan_kept_ids(old, RetentionSettings(within_ms=DAY, minimum=2)) == {"0", "1"}
+    assert plan_kept_ids(old, make_rules(within_ms=DAY, minimum=2)) == {"0", "1"}
 
 
 def test_the_newest_verified_snapshot_stays():
@@ -511,25 +501,19 @@ def test_the_newest_verified_snapshot_stays():
         RetentionCandidate("proven", NOW - 9 * DAY, NOW),
         RetentionCandidate("long proven", NOW - 99 * DAY, NOW),
     ]
-    assert plan_kept_ids(snapshots, RetentionSettings(last=1)) == {"new", "proven"}
+    assert plan_kept_ids(snapshots, make_rules(keep_last=1)) == {"new", "proven"}
 
 
 def test_incomplete_snapshot_is_kept_and_displaces_none():
     snapshots = [RetentionCandidate("bad", NOW, intact=False), *make_regular_snapshots(HOUR, 3)]
-    decisions = {one.snapshot_id: one for one in plan_retention(snapshots, RetentionSettings(last=1), {}, NOW + 1)}
+    decisions = {one.snapshot_id: one for one in plan_retention(snapshots, make_rules(keep_last=1), {}, NOW + 1)}
     assert {name for name, one in decisions.items() if one.keep} == {"bad", "0"}
     assert decisions["bad"].reasons[0].startswith("it is damaged")
 
 
-@pytest.mark.parametrize("wrong", [{"last": -1}, {"minimum": 0}, {"within_ms": -5}])
-def test_invalid_rules_are_rejected(wrong):
-    with pytest.raises(InvalidRequest, match=next(iter(wrong))):
-        RetentionSettings(**wrong)
-
-
 counts = st.integers(0, 5)
 rules = st.builds(
-    RetentionSettings, last=counts, hourly=counts, daily=counts, weekly=counts, monthly=counts, yearly=counts,
+    make_rules, keep_last=counts, hourly=counts, daily=counts, weekly=counts, monthly=counts, yearly=counts,
     within_ms=st.integers(0, 40 * DAY), minimum=st.integers(1, 4), zone=st.sampled_from(["UTC", "Europe/Berlin"]),
 )  # fmt: skip
 moments = st.lists(st.integers(NOW - 900 * DAY, NOW), max_size=60, unique=True)

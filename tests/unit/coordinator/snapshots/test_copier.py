@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from coordinator.policies.policies import RunKind
 from coordinator.upkeep import copier
 from quiesce.errors import DamagedObject
 from quiesce_core.repository import Repository, open_repository
@@ -19,7 +20,7 @@ from quiesce_core.repository.removal import pin_snapshot, read_pin_reasons, remo
 from quiesce_core.snapshot import Manifest, decode_manifest
 from scripts.harness.waiting import async_until
 from tests.support.coordinator.copies import HOUR, START, CopierFixture
-from tests.support.coordinator.parts import list_coordinator_tasks, make_draft, run_with_started_tasks
+from tests.support.coordinator.parts import make_draft
 from tests.support.virtual_time import ThreadGate
 
 
@@ -45,21 +46,20 @@ async def test_a_copy_that_fails_is_tried_again_and_raises_the_alarm(site: Copie
     snapshot_id = await site.backup(10)
     site.there.write_text("not a directory")
     for failures, pause_ms in ((1, 60_000), (2, 120_000), (3, 240_000)):
-        await run_with_started_tasks(site.copier.start_due_copies())
-        state = (await site.policy()).get_copy_state("offsite")
-        assert (state.failures, str(site.there) in state.last_error) == (failures, True)
+        await site.run_due_copies()
+        state = await site.result()
+        assert (state.failures, str(site.there) in state.error) == (failures, True)
         site.time_ms += pause_ms - 1
-        assert await site.copier.start_due_copies() <= 0.001
-        assert not list_coordinator_tasks(), "it waits"
-        assert not (await site.policy()).alarm
+        assert (await site.run_due_copies()).failures == failures, "it waits"
+        assert not await site.has_alarm()
         site.time_ms += 1
-    await run_with_started_tasks(site.copier.start_due_copies())
-    assert (await site.policy()).alarm
+    await site.run_due_copies()
+    assert await site.has_alarm()
     assert (await site.policy()).backups.table.failures == 0
     site.there.unlink()
     site.time_ms += HOUR
     assert await site.copy() == [snapshot_id]
-    assert not (await site.policy()).alarm
+    assert not await site.has_alarm()
 
 
 async def test_damaged_snapshot_does_not_block_other_copies(
@@ -78,7 +78,7 @@ async def test_damaged_snapshot_does_not_block_other_copies(
     assert await site.copy() == sorted([first, third])
     assert order == [third, damaged, first]
     policy = await site.policy()
-    assert "flipped" in policy.get_copy_state("offsite").last_error
+    assert "flipped" in (await site.result()).error
     assert policy.is_copy_behind("offsite")
 
 
@@ -88,8 +88,8 @@ async def test_a_file_system_that_is_not_mounted_gets_no_copies(site: CopierFixt
     shutil.rmtree(site.there)
     site.there.mkdir()
     await site.backup(20)
-    await run_with_started_tasks(site.copier.start_due_copies())
-    assert "mount it" in (await site.policy()).get_copy_state("offsite").last_error
+    await site.run_due_copies()
+    assert "mount it" in (await site.result()).error
     assert list(site.there.iterdir()) == []
 
 
@@ -98,22 +98,33 @@ async def test_an_accepted_new_target_gets_all_snapshots_at_once(site: CopierFix
     await site.copy()
     pin_snapshot(open_repository(str(site.here)), snapshot_ids[0], "legal hold", owner="ann", now_ms=START)
     shutil.rmtree(site.there)
-    await site.known.store_protection(
+    await site.repositories.known.store_protection(
         str(site.there), open_repository(str(site.there), create=True).protection, accept=True
     )
     assert await site.copy() == sorted(snapshot_ids)
     assert list(read_pin_reasons(open_repository(str(site.there)), START)) == snapshot_ids[:1]
-    await site.copier.start_due_copies()
-    assert not list_coordinator_tasks()
+    shutil.rmtree(site.there)
+    assert not (await site.run_due_copies()).failures, "nothing is due"
 
 
-async def test_a_retry_ends_the_pause_after_a_failure(site: CopierFixture) -> None:
+async def test_a_backup_ends_the_pause_after_a_failure(site: CopierFixture) -> None:
     snapshot_id = await site.backup(10)
     site.there.write_text("not a directory")
-    await run_with_started_tasks(site.copier.start_due_copies())
+    await site.run_due_copies()
     site.there.unlink()
-    site.copier.reset_backoff()
-    assert await site.copy() == [snapshot_id]
+    next_id = await site.backup(20)
+    assert await site.copy() == [next_id, snapshot_id]
+
+
+async def test_pause_of_the_policy_keeps_the_failure(site: CopierFixture) -> None:
+    await site.backup(10)
+    site.there.write_text("not a directory")
+    await site.run_due_copies()
+    await site.policies.update_policy(
+        "nightly", lambda old: old.with_runs(RunKind.BACKUP, table=old.backups.table.pause())
+    )
+    site.time_ms += HOUR
+    assert (await site.run_due_copies()).failures == 1
 
 
 async def test_encrypted_snapshots_need_an_encrypted_copy(
@@ -124,16 +135,16 @@ async def test_encrypted_snapshots_need_an_encrypted_copy(
     monkeypatch.setenv("QUIESCE_KEY_FILE", str(tmp_path / "key"))
     create_repository(str(site.here), {"cluster": key}, 1)
     await site.backup(10)
-    await run_with_started_tasks(site.copier.start_due_copies())
-    assert "encrypted" in (await site.policy()).get_copy_state("offsite").last_error
+    await site.run_due_copies()
+    assert "encrypted" in (await site.result()).error
     assert not site.there.exists()
     with monkeypatch.context() as patch:
         patch.delenv("QUIESCE_KEY_FILE")
         create_repository(str(site.there), {}, 1)
-    while not (await site.policy()).alarm:
+    while not await site.has_alarm():
         site.time_ms += HOUR
-        await run_with_started_tasks(site.copier.start_due_copies())
-        assert "is not encrypted" in (await site.policy()).get_copy_state("offsite").last_error
+        await site.run_due_copies()
+        assert "is not encrypted" in (await site.result()).error
     assert [path.name for path in site.there.iterdir()] == ["format.json"]
 
 
@@ -154,16 +165,14 @@ async def test_copy_stops_when_leadership_is_lost(site: CopierFixture, monkeypat
 
     monkeypatch.setattr(copier, "copy_snapshot", copy)
     await site.backup(10)
-    ready = asyncio.Event()
-    ready.set()
-    running = asyncio.create_task(site.copier.run(ready))
+    running = asyncio.create_task(site.queue.run([site.copier.plan]))
     await async_until(lambda: began)
     running.cancel()
-    await async_until(lambda: not list_coordinator_tasks())
+    await asyncio.wait([running])
     may_continue.set()
     await async_until(lambda: ended)
     monkeypatch.undo()
-    assert (await site.policy()).get_copy_state("offsite").failures == 0
+    assert (await site.result()).failures == 0
     assert len(await site.copy()) == 1
 
 
@@ -173,4 +182,4 @@ async def test_a_copy_into_another_history_of_the_same_name_fails(site: CopierFi
     there.publish_manifest(msgspec.structs.replace(lost, cluster_id="earlier", cluster_name="c1"))
     await site.backup(10)
     assert await site.copy() == ["lost"]
-    assert "snapshots new-lineage" in (await site.policy()).get_copy_state("offsite").last_error
+    assert "snapshots new-lineage" in (await site.result()).error

@@ -24,13 +24,15 @@ from tests.support.nodes.changes import set_change_log
 
 
 class World:
-    """The repository threads of a coordinator. The archiver writes after so many requests."""
+    """The repository of a coordinator. The archiver writes after so many requests."""
+
+    location = "here"
 
     def __init__(self, site: ArchivedSite) -> None:
         self.site = site
         self.requests_until_flush = -1
         world: Any = self
-        self.search = StatementSearch(site.cluster.async_client, world, world)
+        self.search = StatementSearch(site.cluster.async_client, world)
         self.timeline_id = "c1"
 
     async def fetch_timeline_id(self, *_: object) -> str:
@@ -38,7 +40,10 @@ class World:
 
     check_archive = fetch_timeline_id
 
-    async def run_with_repository(self, _: str, call: Callable[[Repository], Any]) -> Any:
+    def in_lane(self, _: object) -> World:
+        return self
+
+    async def run(self, call: Callable[[Repository], Any]) -> Any:
         self.requests_until_flush -= 1
         if not self.requests_until_flush:
             self.site.flush()
@@ -48,7 +53,7 @@ class World:
     async def resolve_undo(self, statement_id: int, cluster_id: str = "c1") -> RecoverRequest:
         request = RecoverRequest(undo={"statement_ids": [statement_id]})
         self.timeline_id = cluster_id
-        await self.search.resolve_undo("here", request)
+        await self.search.resolve_undo(self, request)
         return request
 
 
@@ -68,7 +73,7 @@ async def test_an_undo_waits_until_the_archive_has_its_statement(world: World) -
 
 async def test_a_recovery_waits_until_the_archive_has_its_statement(world: World) -> None:
     statement_id, world.requests_until_flush = world.site.run("INSERT INTO Note SET n = 1"), 2
-    point = await world.search.resolve_target("here", RecoveryTarget(before_statement=statement_id))
+    point = await world.search.resolve_target(world, RecoveryTarget(before_statement=statement_id))
     assert ChangePosition.from_message(point.position) < world.site.position
 
 
@@ -85,7 +90,7 @@ async def test_a_statement_that_still_writes_is_not_undone(world: World) -> None
 async def test_an_archive_that_is_behind_or_off_is_reported(world: World) -> None:
     async def read_history() -> Any:
         world.timeline_id = "c1"
-        return await world.search.read_history("here", GetHistoryRequest(database=NAME))
+        return await world.search.read_history(world, GetHistoryRequest(database=NAME))
 
     statement_id = world.site.run("INSERT INTO Note SET n = 1")
     with pytest.raises(ArchiveBehind):

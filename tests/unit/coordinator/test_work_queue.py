@@ -1,0 +1,102 @@
+"""The work queue of upkeep, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from typing import Any
+from unittest.mock import AsyncMock
+
+from coordinator.upkeep.queue import PLAN_INTERVAL_S, WorkItem, WorkPostponed, WorkQueue
+from coordinator.upkeep.results import WorkKey, WorkKind, WorkResult
+from quiesce.errors import NoLeader
+from quiesce.text import clock_ms
+from quiesce_core.server.shares import PRINCIPAL
+from tests.support.cluster import InProcessCluster
+from tests.support.coordinator.parts import AnyRepositories, make_context
+
+KEY, OTHER_KEY = WorkKey(WorkKind.CHECK, "a"), WorkKey(WorkKind.CHECK, "b")
+
+
+@contextlib.asynccontextmanager
+async def leading(items: list[WorkItem], cluster: InProcessCluster | None = None) -> AsyncIterator[WorkQueue]:
+    queue = WorkQueue(make_context(cluster or InProcessCluster(), AnyRepositories(), clock_ms))
+    task = asyncio.create_task(queue.run([lambda *_: items]))
+    try:
+        await asyncio.sleep(1)
+        yield queue
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+
+
+async def read_result(queue: WorkQueue) -> WorkResult:
+    return (await queue.load_results()).get_worst(KEY)
+
+
+async def test_back_off_doubles_until_the_inputs_change() -> None:
+    items = [WorkItem(KEY, run := AsyncMock(side_effect=ValueError("bug")))]
+    async with leading(items) as queue:
+        await asyncio.sleep(60 + 120 + 200)
+        assert await read_result(queue) == (3, "ValueError('bug')")
+        run.side_effect, items[0] = None, items[0]._replace(inputs=1)
+        await asyncio.sleep(PLAN_INTERVAL_S)
+        assert await read_result(queue) == WorkResult()
+
+
+async def test_failure_outlasts_a_takeover_and_postponed_work() -> None:
+    cluster = InProcessCluster()
+    for error, failures in ((ValueError, 1), (WorkPostponed, 1), (ValueError, 2), (None, 0)):
+        async with leading([WorkItem(KEY, AsyncMock(side_effect=error))], cluster) as queue:
+            assert (await read_result(queue)).failures == failures
+
+
+async def test_failure_is_stored_when_the_cluster_accepts_writes_again() -> None:
+    cluster = InProcessCluster()
+    cluster.fail["write"] = [NoLeader()] * 5
+    async with leading([WorkItem(KEY, AsyncMock(side_effect=ValueError))], cluster) as queue:
+        await asyncio.sleep(30)
+        assert (await read_result(queue)).failures == 1
+
+
+async def test_hanging_work_delays_no_other_and_requests_repeat_it_once() -> None:
+    may_end = asyncio.Event()
+    hanging, other = AsyncMock(side_effect=may_end.wait), AsyncMock()
+    async with leading([WorkItem(KEY, hanging), WorkItem(OTHER_KEY, other, period_ms=10_000)]) as queue:
+        for _ in range(3):
+            queue.request(KEY.kind, KEY.repository)
+            await asyncio.sleep(10)
+        assert (hanging.call_count, other.call_count) == (1, 4)
+        may_end.set()
+        await queue.wait_idle()
+        assert hanging.call_count == 2
+
+
+async def test_endless_work_has_ended_before_it_starts_again() -> None:
+    steps = []
+
+    async def run() -> None:
+        steps.append("start")
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(2.5 * PLAN_INTERVAL_S)
+            steps.append("end")
+
+    items = [WorkItem(KEY, run, is_endless=True)]
+    async with leading(items):
+        for planned in ([items[0]._replace(inputs=1)], [], items[:], items[:]):
+            items[:] = planned
+            await asyncio.sleep(PLAN_INTERVAL_S)
+    assert steps == ["start", "end"] * 2
+
+
+async def test_requested_work_does_not_run_as_the_caller() -> None:
+    principals: list[Any] = []
+    async with leading([WorkItem(KEY, AsyncMock(side_effect=lambda: principals.append(PRINCIPAL.get())))]) as queue:
+        token = PRINCIPAL.set("ann")
+        queue.request(KEY.kind)
+        PRINCIPAL.reset(token)
+        await queue.wait_idle()
+    assert principals == [PRINCIPAL.get()] * 2
