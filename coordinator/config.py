@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import socket
 import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -81,6 +82,16 @@ class CoordinatorConfig:
     key_file: Path | None
     log_format: str
     log_level: str
+
+    @property
+    def own_address(self) -> str:
+        """The address at which clients reach this coordinator."""
+        return self.advertise or self.listen
+
+    @property
+    def own_name(self) -> str:
+        """It stays the same after a restart, so that the coordinator need not wait until its own lease ends."""
+        return f"{socket.gethostname()} {self.own_address}"
 
 
 def _parse_scrub_period(key: str, value: object) -> int:

@@ -118,7 +118,6 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
 
     def __init__(
         self,
-        *,
         repositories: Repositories,
         fetch_members: Callable[[], Awaitable[MemberList]],
         statements: StatementSearch,

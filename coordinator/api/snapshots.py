@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 
 import msgspec
 
@@ -26,7 +26,7 @@ from coordinator.upkeep.queue import UpkeepContext, WorkPostponed, WorkQueue
 from coordinator.upkeep.repository_monitor import RepositoryMonitor
 from coordinator.upkeep.results import WorkKind
 from quiesce.addresses import to_client_address
-from quiesce.client import AsyncAdmin
+from quiesce.client import AsyncAdmin, AsyncClient
 from quiesce.errors import DamagedObject, InvalidRequest, LastSnapshot, QuiesceError, UnknownPolicy, UnknownSnapshot
 from quiesce.limits import RESPONSE_BYTES
 from quiesce.records.changes import ChangePosition
@@ -48,6 +48,7 @@ from quiesce_core.repository.targets import check_no_later_changes, find_snapsho
 from quiesce_core.server.access import CALLER, require_right
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.lineage import generate_cluster_id
 from quiesce_core.snapshot.manifest import LATEST, PolicyDocument, decode_manifest, encode_manifest
@@ -67,19 +68,11 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         queue: runs the upkeep.
         pruner: the retention of snapshots.
         monitor: knows the snapshots that have disappeared, and the recovery windows.
-        connect: opens a client to new nodes, for a restore.
         idle_s: maximum time without progress of a node during a restore.
     """
 
     def __init__(
-        self,
-        *,
-        context: UpkeepContext,
-        queue: WorkQueue,
-        pruner: Pruner,
-        monitor: RepositoryMonitor,
-        connect: Callable[[list[str]], contextlib.AbstractAsyncContextManager[AsyncAdmin]],
-        idle_s: float,
+        self, context: UpkeepContext, queue: WorkQueue, pruner: Pruner, monitor: RepositoryMonitor, idle_s: float
     ) -> None:
         self._repositories = context.repositories
         self._policies = context.policies
@@ -90,7 +83,6 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         # The number of restores that run.
         self.running_restores = 0
         self._clock = context.clock
-        self._connect = connect
         self._idle_s = idle_s
 
     async def List(
@@ -171,7 +163,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         )
         async with (
             snapshot_pin,
-            self._connect([to_client_address(member.address) for member in request.members]) as nodes,
+            _connect_to_new_nodes(request) as nodes,
         ):
             self.running_restores += 1
             try:
@@ -207,7 +199,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             target = RecoveryTarget(end=True)
             end = await repository.resolve_target(target, snapshot_id=manifest.snapshot_id)
             check_no_later_changes(manifest, end)
-        async with self._connect([to_client_address(member.address) for member in request.members]) as nodes:
+        async with _connect_to_new_nodes(request) as nodes:
             statuses = await check_awaiting_restore(nodes, request.members)
         return repository, manifest, plan_restore(request, manifest, statuses)
 
@@ -359,6 +351,14 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         await repository.accept(Protection(request.id, request.encrypted, request.lock_days))
         self._queue.request(WorkKind.COPY_SNAPSHOTS)
         return await repository.get_status(request.repository)
+
+
+@contextlib.asynccontextmanager
+async def _connect_to_new_nodes(request: snapshot_pb2.RestoreSnapshotRequest) -> AsyncIterator[AsyncAdmin]:
+    # A separate client, because the new nodes are not members of the coordinator's cluster.
+    addresses = [to_client_address(member.address) for member in request.members]
+    async with AsyncClient(addresses, **get_daemon_credentials()) as client:
+        yield client.admin
 
 
 def _build_other_snapshots_message(manifests: Sequence[Manifest]) -> snapshot_pb2.OtherSnapshots:

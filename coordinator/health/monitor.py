@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 import structlog
-from quiesce.v1.job_pb2 import Job
 
 from coordinator.config import CoordinatorConfig
 from coordinator.health.conditions import Condition, ConditionKind, Severity
@@ -29,6 +28,7 @@ from coordinator.health.state import (
     compute_clock_skews,
     fetch_node_state,
 )
+from coordinator.jobs.backup.history import find_diverged_nodes
 from coordinator.policies.policies import find_continuous_policy, list_copy_routes
 from coordinator.repositories.threads import BackgroundThreads
 from coordinator.state.leadership import Leadership
@@ -39,6 +39,7 @@ from quiesce.errors import QuiesceError, RepositoryBusy, UnknownDatabase
 from quiesce.text import clock_ms
 from quiesce.v1 import health_pb2
 from quiesce.v1.health_pb2_grpc import ConditionsServicer
+from quiesce.v1.job_pb2 import Job
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
 from quiesce_core.base.paths import parse_repository_address
 from quiesce_core.schema.system import STAGING, SYSTEM
@@ -213,6 +214,7 @@ class HealthMonitor(ConditionsServicer):
             cluster_error=error,
             awaits_restore=node_state.awaits_restore,
             clocks=node_state.clocks,
+            diverged_nodes=find_diverged_nodes(facts.get("backups", self.state.backups)),
             coordinators=self._registry.list_coordinators(),
             leadership_error=self._find_leadership_error(),
             read_error=read_error,

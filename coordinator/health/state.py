@@ -18,6 +18,7 @@ from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.health_pb2 import ArchiveStatus, CoordinatorStatus
+from quiesce.v1.job_pb2 import Job
 from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, ClusterLevel, Member, NodeStatus
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
 
@@ -85,6 +86,8 @@ class HealthState:
     staging: bool = False
     # None: continuous backup is off, or has not begun.
     archive: ArchiveState | None = None
+    # Newest first.
+    backups: Sequence[Job] = ()
     upkeep: UpkeepResults = field(default_factory=UpkeepResults)
     # By the name of the policy: why this coordinator cannot decode it.
     unreadable_policies: Mapping[str, str] = field(default_factory=dict)

@@ -3,27 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
 
+from coordinator.jobs.backup.model import JobTimeouts
+from coordinator.state.runs import RunStore
+
 from coordinator.api.snapshots import SnapshotsService
 from coordinator.daemon import read_clocks
 from coordinator.jobs.backup.jobs import JOBS, MAX_ENDED_JOBS, BackupJobManager
-from coordinator.jobs.backup.model import JobTimeouts
 from coordinator.policies.store import PolicyStore
 from coordinator.repositories.access import Lane, Repositories, RepositoryHandle
 from coordinator.repositories.lineage import LineageChecker
 from coordinator.state.leadership import Leadership, run_while_leading
-from coordinator.state.runs import RunStore
 from coordinator.upkeep.pruner import Pruner
 from coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from coordinator.upkeep.repository_monitor import RepositoryMonitor
 from nodes.levels import LEVEL
-from quiesce import AsyncClient
 from quiesce.text import DAY_MS
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import open_repository
@@ -123,16 +122,9 @@ def make_snapshots_service(pruner: Pruner, repository: str, clock: Callable[[], 
     """Return the service for the snapshots in `repository`. It cannot restore, because no nodes wait."""
 
     cluster = InProcessCluster()
-
-    @contextlib.asynccontextmanager
-    async def connect(_addresses: list[str]) -> AsyncIterator[AsyncClient]:
-        yield cluster.async_client
-
     context = make_context(cluster, AnyRepositories(repository), clock)
     monitor = make_monitor(cluster, context.repositories, clock)
-    return SnapshotsService(
-        context=context, queue=WorkQueue(context), pruner=pruner, monitor=monitor, connect=connect, idle_s=1.0
-    )
+    return SnapshotsService(context=context, queue=WorkQueue(context), pruner=pruner, monitor=monitor, idle_s=1.0)
 
 
 class LeadingJobs:

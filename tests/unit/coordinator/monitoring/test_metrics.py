@@ -6,36 +6,25 @@ import asyncio
 import os
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
-from msgspec import structs
 from prometheus_client import Metric
 
-from coordinator.health import metrics
-from coordinator.health.metrics import (
-    CoordinatorMetrics,
-    FreeSpaceReader,
-    MetricsState,
-    RepositorySpace,
-    build_job_metrics,
-    build_last_backup_metrics,
-    build_policy_metrics,
-    build_space_metrics,
-)
-from coordinator.jobs.backup.model import (
-    BackupJob,
-    BackupRequest,
-    BackupSize,
-    BackupStep,
-    CallLatency,
-    ClientImpact,
-    ClientLatency,
-    JobOutcome,
-    JobTimeouts,
-)
+from coordinator.config import parse_coordinator_config
+from coordinator.health.conditions import ConditionKind
+from coordinator.health.metrics import build_metrics
+from coordinator.health.monitor import FreeSpaceReader, HealthMonitor
+from coordinator.health.state import HealthState, RepositorySpace
 from coordinator.policies.policies import BackupPolicy, CopyState, PolicyRuns, RunKind
 from coordinator.policies.timetable import Timetable
+from coordinator.upkeep.queue import WorkQueue
+from coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind, WorkResult
 from quiesce.errors import NoLeader
+from quiesce.v1.job_pb2 import JOB_STATE_FAILED, JOB_STATE_SUCCEEDED, Job
+from tests.support.cluster import InProcessCluster
+from tests.support.coordinator.parts import AnyRepositories, make_context, make_monitor
 from tests.support.coordinator.specs import make_spec
 from tests.support.virtual_time import ThreadGate
 
@@ -65,25 +54,27 @@ def values(metrics: list[Metric], name: str) -> dict[str, float]:
     }
 
 
-def job(number: int, *, diverged: tuple[int, ...] = (), agreeing: tuple[int, ...] = ()) -> BackupJob:
-    return BackupJob(
-        BackupRequest(f"job-{number}", "r"), JobTimeouts(), number, step=BackupStep.DONE, verdict=JobOutcome.SUCCEEDED,
-        node_id=2, diverged=frozenset(diverged), agreeing=agreeing,
-    )  # fmt: skip
+def show(policies: list[BackupPolicy], now_ms: int = NOW, **facts: Any) -> list[Metric]:
+    return build_metrics(HealthState(now_ms=0, policies=policies, **facts), (), now_ms, leads=True)
+
+
+def job(policy: str = "", **report: Any) -> Job:
+    return Job(state=JOB_STATE_SUCCEEDED, policy=policy, started_ms=2, ended_ms=5_002, backup=report)
 
 
 def test_a_copy_that_is_missing_is_shown_until_it_is_made() -> None:
     spec = make_spec("far", every_ms=HOUR, copy_to=["offsite"])
-    policy = BackupPolicy(spec, RUNS, last_snapshot_id="s2", copies=(CopyState("offsite", "s1", failures=2),))
+    policy = BackupPolicy(spec, RUNS, last_snapshot_id="s2", copies=(CopyState("offsite", "s1"),))
     done = policy.with_copy_state(CopyState("offsite", "s2"))
     for shown, expected in (([NEW, policy], (1, 2)), ([done], (0, 0))):
-        metrics = build_policy_metrics(shown, NOW)
+        failure = WorkKey(WorkKind.COPY_SNAPSHOTS, "offsite", "far"), WorkResult(expected[1])
+        metrics = show(shown, upkeep=UpkeepResults((failure,)))
         found = tuple(values(metrics, f"policy_copy_{name}") for name in ("behind", "failures"))
         assert found == ({"far,offsite": expected[0]}, {"far,offsite": expected[1]})
 
 
 def test_the_age_of_a_policy_without_a_success_counts_from_its_creation() -> None:
-    shown = build_policy_metrics([NEW, PROVEN, AHEAD], NOW)
+    shown = show([NEW, PROVEN, AHEAD], NOW)
     assert values(shown, "policy_success_age_seconds") == {"new": 60, "proven": 3_600, "ahead": 0}
     assert values(shown, "policy_verified_age_seconds") == {"proven": 7_200, "ahead": 60}
 
@@ -94,7 +85,7 @@ def test_a_backup_is_overdue_from_the_moment_when_its_next_run_was_due() -> None
     policy = BackupPolicy.from_spec(due, created)
 
     def overdue(policy: BackupPolicy, hours: int) -> tuple[float, float]:
-        shown = build_policy_metrics([policy], created + hours * HOUR)
+        shown = show([policy], created + hours * HOUR)
         names = ("policy_overdue_seconds", "policy_drill_overdue_seconds")
         return tuple(values(shown, name)["nightly"] / 3_600 for name in names)  # type: ignore[return-value]
 
@@ -103,56 +94,57 @@ def test_a_backup_is_overdue_from_the_moment_when_its_next_run_was_due() -> None
     assert overdue(succeeded, 38) == (0, 0)
     assert overdue(succeeded, 39) == (1, 0)
     # A new schedule, or a pause that has ended, does not make runs of the past overdue.
-    hourly = succeeded.with_spec(replace(due, cron="", every_ms=HOUR), created + 38 * HOUR, "schedule")
+    hourly = succeeded.with_spec(make_spec(every_ms=HOUR, drill={"cron": "0 4 * * 0"}), created + 38 * HOUR, "schedule")
     assert overdue(hourly, 38) == (0, 0)
     assert overdue(hourly, 41)[0] >= 2
     assert overdue(hourly.with_runs(RunKind.BACKUP, table=hourly.backups.table.pause()), 100) == (0, 0)
     # Without a schedule, a restore drill is never overdue.
-    assert overdue(replace(succeeded, spec=replace(due, drill=None)), 1_000)[1] == 0
+    assert overdue(replace(succeeded, spec=make_spec(cron="0 2 * * *")), 1_000)[1] == 0
 
 
-def test_a_node_counts_as_diverged_until_it_agrees_again() -> None:
-    first, second = job(1, diverged=(3,), agreeing=(1, 2)), job(2, agreeing=(1, 2))
-    assert values(build_job_metrics([second, first]), "node_diverged") == {"1": 0, "2": 0, "3": 1}
-    third = job(3, agreeing=(1, 2, 3))
-    assert values(build_job_metrics([third, second, first]), "node_diverged") == {"1": 0, "2": 0, "3": 0}
-    assert values(build_job_metrics([]), "jobs") == {"running": 0, "succeeded": 0, "failed": 0, "cancelled": 0}
+async def test_divergence_that_only_a_backup_knows_is_shown_until_the_node_agrees_again() -> None:
+    cluster, backups = (
+        InProcessCluster(),
+        [job(confirmed_nodes=[2, 3]), job(diverged_nodes=[1], confirmed_nodes=[2, 3])],
+    )
+    [member, *_] = (await cluster.async_client.admin.members()).members
+    context, list_backups = make_context(cluster, AnyRepositories(), int), AsyncMock(return_value=backups)
+    await context.policies.add_policy(PROVEN)
+    config, checks = (
+        parse_coordinator_config({"cluster": member.address}),
+        make_monitor(cluster, context.repositories, int),
+    )
+    monitor = HealthMonitor(config, context, Mock(is_leader=True), WorkQueue(context), checks, list_backups)
+    running = asyncio.create_task(monitor.run())
 
+    async def check(*, is_diverged: bool, is_reachable: bool = True) -> None:
+        await monitor.refresh()
+        shown = build_metrics(monitor.state, monitor.conditions, NOW, leads=True)
+        assert values(shown, "node_diverged") == {"1": is_diverged, "2": 0, "3": 0}
+        assert (f"{ConditionKind.NODE_DIVERGED},1,error" in values(shown, "condition")) is is_diverged
+        assert values(shown, "cluster_reachable") == {"": is_reachable}
+        assert values(shown, "policy_success_age_seconds") == {"proven": 3_600}
+        assert values(shown, "jobs") == {"running": 0, "succeeded": len(backups), "failed": 0, "cancelled": 0}
 
-async def test_unreachable_cluster_uses_cached_state_and_limits_requests() -> None:
-    asked = 0
-
-    async def ask() -> MetricsState:
-        nonlocal asked
-        asked += 1
-        if asked > 1:
-            raise NoLeader(node_id=1)
-        return MetricsState([PROVEN], [job(1, diverged=(3,), agreeing=(1, 2))])
-
-    collected = CoordinatorMetrics(fetch_state=ask, is_leader=lambda: True, clock=lambda: NOW)
-    for _ in range(3):
-        shown = await collected.collect()
-    assert asked == 1
-    assert values(shown, "cluster_reachable") == {"": 1}
-    await asyncio.sleep(metrics.REFRESH_INTERVAL_S + 1)
-    shown = await collected.collect()
-    assert values(shown, "cluster_reachable") == {"": 0}
-    assert values(shown, "policy_success_age_seconds") == {"proven": 3_600}
-    assert collected.diverged_nodes == {3}
+    await check(is_diverged=True)
+    # Without the cluster, its last answers count.
+    list_backups.side_effect, cluster.fail["scan"] = NoLeader(), [NoLeader()] * 1_000
+    await check(is_diverged=True, is_reachable=False)
+    list_backups.side_effect, cluster.fail["scan"] = None, []
+    backups.insert(0, job(confirmed_nodes=[1, 2, 3]))
+    await check(is_diverged=False)
+    running.cancel()
 
 
 def test_the_last_successful_backup_of_each_policy_is_shown() -> None:
-    before = ClientLatency(3, CallLatency(100, 1_000, 2_000), CallLatency())
-    impact = ClientImpact(before=before, during=replace(before, reads=CallLatency(100, 1_000, 3_000)))
-    request = BackupRequest("job-2", "r", policy="proven")
-    done = structs.replace(
-        job(2), request=request, ended_ms=5_002, clients=impact, size=BackupSize(data_bytes=7, uploaded_bytes=1)
+    clients = {
+        phase: {"reads": {"calls": 100, "p99_us": p99_us}} for phase, p99_us in (("before", 2_000), ("during", 3_000))
+    }
+    done, older = job("proven", clients=clients, data_bytes=7, uploaded_bytes=1), job("proven", data_bytes=6)
+    # One job was started by hand, and the policy of another job was deleted.
+    shown = show(
+        [NEW, PROVEN], backups=[Job(state=JOB_STATE_FAILED, policy="proven"), job(), job("deleted"), done, older]
     )
-    older = structs.replace(done, size=BackupSize(data_bytes=6, uploaded_bytes=6))
-    failed = structs.replace(done, verdict=JobOutcome.FAILED, size=None)
-    # `job(1)` was started by hand, and the policy of another job was deleted.
-    deleted = structs.replace(done, request=BackupRequest("job-3", "r", policy="deleted"))
-    shown = build_last_backup_metrics([NEW, PROVEN], [failed, job(1), deleted, done, older])
     assert values(shown, "backup_duration_seconds") == {"proven": 5}
     assert values(shown, "backup_data_bytes") == {"proven": 7}
     assert values(shown, "backup_uploaded_bytes") == {"proven": 1}
@@ -175,5 +167,5 @@ async def test_hanging_file_system_does_not_hide_others(tmp_path: Path, monkeypa
         assert (await spaces.read_free_space()).keys() == {"default"}
     assert asked.count(hanging) == 1
     may_end.set()
-    shown = build_space_metrics({"default": RepositorySpace(free=5, total=9)})
+    shown = show([], spaces={"default": RepositorySpace(free=5, total=9)})
     assert [values(shown, f"repository_{name}_bytes") for name in ("free", "size")] == [{"default": 5}, {"default": 9}]
