@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.health.metrics import build_archive_metrics
+from coordinator.health.metrics import build_metrics
+from coordinator.health.state import HealthState
 from quiesce.client import Policies
 from quiesce.errors import AddressInUse, InvalidConfiguration
 from quiesce.v1 import policy_pb2
@@ -51,8 +52,8 @@ def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path
         # It has no value without clients. A unit test checks it.
         known["quiesce_backup_client_p99_seconds"] = {"policy", "call", "when"}
         # These need continuous backup. test_archiver.py checks them.
-        archive = ArchiveStatus(periods=[ArchivePeriod()])
-        known |= {metric.name: {"policy", "repository"} for metric in build_archive_metrics(archive)}
+        names = [metric.name for metric in build_metrics(HealthState(now_ms=0), (), 0, leads=True)]
+        known |= {name: {"policy", "repository"} for name in names if re.match("quiesce_(archive|recovery_window)", name)}
         queries = dashboard_queries(project_root / "deploy" / "grafana" / "dashboard.json")
         used = [
             *queries,
