@@ -33,8 +33,8 @@ from benchmarks.report import machine, rows_table
 from quiesce import RID, AsyncClient, Backups, Client
 from quiesce.errors import QuiesceError
 from quiesce.records import update
-from quiesce.v1.backup_pb2 import JOB_STATE_RUNNING
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, ClassDefinition, RecordCluster, SchemaChange
+from quiesce.v1.job_pb2 import JOB_STATE_RUNNING
 from quiesce.v1.node_pb2 import SERVING_STATE_SERVING
 from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Fill, Operation
 from quiesce_core.base import parent_death

@@ -103,8 +103,10 @@ class QuiesceSystem:
         began_s = time.time()
         job = [progress.job async for progress in self.backups.create(full=full, drain=drain)][-1]
         seconds = time.time() - began_s
-        if drain == DRAIN_AUTO and not job.drained:
-            raise RuntimeError(f"The backup drained no replica, so it is not the case to measure: {job.drain_reason}")
+        if drain == DRAIN_AUTO and not job.backup.drained:
+            raise RuntimeError(
+                f"The backup drained no replica, so it is not the case to measure: {job.backup.drain_reason}"
+            )
         async with AsyncSnapshots(self.cluster.coordinator_address) as snapshots:
             summary = (await snapshots.get(job.snapshot_id)).summary
         return Backup(job.snapshot_id, began_s, seconds, summary.bytes_uploaded)

@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from coordinator.jobs.backup.model import MAX_LEASE_MS, MIN_LEASE_MS, JobTimeouts, is_policy_name
+from coordinator.jobs.backup.timeouts import MAX_LEASE_MS, MIN_LEASE_MS, JobTimeouts
+from coordinator.policies.spec import is_policy_name
 from quiesce.addresses import join_address, split_address
 from quiesce.errors import InvalidConfiguration, UnsupportedAddress
 from quiesce.text import DAY_MS

@@ -12,7 +12,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from demo.running import UpResult
 from quiesce import AsyncBackups, AsyncClient, AsyncSnapshots
 from quiesce.text import format_size
-from quiesce.v1 import backup_pb2, node_pb2
+from quiesce.v1 import job_pb2, node_pb2
 
 
 @dataclass(frozen=True)
@@ -32,7 +32,7 @@ async def take_backup(cluster: UpResult, console: Console) -> Backup:
         AsyncClient(cluster.addresses.split(",")) as client,
     ):
         job = await _follow(backups, console)
-        status = await _serving_again(client, job.node_id)
+        status = await _serving_again(client, job.backup.node_id)
         ended = time.time()
         summary = (await snapshots.get(job.snapshot_id)).summary
     states = (
@@ -40,7 +40,7 @@ async def take_backup(cluster: UpResult, console: Console) -> Backup:
         for change in status.state_changes
         if change.at_ms >= started * 1000
     )
-    console.print(f"  node {job.node_id}: {', '.join(states) or 'serving'}")
+    console.print(f"  node {job.backup.node_id}: {', '.join(states) or 'serving'}")
     console.print(
         f"  snapshot {summary.id}: {summary.records:,} records, {summary.pages_uploaded} of {summary.pages} pages "
         f"uploaded, {format_size(summary.bytes_uploaded)}"
@@ -48,8 +48,8 @@ async def take_backup(cluster: UpResult, console: Console) -> Backup:
     return Backup(started, ended)
 
 
-async def _follow(backups: AsyncBackups, console: Console) -> backup_pb2.Job:
-    job = backup_pb2.Job()
+async def _follow(backups: AsyncBackups, console: Console) -> job_pb2.Job:
+    job = job_pb2.Job()
     columns = (
         TextColumn("  {task.description:<24}"),
         BarColumn(),
@@ -61,7 +61,7 @@ async def _follow(backups: AsyncBackups, console: Console) -> backup_pb2.Job:
         bar = progress.add_task("backup", total=None)
         async for update in backups.create():
             job = update.job
-            progress.update(bar, description=f"node {job.node_id}: {job.step}")
+            progress.update(bar, description=f"node {job.backup.node_id}: {job.step}")
             if update.HasField("snapshot"):
                 done = update.snapshot
                 progress.update(bar, total=done.pages_total, completed=done.pages_done)

@@ -10,9 +10,10 @@ from google.protobuf.message import Message
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_rfc3339
 from quiesce.v1.health_pb2 import ArchiveStatus, HealthReport
-from quiesce.v1.latency_pb2 import ClientImpact, ClientWait
+from quiesce.v1.job_pb2 import Job
 from quiesce.v1.node_pb2 import RepositoryProtection
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
+from quiesce_core.base.client_impact import impact_to_json
 
 # The fields that are points in time. Other fields in milliseconds are durations.
 TIMESTAMP_FIELDS = frozenset(
@@ -73,21 +74,23 @@ def job_to_json(job: Job) -> dict[str, Any]:
     """Return a job in its JSON form."""
     json_form = {
         "id": job.id,
-        **fields_to_json(job, "state", "step"), **fields_to_json(job.backup, "node_id", "epoch"), **fields_to_json(job, "snapshot_id", "repository", "policy", "started_ms", "ended_ms"),
+        **fields_to_json(job, "state", "step"),
+        **fields_to_json(job.backup, "node_id", "epoch"),
+        **fields_to_json(job, "snapshot_id", "repository", "policy", "started_ms", "ended_ms"),
         "events": [fields_to_json(event, "at_ms", "step", "text") for event in job.events],
     }
-    if job.drain_reason:
+    if job.backup.drain_reason:
         json_form |= fields_to_json(job.backup, "drained", "drain_reason", "replicas", "confirmed_nodes")
-    if job.HasField("clients"):
-        json_form["clients"] = impact_to_json(job.clients)
-    if job.full:
+    if job.backup.HasField("clients"):
+        json_form["clients"] = impact_to_json(job.backup.clients)
+    if job.backup.request.full:
         json_form |= fields_to_json(job.backup.request, "full")
-    if job.reread_reason:
+    if job.backup.reread_reason:
         json_form |= fields_to_json(job.backup, "reread_reason")
-    if job.diverged_nodes:
+    if job.backup.diverged_nodes:
         json_form |= fields_to_json(job.backup, "diverged_nodes")
-    if job.error_reason:
-        json_form["error"] = {"reason": job.error_reason, "message": job.error_message}
+    if job.error.reason:
+        json_form["error"] = {"reason": job.error.reason, "message": job.error.message}
     return json_form
 
 

@@ -4,10 +4,33 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+import copy
+import time
+from collections.abc import AsyncGenerator, AsyncIterator
+
+from coordinator.jobs.backup.jobs import BackupHandler, build_backup_job
+from coordinator.jobs.drill.assertions import assertions_from_messages
+from coordinator.jobs.drill.jobs import build_drill_job
+from coordinator.jobs.manager import JobManager
+from coordinator.jobs.recovery.model import hide_record_values
+from coordinator.jobs.results import build_job_error
 from coordinator.policies.scheduler import Scheduler
-from quiesce.errors import DeadlineExceeded
-from quiesce.v1 import backup_pb2
+from quiesce.errors import DeadlineExceeded, InvalidRequest, UnknownJob
+from quiesce.v1 import backup_pb2, job_pb2, job_pb2_grpc
 from quiesce.v1.access_pb2 import RIGHT_BACKUP, RIGHT_READ, RIGHT_RESTORE
+from quiesce.v1.drill_pb2 import RunDrillRequest
+from quiesce.v1.job_pb2 import (
+    JOB_KIND_BACKUP,
+    JOB_KIND_DRILL,
+    JOB_KIND_RECOVERY,
+    Job,
+    JobProgress,
+    JobRequest,
+    ListJobsRequest,
+    ListJobsResponse,
+)
 from quiesce_core.recovery.hidden import get_target_database
 from quiesce_core.server.access import CALLER, require_right
 from quiesce_core.server.admission import paginate

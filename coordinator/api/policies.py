@@ -10,8 +10,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 
 from coordinator.jobs.drill.assertions import assertions_from_messages
-from coordinator.jobs.drill.drill import Drill, RunningDrill, drill_to_message
-from coordinator.jobs.drill.drills import RestoreDrills
+from coordinator.jobs.drill.drill import RunningDrill
 from coordinator.policies.policies import (
     BackupPolicy,
     RunKind,
@@ -22,9 +21,8 @@ from coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from coordinator.upkeep.results import UpkeepResults
 from quiesce.errors import DeadlineExceeded, InvalidRequest
 from quiesce.text import DAY_MS, format_amount, format_duration
-from quiesce.v1 import drill_pb2, policy_pb2
+from quiesce.v1 import drill_pb2, job_pb2, policy_pb2
 from quiesce.v1.access_pb2 import RIGHT_READ
-from quiesce.v1.drill_pb2_grpc import DrillsServicer
 from quiesce.v1.policy_pb2_grpc import PoliciesServicer
 from quiesce_core.server.access import CALLER
 from quiesce_core.server.admission import paginate
@@ -274,7 +272,7 @@ class DrillsService(DrillsServicer):
         self,
         request: drill_pb2.RunDrillRequest,
         context: Context,  # noqa: ARG002
-    ) -> AsyncIterator[drill_pb2.DrillProgress]:
+    ) -> AsyncIterator[job_pb2.JobProgress]:
         """Start a drill and follow it to its end."""
         if request.policy:
             if request.repository or request.snapshot_id:
@@ -294,16 +292,16 @@ class DrillsService(DrillsServicer):
             drill = started_drill.drill
         else:
             drill = started_drill
-            yield drill_pb2.DrillProgress(drill=drill_to_message(drill))
+            yield job_pb2.JobProgress(drill=drill_to_message(drill))
         error = drill.get_error()
         if error is not None:
             raise error
 
-    async def List(self, request: drill_pb2.ListDrillsRequest, context: Context) -> drill_pb2.ListDrillsResponse:  # noqa: ARG002, N802
+    async def List(self, request: job_pb2.ListJobsRequest, context: Context) -> job_pb2.ListJobsResponse:  # noqa: ARG002, N802
         """List drills, newest first."""
         drills = await self._drills.list(request.limit)
         page_items, token = paginate(request, map(drill_to_message, drills), lambda drill: drill.id)
-        return drill_pb2.ListDrillsResponse(drills=page_items, next_page_token=token)
+        return job_pb2.ListJobsResponse(drills=page_items, next_page_token=token)
 
     async def _wait_for_drill_start(self, drill_id: str) -> RunningDrill | Drill:
         """Wait until the scheduler has started a drill. Return its state instead if it has already ended."""

@@ -7,30 +7,28 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 from collections.abc import AsyncGenerator, AsyncIterator
 from pathlib import Path
 
+from coordinator.api.jobs import may_read_records, redact_job, stream_job
 from coordinator.api.streams import FileCall
-from coordinator.jobs.recovery.jobs import RecoveryJobs
-from coordinator.jobs.recovery.model import RecoveryJob, error_from_message, hide_record_values
-from coordinator.jobs.recovery.process import RecoveryProcesses
-from quiesce.errors import InvalidRequest, UnknownJob
-from quiesce.limits import REQUEST_ID_CHARACTERS, REQUEST_TEXT, UNDO_STATEMENTS, UPLOAD_S
+from coordinator.jobs.manager import JobManager
+from coordinator.jobs.recovery.jobs import RecoveryHandler, build_recovery_job
+from coordinator.jobs.results import build_job_error
+from coordinator.state.jobs import is_running
+from quiesce.errors import InvalidRequest
+from quiesce.limits import REQUEST_TEXT, UNDO_STATEMENTS, UPLOAD_S
 from quiesce.records.changes import ChangePosition, format_statement_id, format_statement_ids
 from quiesce.text import clock_ms
-from quiesce.v1 import recovery_pb2, recovery_pb2_grpc
-from quiesce.v1.access_pb2 import RIGHT_READ, RIGHT_WRITE
+from quiesce.v1 import job_pb2, job_pb2_grpc
+from quiesce.v1.access_pb2 import RIGHT_WRITE
 from quiesce.v1.audit_pb2 import AUDIT_CHAIN_CALLS, AuditEntry
+from quiesce.v1.job_pb2 import Job, JobProgress
 from quiesce.v1.recovery_pb2 import (
     ON_CONFLICT_UNSPECIFIED,
-    RECOVERY_STATE_UNSPECIFIED,
-    ListRecoveriesRequest,
-    ListRecoveriesResponse,
     OnConflict,
     RecoverRequest,
-    Recovery,
-    RecoveryEvent,
-    RecoveryRequest,
     UploadRequest,
     UploadResponse,
 )
@@ -38,13 +36,12 @@ from quiesce_core.recovery.hidden import get_target_database, is_whole_database
 from quiesce_core.schema.changes import check_database_name
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, require_right
-from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context
 
 RECOVERIES_SERVICE = job_pb2.DESCRIPTOR.services_by_name["Recoveries"].full_name
 
 
-class RecoveriesService(recovery_pb2_grpc.RecoveriesServicer):
+class RecoveriesService(job_pb2_grpc.RecoveriesServicer):
     """Implements `Recoveries` of job.proto."""
 
     def __init__(self, jobs: JobManager, handler: RecoveryHandler) -> None:
@@ -52,13 +49,11 @@ class RecoveriesService(recovery_pb2_grpc.RecoveriesServicer):
         self._handler = handler
         self._processes = handler.processes
 
-    async def Run(self, request: RecoverRequest, context: Context) -> AsyncIterator[RecoveryEvent]:
+    async def Run(self, request: RecoverRequest, context: Context) -> AsyncIterator[JobProgress]:
         """Start a recovery and follow it to its end, or make a dry run."""
         _validate_request(request)
         job = build_recovery_job(request, _get_user_name())
-        events = (
-            self._run_dry(job) if request.dry_run else stream_job(self._jobs, await self._jobs.start(job))
-        )
+        events = self._run_dry(job) if request.dry_run else stream_job(self._jobs, await self._jobs.start(job))
         async with contextlib.aclosing(events):
             async for event in events:
                 yield event
@@ -79,12 +74,6 @@ class RecoveriesService(recovery_pb2_grpc.RecoveriesServicer):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(UPLOAD_S):
                     await upload.taken_by_job.wait()
-
-
-
-
-
-
 
     async def _run_dry(self, first_state: Job) -> AsyncGenerator[JobProgress, None]:
         """Yield the events of a dry run. Its process waits while the caller does not read."""
@@ -184,9 +173,3 @@ def _validate_undo(request: RecoverRequest) -> None:
 def _get_user_name() -> str:
     caller = CALLER.get()
     return "" if caller is None else caller.name
-
-
-
-
-
-

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Sequence
 
 import msgspec
 
+from coordinator.jobs.feed import ProgressFeed
 from coordinator.jobs.restore import (
     build_node_exclusions,
     check_awaiting_restore,
@@ -20,7 +21,6 @@ from coordinator.jobs.restore import (
 )
 from coordinator.policies.policies import list_copy_routes
 from coordinator.repositories.access import RepositoryHandle, require_snapshot_id
-from coordinator.state.runs import ProgressFeed
 from coordinator.upkeep.pruner import Pruner
 from coordinator.upkeep.queue import UpkeepContext, WorkPostponed, WorkQueue
 from coordinator.upkeep.repository_monitor import RepositoryMonitor

@@ -6,7 +6,6 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from coordinator.health.conditions import BLINDING_KINDS, Condition, ConditionKind, Severity
-from coordinator.jobs.backup.model import ClockReading
 from quiesce.text import DAY_MS
 
 # A condition is reported after it has lasted this long, so that a restart or an election wakes no operator.

@@ -20,7 +20,6 @@ from coordinator.health.alerts import Alert, AlertTracker, ConditionKey
 from coordinator.health.conditions import BLINDING_KINDS, Condition
 from coordinator.health.monitor import HealthMonitor
 from coordinator.health.receiver import AlarmReceiver
-from coordinator.jobs.backup.model import ClockReading
 from coordinator.state.documents import DocumentStore, StoredDocument, define_json_class
 from quiesce.client import AsyncClient
 from quiesce.errors import QuiesceError

@@ -22,7 +22,16 @@ from coordinator.jobs.runner import JobRunner, append_event
 from coordinator.state.documents import StoredDocument, retry_on_conflict
 from coordinator.state.jobs import JobStore, is_running
 from coordinator.state.leadership import Leadership
-from quiesce.errors import ClusterAwaitsRestore, InvalidRequest, JobTakenOver, QuiesceError, RequestIdReused, Unavailable, UnknownJob, WrongCluster
+from quiesce.errors import (
+    ClusterAwaitsRestore,
+    InvalidRequest,
+    JobTakenOver,
+    QuiesceError,
+    RequestIdReused,
+    Unavailable,
+    UnknownJob,
+    WrongCluster,
+)
 from quiesce.limits import REQUEST_ID_CHARACTERS
 from quiesce.text import clock_ms
 from quiesce.v1.job_pb2 import JOB_KIND_UNSPECIFIED, JOB_STATE_RUNNING, Job, JobKind, JobProgress
@@ -204,7 +213,9 @@ class JobManager:
         if self._is_stopping or not self._is_leading:
             raise self._leadership.build_not_leading_error()
 
-    def _start_runner(self, handler: JobHandler, document: StoredDocument[Job], resources: contextlib.ExitStack) -> None:
+    def _start_runner(
+        self, handler: JobHandler, document: StoredDocument[Job], resources: contextlib.ExitStack
+    ) -> None:
         runner = self._runners[document.value.id] = JobRunner(handler.store, document)
 
         def remove_runner(task: asyncio.Task[None]) -> None:
@@ -319,7 +330,9 @@ class JobManager:
     async def stop(self, timeout_s: float) -> None:
         """Leave the running jobs to the next coordinator, within `timeout_s` seconds."""
         self._is_stopping = True
-        hand_overs = [self._handlers[runner.job.kind].hand_over(runner.document.value) for runner in self._runners.values()]
+        hand_overs = [
+            self._handlers[runner.job.kind].hand_over(runner.document.value) for runner in self._runners.values()
+        ]
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await asyncio.gather(self._abandon_jobs(), *hand_overs, return_exceptions=True)

@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
-from quiesce.errors import ConstraintViolated, DuplicateKey, InvalidDocument, QuiesceError, UnfitValue, build_error_from_reason
+from quiesce.errors import (
+    ConstraintViolated,
+    DuplicateKey,
+    InvalidDocument,
+    QuiesceError,
+    UnfitValue,
+    build_error_from_reason,
+)
 from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, Job, JobError
 
 # These errors may quote values of records.

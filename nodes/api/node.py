@@ -283,9 +283,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
             yield node_pb2.RestoreProgress()
         raise NotAwaitingRestore(node_id=self.identity.node_id, address=self.address)
 
-    async def _wait_until_drainable(
-        self, node_id: int, timeout_s: float, *, keep_serving: bool
-    ) -> None:
+    async def _wait_until_drainable(self, node_id: int, timeout_s: float, *, keep_serving: bool) -> None:
         """Check that a node can get the lease.
 
         A new leader must first hear from the other nodes, so the check is repeated for `timeout_s` seconds.

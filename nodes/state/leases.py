@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from datetime import UTC
-from typing import NamedTuple
 
 from quiesce.errors import InvalidRequest, LeaseInUse, LeaseLost
 from quiesce.text import format_exact_duration, format_time
@@ -40,9 +39,7 @@ def grant_lease(
     )
 
 
-def renew_lease(
-    current_lease: ReplicaLease | None, request: RenewLeaseRequest, *, now_ms: int
-) -> ReplicaLease:
+def renew_lease(current_lease: ReplicaLease | None, request: RenewLeaseRequest, *, now_ms: int) -> ReplicaLease:
     """Return the lease with its new expiry.
 
     Raises:
@@ -69,8 +66,6 @@ def require_lease_epoch(lease: ReplicaLease | None, epoch: int) -> ReplicaLease:
     return lease
 
 
-
-
 def get_drained_node_id(lease: ReplicaLease | None) -> int:
     """Return the id of the node that a lease drains; 0: none."""
     return 0 if lease is None or lease.keep_serving else lease.node_id
@@ -85,5 +80,3 @@ def _validate_ttl(ttl_ms: int) -> int:
     if not 0 < ttl_ms <= MAX_TTL_MS:
         raise InvalidRequest(detail=f"a lease of {format_exact_duration(ttl_ms)} is not between 1 ms and one day")
     return ttl_ms
-
-

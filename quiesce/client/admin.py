@@ -203,8 +203,6 @@ class AsyncAdmin:
             lambda node: node.node.RenewLease, request, "renewing the lease", Idempotency.IDEMPOTENT
         )
 
-
-
     async def release_lease(self, epoch: int) -> None:
         """Release a lease. This is no error if the lease has ended."""
         request = arguments.build_message(node_pb2.ReleaseLeaseRequest, epoch=epoch)

@@ -37,9 +37,8 @@ from quiesce.records.recovery_target import to_target
 from quiesce.rpc.credentials import TokenSource, resolve_credentials
 from quiesce.v1 import (
     backup_pb2,
-    backup_pb2_grpc,
     drill_pb2,
-    drill_pb2_grpc,
+    job_pb2_grpc,
     orientdb_pb2_grpc,
     policy_pb2,
     policy_pb2_grpc,
@@ -48,14 +47,17 @@ from quiesce.v1 import (
     snapshot_pb2,
     snapshot_pb2_grpc,
 )
-from quiesce.v1.backup_pb2 import (
-    DRAIN_AUTO,
-    BackupCandidate,
-    Drain,
+from quiesce.v1.backup_pb2 import DRAIN_AUTO, BackupCandidate, Drain
+from quiesce.v1.job_pb2 import (
+    JOB_KIND_BACKUP,
+    JOB_KIND_DRILL,
+    JOB_STATE_RUNNING,
     Job,
+    JobKind,
     JobProgress,
+    JobRequest,
+    ListJobsRequest,
 )
-from quiesce.v1.drill_pb2 import DrillProgress, DrillReport
 from quiesce.v1.node_pb2 import Member, RepositoryProtection, RestoreExclusions, RestorePlan, RestoreProgress
 from quiesce.v1.orientdb_pb2 import (
     ExportRequest,
@@ -277,7 +279,6 @@ class AsyncJobClient(AsyncCoordinatorClient[JobStubs]):
         request = arguments.build_message(JobRequest, kind=self._kind, job_id=job_id)
         return self._stream_with_failover(lambda stub: stub.jobs.Watch, request, "watching the job")
 
-
     async def cancel(self, job_id: str) -> Job:
         """Cancel a backup or a recovery, and return it after its end. It may have succeeded before."""
         return await self._call_with_failover(
@@ -297,7 +298,6 @@ class AsyncJobClient(AsyncCoordinatorClient[JobStubs]):
         request = arguments.build_message(ListJobsRequest, kind=self._kind, limit=limit)
         pages = await self._fetch_all_pages(lambda stub: stub.jobs.List, request, "listing the jobs")
         return [job for page in pages for job in page.jobs]
-
 
     async def _follow_job(self, stream: AsyncGenerator[JobProgress, None]) -> AsyncGenerator[JobProgress, None]:
         """Yield the progress of a job. If its coordinator fails, follow the coordinator that takes over."""
@@ -392,9 +392,12 @@ class AsyncBackups(AsyncJobClient):
         )
         return [
             *(
-                await self._call_with_failover(lambda stub: stub.backups.Preview, request, "asking for a preview of the backup")
+                await self._call_with_failover(
+                    lambda stub: stub.backups.Preview, request, "asking for a preview of the backup"
+                )
             ).candidates
         ]
+
 
 class AsyncSnapshots(AsyncCoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStub"]):
     """A client for the snapshots in repositories. An empty `repository` is the coordinator's default."""
@@ -739,7 +742,7 @@ class AsyncDrills(AsyncJobClient):
         repository: str = "",
         policy: str = "",
         assertions: Sequence[drill_pb2.Assertion] = (),
-    ) -> AsyncIterator[DrillProgress]:
+    ) -> AsyncIterator[JobProgress]:
         """Start a restore drill and yield its progress. Closing the iterator does not stop the drill.
 
         Args:
@@ -761,8 +764,9 @@ class AsyncDrills(AsyncJobClient):
             request_id=uuid.uuid4().hex,
         )
         idempotency = Idempotency.NOT_IDEMPOTENT if policy else Idempotency.IDEMPOTENT
-        return self._follow_job(self._stream_with_failover(lambda stub: stub.drills.Run, request, "the drill", idempotency=idempotency))
-
+        return self._follow_job(
+            self._stream_with_failover(lambda stub: stub.drills.Run, request, "the drill", idempotency=idempotency)
+        )
 
 
 class FileUpload(Generic[Request]):

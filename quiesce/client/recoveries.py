@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import builtins
 import contextlib
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
@@ -13,16 +12,11 @@ from quiesce.client.coordinator import AsyncJobClient, FileUpload, open_for_uplo
 from quiesce.records import RID, arguments
 from quiesce.records.changes import parse_statement_id
 from quiesce.records.recovery_target import to_target
-from quiesce.v1 import recovery_pb2_grpc
+from quiesce.v1.job_pb2 import JOB_KIND_RECOVERY, JobProgress
 from quiesce.v1.recovery_pb2 import (
     ON_CONFLICT_UNSPECIFIED,
-    RECOVERY_STATE_RUNNING,
-    ListRecoveriesRequest,
     OnConflict,
     RecoverRequest,
-    Recovery,
-    RecoveryEvent,
-    RecoveryRequest,
     RecoverySelection,
     UndoSelection,
     UploadRequest,
@@ -59,7 +53,7 @@ class AsyncRecoveries(AsyncJobClient):
         allow_steps: bool = False,
         dry_run: bool = False,
         change_limit: int = 0,
-    ) -> AsyncIterator[RecoveryEvent]:
+    ) -> AsyncIterator[JobProgress]:
         """Start a recovery, and yield its events, also after a takeover. The last event has the report.
 
         Closing the iterator ends a dry run. Any other recovery continues: use `cancel`.
@@ -137,7 +131,7 @@ class AsyncRecoveries(AsyncJobClient):
         allow_steps: bool = False,
         dry_run: bool = False,
         change_limit: int = 0,
-    ) -> AsyncIterator[RecoveryEvent]:
+    ) -> AsyncIterator[JobProgress]:
         """Start the undo of statements or transactions of one database, and yield its events as `run` does.
 
         Args:
@@ -173,11 +167,13 @@ class AsyncRecoveries(AsyncJobClient):
         )
         return self._start(request)
 
-    def _start(self, request: RecoverRequest) -> AsyncIterator[RecoveryEvent]:
+    def _start(self, request: RecoverRequest) -> AsyncIterator[JobProgress]:
         # If this request is repeated after a lost answer, it follows the job that the first request started.
         request.request_id = uuid.uuid4().hex
         idempotency = Idempotency.READ_ONLY if request.dry_run else Idempotency.IDEMPOTENT
-        events = self._stream_with_failover(lambda stub: stub.recoveries.Run, request, "the recovery", idempotency=idempotency)
+        events = self._stream_with_failover(
+            lambda stub: stub.recoveries.Run, request, "the recovery", idempotency=idempotency
+        )
         return self._follow_job(events)
 
     async def upload(self, path: Path, *, passphrase: str = "") -> AsyncGenerator[UploadResponse, None]:
@@ -199,10 +195,3 @@ class AsyncRecoveries(AsyncJobClient):
                     if response.HasField("received"):
                         upload.acknowledge_bytes(response.received)
                     yield response
-
-
-
-
-
-
-

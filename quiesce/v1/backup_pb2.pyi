@@ -128,7 +128,7 @@ class BackupReport(_message.Message):
     uploaded_bytes: _builtins.int
     @_builtins.property
     def request(self) -> Global___CreateBackupRequest:
-        """The request, with the coordinator's defaults."""
+        """The request, with the coordinator's defaults. Answers leave out `databases`."""
 
     @_builtins.property
     def confirmed_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:

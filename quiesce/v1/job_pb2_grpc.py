@@ -29,7 +29,7 @@ if _version_not_supported:
 
 
 class JobsStub:
-    """Backups, recoveries, undos and restore drills are jobs. The coordinator that leads runs them. If a call needs it,
+    """Backups, recoveries, undos and restore drills are jobs. Offered by the coordinator that leads. If a call needs it,
     other coordinators refuse with COORDINATOR_NOT_LEADER, which has its address as `leader_address`. A message to the
     client has at most 4 MiB, unless the request allows more. It is safe to repeat each call.
 
@@ -66,7 +66,7 @@ class JobsStub:
 
 
 class JobsServicer:
-    """Backups, recoveries, undos and restore drills are jobs. The coordinator that leads runs them. If a call needs it,
+    """Backups, recoveries, undos and restore drills are jobs. Offered by the coordinator that leads. If a call needs it,
     other coordinators refuse with COORDINATOR_NOT_LEADER, which has its address as `leader_address`. A message to the
     client has at most 4 MiB, unless the request allows more. It is safe to repeat each call.
 
@@ -139,7 +139,7 @@ def add_JobsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Jobs:
-    """Backups, recoveries, undos and restore drills are jobs. The coordinator that leads runs them. If a call needs it,
+    """Backups, recoveries, undos and restore drills are jobs. Offered by the coordinator that leads. If a call needs it,
     other coordinators refuse with COORDINATOR_NOT_LEADER, which has its address as `leader_address`. A message to the
     client has at most 4 MiB, unless the request allows more. It is safe to repeat each call.
 

@@ -30,7 +30,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class JobsStub:
-    """Backups, recoveries, undos and restore drills are jobs. The coordinator that leads runs them. If a call needs it,
+    """Backups, recoveries, undos and restore drills are jobs. Offered by the coordinator that leads. If a call needs it,
     other coordinators refuse with COORDINATOR_NOT_LEADER, which has its address as `leader_address`. A message to the
     client has at most 4 MiB, unless the request allows more. It is safe to repeat each call.
 
@@ -60,7 +60,7 @@ class JobsStub:
 
 @_typing.type_check_only
 class JobsAsyncStub(JobsStub):
-    """Backups, recoveries, undos and restore drills are jobs. The coordinator that leads runs them. If a call needs it,
+    """Backups, recoveries, undos and restore drills are jobs. Offered by the coordinator that leads. If a call needs it,
     other coordinators refuse with COORDINATOR_NOT_LEADER, which has its address as `leader_address`. A message to the
     client has at most 4 MiB, unless the request allows more. It is safe to repeat each call.
 
@@ -86,7 +86,7 @@ class JobsAsyncStub(JobsStub):
     """Returns the jobs, newest first: those that run, and the last 1,000 backups, 100 recoveries and 200 restore drills."""
 
 class JobsServicer(metaclass=_abc_1.ABCMeta):
-    """Backups, recoveries, undos and restore drills are jobs. The coordinator that leads runs them. If a call needs it,
+    """Backups, recoveries, undos and restore drills are jobs. Offered by the coordinator that leads. If a call needs it,
     other coordinators refuse with COORDINATOR_NOT_LEADER, which has its address as `leader_address`. A message to the
     client has at most 4 MiB, unless the request allows more. It is safe to repeat each call.
 

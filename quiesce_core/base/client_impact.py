@@ -21,5 +21,3 @@ def _wait_to_json(wait: ClientWait) -> dict[str, Any]:
         "reads": {"calls": wait.reads, "p50_us": wait.reads_p50_us, "p99_us": wait.reads_p99_us},
         "writes": {"calls": wait.writes, "p50_us": wait.writes_p50_us, "p99_us": wait.writes_p99_us},
     }
-
-

@@ -17,12 +17,13 @@ from quiesce.text import (
     format_time,
     format_time_of_day,
 )
-from quiesce.v1.backup_pb2 import Job, JobEvent, JobProgress
 from quiesce.v1.database_pb2 import IndexDefinition
+from quiesce.v1.job_pb2 import Job, JobEvent, JobProgress
 from quiesce.v1.node_pb2 import RestoreProgress, RestoreStep
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
+from quiesce_core.base.client_impact import impact_to_json
 from quiesce_tools.cli.output import Output, StagedProgress
-from quiesce_tools.json_forms import fields_to_json, format_job_state, impact_to_json
+from quiesce_tools.json_forms import fields_to_json, format_job_state
 
 if TYPE_CHECKING:
     from quiesce.v1.health_pb2 import ArchivePeriod
@@ -119,8 +120,8 @@ def _format_latency(latencies: Mapping[str, Any] | None, kind: str) -> str:
 
 def format_job_problems(job: Job) -> str:
     """Return the problems of a job in one line; empty if there are none."""
-    parts = [job.error_message] if job.error_message else []
-    if job.diverged_nodes:
+    parts = [job.error.message] if job.error.message else []
+    if job.backup.diverged_nodes:
         parts.append(f"diverged: node {format_diverged_nodes(job)}")
     return "; ".join(parts)
 
@@ -130,16 +131,20 @@ def format_job(job: Job) -> str:
     lines = {
         "Backup": f"{job.id}, {format_job_state(job)}",
         "Policy": job.policy,
-        "Node": job.node_id,
-        "Drained": format_drain_decision(job.drained, job.drain_reason) if job.drain_reason else "",
-        "Confirmed by": f"{len(job.confirmed_nodes)} of {job.replicas} replicas" if job.confirmed_nodes else "",
-        "Read again": job.reread_reason,
+        "Node": job.backup.node_id,
+        "Drained": format_drain_decision(job.backup.drained, job.backup.drain_reason)
+        if job.backup.drain_reason
+        else "",
+        "Confirmed by": f"{len(job.backup.confirmed_nodes)} of {job.backup.replicas} replicas"
+        if job.backup.confirmed_nodes
+        else "",
+        "Read again": job.backup.reread_reason,
         "Snapshot": job.snapshot_id,
         "Repository": job.repository,
         "Started": format_time(job.started_ms),
         "Ended": format_time(job.ended_ms) if job.ended_ms else "",
         "Error": format_job_problems(job),
-        **(build_impact_properties(impact_to_json(job.clients)) if job.HasField("clients") else {}),
+        **(build_impact_properties(impact_to_json(job.backup.clients)) if job.backup.HasField("clients") else {}),
     }
     return "\n".join([format_properties(lines), "", *map(format_job_event, job.events)])
 
@@ -156,7 +161,7 @@ def format_job_event(event: JobEvent) -> str:
 
 def format_diverged_nodes(job: Job) -> str:
     """Return the ids of the nodes that diverged, separated by commas."""
-    return ", ".join(map(str, job.diverged_nodes))
+    return ", ".join(map(str, job.backup.diverged_nodes))
 
 
 def show_restore_progress(bars: StagedProgress, progress: RestoreProgress, node_count: int = 0) -> None:
@@ -192,7 +197,7 @@ class ProgressPrinter:
             details = {
                 "job_id": response.job.id,
                 **fields_to_json(event, "at_ms", "step"),
-                "node_id": response.job.node_id,
+                "node_id": response.job.backup.node_id,
             }
             self._output.print_message(format_job_event(event), **details)
         self._printed_events = max(self._printed_events, len(response.job.events))

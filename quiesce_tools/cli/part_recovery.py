@@ -13,6 +13,7 @@ from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.records.recovery_target import format_point
 from quiesce.text import escape_to_single_line, format_amount, format_rfc3339, format_time
 from quiesce.v1.history_pb2 import RecordVersion, StatementSummary
+from quiesce.v1.job_pb2 import Job
 from quiesce.v1.recovery_pb2 import (
     RECORD_ACTION_DELETE,
     RECORD_ACTION_PUT_BACK,
@@ -20,7 +21,6 @@ from quiesce.v1.recovery_pb2 import (
     PartReport,
     PlannedRecord,
     RecoverRequest,
-    Recovery,
     RecoverySelection,
 )
 from quiesce_tools.cli.options import COUNT, Decorated, ParsedValue

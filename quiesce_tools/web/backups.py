@@ -15,8 +15,8 @@ from quiesce.errors import QuiesceError, RepositoryMissing, build_error_from_rea
 from quiesce.limits import STATUS_JOBS, STATUS_POLICIES, STATUS_REQUEST_S, STATUS_SNAPSHOTS
 from quiesce.rpc.credentials import Credentials
 from quiesce.text import DAY_MS, clock_ms
-from quiesce.v1.backup_pb2 import Job
 from quiesce.v1.health_pb2 import ArchivePeriod, ArchiveStatus, HealthReport
+from quiesce.v1.job_pb2 import Job
 from quiesce.v1.policy_pb2 import Policy
 from quiesce.v1.snapshot_pb2 import RepositoryStatus, SnapshotSummary
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
@@ -217,7 +217,7 @@ class BackupReader:
                 return {"answer": build_impact_headline(None), "job": None}
             job_id = latest[0].id
         job = await self._backups.get(job_id)
-        timeline = [[point.at_ms, point.reads_p99_us, point.writes_p99_us] for point in job.clients.timeline]
+        timeline = [[point.at_ms, point.reads_p99_us, point.writes_p99_us] for point in job.backup.clients.timeline]
         return {"answer": build_impact_headline(job), "job": job_to_json(job) | {"timeline": timeline}}
 
     async def read_retention_plans(self) -> dict[str, Any]:

@@ -15,9 +15,9 @@ from coordinator.health.conditions import ConditionKind as Kind
 from coordinator.health.state import NodeStatuses
 from quiesce.errors import QuiesceError
 from quiesce.text import DAY_MS, format_amount, format_duration
-from quiesce.v1.backup_pb2 import Job, JobState
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.health_pb2 import CONDITION_SEVERITY_ERROR, ArchivePeriod, HealthReport
+from quiesce.v1.job_pb2 import Job, JobState
 from quiesce.v1.latency_pb2 import ClientWait
 from quiesce.v1.node_pb2 import NodeRole, NodeStatus, ServingState
 from quiesce.v1.retention_pb2 import RetentionDecision
@@ -211,7 +211,7 @@ def _job_to_calendar_run(
         state = DayState.DELETED if snapshots_complete else DayState.UNKNOWN
         return CalendarRun(job.started_ms, state, job.id, job.snapshot_id)
     state = DayState.RUNNING if job.state == JobState.JOB_STATE_RUNNING else DayState.FAILED
-    error = job.error_message or ("cancelled" if job.state == JobState.JOB_STATE_CANCELLED else "")
+    error = job.error.message or ("cancelled" if job.state == JobState.JOB_STATE_CANCELLED else "")
     return CalendarRun(job.started_ms, state, job.id, error=error)
 
 
@@ -324,7 +324,7 @@ def build_impact_headline(job: Job | None) -> Headline:
     if job is None:
         return Headline(Urgency.NOTE, ("There was no backup yet.",))
     running = job.state == JobState.JOB_STATE_RUNNING
-    during, before = job.clients.during, job.clients.before
+    during, before = job.backup.clients.during, job.backup.clients.before
     calls = [
         f"{kind} took {format_duration(_get_p99_us(during, kind) / 1e6)}"
         + (f" instead of {format_duration(_get_p99_us(before, kind) / 1e6)}" if getattr(before, kind) else "")
@@ -334,17 +334,19 @@ def build_impact_headline(job: Job | None) -> Headline:
     if running:
         nothing = "No calls of clients were measured yet."
     else:
-        nothing = "Nothing: clients made no calls." if job.clients.HasField("during") else "No calls were measured."
+        nothing = (
+            "Nothing: clients made no calls." if job.backup.clients.HasField("during") else "No calls were measured."
+        )
     parts: list[tuple[str | int, ...]] = [(f"{', '.join(calls).capitalize()} (p99)." if calls else nothing,)]
     if calls:
         parts.append(
             (f"Measured: {format_amount(during.writes, 'writes')} and {format_amount(during.reads, 'reads')}.",)
         )
     level = Urgency.NOTE if running else Urgency.GOOD
-    if job.error_message:
+    if job.error.message:
         parts.insert(0, ("The backup failed.",))
         level = Urgency.WARN
-    return Headline(level, parts[0], tuple(parts[1:]), job.error_message)
+    return Headline(level, parts[0], tuple(parts[1:]), job.error.message)
 
 
 def _get_p99_us(wait: ClientWait, kind: str) -> int:

@@ -19,8 +19,8 @@ import quiesce.v1
 from coordinator.api import policies as service
 from coordinator.api.orientdb import CHUNK_BYTES
 from coordinator.api.snapshots import MAX_LISTED_OTHERS
+from coordinator.jobs import runner
 from coordinator.jobs.backup import impact as impact_module
-from coordinator.jobs.backup import transitions
 from coordinator.policies import policies
 from quiesce.errors import MaxResponseBytesExceeded
 from quiesce.indexing import MAX_KEY_BYTES
@@ -74,9 +74,16 @@ LIMITS = {
     "ExportResponse.report": CHUNK_BYTES,
     "ImportResponse.report": CHUNK_BYTES,
     "IndexEntry.key": MAX_KEY_BYTES,
-    "Job.confirmed_nodes": NODES,
-    "Job.diverged_nodes": NODES,
-    "Job.events": transitions.EVENT_LIMIT + 10,
+    "BackupReport.confirmed_nodes": NODES,
+    "BackupReport.diverged_nodes": NODES,
+    "Job.events": runner.EVENT_LIMIT,
+    "BackupReport.failed_nodes": NODES,
+    "JobError.fields": 10,
+    "Job.recovery": 0,  # The calls that can return these two have `max_response_bytes`.
+    "JobProgress.changes": 0,
+    "Job.request_digest": 0,  # These three are only stored.
+    "CreateBackupRequest.databases": 0,
+    "DrillReport.assertions": 0,
     "KitReceipts.receipts": MAX_RECEIPTS,
     "LatencyHistogram.calls": 400,
     "LatencyHistogram.upper_us": 400,

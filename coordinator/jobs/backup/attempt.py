@@ -67,7 +67,13 @@ _REPLICA_STEPS = (BackupStep.DRAIN, BackupStep.CHECKPOINT, BackupStep.SNAPSHOT)
 # What may fail only because the coordinator was suspended: its calls time out, and its lease ends.
 _SUSPENSION_ERRORS = (LeaseLost, DeadlineExceeded, *_RESTART_ERRORS)
 # After these errors the manifest was certainly not written. After any other error it may have been.
-_NOT_PUBLISHED_ERRORS = (LeaseLost, errors.SnapshotExists, errors.RepositoryFull, errors.RepositoryChanged, errors.RepositoryNotEncrypted)
+_NOT_PUBLISHED_ERRORS = (
+    LeaseLost,
+    errors.SnapshotExists,
+    errors.RepositoryFull,
+    errors.RepositoryChanged,
+    errors.RepositoryNotEncrypted,
+)
 _NOT_SETTLED = (
     "it is unknown whether the snapshot was published, because the repository does not answer. "
     "Check `quiesce snapshots` later"
@@ -173,7 +179,9 @@ class BackupAttempt:
                 await self._run_step(BackupStep.DRAIN, self._await_drained(), timeouts.drain_ms)
             position = await self._run_step(BackupStep.PROPOSE, self._propose_checkpoint(), timeouts.propose_ms)
             await self._run_step(BackupStep.CHECKPOINT, self._await_checkpoint(position), timeouts.stall_ms)
-            draft, content_ids = await self._run_step(BackupStep.SNAPSHOT, self._upload_and_confirm(position, tracker), timeouts.stall_ms)
+            draft, content_ids = await self._run_step(
+                BackupStep.SNAPSHOT, self._upload_and_confirm(position, tracker), timeouts.stall_ms
+            )
             await self._run_step(BackupStep.FENCE, self._confirm_lease(), 2 * backup.request.lease_ms)
             try:
                 # From here on, the result of the write decides, even if the job is cancelled or the lease ends.
@@ -189,12 +197,16 @@ class BackupAttempt:
         await self._settle()
         await self._release_lease()
 
-    async def _run_step(self, step: BackupStep, work: Coroutine[Any, Any, Result], timeout_ms: int, *, interruptible: bool = True) -> Result:
+    async def _run_step(
+        self, step: BackupStep, work: Coroutine[Any, Any, Result], timeout_ms: int, *, interruptible: bool = True
+    ) -> Result:
         """Run a step until `timeout_ms` pass without progress. A cancel or a lost lease ends it if `interruptible`."""
         self._timeout_error = None
         lease_loss = self._lease.lost if interruptible else None
         try:
-            return await self._runner.run_step(step, work, timeout_ms / 1000, cancellable=interruptible, failure=lease_loss)
+            return await self._runner.run_step(
+                step, work, timeout_ms / 1000, cancellable=interruptible, failure=lease_loss
+            )
         except QuiesceError as error:
             cause = (self._timeout_error or error) if isinstance(error, DeadlineExceeded) else error
             self._runner.add_event(cause.message())
@@ -218,10 +230,14 @@ class BackupAttempt:
         detail = f"it did not answer within {format_duration(seconds)}"
         self._timeout_error = errors.RepositoryUnusable(repository=repository.location, detail=detail)
         await repository.check_writable(create=request.create_repository)
-        await self._context.lineage_checker.check_lineage_conflicts(repository, on_progress=self._runner.report_progress)
+        await self._context.lineage_checker.check_lineage_conflicts(
+            repository, on_progress=self._runner.report_progress
+        )
         address, protection = repository.address_with_profile, repository.expected_protection.to_message()
-        for node_id, error in await cluster.find_nodes_without_access(self._nodes, address, protection, request.node_id):
-            self._backup.failed_nodes.append(node_id)
+        for node_id, error in await cluster.find_nodes_without_access(
+            self._nodes, address, protection, request.node_id
+        ):
+            self._backup.failed_nodes[:] = sorted({*self._backup.failed_nodes, node_id})
             self._runner.add_event(error.message())
 
     async def _choose(self, node_id: int, timeout_ms: int) -> ReplicaCandidate:
@@ -282,7 +298,9 @@ class BackupAttempt:
         """Hold the lease while the block runs. After a lease time without progress, the replica serves under it."""
         try:
             # A cancel waits for the answer, because a lease that is granted must be released.
-            tracker = await self._run_step(BackupStep.ACQUIRE, self._acquire_lease(), self._timeouts.acquire_ms, interruptible=False)
+            tracker = await self._run_step(
+                BackupStep.ACQUIRE, self._acquire_lease(), self._timeouts.acquire_ms, interruptible=False
+            )
             with self._lease.keep_alive():
                 yield tracker
         except Exception:
@@ -312,7 +330,9 @@ class BackupAttempt:
 
     async def _await_drained(self) -> None:
         """Wait for the drain. If that takes a whole lease time, continue with a replica that serves."""
-        await cluster.await_drained(self._nodes, self._backup.node_id, self._lease.epoch, lambda: self._lease.keeps_serving)
+        await cluster.await_drained(
+            self._nodes, self._backup.node_id, self._lease.epoch, lambda: self._lease.keeps_serving
+        )
         if not self._lease.keeps_serving:
             self._runner.add_event(f"node {self._backup.node_id} gets no new work from clients")
 
@@ -323,10 +343,14 @@ class BackupAttempt:
         return position
 
     async def _await_checkpoint(self, position: CheckpointPosition) -> None:
-        await cluster.await_checkpoint(self._nodes, self._backup.node_id, self._lease.epoch, position.index, self._runner.report_progress)
+        await cluster.await_checkpoint(
+            self._nodes, self._backup.node_id, self._lease.epoch, position.index, self._runner.report_progress
+        )
         self._runner.add_event("checkpoint created")
 
-    async def _upload_and_confirm(self, position: CheckpointPosition, tracker: ImpactTracker) -> tuple[bytes, dict[int, str]]:
+    async def _upload_and_confirm(
+        self, position: CheckpointPosition, tracker: ImpactTracker
+    ) -> tuple[bytes, dict[int, str]]:
         """Return the draft of the manifest, and the content ids by node. Another replica that fails only has no vote."""
         runner, stall_s, loop = self._runner, self._timeouts.stall_ms / 1000, asyncio.get_running_loop()
         started_s, mismatch = loop.time(), None
@@ -338,7 +362,15 @@ class BackupAttempt:
                 draft, content, mismatch = b"", ReplicaContentId(self._backup.node_id, mismatched=True), error
             runner.report_progress()
             self._lease.return_replica_to_service("its checkpoint is read")
-            refusal, content_ids = await confirm_with_replicas(runner, self._nodes, content, self._voters, index=position.index, stall_s=stall_s, upload_s=loop.time() - started_s)
+            refusal, content_ids = await confirm_with_replicas(
+                runner,
+                self._nodes,
+                content,
+                self._voters,
+                index=position.index,
+                stall_s=stall_s,
+                upload_s=loop.time() - started_s,
+            )
         runner.add_event(describe_impact(self._backup.clients))
         if failure := mismatch or refusal:
             raise failure
@@ -359,7 +391,9 @@ class BackupAttempt:
         backup.publication = PUBLICATION_IN_DOUBT
         await self._runner.commit()
         try:
-            await self._repository.publish_snapshot(draft, backup.epoch, impact, content_ids, origin, self._runner.report_progress)
+            await self._repository.publish_snapshot(
+                draft, backup.epoch, impact, content_ids, origin, self._runner.report_progress
+            )
         except _NOT_PUBLISHED_ERRORS:
             backup.publication = PUBLICATION_UNSPECIFIED
             raise
@@ -377,7 +411,9 @@ class BackupAttempt:
         job = self._job
         while True:
             try:
-                is_withdrawn = await self._repository.withdraw_snapshot(job.snapshot_id, f"job {job.id} went on without it")
+                is_withdrawn = await self._repository.withdraw_snapshot(
+                    job.snapshot_id, f"job {job.id} went on without it"
+                )
                 break
             except QuiesceError as error:
                 self._runner.add_event(f"it is not known yet whether the snapshot was published: {error.message()}")

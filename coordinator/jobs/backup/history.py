@@ -12,7 +12,9 @@ from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
 FAILURE_PENALTY_MS = 24 * 3_600_000
 
 
-def build_criteria(request: CreateBackupRequest | PreviewBackupRequest, jobs: Sequence[Job], now_ms: int) -> ReplicaCriteria:
+def build_criteria(
+    request: CreateBackupRequest | PreviewBackupRequest, jobs: Sequence[Job], now_ms: int
+) -> ReplicaCriteria:
     """Return the criteria for the replica of a request."""
     return ReplicaCriteria(
         request.node_id,

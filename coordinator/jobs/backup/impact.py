@@ -7,18 +7,18 @@ import contextlib
 import copy
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 import structlog
 
-from quiesce.v1.latency_pb2 import ClientImpact, ClientWait, LatencyPoint
 from quiesce.client import AsyncAdmin
 from quiesce.errors import QuiesceError
 from quiesce.text import clock_ms, format_duration
-from quiesce_core.server.measurements import Latencies
-from quiesce_core.base.client_impact import impact_to_json
-from typing import Any
 from quiesce.v1.job_pb2 import Job
+from quiesce.v1.latency_pb2 import ClientImpact, ClientWait, LatencyPoint
 from quiesce.v1.node_pb2 import NodeStatus, ServingState
+from quiesce_core.base.client_impact import impact_to_json
+from quiesce_core.server.measurements import Latencies
 
 log = structlog.get_logger()
 
@@ -39,14 +39,17 @@ class LatencyTimeline:
 
     def add_sample(self, at_ms: int, reads: Latencies, writes: Latencies) -> None:
         """Add a sample."""
-        point = LatencyPoint(at_ms=at_ms, reads_p99_us=reads.compute_quantile_us(0.99), writes_p99_us=writes.compute_quantile_us(0.99))
+        point = LatencyPoint(
+            at_ms=at_ms, reads_p99_us=reads.compute_quantile_us(0.99), writes_p99_us=writes.compute_quantile_us(0.99)
+        )
         if self._last_point_samples < self._samples_per_point:
             self.points[-1] = _merge_points(self.points[-1], point)
             self._last_point_samples += 1
             return
         if len(self.points) == TIMELINE_POINTS:
             self.points = [
-                _merge_points(earlier, later) for earlier, later in zip(self.points[::2], self.points[1::2], strict=True)
+                _merge_points(earlier, later)
+                for earlier, later in zip(self.points[::2], self.points[1::2], strict=True)
             ]
             self._samples_per_point *= 2
         self.points.append(point)
@@ -54,7 +57,11 @@ class LatencyTimeline:
 
 
 def _merge_points(earlier: LatencyPoint, later: LatencyPoint) -> LatencyPoint:
-    return LatencyPoint(at_ms=later.at_ms, reads_p99_us=max(earlier.reads_p99_us, later.reads_p99_us), writes_p99_us=max(earlier.writes_p99_us, later.writes_p99_us))
+    return LatencyPoint(
+        at_ms=later.at_ms,
+        reads_p99_us=max(earlier.reads_p99_us, later.reads_p99_us),
+        writes_p99_us=max(earlier.writes_p99_us, later.writes_p99_us),
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +80,15 @@ class ObservedLatency:
         """The summary, or None if no node has reported a complete second."""
         if not self.seconds:
             return None
-        return ClientWait(seconds=self.seconds, reads=self.reads.calls, reads_p50_us=self.reads.compute_quantile_us(0.5), reads_p99_us=self.reads.compute_quantile_us(0.99), writes=self.writes.calls, writes_p50_us=self.writes.compute_quantile_us(0.5), writes_p99_us=self.writes.compute_quantile_us(0.99))
+        return ClientWait(
+            seconds=self.seconds,
+            reads=self.reads.calls,
+            reads_p50_us=self.reads.compute_quantile_us(0.5),
+            reads_p99_us=self.reads.compute_quantile_us(0.99),
+            writes=self.writes.calls,
+            writes_p50_us=self.writes.compute_quantile_us(0.5),
+            writes_p99_us=self.writes.compute_quantile_us(0.99),
+        )
 
 
 class LatencyMonitor:

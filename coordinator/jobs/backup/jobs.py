@@ -24,13 +24,22 @@ from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, Job
 
 def build_backup_job(request: CreateBackupRequest) -> Job:
     """Return the job for a request."""
-    return Job(kind=JOB_KIND_BACKUP, step=BackupStep.CHECK, request_id=request.request_id, backup=BackupReport(request=request))
+    return Job(
+        kind=JOB_KIND_BACKUP, step=BackupStep.CHECK, request_id=request.request_id, backup=BackupReport(request=request)
+    )
 
 
 class BackupHandler(JobHandler):
     """The jobs of backups."""
 
-    def __init__(self, client: AsyncClient, store: JobStore, repositories: Repositories, lineage_checker: LineageChecker, timeouts: JobTimeouts) -> None:
+    def __init__(
+        self,
+        client: AsyncClient,
+        store: JobStore,
+        repositories: Repositories,
+        lineage_checker: LineageChecker,
+        timeouts: JobTimeouts,
+    ) -> None:
         self.store = store
         self._client = client
         self._context = BackupContext(client.admin, store, repositories, lineage_checker, timeouts)
@@ -41,8 +50,13 @@ class BackupHandler(JobHandler):
         repository = repositories.get(request.repository)
         request.lease_ms = request.lease_ms or self._context.timeouts.lease_ms
         if not MIN_LEASE_MS <= request.lease_ms <= MAX_LEASE_MS:
-            raise InvalidRequest(detail=f"lease_ms is {request.lease_ms}, not between {MIN_LEASE_MS} and {MAX_LEASE_MS}")
-        if request.cluster_id and (actual_id := (await survey_cluster(self._client.admin)).cluster_id) != request.cluster_id:
+            raise InvalidRequest(
+                detail=f"lease_ms is {request.lease_ms}, not between {MIN_LEASE_MS} and {MAX_LEASE_MS}"
+            )
+        if (
+            request.cluster_id
+            and (actual_id := (await survey_cluster(self._client.admin)).cluster_id) != request.cluster_id
+        ):
             raise WrongCluster(actual=actual_id, expected=request.cluster_id)
         await self._check_request(request)
         await repositories.known.load()

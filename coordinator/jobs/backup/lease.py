@@ -79,7 +79,14 @@ class BackupLease:
         while not self.epoch:
             self._renewed_s = self._loop.time()
             try:
-                granted = await self._nodes.acquire_lease(job.backup.node_id, owner, f"snapshot {job.snapshot_id}", self._ttl_ms, keep_serving=self.keeps_serving, soft=True)
+                granted = await self._nodes.acquire_lease(
+                    job.backup.node_id,
+                    owner,
+                    f"snapshot {job.snapshot_id}",
+                    self._ttl_ms,
+                    keep_serving=self.keeps_serving,
+                    soft=True,
+                )
                 self.epoch = granted.epoch
             except (LeaseInUse, OutcomeUnknown, DeadlineExceeded):
                 lease = await fetch_active_lease(self._nodes)

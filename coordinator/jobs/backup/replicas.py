@@ -9,9 +9,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
-from enum import StrEnum
 
-from quiesce.errors import ClusterDegraded, InvalidRequest, ReplicaDiverged, UnknownNode, build_lease_in_use_error
+from quiesce.errors import ClusterDegraded, ReplicaDiverged, UnknownNode, build_lease_in_use_error
 from quiesce.text import format_node_ids
 from quiesce.v1.backup_pb2 import DRAIN_ALWAYS, DRAIN_AUTO, DRAIN_NEVER, Drain
 

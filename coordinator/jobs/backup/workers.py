@@ -17,7 +17,9 @@ from quiesce.v1.node_pb2 import SnapshotProgress, TakeSnapshotRequest
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, RecordVerificationRequest
 
 
-async def upload_pages(runner: JobRunner, nodes: AsyncAdmin, repository: RepositoryHandle, stall_s: float) -> tuple[bytes, ReplicaContentId]:
+async def upload_pages(
+    runner: JobRunner, nodes: AsyncAdmin, repository: RepositoryHandle, stall_s: float
+) -> tuple[bytes, ReplicaContentId]:
     """Have the replica upload its checkpoint. Return the draft of the manifest, and the digests of its content."""
     backup = runner.job.backup
     request = TakeSnapshotRequest(
@@ -55,17 +57,33 @@ async def upload_pages(runner: JobRunner, nodes: AsyncAdmin, repository: Reposit
         f"{format_size(progress.bytes_read)} read, {format_size(progress.bytes_uploaded)} uploaded, "
         f"{format_size(progress.bytes_downloaded)} downloaded"
     )
-    return draft, ReplicaContentId(backup.node_id, manifest.content_id, checksum=manifest.records_checksum, definitions_digest=progress.definitions_digest)
+    return draft, ReplicaContentId(
+        backup.node_id,
+        manifest.content_id,
+        checksum=manifest.records_checksum,
+        definitions_digest=progress.definitions_digest,
+    )
 
 
-async def confirm_with_replicas(runner: JobRunner, nodes: AsyncAdmin, snapshot: ReplicaContentId, voters: Sequence[int], *, index: int, stall_s: float, upload_s: float) -> tuple[ReplicaDiverged | None, dict[int, str]]:
+async def confirm_with_replicas(
+    runner: JobRunner,
+    nodes: AsyncAdmin,
+    snapshot: ReplicaContentId,
+    voters: Sequence[int],
+    *,
+    index: int,
+    stall_s: float,
+    upload_s: float,
+) -> tuple[ReplicaDiverged | None, dict[int, str]]:
     """Compare a snapshot with the other voters. Return why it must not be published, and the content ids by node."""
     backup = runner.job.backup
     verification = ReplicaVerification(
         nodes,
         # A node with damaged records may have the right checksums. It must not count as a confirmation.
         [node for node in voters if node != backup.node_id and node not in backup.diverged_nodes],
-        ComputeContentIdRequest(epoch=backup.epoch, databases=backup.request.databases, rate_limit=backup.request.rate_limit),
+        ComputeContentIdRequest(
+            epoch=backup.epoch, databases=backup.request.databases, rate_limit=backup.request.rate_limit
+        ),
         # Give up on slow nodes before the step gives up the whole snapshot.
         stall_s=stall_s / 2,
         on_progress=runner.report_progress,
@@ -88,7 +106,9 @@ async def confirm_with_replicas(runner: JobRunner, nodes: AsyncAdmin, snapshot: 
 async def _record_verification(nodes: AsyncAdmin, index: int, diverged: list[int], cleared: list[int]) -> list[str]:
     """Take newly diverged replicas out of service, and return those that agree again. Return notes for the job."""
     try:
-        await nodes.record_verification(RecordVerificationRequest(index=index, diverged_nodes=diverged, cleared_nodes=cleared))
+        await nodes.record_verification(
+            RecordVerificationRequest(index=index, diverged_nodes=diverged, cleared_nodes=cleared)
+        )
     except QuiesceError as error:
         # A good snapshot must not be lost for this. The next backup tries again.
         return [f"the serving state of {format_node_ids({*diverged, *cleared})} is unchanged: {error.message()}"]

@@ -11,35 +11,34 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+import time
+from collections.abc import Coroutine, Mapping
 from enum import StrEnum
 from typing import Any, TypeVar
 
 import msgspec
 import structlog
 
-from coordinator.jobs.backup.model import ClockReading, JobFailure
 from coordinator.jobs.drill.archive_proof import ProofTask
-from coordinator.jobs.drill.assertions import DrillAssertion
+from coordinator.jobs.drill.assertions import assertions_from_messages
 from coordinator.jobs.drill.temporary_cluster import DrillCheckResult, TemporaryCluster
-from coordinator.repositories.access import Repositories
-from coordinator.state.runs import ProgressFeed, RunRecorder
+from coordinator.jobs.results import build_failure
+from coordinator.jobs.runner import JobCancelled, JobRunner
+from coordinator.repositories.access import RepositoryHandle
 from quiesce import __version__
 from quiesce.errors import (
     DamagedObject,
     DatabaseNotRestored,
-    DeadlineExceeded,
     DrillFailed,
     IndexNotRestored,
     QuiesceError,
 )
 from quiesce.limits import ASSERTION_S
 from quiesce.records.changes import ChangePosition
-from quiesce.v1 import drill_pb2
-from quiesce.v1.drill_pb2 import DrillPart, DrillProgress, DrillReport
+from quiesce.text import clock_ms
+from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import RestoreProgress
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
-from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.daemon.children import ChildFailed
 from quiesce_core.repository.summary import DrillError, DrillRecord
 from quiesce_core.snapshot.manifest import Manifest, decode_manifest
@@ -78,12 +77,6 @@ ARCHIVE_STEPS = (DrillStep.PROVE, DrillStep.REPLAY)
 _UNINTERRUPTIBLE_STEPS = (DrillStep.RECORD, DrillStep.CLEAN)
 
 
-
-
-
-
-
-
 class DrillTimeouts(msgspec.Struct, frozen=True):
     """Time limit of each step in milliseconds. Steps without one may take any time while they make progress."""
 
@@ -103,10 +96,6 @@ class DrillTimeouts(msgspec.Struct, frozen=True):
         return int(getattr(self, f"{step}_ms", self.stall_ms))
 
 
-
-
-
-
 class SnapshotRejected(Exception):
     """The snapshot is damaged, or the restored data differ from it. `error` is the reason for users."""
 
@@ -117,20 +106,27 @@ class SnapshotRejected(Exception):
 
 def build_step_error(job: Job, detail: str) -> DrillFailed:
     """Return an error for the current step of a drill."""
-    return DrillFailed(drill_id=job.id, snapshot_id=job.snapshot_id, repository=job.repository, step=job.step, detail=detail.rstrip("."))
+    return DrillFailed(
+        drill_id=job.id,
+        snapshot_id=job.snapshot_id,
+        repository=job.repository,
+        step=job.step,
+        detail=detail.rstrip("."),
+    )
 
 
 class RunningDrill:
     """One attempt of a drill."""
 
-    def __init__(self, runner: JobRunner, timeouts: DrillTimeouts, repository: RepositoryHandle, cluster: TemporaryCluster) -> None:
+    def __init__(
+        self, runner: JobRunner, timeouts: DrillTimeouts, repository: RepositoryHandle, cluster: TemporaryCluster
+    ) -> None:
         self._runner, self._job, self._report = runner, runner.job, runner.job.drill
         self._assertions = assertions_from_messages(self._report.assertions)
         self._timeouts = timeouts
         self._repository = repository
         self._cluster = cluster
         self._started_ms = clock_ms()
-
 
     async def run(self) -> Job:
         """Perform all steps, and return the result. The temporary cluster is removed even if this call is cancelled.
@@ -194,9 +190,7 @@ class RunningDrill:
 
     async def _choose(self) -> tuple[Manifest, bool]:
         manifest = await self._repository.find_manifest(self._job.snapshot_id)
-        return manifest, manifest.complete and await self._repository.has_archive(
-            manifest.timeline_id
-        )
+        return manifest, manifest.complete and await self._repository.has_archive(manifest.timeline_id)
 
     async def _test_archive(self) -> None:
         """Perform the ARCHIVE_STEPS."""
@@ -277,14 +271,9 @@ class RunningDrill:
         finally:
             self._report.parts.add(step=step, took_ms=int((time.monotonic() - started_s) * 1000))
 
-
-
     def _report_progress(self, done: int = 0, total: int = 0, restore: RestoreProgress | None = None) -> None:
         self._runner.report_progress()
         self._runner.publish_progress(done=done, total=total, restore=restore)
-
-
-
 
 
 def find_count_mismatch(expected: Mapping[str, int], actual: Mapping[str, int]) -> str:
@@ -332,5 +321,3 @@ def build_drill_record(job: Job, error: QuiesceError | None, started_ms: int) ->
         error=DrillError(error.reason(), error.message()) if error else None,
         software=f"quiesce {__version__}",
     )
-
-

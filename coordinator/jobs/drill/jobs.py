@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable, Sequence
 
 import structlog
 
-from coordinator.jobs.backup.model import ClockReading
-from coordinator.jobs.drill.assertions import DrillAssertion
-from coordinator.jobs.drill.drill import Drill, DrillOutcome, DrillTimeouts, RunningDrill
+from coordinator.jobs.drill.drill import DrillStep, DrillTimeouts, RunningDrill, build_step_error
 from coordinator.jobs.drill.temporary_cluster import TemporaryCluster
+from coordinator.jobs.manager import JobHandler, generate_id
+from coordinator.jobs.runner import JobRunner
 from coordinator.repositories.access import Repositories
-from coordinator.state.documents import StoredDocument, define_json_class
-from coordinator.state.runs import RunRecorder, RunStore
+from coordinator.state.jobs import JobStore, is_running
 from coordinator.state.scratch import ScratchDirectory
 from quiesce.client import AsyncClient
-from quiesce.errors import DirectoryInUse, DrillRunning, QuiesceError, StaleVersion, Unavailable, UnknownRecord
+from quiesce.errors import DrillRunning, QuiesceError
+from quiesce.v1.drill_pb2 import DrillReport, RunDrillRequest
+from quiesce.v1.job_pb2 import JOB_KIND_DRILL, Job
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import LATEST
 
@@ -29,7 +29,15 @@ MAX_ATTEMPTS = 5
 
 def build_drill_job(request: RunDrillRequest) -> Job:
     """Return the job for a request."""
-    return Job(kind=JOB_KIND_DRILL, step=DrillStep.CHOOSE, repository=request.repository, snapshot_id=request.snapshot_id or LATEST, policy=request.policy, request_id=request.request_id, drill=DrillReport(assertions=request.assertions))
+    return Job(
+        kind=JOB_KIND_DRILL,
+        step=DrillStep.CHOOSE,
+        repository=request.repository,
+        snapshot_id=request.snapshot_id or LATEST,
+        policy=request.policy,
+        request_id=request.request_id,
+        drill=DrillReport(assertions=request.assertions),
+    )
 
 
 async def remove_drill_leftovers(scratch: ScratchDirectory) -> None:
@@ -44,7 +52,13 @@ async def remove_drill_leftovers(scratch: ScratchDirectory) -> None:
 class DrillHandler(JobHandler):
     """Admits and runs drills. `make_cluster` creates a temporary cluster."""
 
-    def __init__(self, client: AsyncClient, repositories: Repositories, make_cluster: Callable[[], TemporaryCluster], timeouts: DrillTimeouts) -> None:
+    def __init__(
+        self,
+        client: AsyncClient,
+        repositories: Repositories,
+        make_cluster: Callable[[], TemporaryCluster],
+        timeouts: DrillTimeouts,
+    ) -> None:
         self.store = JobStore(client, JOB_KIND_DRILL)
         self._client = client
         self._repositories = repositories

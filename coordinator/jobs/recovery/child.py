@@ -1,6 +1,6 @@
 """The child process of a recovery. It runs one attempt, or one dry run.
 
-Its last `RecoveryEvent` has the report or the error. The coordinator stops it with SIGKILL.
+Its last `JobProgress` has the report or the error. The coordinator stops it with SIGKILL.
 """
 
 from __future__ import annotations
@@ -9,7 +9,9 @@ import asyncio
 from itertools import chain
 from pathlib import Path
 
-from coordinator.jobs.recovery.model import RECOVERY_JOBS, RecoverySource, RecoveryTask, error_to_message
+from coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
+from coordinator.jobs.results import build_failure
+from coordinator.state.jobs import decode_job, is_running
 from quiesce.client import AsyncClient
 from quiesce.errors import (
     InvalidDocument,
@@ -23,17 +25,9 @@ from quiesce.limits import RECOVERY_MEMORY_BYTES
 from quiesce.records import RID
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_size
+from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job, JobProgress
 from quiesce.v1.record_pb2 import RECORD_KIND_BLOB
-from quiesce.v1.recovery_pb2 import (
-    RECOVERY_STATE_FAILED,
-    RECOVERY_STATE_SUCCEEDED,
-    PartChanges,
-    RecoverRequest,
-    Recovery,
-    RecoveryEvent,
-    RecoveryProgress,
-    RecoveryReport,
-)
+from quiesce.v1.recovery_pb2 import PartChanges, RecoverRequest, Recovery, RecoveryProgress, RecoveryReport
 from quiesce_core.base.paths import resolve_shared_repository
 from quiesce_core.daemon.child_protocol import Parent
 from quiesce_core.recovery.attempt import RecoveryAttempt
@@ -57,9 +51,7 @@ _CALL_TIMEOUT_S = 30.0
 class _SupervisedAttempt(RecoveryAttempt):
     """Reports to the coordinator, and asks the job's document whether it still is the current attempt."""
 
-    def __init__(
-        self, job: Job, task: RecoveryTask, client: AsyncClient, parent: Parent[RecoveryEvent]
-    ) -> None:
+    def __init__(self, job: Job, task: RecoveryTask, client: AsyncClient, parent: Parent[JobProgress]) -> None:
         super().__init__(job.id, job.attempts, job.recovery.version_floor, job.recovery.start_index)
         self._document = task.document
         self._client = client
@@ -73,10 +65,12 @@ class _SupervisedAttempt(RecoveryAttempt):
             self._parent.report(JobProgress(job=Job(recovery=Recovery(progress=progress))))
 
     def report_changes(self, changes: PartChanges) -> None:
-        self._parent.report(RecoveryEvent(changes=changes))
+        self._parent.report(JobProgress(changes=changes))
 
     async def save_start(self, version_floor: int, start_index: int) -> None:
-        self._parent.report(JobProgress(job=Job(recovery=Recovery(version_floor=version_floor, start_index=start_index))))
+        self._parent.report(
+            JobProgress(job=Job(recovery=Recovery(version_floor=version_floor, start_index=start_index)))
+        )
         # Only the coordinator writes the document. Its stall timeout, or a takeover, ends this wait.
         while (await self._read_own_job()).version_floor != version_floor:  # noqa: ASYNC110 — it asks the nodes
             await asyncio.sleep(_POLL_S)
@@ -129,7 +123,7 @@ def _validate_documents(point: RecoveryPoint, name: str, attempt: RecoveryAttemp
             raise point.repository.build_damage_error(f"{rid} of database {name}", error.fields["detail"]) from None
 
 
-async def _run_engine(task: RecoveryTask, job: Job, parent: Parent[RecoveryEvent]) -> RecoveryReport:
+async def _run_engine(task: RecoveryTask, job: Job, parent: Parent[JobProgress]) -> RecoveryReport:
     request = job.recovery.request
     async with AsyncClient(
         task.cluster, name="recovery", timeout_s=_CALL_TIMEOUT_S, **get_daemon_credentials()
@@ -145,7 +139,7 @@ async def _run_engine(task: RecoveryTask, job: Job, parent: Parent[RecoveryEvent
         return await recover(client, point, request, attempt)
 
 
-async def run_recovery(task: RecoveryTask, parent: Parent[RecoveryEvent]) -> None:
+async def run_recovery(task: RecoveryTask, parent: Parent[JobProgress]) -> None:
     """The function of the child."""
     job = Job.FromString(task.job)
     try:
@@ -157,4 +151,4 @@ async def run_recovery(task: RecoveryTask, parent: Parent[RecoveryEvent]) -> Non
         # Any error of a condition may quote the condition, or a value that it has met.
         result = build_failure(error, shows_records=bool(job.recovery.request.selection.where))
     result.recovery.request.snapshot_id = job.recovery.request.snapshot_id
-    parent.report(RecoveryEvent(job=result))
+    parent.report(JobProgress(job=result))

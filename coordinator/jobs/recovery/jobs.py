@@ -8,41 +8,34 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable
-from typing import Any
+from collections.abc import AsyncIterator, Sequence
 
 import structlog
 
-from coordinator.jobs.recovery.model import RECOVERY_JOBS, RecoveryJob, error_from_message, error_to_message
+from coordinator.jobs.manager import JobHandler, generate_id
 from coordinator.jobs.recovery.process import RecoveryProcesses
-from coordinator.state.documents import StoredDocument
-from coordinator.state.leadership import Leadership
-from coordinator.state.runs import ProgressFeed, RunRecorder, RunStore
+from coordinator.jobs.results import build_failure, build_job_error
+from coordinator.jobs.runner import JobRunner
+from coordinator.state.jobs import JobStore, is_running
 from quiesce.client import AsyncClient
 from quiesce.client.recoveries import RECOVERY_ID_PREFIX
 from quiesce.errors import (
     FailedAfterChange,
-    JobTakenOver,
     QuiesceError,
     RecoveryCancelled,
     RecoveryInterrupted,
     RecoveryRefused,
     RecoveryTooLarge,
     RecoveryUnfinished,
-    RequestIdReused,
     Scope,
-    UnknownJob,
     WrongCluster,
 )
 from quiesce.limits import RECOVERIES
+from quiesce.text import clock_ms
+from quiesce.v1.job_pb2 import JOB_KIND_RECOVERY, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, JOB_STATE_UNSPECIFIED, Job
 from quiesce.v1.recovery_pb2 import (
     ON_CONFLICT_FAIL,
     ON_CONFLICT_UNSPECIFIED,
-    RECOVERY_STATE_CANCELLED,
-    RECOVERY_STATE_FAILED,
-    RECOVERY_STATE_RUNNING,
-    RECOVERY_STATE_SUCCEEDED,
-    RECOVERY_STATE_UNSPECIFIED,
     RecoverRequest,
     Recovery,
     RecoveryProgress,
@@ -58,16 +51,13 @@ from quiesce_core.recovery.hidden import (
     settle_attempts,
 )
 from quiesce_core.server.shares import (
-    OWN_WORK,
     PRINCIPAL,
     SOLE_USER,
     AdmissionController,
     Pool,
     Slot,
-    interleave_by_owner,
 )
 from quiesce_core.snapshot.lineage import Lineage
-from quiesce_core.snapshot.manifest import LATEST
 
 log = structlog.get_logger("recovery")
 

@@ -2,35 +2,14 @@
 
 from __future__ import annotations
 
-import base64
-from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Any
-
 import msgspec
-from google.protobuf.message import DecodeError
 
-from coordinator.state.documents import DocumentClass
-from quiesce.errors import (
-    ConstraintViolated,
-    DuplicateKey,
-    InvalidDocument,
-    QuiesceError,
-    UnfitValue,
-    build_error_from_reason,
-)
-from quiesce.v1.recovery_pb2 import RECOVERY_STATE_RUNNING, Recovery, RecoveryError
+from quiesce.v1.job_pb2 import Job
 from quiesce_core.repository.protection import Protection
 
 # The fields of an error about records, or of one that wraps it, that have no values.
 _NAME_FIELDS = frozenset(("class_name", "database", "index", "job_id", "other", "property", "rid", "where"))
 HIDDEN_TEXT = "(hidden: this needs the right `read`)"
-
-
-
-
-
-
 
 
 class RecoverySource(msgspec.Struct, frozen=True):
@@ -53,10 +32,6 @@ class RecoveryTask(msgspec.Struct, frozen=True):
     job: bytes
     # The record id of the job's document. None: a dry run.
     document: tuple[int, int] | None
-
-
-
-
 
 
 def hide_record_values(job: Job) -> None:

@@ -6,12 +6,12 @@ import asyncio
 import contextlib
 import signal
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from pathlib import Path
 
 from coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from coordinator.jobs.recovery.uploads import SnapshotUploads
-from coordinator.repositories.access import Repositories
+from coordinator.repositories.access import Repositories, RepositoryHandle
 from coordinator.repositories.lineage import LineageChecker
 from coordinator.repositories.statements import StatementSearch
 from coordinator.state.scratch import ScratchDirectory
@@ -20,7 +20,8 @@ from quiesce.errors import PartOfOtherDatabase, RecoveryInterrupted, RecoveryToo
 from quiesce.limits import RECOVERY_MEMORY_BYTES, RECOVERY_S
 from quiesce.records import RID
 from quiesce.text import format_duration
-from quiesce.v1.recovery_pb2 import RECOVERY_STATE_UNSPECIFIED, RecoverRequest, Recovery, RecoveryEvent
+from quiesce.v1.job_pb2 import JOB_STATE_UNSPECIFIED, Job, JobProgress
+from quiesce.v1.recovery_pb2 import RecoverRequest
 from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
 from quiesce_core.repository.protection import Protection
 from quiesce_core.server.shares import AdmissionController
@@ -30,7 +31,7 @@ from quiesce_core.snapshot.manifest import LATEST, Manifest
 RECOVERY = ChildProgram(
     "recovery",
     "coordinator.jobs.recovery.child:run_recovery",
-    RecoveryEvent,
+    JobProgress,
     RECOVERY_MEMORY_BYTES,
     may_quote_records=True,
 )
@@ -115,7 +116,9 @@ class RecoveryProcesses:
             raise PartOfOtherDatabase(database=request.database, detail=detail)
         request.snapshot_id = manifest.snapshot_id
 
-    async def _choose_latest_of_ancestor(self, repository: RepositoryHandle, lineage: Lineage, restored: Manifest) -> Manifest:
+    async def _choose_latest_of_ancestor(
+        self, repository: RepositoryHandle, lineage: Lineage, restored: Manifest
+    ) -> Manifest:
         """Return what `latest` means if this cluster comes from `restored`, and its source may have continued since."""
         source_name = restored.cluster_name
         newest = await repository.find_manifest(LATEST, source_name)
@@ -128,9 +131,7 @@ class RecoveryProcesses:
             raise SeveralClusters(repository=repository.location, clusters=choices)
         return newest
 
-    async def run(
-        self, job: Job, document: RID | None, stop: asyncio.Future[str]
-    ) -> AsyncGenerator[RecoveryEvent, None]:
+    async def run(self, job: Job, document: RID | None, stop: asyncio.Future[str]) -> AsyncGenerator[JobProgress, None]:
         """Run a process, and yield its events. The last one has a final state. The process is dead afterwards.
 
         Args:
@@ -153,7 +154,7 @@ class RecoveryProcesses:
                 resources.callback(asyncio.create_task(_kill_when_set(child, stop)).cancel)
                 async for event in child:
                     yield event
-                    if event.job.state != RECOVERY_STATE_UNSPECIFIED:
+                    if event.job.state != JOB_STATE_UNSPECIFIED:
                         return
                     if time.monotonic() >= deadline_s:
                         raise RecoveryTooLarge(limit=format_duration(RECOVERY_S))
@@ -177,6 +178,6 @@ class RecoveryProcesses:
             yield RecoverySource(repository.address_with_profile, protection)
 
 
-async def _kill_when_set(child: Child[RecoveryEvent], stop: asyncio.Future[str]) -> None:
+async def _kill_when_set(child: Child[JobProgress], stop: asyncio.Future[str]) -> None:
     await asyncio.wait([stop])
     child.send_signal(signal.SIGKILL)

@@ -10,7 +10,8 @@ import click
 from quiesce.client import Backups, Recoveries, Snapshots
 from quiesce.client.recoveries import RECOVERY_ID_PREFIX
 from quiesce.errors import NodesDiverged, Unavailable
-from quiesce.v1.backup_pb2 import BackupCandidate, Drain, Job, JobProgress, JobState
+from quiesce.v1.backup_pb2 import BackupCandidate, Drain
+from quiesce.v1.job_pb2 import Job, JobProgress, JobState
 from quiesce_tools.cli.commands.recover import follow_recovery, format_recovery, format_recovery_state, recovery_to_json
 from quiesce_tools.cli.completion import complete_databases, complete_jobs, complete_nodes
 from quiesce_tools.cli.formatting import (
@@ -180,9 +181,9 @@ def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgr
             )
         raise
     job = printer.job
-    if job.reread_reason:
+    if job.backup.reread_reason:
         output.print_message(
-            f"Warning: the base or a page stamp was wrong, so all records were read again: {job.reread_reason}. "
+            f"Warning: the base or a page stamp was wrong, so all records were read again: {job.backup.reread_reason}. "
             "This snapshot is right. See docs/guide/verification.md."
         )
     with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
@@ -192,7 +193,7 @@ def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgr
         {**job_to_json(job), "snapshot": summary_to_json(details.summary)},
         format_properties(properties if detailed else {name: properties[name] for name in _BRIEF_PROPERTIES}),
     )
-    if job.diverged_nodes:
+    if job.backup.diverged_nodes:
         raise NodesDiverged(snapshot_id=job.snapshot_id, nodes=format_diverged_nodes(job))
     return job.snapshot_id
 
@@ -230,7 +231,14 @@ def list_jobs(output: Output, limit: int, coordinator: str) -> None:
     with _connect_to_recoveries(coordinator) as client:
         recoveries = client.list(limit=limit)
     rows = [
-        (job.started_ms, job.id, _format_job_state(job), job.step, str(job.node_id or "-"), format_job_problems(job))
+        (
+            job.started_ms,
+            job.id,
+            _format_job_state(job),
+            job.step,
+            str(job.backup.node_id or "-"),
+            format_job_problems(job),
+        )
         for job in jobs
     ]
     rows += [

@@ -10,7 +10,8 @@ import click
 from quiesce.client import Drills
 from quiesce.records.recovery_target import format_point, point_to_json
 from quiesce.text import format_duration, format_size, format_time
-from quiesce.v1.drill_pb2 import Assertion, DrillProgress, DrillReport
+from quiesce.v1.drill_pb2 import Assertion
+from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_SUCCEEDED, Job, JobProgress
 from quiesce_core.snapshot.manifest import LATEST
 from quiesce_tools.cli.commands.policies import assert_option
 from quiesce_tools.cli.commands.snapshots import resolve_snapshot_id
@@ -25,7 +26,7 @@ from quiesce_tools.cli.options import (
     find_credentials,
 )
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
-from quiesce_tools.json_forms import format_job_state, fields_to_json
+from quiesce_tools.json_forms import fields_to_json, format_job_state
 
 
 @click.group(name="drills", invoke_without_command=True)
@@ -118,7 +119,7 @@ def list_drills(output: Output, limit: int, coordinator: str) -> None:
     rows = [
         [report.snapshot_id, format_outcome(report), output.format_past_time(report.started_ms),
             _format_drill_duration(report), report.drill.records, report.id,
-         report.error_message or "-"]
+         report.error.message or "-"]
         for report in reports
     ]  # fmt: skip
     columns = ("snapshot", "outcome", "started", ">duration", ">records", "id", "error")
@@ -140,15 +141,20 @@ def format_outcome(job: Job) -> str:
 
 def drill_to_json(job: Job) -> dict[str, Any]:
     """Return a drill in its JSON form."""
-    json_form = {"id": job.id, "outcome": get_outcome_name(job), **fields_to_json(job, "step", "repository", "snapshot_id", "policy", "started_ms", "ended_ms"), **fields_to_json(job.drill, "records", "bytes_raw", "index_entries", "links", "dangling_links")}
+    json_form = {
+        "id": job.id,
+        "outcome": get_outcome_name(job),
+        **fields_to_json(job, "step", "repository", "snapshot_id", "policy", "started_ms", "ended_ms"),
+        **fields_to_json(job.drill, "records", "bytes_raw", "index_entries", "links", "dangling_links"),
+    }
     json_form["parts_ms"] = {part.step: part.took_ms for part in job.drill.parts}
     if job.drill.HasField("restored_end"):
         json_form |= {
             "proven_from_snapshot_id": job.drill.proven_from_snapshot_id,
             "restored_end": point_to_json(job.drill.restored_end),
         }
-    if job.error_reason:
-        json_form["error"] = {"reason": job.error_reason, "message": job.error_message}
+    if job.error.reason:
+        json_form["error"] = {"reason": job.error.reason, "message": job.error.message}
     return json_form
 
 
@@ -184,16 +190,14 @@ class _DrillProgressPrinter:
         self._step = ""
         self._progress = StagedProgress(output, stack)
 
-    def print_progress(self, response: DrillProgress) -> None:
+    def print_progress(self, response: JobProgress) -> None:
         job = response.job
         if job.step != self._step:
             self._progress.close()
             if not self._step:
                 self._output.print_message(f"Drill {job.id}", drill_id=job.id)
             self._step = job.step
-            self._output.print_message(
-                f"  {job.step}", drill_id=job.id, **fields_to_json(job, "step", "snapshot_id")
-            )
+            self._output.print_message(f"  {job.step}", drill_id=job.id, **fields_to_json(job, "step", "snapshot_id"))
         if response.HasField("restore"):
             show_restore_progress(self._progress, response.restore)
         elif response.done:

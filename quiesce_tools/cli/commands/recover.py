@@ -15,14 +15,8 @@ from quiesce.errors import RecordsConflict, Unavailable
 from quiesce.records.changes import format_statement_id, format_statement_ids
 from quiesce.records.recovery_target import format_point, point_to_json
 from quiesce.text import format_amount, format_time
-from quiesce.v1.recovery_pb2 import (
-    RECOVERY_STATE_RUNNING,
-    PlannedRecord,
-    Recovery,
-    RecoveryEvent,
-    RecoveryReport,
-    UploadResponse,
-)
+from quiesce.v1.job_pb2 import JOB_STATE_RUNNING, Job, JobProgress
+from quiesce.v1.recovery_pb2 import PlannedRecord, RecoveryReport, UploadResponse
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
 from quiesce_tools.cli.formatting import format_properties
@@ -112,7 +106,7 @@ def run_recovery(
             options["upload_id"] = _follow_upload(output, responses, source.stat().st_size)
         snapshot_id = "" if isinstance(source, Path) else source
 
-        def start_recovery(plan: Job) -> Iterator[RecoveryEvent]:
+        def start_recovery(plan: Job) -> Iterator[JobProgress]:
             # `latest` and a time may mean another state by now.
             if plan.recovery.request.HasField("point"):
                 options["at"] = RecoveryTarget(position=plan.recovery.request.point.position)
@@ -129,8 +123,8 @@ def run_recovery(
 
 def confirm_and_run(
     output: Output,
-    start_dry_run: Callable[[int], Iterator[RecoveryEvent]],
-    start_job: Callable[[Job], Iterator[RecoveryEvent]],
+    start_dry_run: Callable[[int], Iterator[JobProgress]],
+    start_job: Callable[[Job], Iterator[JobProgress]],
     *,
     dry_run: bool,
     detach: bool,
@@ -204,7 +198,7 @@ class _ChangePreview:
                 self._output.print_message("There are more changes. `--dry-run` shows all.")
 
 
-def follow_recovery(output: Output, events: Iterator[RecoveryEvent]) -> None:
+def follow_recovery(output: Output, events: Iterator[JobProgress]) -> None:
     """Show a recovery until it ends, and then its result."""
     job = _follow_events(output, events)
     output.print_result(recovery_to_json(job), describe_result(job))
@@ -212,7 +206,7 @@ def follow_recovery(output: Output, events: Iterator[RecoveryEvent]) -> None:
 
 def _follow_events(
     output: Output,
-    events: Iterator[RecoveryEvent],
+    events: Iterator[JobProgress],
     on_changes: Callable[[Iterable[PlannedRecord]], None] = lambda _: None,
 ) -> Job:
     """Show the progress of a recovery or a dry run, and return its last state."""
@@ -230,7 +224,7 @@ def _follow_events(
                         stages.show_stage(progress.step.capitalize(), progress.done, progress.total, "records")
             stages.complete()
     except (KeyboardInterrupt, Unavailable):
-        if job.id and job.state == RECOVERY_STATE_RUNNING:
+        if job.id and job.state == JOB_STATE_RUNNING:
             output.print_message(
                 f"The recovery continues. Follow it with `quiesce jobs watch {job.id}`, or end it with "
                 f"`quiesce jobs cancel {job.id}`."

@@ -28,7 +28,7 @@ from quiesce.client import AsyncBackups, AsyncPolicies
 from quiesce.contexts import read_contexts
 from quiesce.errors import FileUnusable, QuiesceError
 from quiesce.text import clock_ms, format_rfc3339, format_size
-from quiesce.v1.backup_pb2 import Job
+from quiesce.v1.job_pb2 import Job
 from quiesce.v1.policy_pb2 import Policy
 from quiesce_tools.cli.doctor.command import DoctorReport, config_option, format_findings, run_all_checks
 from quiesce_tools.cli.options import cluster_option, coordinator_option, find_credentials

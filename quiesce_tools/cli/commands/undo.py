@@ -8,7 +8,8 @@ from typing import Any
 import click
 
 from quiesce.client import Recoveries
-from quiesce.v1.recovery_pb2 import OnConflict, Recovery, RecoveryEvent
+from quiesce.v1.job_pb2 import Job, JobProgress
+from quiesce.v1.recovery_pb2 import OnConflict
 from quiesce_tools.cli.commands.history import PAST_TIME
 from quiesce_tools.cli.commands.recover import confirm_and_run
 from quiesce_tools.cli.completion import complete_databases
@@ -66,11 +67,11 @@ def undo_statement(
     options["on_conflict"] = parse_enum_value(OnConflict.DESCRIPTOR, options["on_conflict"])
     with Recoveries(coordinator, **find_credentials(coordinator)) as recoveries:
 
-        def start_dry_run(change_limit: int) -> Iterator[RecoveryEvent]:
+        def start_dry_run(change_limit: int) -> Iterator[JobProgress]:
             selection: dict[str, Any] = {"since_ms": since_ms or 0, "until_ms": until_ms or 0, "database": database}
             return recoveries.undo(*statements, **selection, **options, dry_run=True, change_limit=change_limit)
 
-        def start_undo(plan: Job) -> Iterator[RecoveryEvent]:
+        def start_undo(plan: Job) -> Iterator[JobProgress]:
             # A time may select more statements by now than the user has confirmed.
             undo = plan.recovery.request.undo.resolved
             return recoveries.undo(*undo.ids, *undo.schema_ids, database=plan.recovery.request.database, **options)

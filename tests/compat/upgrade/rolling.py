@@ -68,19 +68,21 @@ class Upgrade:
         # On a busy machine, a backup does not wait for the slowest replica.
         for _ in range(_BACKUPS):
             job = field.back_up()
-            if job.diverged_nodes:
-                raise InvariantViolated(f"nodes {list(job.diverged_nodes)} differ from the others")
-            if len(job.confirmed_nodes) == len(self._builds):
+            if job.backup.diverged_nodes:
+                raise InvariantViolated(f"nodes {list(job.backup.diverged_nodes)} differ from the others")
+            if len(job.backup.confirmed_nodes) == len(self._builds):
                 break
         else:
-            raise InvariantViolated(f"only nodes {list(job.confirmed_nodes)} have confirmed the backup")
+            raise InvariantViolated(f"only nodes {list(job.backup.confirmed_nodes)} have confirmed the backup")
         field.check_repository()
         field.check_writers()
         self._cluster_ids |= {status.cluster_id for status in map(field.status, self._builds) if status is not None}
         if len(self._cluster_ids) != 1:
             raise InvariantViolated(f"the id of the cluster has changed: {sorted(self._cluster_ids)}")
         versions = ", ".join(build.name for _, build in sorted(self._builds.items()))
-        print(f"  {versions:<28} level {self.level()}, backup of node {job.node_id}, {_since(began)}", flush=True)
+        print(
+            f"  {versions:<28} level {self.level()}, backup of node {job.backup.node_id}, {_since(began)}", flush=True
+        )
 
     def level(self) -> int:
         """Return the level of the cluster."""

@@ -33,7 +33,7 @@ from quiesce.errors import LeaseInUse, OutOfService
 from quiesce.records import create
 from quiesce.rpc import from_rpc_error
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
-from quiesce.v1 import access_pb2, audit_pb2, backup_pb2, database_pb2, query_pb2, record_pb2
+from quiesce.v1 import access_pb2, audit_pb2, database_pb2, job_pb2, query_pb2, record_pb2
 from quiesce.v1.audit_pb2_grpc import AuditStub
 from quiesce.v1.database_pb2_grpc import DatabasesStub
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED
@@ -158,12 +158,12 @@ def haproxy(cluster: Cluster) -> Iterator[HAProxy]:
             process.kill()
 
 
-def back_up(cluster: Cluster, node_id: int = 0) -> backup_pb2.Job:
+def back_up(cluster: Cluster, node_id: int = 0) -> job_pb2.Job:
     """Make a complete backup that drains its replica."""
     wait_until_drainable(cluster)
     backup = Backup(cluster, node_id=node_id, databases=[EMPTY])
     job = backup.end()
-    assert (backup.error, job.state, job.drained) == (None, backup_pb2.JOB_STATE_SUCCEEDED, True)
+    assert (backup.error, job.state, job.backup.drained) == (None, job_pb2.JOB_STATE_SUCCEEDED, True)
     return job
 
 
@@ -174,7 +174,7 @@ def slow_backup(cluster: Cluster, node_id: int) -> Iterator[Backup]:
     backup = Backup(cluster, node_id=node_id, rate_limit=1_000)
     job = backup.wait_for("snapshot")
     try:
-        assert job.drained
+        assert job.backup.drained
         yield backup
     finally:
         with cluster.backups() as backups:
@@ -421,10 +421,10 @@ def test_large_statements_finish_on_the_drained_node(cluster: Cluster, web: Web)
 
 @pytest.mark.long
 @pytest.mark.promise("P2", fault="the drained node stops")
-def test_drain_stays_soft_if_the_node_stops_and_the_lease_moves(cluster: Cluster) -> None:
+def test_drain_stays_soft_if_the_node_stops_and_another_continues(cluster: Cluster) -> None:
     followers = set(cluster.followers())
     with cluster.client() as client, slow_backup(cluster, 0) as backup, contextlib.ExitStack() as stack:
-        first = backup.job.node_id
+        first = backup.job.backup.node_id
         [second] = followers - {first}
         with pytest.raises(LeaseInUse):
             client.admin.acquire_lease(second, "operator", "new disk", 60_000)
@@ -432,7 +432,7 @@ def test_drain_stays_soft_if_the_node_stops_and_the_lease_moves(cluster: Cluster
         with repeating({"second": read}):
             assert cluster.nodes[first].stop() == 0
             cluster.nodes[first].start()
-            until(lambda: backup.job.node_id == second and backup.job.step == "snapshot", 30, "the lease moves")
+            until(lambda: backup.job.backup.node_id == second and backup.job.step == "snapshot", 30, "the next attempt")
             read()
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from quiesce.errors import QuiesceError
-from quiesce.v1 import backup_pb2
+from quiesce.v1 import job_pb2
 from scripts.harness.cluster import Cluster
 from scripts.harness.waiting import until
 from tests.support.e2e.backup import PEOPLE, SLOW, Backup, serving, wait_until_drainable
@@ -45,15 +45,15 @@ def empty(cluster: Cluster) -> str:
 def test_backup_ends_after_coordinator_is_killed(cluster: Cluster, empty: str) -> None:
     backup = Backup(cluster, repository=empty, rate_limit=SLOW * 2)
     job = backup.wait_for("snapshot")
-    assert not serving(cluster, job.node_id)()
+    assert not serving(cluster, job.backup.node_id)()
     cluster.coordinator.kill()
-    until(serving(cluster, job.node_id), LEASE_S + BACK_S, "the replica serves again by itself")
+    until(serving(cluster, job.backup.node_id), LEASE_S + BACK_S, "the replica serves again by itself")
     cluster.coordinator.start()
     last = backup.end(90)
     assert last.id == job.id, "the same job goes on, under the eyes of who watched it"
-    assert last.state == backup_pb2.JOB_STATE_SUCCEEDED, last
-    assert last.epoch > job.epoch
-    assert Backup(cluster).end().state == backup_pb2.JOB_STATE_SUCCEEDED
+    assert last.state == job_pb2.JOB_STATE_SUCCEEDED, last
+    assert last.backup.epoch > job.backup.epoch
+    assert Backup(cluster).end().state == job_pb2.JOB_STATE_SUCCEEDED
 
 
 def test_backup_ends_after_coordinator_is_killed_and_restarted(cluster: Cluster, empty: str) -> None:
@@ -62,24 +62,24 @@ def test_backup_ends_after_coordinator_is_killed_and_restarted(cluster: Cluster,
     cluster.coordinator.kill()
     cluster.coordinator.start()
     last = backup.end(90)
-    assert last.state == backup_pb2.JOB_STATE_SUCCEEDED, last
+    assert last.state == job_pb2.JOB_STATE_SUCCEEDED, last
     assert (last.id, last.attempts, last.backup.failed_attempts) == (job.id, 2, 0)
-    assert last.epoch > job.epoch
-    until(serving(cluster, job.node_id), 10, "the replica back in rotation")
+    assert last.backup.epoch > job.backup.epoch
+    until(serving(cluster, job.backup.node_id), 10, "the replica back in rotation")
 
 
 def test_backup_ends_on_graceful_coordinator_stop(cluster: Cluster, empty: str) -> None:
     backup = Backup(cluster, repository=empty, rate_limit=SLOW, lease_ms=600_000)
     job = backup.wait_for("snapshot")
     assert cluster.coordinator.stop() == 0
-    until(serving(cluster, job.node_id), BACK_S, "the replica back, long before its lease would end")
+    until(serving(cluster, job.backup.node_id), BACK_S, "the replica back, long before its lease would end")
     cluster.coordinator.start()
     with cluster.backups() as backups:
         cluster.wait_for_coordinators()
-        assert backups.cancel(job.id).state == backup_pb2.JOB_STATE_CANCELLED
+        assert backups.cancel(job.id).state == job_pb2.JOB_STATE_CANCELLED
     backup.end()
-    until(serving(cluster, job.node_id), 10, "the replica back in rotation")
-    assert Backup(cluster).end().state == backup_pb2.JOB_STATE_SUCCEEDED
+    until(serving(cluster, job.backup.node_id), 10, "the replica back in rotation")
+    assert Backup(cluster).end().state == job_pb2.JOB_STATE_SUCCEEDED
 
 
 @pytest.mark.promise("P3", fault="the drained replica is killed")
@@ -87,34 +87,34 @@ def test_backup_ends_after_replica_is_killed_and_restarted(cluster: Cluster, emp
     backup = Backup(cluster, repository=empty, rate_limit=SLOW * 2, lease_ms=60_000)
     job = backup.wait_for("snapshot")
 
-    cluster.nodes[job.node_id].kill()
-    cluster.nodes[job.node_id].start()
+    cluster.nodes[job.backup.node_id].kill()
+    cluster.nodes[job.backup.node_id].start()
     last = backup.end()
-    assert last.state == backup_pb2.JOB_STATE_SUCCEEDED, last
-    assert last.node_id != job.node_id
-    assert last.epoch > job.epoch
-    assert any(f"failed on node {job.node_id}" in event.text for event in last.events)
-    until(serving(cluster, job.node_id), 10, "the first replica back in rotation")
+    assert last.state == job_pb2.JOB_STATE_SUCCEEDED, last
+    assert last.backup.node_id != job.backup.node_id
+    assert last.backup.epoch > job.backup.epoch
+    assert any(f"failed on node {job.backup.node_id}" in event.text for event in last.events)
+    until(serving(cluster, job.backup.node_id), 10, "the first replica back in rotation")
 
 
 @pytest.mark.promise("P3", "P4", fault="the drained replica is lost")
 def test_backup_ends_after_replica_is_killed_permanently(cluster: Cluster, empty: str) -> None:
     backup = Backup(cluster, repository=empty, rate_limit=SLOW * 4)
     job = backup.wait_for("snapshot")
-    cluster.nodes[job.node_id].kill()
+    cluster.nodes[job.backup.node_id].kill()
     last = backup.end()
     # Two of three nodes are left, so neither can be drained: one of them is read while it serves.
-    assert last.state == backup_pb2.JOB_STATE_SUCCEEDED, last.error_message
-    assert last.node_id != job.node_id
-    assert not last.drained
+    assert last.state == job_pb2.JOB_STATE_SUCCEEDED, last.error.message
+    assert last.backup.node_id != job.backup.node_id
+    assert not last.backup.drained
     with cluster.client() as client:
         statuses = [status for _, status in client.admin.statuses() if not isinstance(status, QuiesceError)]
     assert not any(status.HasField("lease") for status in statuses)
-    cluster.nodes[job.node_id].start()
-    until(serving(cluster, job.node_id), 20, "the replica back in rotation after its restart")
+    cluster.nodes[job.backup.node_id].start()
+    until(serving(cluster, job.backup.node_id), 20, "the replica back in rotation after its restart")
     wait_until_drainable(cluster)
     again = Backup(cluster).end()
-    assert again.state == backup_pb2.JOB_STATE_SUCCEEDED, again.error_message
+    assert again.state == job_pb2.JOB_STATE_SUCCEEDED, again.error.message
 
 
 @pytest.mark.promise("P3", fault="the leader is killed")
@@ -126,9 +126,9 @@ def test_backup_ends_after_leader_is_killed(cluster: Cluster, empty: str) -> Non
     cluster.nodes[leader].kill()
     last = backup.end()
     assert backup.error is None, backup.error
-    assert last.state == backup_pb2.JOB_STATE_SUCCEEDED
-    assert last.node_id == job.node_id
-    assert last.epoch == job.epoch
+    assert last.state == job_pb2.JOB_STATE_SUCCEEDED
+    assert last.backup.node_id == job.backup.node_id
+    assert last.backup.epoch == job.backup.epoch
     cluster.nodes[leader].start()
     cluster.wait_until_serving()
 
@@ -141,9 +141,9 @@ def test_backup_ends_if_replica_hangs(cluster: Cluster, empty: str) -> None:
     cluster.wait_for_coordinators()
     backup = Backup(cluster, repository=empty, rate_limit=SLOW * 4)
     job = backup.wait_for("snapshot")
-    cluster.nodes[job.node_id].pause()
+    cluster.nodes[job.backup.node_id].pause()
     last = backup.end(60)
-    assert last.state == backup_pb2.JOB_STATE_SUCCEEDED, last.error_message
-    assert last.node_id != job.node_id
-    cluster.nodes[job.node_id].resume()
-    until(serving(cluster, job.node_id), 15, "the replica back in rotation")
+    assert last.state == job_pb2.JOB_STATE_SUCCEEDED, last.error.message
+    assert last.backup.node_id != job.backup.node_id
+    cluster.nodes[job.backup.node_id].resume()
+    until(serving(cluster, job.backup.node_id), 15, "the replica back in rotation")

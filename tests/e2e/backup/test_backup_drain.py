@@ -21,7 +21,7 @@ from quiesce.errors import (
     UnknownRepository,
 )
 from quiesce.records import create
-from quiesce.v1 import backup_pb2, node_pb2
+from quiesce.v1 import job_pb2, node_pb2
 from quiesce_core.repository import open_repository
 from scripts.harness.cli import quiesce
 from scripts.harness.cluster import STABLE_LEADER, Cluster
@@ -58,14 +58,14 @@ def test_no_client_fails_and_manifest_records_the_drain(cluster: Cluster) -> Non
         writer.end()
         reader.join(20)
         assert backup.error is None
-        assert job.state == backup_pb2.JOB_STATE_SUCCEEDED
+        assert job.state == job_pb2.JOB_STATE_SUCCEEDED
         assert writer.failures == failures == []
         assert set(answered) == {100}
         assert writer.acknowledged
         writer.check(contents(client))
     steps = [step for step in dict.fromkeys(progress.job.step for progress in backup.seen) if step != "leadership"]
     assert steps[-9:] == ["drain", "propose", "checkpoint", "snapshot", "fence", "publish", "release", "return", "done"]
-    assert job.node_id != cluster.leader()
+    assert job.backup.node_id != cluster.leader()
     with cluster.backups() as backups, cluster.snapshots() as snapshots:
         summary = snapshots.list()[-1]
         assert summary.id == job.snapshot_id == snapshots.get("latest").summary.id
@@ -83,7 +83,7 @@ def test_no_client_fails_and_manifest_records_the_drain(cluster: Cluster) -> Non
     times = [state["at_ms"] for state in impact["states"]]
     assert times == sorted(times)
     with cluster.client() as client:
-        history = client.admin.status(job.node_id).state_changes
+        history = client.admin.status(job.backup.node_id).state_changes
     assert [change.state for change in history][-2:] == [
         node_pb2.SERVING_STATE_CATCHING_UP,
         node_pb2.SERVING_STATE_SERVING,
@@ -93,11 +93,11 @@ def test_no_client_fails_and_manifest_records_the_drain(cluster: Cluster) -> Non
 @pytest.mark.long
 def test_next_backup_uses_another_replica_and_requested_leader_steps_down(cluster: Cluster) -> None:
     first, second = Backup(cluster).end(), Backup(cluster).end()
-    assert first.node_id != second.node_id
+    assert first.backup.node_id != second.backup.node_id
     leader = cluster.leader()
     third = Backup(cluster, node_id=leader).end()
-    assert third.state == backup_pb2.JOB_STATE_SUCCEEDED
-    assert third.node_id == leader
+    assert third.state == job_pb2.JOB_STATE_SUCCEEDED
+    assert third.backup.node_id == leader
     assert any(event.step == "leadership" or "leads" in event.text for event in third.events)
 
 
@@ -121,7 +121,7 @@ def test_excluded_node_is_backed_up_only_on_request(cluster: Cluster) -> None:
     assert lines[1].split()[:2] == [str(alone), "used"]
     with cluster.backups() as backups:
         jobs = len(backups.list())
-        assert Backup(cluster, node_id=alone).end().state == backup_pb2.JOB_STATE_SUCCEEDED
+        assert Backup(cluster, node_id=alone).end().state == job_pb2.JOB_STATE_SUCCEEDED
         assert len(backups.list()) == jobs + 1
     assert quiesce(*preview, "--node", "9").failure is UnknownNode
 
@@ -142,15 +142,15 @@ def test_a_second_backup_is_refused_and_the_first_can_be_cancelled(cluster: Clus
         until(lambda: first.job.snapshot_id and time.monotonic() - began > 7, 10, "more than a lease")
         assert first.is_alive()
         with cluster.client() as client:
-            assert client.admin.status(job.node_id).lease.epoch == job.epoch
+            assert client.admin.status(job.backup.node_id).lease.epoch == job.backup.epoch
         cancelled = backups.cancel(job.id)
-        assert cancelled.state == backup_pb2.JOB_STATE_CANCELLED
+        assert cancelled.state == job_pb2.JOB_STATE_CANCELLED
         first.end()
         assert isinstance(first.error, BackupCancelled)
-        until(serving(cluster, job.node_id), 5, "the replica back in rotation")
+        until(serving(cluster, job.backup.node_id), 5, "the replica back in rotation")
         assert snapshots.list("fresh") == []
         with cluster.client() as client:
-            until(lambda: not client.admin.status(job.node_id).checkpoints, 5, "its checkpoint is deleted")
+            until(lambda: not client.admin.status(job.backup.node_id).checkpoints, 5, "its checkpoint is deleted")
 
 
 def test_invalid_requests_touch_no_node(cluster: Cluster, tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ import pytest
 from quiesce import Client
 from quiesce.errors import ClusterDegraded, LeaseInUse, QuiesceError
 from quiesce.records import create
-from quiesce.v1 import backup_pb2, node_pb2
+from quiesce.v1 import backup_pb2, job_pb2, node_pb2
 from quiesce_core.base.failpoints import ENVIRONMENT
 from scripts.harness.cli import quiesce
 from scripts.harness.cluster import STABLE_LEADER, Cluster
@@ -84,15 +84,19 @@ def test_a_cluster_with_a_dead_node_is_backed_up_also_on_schedule(
     assert "Drained: no (no replica can be drained: " in shown.output + shown.error
     with cluster.backups() as backups:
         job = list(backups.create())[-1].job
-        assert (job.state, job.drained) == (backup_pb2.JOB_STATE_SUCCEEDED, False)
-        assert (dead not in job.confirmed_nodes, len(job.confirmed_nodes), job.replicas) == (True, 2, 3)
+        assert (job.state, job.backup.drained) == (job_pb2.JOB_STATE_SUCCEEDED, False)
+        assert (dead not in job.backup.confirmed_nodes, len(job.backup.confirmed_nodes), job.backup.replicas) == (
+            True,
+            2,
+            3,
+        )
         _restores(cluster, job.snapshot_id, tmp_path)
         assert quiesce("policies", "create", "often", "--cron", "@yearly", *coordinator).code == 0
         assert quiesce("policies", "run", "often", *coordinator).code == 0
         until(lambda: backups.list()[0].policy == "often" and backups.list()[0].ended_ms, 60, "the scheduled backup")
-        assert (backups.list()[0].state, backups.list()[0].drained) == (backup_pb2.JOB_STATE_SUCCEEDED, False)
+        assert (backups.list()[0].state, backups.list()[0].backup.drained) == (job_pb2.JOB_STATE_SUCCEEDED, False)
     with cluster.client() as client:
-        states = client.admin.status(cluster.members[job.node_id]).state_changes
+        states = client.admin.status(cluster.members[job.backup.node_id]).state_changes
         assert states[-1].state == node_pb2.SERVING_STATE_SERVING
         assert states[-1].at_ms < job.started_ms, "it served all the time"
     cluster.nodes[dead].start()
@@ -111,21 +115,21 @@ def test_a_replica_serves_again_while_its_snapshot_cannot_be_published(
     until(lambda: quiesce(*preview).code == 0, 30, "the coordinator ready and the cluster whole")
     backup = Backup(cluster)
     until(lambda: held.exists() or not backup.is_alive(), 60, "the coordinator at its publication")
-    node = backup.job.node_id
+    node = backup.job.backup.node_id
     until(lambda: _serving(cluster, node) == node_pb2.SERVING_STATE_SERVING, 10, "the replica back in service")
     with cluster.client() as client:
         assert client.admin.status(cluster.members[node]).lease.node_id == node, "no other backup may begin"
     held.unlink()
     job = backup.end()
-    assert (job.state, job.drained) == (backup_pb2.JOB_STATE_SUCCEEDED, True)
+    assert (job.state, job.backup.drained) == (job_pb2.JOB_STATE_SUCCEEDED, True)
 
 
 def test_single_node_cluster_is_backed_up(tmp_path: Path) -> None:
     with Cluster(tmp_path, size=1) as cluster, cluster.client() as client:
         make_database(client, 100)
         job = Backup(cluster).end()
-        assert (job.state, job.drained) == (backup_pb2.JOB_STATE_SUCCEEDED, False), job
-        assert (list(job.confirmed_nodes), job.replicas) == ([1], 1)
+        assert (job.state, job.backup.drained) == (job_pb2.JOB_STATE_SUCCEEDED, False), job
+        assert (list(job.backup.confirmed_nodes), job.backup.replicas) == ([1], 1)
         _restores(cluster, job.snapshot_id, tmp_path)
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from quiesce.errors import QuiesceError
 from quiesce.records import create
-from quiesce.v1 import backup_pb2
+from quiesce.v1 import job_pb2
 from scripts.harness.cli import quiesce
 from scripts.harness.cluster import STABLE_LEADER, Cluster
 from scripts.harness.waiting import until
@@ -69,11 +69,11 @@ def test_backup_reports_client_latency(cluster: Cluster) -> None:
     with load(cluster):
         # Calls are counted by whole seconds. The limit makes the backup last that long on any machine.
         job = Backup(cluster, rate_limit=LIMIT).end(100)
-    assert job.state == backup_pb2.JOB_STATE_SUCCEEDED
-    during = job.clients.during
+    assert job.state == job_pb2.JOB_STATE_SUCCEEDED
+    during = job.backup.clients.during
     assert min(during.writes, during.reads) > 0
-    assert job.clients.HasField("before")
-    assert any(point.writes_p99_us for point in job.clients.timeline)
+    assert job.backup.clients.HasField("before")
+    assert any(point.writes_p99_us for point in job.backup.clients.timeline)
     shown = quiesce("snapshots", "show", "latest", "--repository", str(cluster.repository))
     assert f"in {during.writes:,} calls" in shown.output
     shown = quiesce("jobs", "show", job.id, "--coordinator", cluster.coordinator_address, "--output", "json")

@@ -10,7 +10,7 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from quiesce.v1 import backup_pb2
+from quiesce.v1 import job_pb2
 from scripts.harness.cluster import STABLE_LEADER, Cluster
 from scripts.harness.daemon import Daemon
 from scripts.harness.waiting import until
@@ -51,7 +51,7 @@ def leading(cluster: Cluster) -> Daemon:
     raise AssertionError("nobody leads")
 
 
-def facts(cluster: Cluster, job_id: str, repository: str) -> tuple[list[str], backup_pb2.Job, bool]:
+def facts(cluster: Cluster, job_id: str, repository: str) -> tuple[list[str], job_pb2.Job, bool]:
     """Return all that a late coordinator could change: the snapshots, the job, and whether there is a lease."""
     with cluster.backups() as backups, cluster.snapshots() as snapshots, cluster.client() as client:
         [job] = [job for job in backups.list() if job.id == job_id]
@@ -68,10 +68,10 @@ def test_standby_coordinator_resumes_job(cluster: Cluster) -> None:
     leading(cluster).kill()
     last = backup.end(90)
     assert last.id == job.id
-    assert last.state == backup_pb2.JOB_STATE_SUCCEEDED, last
-    assert last.epoch > job.epoch, last
+    assert last.state == job_pb2.JOB_STATE_SUCCEEDED, last
+    assert last.backup.epoch > job.backup.epoch, last
     assert (last.attempts, last.backup.failed_attempts) == (2, 0)
-    until(serving(cluster, job.node_id), 10, "the replica back in rotation")
+    until(serving(cluster, job.backup.node_id), 10, "the replica back in rotation")
     cluster.start()
 
 
@@ -84,7 +84,7 @@ def test_paused_coordinator_is_fenced(cluster: Cluster) -> None:
     # The client that waits for the backup finds the coordinator that continues it.
     ended = backup.end(60)
     assert backup.error is None
-    assert (ended.id, ended.state) == (job.id, backup_pb2.JOB_STATE_SUCCEEDED), ended
+    assert (ended.id, ended.state) == (job.id, job_pb2.JOB_STATE_SUCCEEDED), ended
     before = facts(cluster, job.id, "other")
     stopped.resume()
     time.sleep(3)
@@ -92,4 +92,4 @@ def test_paused_coordinator_is_fenced(cluster: Cluster) -> None:
     snapshots, _, held = before
     assert snapshots == [ended.snapshot_id]
     assert not held
-    assert Backup(cluster).end().state == backup_pb2.JOB_STATE_SUCCEEDED
+    assert Backup(cluster).end().state == job_pb2.JOB_STATE_SUCCEEDED

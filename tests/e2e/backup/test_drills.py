@@ -56,7 +56,7 @@ def backup(cluster: Cluster, repository: str = "") -> str:
 def in_restore(cluster: Cluster, snapshot_id: str) -> str:
     """Begin a drill, and return its id as soon as it restores."""
     with Drills(cluster.coordinator_address) as client:
-        return next(answer.drill.id for answer in client.run(snapshot_id) if answer.drill.step == "restore")
+        return next(answer.job.id for answer in client.run(snapshot_id) if answer.job.step == "restore")
 
 
 def left_on_disk(cluster: Cluster) -> list[str]:
@@ -189,11 +189,8 @@ def test_coordinator_killed_during_drill_leaves_no_files(cluster: Cluster, tmp_p
     until(lambda: not processes_of(cluster.directory / "drills"), 10, "the node has gone with its coordinator")
     assert left_on_disk(cluster), "the drill had ended before: the test shows nothing"
     cluster.coordinator.start()
-    until(lambda: not left_on_disk(cluster), 60, "the directory is removed")
-    until(lambda: outcome_of(cluster, drill_id) == "interrupted", 60, "the drill is called interrupted", every_s=0.5)
-    assert verified_ms(cluster, snapshot_id) == 0
-    answer = drills(cluster, "run", snapshot_id)
-    assert answer.code == 0, answer.error
+    until(lambda: outcome_of(cluster, drill_id) == "verified", 60, "the drill is repeated", every_s=0.5)
+    assert left_on_disk(cluster) == []
     assert verified_ms(cluster, snapshot_id)
 
 
@@ -204,4 +201,4 @@ def test_coordinator_stopped_during_drill_cleans_up(cluster: Cluster) -> None:
     assert left_on_disk(cluster) == []
     assert processes_of(cluster.directory / "drills") == []
     cluster.coordinator.start()
-    until(lambda: outcome_of(cluster, drill_id) == "interrupted", 60, "the drill is called interrupted", every_s=0.5)
+    until(lambda: outcome_of(cluster, drill_id) == "verified", 60, "the drill is repeated", every_s=0.5)

@@ -38,7 +38,7 @@ def test_snapshots_have_calendar_times_while_log_time_is_ahead(tmp_path: Path) -
         before_ms = clock_ms()
         *_, last = backups.create()
         # No client has called meanwhile, and the calls of the coordinator do not count.
-        assert not last.job.clients.during.writes
+        assert not last.job.backup.clients.during.writes
         manifest = open_repository(cluster.repository).read_manifest(last.job.snapshot_id)
         assert before_ms <= manifest.log_position.time_ms <= clock_ms()
 

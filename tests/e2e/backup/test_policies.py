@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from quiesce.errors import ConfirmationRequired, InvalidRequest, PolicyExists, Unavailable, UnknownPolicy
-from quiesce.v1 import backup_pb2
+from quiesce.v1 import job_pb2
 from quiesce_core.repository import open_repository
 from scripts.harness.cli import Answer, quiesce
 from scripts.harness.cluster import STABLE_LEADER, Cluster
@@ -75,7 +75,7 @@ def test_policy_lifecycle(cluster: Cluster) -> None:
     with cluster.backups() as backups:
         [job] = [job for job in backups.list() if job.policy == "nightly"]
         assert job.id == found["job_id"]
-        assert job.state == backup_pb2.JOB_STATE_SUCCEEDED
+        assert job.state == job_pb2.JOB_STATE_SUCCEEDED
     with cluster.snapshots() as snapshots:
         assert snapshots.get(job.snapshot_id).summary.records >= PEOPLE
 
@@ -128,7 +128,7 @@ def test_killed_coordinator_resumes_policy_run_after_restart(cluster: Cluster) -
     assert found["failures"] == 0
     with cluster.backups() as backups:
         states = [job.state for job in backups.list() if job.policy == "daily"]
-    assert states == [backup_pb2.JOB_STATE_SUCCEEDED]
+    assert states == [job_pb2.JOB_STATE_SUCCEEDED]
     with cluster.client() as client:
         assert contents(client) == expected
 

@@ -93,7 +93,7 @@ def test_nodes_on_python_3_11_and_3_14_agree_and_restore_on_both(tmp_path: Path)
             with cluster.backups() as backups:
                 *_, last = backups.create(node_id=source, repository=repository)
             job = last.job
-            assert (job.node_id, sorted(job.confirmed_nodes)) == (source, [1, 2, 3]), job
+            assert (job.backup.node_id, sorted(job.backup.confirmed_nodes)) == (source, [1, 2, 3]), job
     for number, (repository, python) in enumerate(itertools.product(repositories.values(), (older, newer))):
         data = tmp_path / f"restored-{number}"
         run(python, "restore", "latest", "--repository", tmp_path / repository, "--data", data, "--nodes", "1")

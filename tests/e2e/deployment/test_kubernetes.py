@@ -15,7 +15,7 @@ import pytest
 
 from quiesce import Backups, Client
 from quiesce.errors import MembershipChangeRefused, NodeRemoved
-from quiesce.v1.backup_pb2 import JOB_STATE_SUCCEEDED
+from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED
 from scripts.harness.cluster import free_ports
 from scripts.harness.daemon import Daemon
 from scripts.harness.waiting import until
@@ -151,12 +151,12 @@ def test_a_host_is_drained_during_the_backup_of_its_node(pods: Pods) -> None:
     with Backups(pods.coordinator, timeout_s=30) as backups:
         for progress in backups.create(rate_limit=SLOW):
             if progress.job.step == "snapshot" and not stopped:
-                stopped = progress.job.node_id
+                stopped = progress.job.backup.node_id
                 (pod,) = (name for name in pods.running if (pods.directory / name / f"node-{stopped}").exists())
                 assert pods.running[pod].stop() == 0
                 pods.start_node(int(pod.rpartition("-")[2]) + 1)
     assert progress.job.state == JOB_STATE_SUCCEEDED
-    assert progress.job.node_id != stopped != 0
+    assert progress.job.backup.node_id != stopped != 0
     pods.wait_until_ready(*FIRST)
 
 

@@ -13,7 +13,6 @@ from coordinator.health.state import HealthState
 from quiesce.client import Policies
 from quiesce.errors import AddressInUse, InvalidConfiguration
 from quiesce.v1 import policy_pb2
-from quiesce.v1.health_pb2 import ArchivePeriod, ArchiveStatus
 from scripts.harness.cli import quiesce
 from scripts.harness.cluster import STABLE_LEADER, Cluster, free_ports
 from scripts.harness.waiting import until
@@ -53,7 +52,9 @@ def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path
         known["quiesce_backup_client_p99_seconds"] = {"policy", "call", "when"}
         # These need continuous backup. test_archiver.py checks them.
         names = [metric.name for metric in build_metrics(HealthState(now_ms=0), (), 0, leads=True)]
-        known |= {name: {"policy", "repository"} for name in names if re.match("quiesce_(archive|recovery_window)", name)}
+        known |= {
+            name: {"policy", "repository"} for name in names if re.match("quiesce_(archive|recovery_window)", name)
+        }
         queries = dashboard_queries(project_root / "deploy" / "grafana" / "dashboard.json")
         used = [
             *queries,

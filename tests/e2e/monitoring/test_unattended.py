@@ -13,7 +13,7 @@ from coordinator.health.state import HealthState, fetch_node_state
 from quiesce.addresses import format_members, to_client_address
 from quiesce.client import AsyncClient
 from quiesce.errors import ClusterAwaitsRestore
-from quiesce.v1 import backup_pb2
+from quiesce.v1 import job_pb2
 from scripts.harness.cli import refused
 from scripts.harness.cluster import Cluster
 from scripts.harness.waiting import until
@@ -106,7 +106,7 @@ def test_backup_waits_for_the_restart_of_its_named_replica(tmp_path: Path) -> No
         until(lambda: backup.seen and backup.seen[-1].snapshot.pages_total, 20, "the worker reads")
         assert cluster.nodes[node].stop() == 0
         cluster.nodes[node].start()
-        assert backup.end(300).state == backup_pb2.JOB_STATE_SUCCEEDED, backup.job
+        assert backup.end(300).state == job_pb2.JOB_STATE_SUCCEEDED, backup.job
 
 
 def test_coordinator_stops_without_its_cluster(tmp_path: Path) -> None:

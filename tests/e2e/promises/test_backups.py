@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from quiesce import Client, create, errors
-from quiesce.v1.backup_pb2 import DRAIN_ALWAYS, JOB_STATE_SUCCEEDED, Job
+from quiesce.v1.backup_pb2 import DRAIN_ALWAYS
+from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
 from scripts.harness.waiting import until
@@ -58,7 +59,7 @@ def test_snapshot_under_load_is_a_prefix_of_the_log_and_no_request_fails(
         backup.join(0.02)
     write_pair()
 
-    assert (backup.job.state, backup.job.drained) == (JOB_STATE_SUCCEEDED, True), backup.error
+    assert (backup.job.state, backup.job.backup.drained) == (JOB_STATE_SUCCEEDED, True), backup.error
     with site.snapshots() as snapshots:
         position = snapshots.get(backup.job.snapshot_id).summary.log_position.index
     earlier = {number for number, log_index in log_index_by_number.items() if log_index <= position}
@@ -75,8 +76,8 @@ def test_drained_replica_returns_without_a_coordinator(site: Production, applica
     job = backup.wait_for("snapshot")
     for coordinator in site.coordinators:
         coordinator.kill()
-    assert not serving(site, job.node_id)()
-    until(serving(site, job.node_id), 40, "the replica serves after its lease", every_s=0.5)
+    assert not serving(site, job.backup.node_id)()
+    until(serving(site, job.backup.node_id), 40, "the replica serves after its lease", every_s=0.5)
 
     site.start(*site.coordinators)
     with site.backups() as backups:
@@ -99,7 +100,7 @@ def test_drained_replica_still_votes_and_no_second_is_drained(
     until(serving(site, 1))
 
     job, _ = back_up(site)
-    assert (job.drained, sorted(job.confirmed_nodes)) == (False, [1, 3])
+    assert (job.backup.drained, sorted(job.backup.confirmed_nodes)) == (False, [1, 3])
 
 
 @pytest.mark.promise("P5", "P6")
@@ -107,7 +108,7 @@ def test_replicas_confirm_a_snapshot_and_give_the_same_content_id(site: Producti
     job, first = back_up(site, node_id=1)
     wait_until_drainable(site)
     _, second = back_up(site, node_id=2, repository="offsite")
-    assert sorted(job.confirmed_nodes) == [1, 2, 3]
+    assert sorted(job.backup.confirmed_nodes) == [1, 2, 3]
     assert (first.node_id, second.node_id) == (1, 2)
     assert second.pages_uploaded, "this repository was empty, so the second replica has read its own records"
     assert first.content_id == second.content_id

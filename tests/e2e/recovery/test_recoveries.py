@@ -28,7 +28,7 @@ from quiesce.errors import (
     WrongCluster,
 )
 from quiesce.v1.database_pb2 import PublishRecoveredRequest
-from quiesce.v1.recovery_pb2 import RECOVERY_STATE_SUCCEEDED
+from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED
 from scripts.harness.cli import quiesce, refused
 from scripts.harness.cluster import Cluster
 from scripts.harness.paths import ROOT
@@ -107,8 +107,8 @@ def check_rights(site: Production, client: Client, foreign_job_id: str) -> None:
             list(recoveries.run("latest", "people", classes=["Person"], replace=True))
         with pytest.raises(UnknownJob):
             recoveries.cancel(foreign_job_id)
-        job = list(recoveries.run("latest", "people", target_database="copy"))[-1].recovery
-        assert (job.state, job.user) == (RECOVERY_STATE_SUCCEEDED, "olga")
+        job = list(recoveries.run("latest", "people", target_database="copy"))[-1].job
+        assert (job.state, job.user) == (JOB_STATE_SUCCEEDED, "olga")
         assert recoveries.list() == [job]
     with pytest.raises(NotAllowed, match="coordinate"):
         client.admin.publish_recovered(PublishRecoveredRequest(database="copy", new_name="mine"))

@@ -2,16 +2,34 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from coordinator.api.jobs import JobsService
+from coordinator.jobs.backup.jobs import build_backup_job
+from coordinator.jobs.backup.timeouts import JobTimeouts
+from coordinator.jobs.drill.drill import DrillTimeouts
+from coordinator.jobs.drill.jobs import DrillHandler, build_drill_job
+from coordinator.jobs.recovery.jobs import RecoveryHandler, build_recovery_job
+from coordinator.state.leadership import run_while_leading
 from quiesce import errors
 from quiesce.v1.access_pb2 import ROLE_BACKUP, ROLE_MONITOR, ROLE_OPERATOR, User
+from quiesce.v1.backup_pb2 import CreateBackupRequest
+from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest
+from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_SUCCEEDED, Job, JobProgress, JobRequest, ListJobsRequest
 from quiesce.v1.recovery_pb2 import RecoverRequest
 from quiesce_core.server.access import CALLER, Caller, get_required_right
+from quiesce_core.server.shares import AdmissionController
+from scripts.harness.waiting import async_until
 from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.drills import FakeTemporaryCluster, put_snapshot
+from tests.support.coordinator.parts import AnyRepositories, LeadingJobs, new_repository
 
 VIRTUAL_TIME = True
 every_kind = pytest.mark.parametrize("kind", ["backup", "recovery", "undo", "drill"])
@@ -37,8 +55,13 @@ class Site:
 
     async def start_coordinator(self, **options: Any) -> LeadingJobs:
         client, processes = self.cluster.async_client, Mock(run=self.run_recovery, choose_snapshot=AsyncMock())
-        handlers = [RecoveryHandler(client, processes, AdmissionController("")), DrillHandler(client, AnyRepositories(self.drilled_repository), lambda: self.temporary, DrillTimeouts())]
-        coordinator = LeadingJobs(self.cluster, repository=self.repository, other_handlers=handlers, timeouts=JobTimeouts(), **options)
+        handlers = [
+            RecoveryHandler(client, processes, AdmissionController("")),
+            DrillHandler(client, AnyRepositories(self.drilled_repository), lambda: self.temporary, DrillTimeouts()),
+        ]
+        coordinator = LeadingJobs(
+            self.cluster, repository=self.repository, other_handlers=handlers, timeouts=JobTimeouts(), **options
+        )
         coordinator.jobs.on_ended.append(self.ended.append)
         coordinator.start()
         await coordinator.jobs.ready.wait()
@@ -50,7 +73,9 @@ def build_job(kind: str, **fields: Any) -> Job:
     if kind == "backup":
         return build_backup_job(CreateBackupRequest(**fields))
     if kind == "drill":
-        return build_drill_job(RunDrillRequest(snapshot_id="s1", assertions=[Assertion(database="shop", query="secret")], **fields))
+        return build_drill_job(
+            RunDrillRequest(snapshot_id="s1", assertions=[Assertion(database="shop", query="secret")], **fields)
+        )
     fields |= {"undo": {"statement_ids": [1]}} if kind == "undo" else {"selection": {"where": "secret"}}
     return build_recovery_job(RecoverRequest(database="shop", **fields), "")
 
@@ -85,9 +110,17 @@ async def test_next_coordinator_takes_over(tmp_path: Path, kind: str, end: str) 
 @every_kind
 @pytest.mark.parametrize(
     ("role", "databases", "cancels"),
-    [(ROLE_MONITOR, [], ""), (ROLE_BACKUP, [], "backup"), (ROLE_OPERATOR, [], "backup recovery undo"), (ROLE_OPERATOR, ["shop"], "recovery undo"), (ROLE_OPERATOR, ["other"], "")],
+    [
+        (ROLE_MONITOR, [], ""),
+        (ROLE_BACKUP, [], "backup"),
+        (ROLE_OPERATOR, [], "backup recovery undo"),
+        (ROLE_OPERATOR, ["shop"], "recovery undo"),
+        (ROLE_OPERATOR, ["other"], ""),
+    ],
 )
-async def test_each_kind_has_its_rights(tmp_path: Path, kind: str, role: Any, databases: list[str], cancels: str) -> None:
+async def test_each_kind_has_its_rights(
+    tmp_path: Path, kind: str, role: Any, databases: list[str], cancels: str
+) -> None:
     jobs = (await Site(tmp_path).start_coordinator()).jobs
     service, request = JobsService(jobs), JobRequest(job_id=await jobs.start(build_job(kind)))
     CALLER.set(caller := Caller.from_user(User(roles=[role], databases=databases)))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coordinator.jobs.backup.effects import Abort, BackupEffect
+from coordinator.jobs.backup.timeouts import BackupStep
 from coordinator.jobs.drill.drill import ARCHIVE_STEPS, DrillStep
 
 

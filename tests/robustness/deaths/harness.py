@@ -12,7 +12,7 @@ from types import TracebackType
 from typing import Self
 
 from quiesce.errors import CoordinatorNotLeader, DeadlineExceeded, QuiesceError, Unavailable
-from quiesce.v1 import backup_pb2, node_pb2
+from quiesce.v1 import job_pb2, node_pb2
 from quiesce_core.base.failpoints import ENVIRONMENT
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import Daemon
@@ -143,7 +143,7 @@ class CrashHarness:
                 return True
         return True
 
-    def jobs(self) -> list[backup_pb2.Job]:
+    def jobs(self) -> list[job_pb2.Job]:
         """Return the jobs, the latest first; none where no coordinator answers."""
         with self.cluster.backups(timeout_s=5) as backups:
             try:
@@ -172,27 +172,27 @@ class CrashHarness:
             raise InvariantViolated(str(error)) from None
         return time.monotonic() - began
 
-    def ended(self, job_id: str) -> backup_pb2.Job:
+    def ended(self, job_id: str) -> job_pb2.Job:
         """Wait until a job has come to its end by itself, and return it."""
-        found: list[backup_pb2.Job] = []
+        found: list[job_pb2.Job] = []
 
         def has() -> bool:
-            found[:] = [job for job in self.jobs() if job.id == job_id and job.state != backup_pb2.JOB_STATE_RUNNING]
+            found[:] = [job for job in self.jobs() if job.id == job_id and job.state != job_pb2.JOB_STATE_RUNNING]
             return bool(found)
 
         self.expect(has, JOB_ENDS_S, f"job {job_id} at its end")
         return found[0]
 
-    def back_up(self, node_id: int = 0) -> backup_pb2.Job:
+    def back_up(self, node_id: int = 0) -> job_pb2.Job:
         """Make a backup that nothing disturbs, and see it succeed."""
-        last = backup_pb2.Job()
+        last = job_pb2.Job()
         try:
             with self.cluster.backups() as backups:
                 for progress in backups.create(node_id=node_id):
                     last = progress.job
         except QuiesceError as error:
             raise InvariantViolated(f"the next backup failed: {error.message()}") from error
-        if last.state != backup_pb2.JOB_STATE_SUCCEEDED:
+        if last.state != job_pb2.JOB_STATE_SUCCEEDED:
             raise InvariantViolated(f"the next backup is {last}")
         return last
 
@@ -206,7 +206,7 @@ class CrashHarness:
 
     def check_repository(self) -> int:
         """Check that the snapshots are those of the jobs, and that each has the writes before its log position."""
-        succeeded = [job for job in self.jobs() if job.state == backup_pb2.JOB_STATE_SUCCEEDED]
+        succeeded = [job for job in self.jobs() if job.state == job_pb2.JOB_STATE_SUCCEEDED]
         made = {job.snapshot_id for job in succeeded}
         # Those of a policy may have been let go.
         stay = {job.snapshot_id for job in succeeded if not job.policy}

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from quiesce.errors import QuiesceError
-from quiesce.v1 import backup_pb2
+from quiesce.v1 import job_pb2
 from scripts.harness.daemon import Daemon
 from scripts.harness.waiting import until
 from tests.robustness.deaths.harness import JOB_ENDS_S, LEASE_S, MARGIN_S, RATE, CrashHarness, InvariantViolated
@@ -116,7 +116,7 @@ class RandomCrashes:
         field.expect(lambda: not _running(field), JOB_ENDS_S, "every job at its end")
         field.expect(field.all_serve, LEASE_S + MARGIN_S, "every node serves when no job runs")
         took = time.monotonic() - began
-        jobs = Counter(backup_pb2.JobState.Name(job.state).removeprefix("JOB_STATE_").lower() for job in field.jobs())
+        jobs = Counter(job_pb2.JobState.Name(job.state).removeprefix("JOB_STATE_").lower() for job in field.jobs())
         if not jobs:
             raise InvariantViolated("there are no jobs: the storm shows nothing")
         snapshots = field.check_repository()
@@ -124,5 +124,5 @@ class RandomCrashes:
         return QuiescentState(deaths, jobs, snapshots, took)
 
 
-def _running(field: CrashHarness) -> list[backup_pb2.Job]:
-    return [job for job in field.jobs() if job.state == backup_pb2.JOB_STATE_RUNNING]
+def _running(field: CrashHarness) -> list[job_pb2.Job]:
+    return [job for job in field.jobs() if job.state == job_pb2.JOB_STATE_RUNNING]

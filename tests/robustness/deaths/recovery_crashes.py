@@ -15,7 +15,7 @@ from quiesce.errors import CoordinatorNotLeader, QuiesceError, RecoveryUnfinishe
 from quiesce.limits import BATCH_OPERATIONS
 from quiesce.records import create, delete
 from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING
-from quiesce.v1.recovery_pb2 import RECOVERY_STATE_RUNNING, RECOVERY_STATE_SUCCEEDED, Recovery
+from quiesce.v1.job_pb2 import JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
 from tests.robustness.deaths.harness import JOB_ENDS_S, REACHED_S, CrashHarness, InvariantViolated, held_at
 from tests.support.e2e.people import contents, make_database, person
 
@@ -60,7 +60,7 @@ class RecoveryCrashes:
         # The id of the database in the snapshot. A part needs the same one in the cluster.
         self._database_id = 0
 
-    def deal(self, point: str, victim: str) -> Recovery:
+    def deal(self, point: str, victim: str) -> Job:
         """Run one case, and return its job. Raises InvariantViolated."""
         kind, failpoint = point.split()
         with self._field.cluster.client() as client:
@@ -77,30 +77,30 @@ class RecoveryCrashes:
         self._field.check_writers()
         return job
 
-    def _deal_whole(self, client: Client, failpoint: str, victim: str) -> Recovery:
+    def _deal_whole(self, client: Client, failpoint: str, victim: str) -> Job:
         damaged, names = contents(client, DATABASE), _list_names(client)
         job = self._run_disturbed(client, failpoint, victim, {"replace": True})
-        succeeded = job.state == RECOVERY_STATE_SUCCEEDED
+        succeeded = job.state == JOB_STATE_SUCCEEDED
         if succeeded != (victim not in (CHILD_DIES, CANCELLED) or failpoint == "recovery.published"):
             raise InvariantViolated(f"the job has ended wrongly: {job}")
         if not succeeded:
             if (contents(client, DATABASE), _list_names(client)) != (damaged, names):
                 raise InvariantViolated(f"a recovery that did not succeed has changed something: {job}")
             return job
-        replaced = job.report.whole_database.replaced_database
+        replaced = job.recovery.report.whole_database.replaced_database
         self._check_recovered(client)
         if _list_names(client) != {*names, replaced} or contents(client, replaced) != damaged:
             raise InvariantViolated(f"the damaged database was not replaced exactly once: {_list_names(client)}")
         client.drop_database(replaced)
         return job
 
-    def _deal_part(self, client: Client, failpoint: str, victim: str) -> Recovery:
+    def _deal_part(self, client: Client, failpoint: str, victim: str) -> Job:
         client.drop_class(DATABASE, "Person")
         job = self._finish_part(client, failpoint, victim, {"classes": ["Person"]})
         self._check_recovered(client)
         return job
 
-    def _deal_undo(self, client: Client, failpoint: str, victim: str) -> Recovery:
+    def _deal_undo(self, client: Client, failpoint: str, victim: str) -> Job:
         self._start_archive()
         client.command(DATABASE, "UPDATE Person SET name = 'wrong' WHERE number < ?", _UPDATED_PEOPLE)
         with SnapshotRecords(self._field.cluster.coordinator_address) as records:
@@ -113,9 +113,9 @@ class RecoveryCrashes:
         self._check_recovered(client)
         return job
 
-    def _finish_part(self, client: Client, failpoint: str, victim: str, options: Mapping[str, Any]) -> Recovery:
+    def _finish_part(self, client: Client, failpoint: str, victim: str, options: Mapping[str, Any]) -> Job:
         job = self._run_disturbed(client, failpoint, victim, options)
-        if job.state == RECOVERY_STATE_SUCCEEDED:
+        if job.state == JOB_STATE_SUCCEEDED:
             if victim in (CHILD_DIES, CANCELLED):
                 raise InvariantViolated(f"an interrupted recovery looks finished: {job}")
         elif victim in (COORDINATOR_DIES, COORDINATOR_REPLACED) or job.error.reason != RecoveryUnfinished.reason():
@@ -127,7 +127,7 @@ class RecoveryCrashes:
                 raise InvariantViolated(f"the same request does not finish the part: {error}")
         return job
 
-    def _run_disturbed(self, client: Client, failpoint: str, victim: str, options: Mapping[str, Any]) -> Recovery:
+    def _run_disturbed(self, client: Client, failpoint: str, victim: str, options: Mapping[str, Any]) -> Job:
         field = self._field
         with ThreadPoolExecutor(1) as threads, self._connect() as recoveries:
             with held_at(field, field.cluster.coordinator, failpoint, self._file) as is_held:
@@ -157,7 +157,7 @@ class RecoveryCrashes:
         if _read_bodies(client) != self._original:
             raise InvariantViolated("the recovered database differs from the snapshot")
 
-    def _recover(self, options: Mapping[str, Any]) -> Recovery | QuiesceError:
+    def _recover(self, options: Mapping[str, Any]) -> Job | QuiesceError:
         """Return what a client that waits for the recovery gets."""
         with self._connect() as recoveries:
             try:
@@ -167,7 +167,7 @@ class RecoveryCrashes:
                     if is_undo
                     else recoveries.run(self._snapshot_id, DATABASE, **options)
                 )
-                return list(events)[-1].recovery
+                return list(events)[-1].job
             except QuiesceError as error:
                 return error
 
@@ -203,8 +203,8 @@ class RecoveryCrashes:
             with self._connect() as recoveries:
                 recoveries.cancel(recoveries.list(limit=1)[0].id)
 
-    def _wait_for_end(self, known_ids: set[str]) -> Recovery:
-        jobs: list[Recovery] = []
+    def _wait_for_end(self, known_ids: set[str]) -> Job:
+        jobs: list[Job] = []
 
         def has_ended() -> bool:
             # A later attempt stops at the same point.
@@ -212,7 +212,7 @@ class RecoveryCrashes:
                 self._file.unlink(missing_ok=True)
             with contextlib.suppress(QuiesceError):
                 jobs[:] = [job for job in recoveries.list() if job.id not in known_ids]
-            return bool(jobs) and jobs[0].state != RECOVERY_STATE_RUNNING
+            return bool(jobs) and jobs[0].state != JOB_STATE_RUNNING
 
         with self._connect() as recoveries:
             self._field.expect(has_ended, JOB_ENDS_S, "the recovery ends by itself")
@@ -221,10 +221,10 @@ class RecoveryCrashes:
         return jobs[0]
 
     @staticmethod
-    def _check_watcher(watcher: Future[Recovery | QuiesceError], job: Recovery, victim: str) -> None:
+    def _check_watcher(watcher: Future[Job | QuiesceError], job: Job, victim: str) -> None:
         seen = watcher.result(JOB_ENDS_S)
-        if isinstance(seen, Recovery):
-            is_right = seen.state == job.state == RECOVERY_STATE_SUCCEEDED
+        if isinstance(seen, Job):
+            is_right = seen.state == job.state == JOB_STATE_SUCCEEDED
         else:
             # On a slow machine, a client may give up before the next coordinator leads.
             lost_coordinator = victim in (COORDINATOR_DIES, COORDINATOR_REPLACED) and seen.scope is Scope.CLUSTER

@@ -11,21 +11,40 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
+from coordinator.jobs.backup.jobs import BackupHandler, build_backup_job
+from coordinator.jobs.backup.timeouts import JobTimeouts
+from coordinator.jobs.manager import JobManager
+from coordinator.jobs.results import build_job_error
 from coordinator.state.documents import StoredDocument
+from coordinator.state.jobs import is_running
 from quiesce import errors
 from quiesce.records import RID
 from quiesce.v1 import node_pb2
+from quiesce.v1.backup_pb2 import PUBLICATION_IN_DOUBT, CreateBackupRequest
+from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.latency_pb2 import GetClientLatencyResponse
 from quiesce.v1.node_pb2 import CheckpointPosition, Member, NodeStatus, ReplicaLease, SnapshotProgress
 from quiesce.v1.verify_pb2 import ContentIdProgress
 from quiesce_core.repository.protection import Protection
+from quiesce_core.server.shares import AdmissionController
 from tests.support.virtual_time import JumpingLoop
 
 TIMEOUTS = JobTimeouts(lease_ms=3_000, stall_ms=5_000, drain_ms=5_000)
 NODES = (1, 2, 3)
 # The first three leave open whether the call has had its effect.
-ERRORS = (errors.Unavailable, errors.DeadlineExceeded, errors.QuiesceError, errors.LeaseLost, errors.NoLeader, errors.SnapshotWorkerFailed, errors.NoCheckpoint, errors.RepositoryFull)
-MANIFEST = SimpleNamespace(content_id="c", records_checksum="s", reread_reason="", totals=SimpleNamespace(bytes_raw=1, bytes_uploaded=1))
+ERRORS = (
+    errors.Unavailable,
+    errors.DeadlineExceeded,
+    errors.QuiesceError,
+    errors.LeaseLost,
+    errors.NoLeader,
+    errors.SnapshotWorkerFailed,
+    errors.NoCheckpoint,
+    errors.RepositoryFull,
+)
+MANIFEST = SimpleNamespace(
+    content_id="c", records_checksum="s", reread_reason="", totals=SimpleNamespace(bytes_raw=1, bytes_uploaded=1)
+)
 
 
 class World:
@@ -110,7 +129,9 @@ class World:
         self.require(job.events[: len(self.job.events)] == self.job.events[:], "history was rewritten")
         self.require(not self.version or is_running(self.job), "a job that ended came back")
         self.require(job.backup.failed_attempts <= TIMEOUTS.attempts, "too many attempts")
-        self.require(job.state != JOB_STATE_SUCCEEDED or self.published == [job.snapshot_id], "success without snapshot")
+        self.require(
+            job.state != JOB_STATE_SUCCEEDED or self.published == [job.snapshot_id], "success without snapshot"
+        )
         self.job, self.version = job, version + 1
         return StoredDocument(RID(1, 1), self.version, job)
 
@@ -140,7 +161,9 @@ class World:
         self.loop.set_exception_handler(lambda _, context: self.violations.append(str(context)))
         with (
             # The wall clock jumps about; nothing may depend on it.
-            patch("coordinator.jobs.runner.clock_ms", lambda: 9_000 + self.now_ms + self.random.randrange(-5_000, 5_000)),
+            patch(
+                "coordinator.jobs.runner.clock_ms", lambda: 9_000 + self.now_ms + self.random.randrange(-5_000, 5_000)
+            ),
             patch("coordinator.jobs.backup.workers.decode_draft", lambda _: MANIFEST),
             asyncio.Runner(loop_factory=lambda: self.loop) as runner,
         ):
@@ -203,7 +226,9 @@ class Coordinator:
         self.uploaded: set[int] = set()
         self.progress_ms, self.step = 0, ""
         seam: Any = self
-        self.manager = JobManager([BackupHandler(seam, seam, seam, seam, TIMEOUTS)], seam, AdmissionController(""), self.load, "")
+        self.manager = JobManager(
+            [BackupHandler(seam, seam, seam, seam, TIMEOUTS)], seam, AdmissionController(""), self.load, ""
+        )
         self.task = asyncio.create_task(self._lead(start_delay_s))
 
     async def _lead(self, delay_s: float) -> None:
@@ -268,7 +293,12 @@ class Coordinator:
     async def statuses(self) -> Any:
         self.has_open_request &= self._observe_step() != "release"
         down = 2 if self.world.has_trouble(1 / 4) else 0
-        return await self.world.call(lambda: [(Member(node_id=node), errors.Unavailable() if node == down else self._build_status(node)) for node in NODES])
+        return await self.world.call(
+            lambda: [
+                (Member(node_id=node), errors.Unavailable() if node == down else self._build_status(node))
+                for node in NODES
+            ]
+        )
 
     async def status(self, node_id: int, **_: object) -> Any:
         self._observe_step()
@@ -293,7 +323,9 @@ class Coordinator:
             if world.lease is not None:
                 raise errors.LeaseInUse
             epoch = next(world.epochs)
-            world.stored_lease = ReplicaLease(node_id=node_id, owner=owner, epoch=epoch, expires_ms=world.now_ms + ttl_ms, **options)
+            world.stored_lease = ReplicaLease(
+                node_id=node_id, owner=owner, epoch=epoch, expires_ms=world.now_ms + ttl_ms, **options
+            )
             world.granted[epoch] = self
             return world.stored_lease
 

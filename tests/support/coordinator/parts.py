@@ -3,35 +3,38 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
-from collections.abc import Callable, Coroutine
+import time
+from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
 
-from coordinator.jobs.backup.model import JobTimeouts
-from coordinator.state.runs import RunStore
-
 from coordinator.api.snapshots import SnapshotsService
-from coordinator.jobs.backup.jobs import JOBS, MAX_ENDED_JOBS, BackupJobManager
+from coordinator.jobs.backup.jobs import BackupHandler, build_backup_job
+from coordinator.jobs.backup.timeouts import JobTimeouts
+from coordinator.jobs.manager import JobHandler, JobManager
+from coordinator.jobs.runner import JobRunner
 from coordinator.policies.store import PolicyStore
 from coordinator.repositories.access import Lane, Repositories, RepositoryHandle
 from coordinator.repositories.lineage import LineageChecker
+from coordinator.state.jobs import JobStore
 from coordinator.state.leadership import Leadership, run_while_leading
 from coordinator.upkeep.pruner import Pruner
 from coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from coordinator.upkeep.repository_monitor import RepositoryMonitor
 from nodes.levels import LEVEL
 from quiesce.text import DAY_MS
+from quiesce.v1.backup_pb2 import CreateBackupRequest
+from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, Job
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import open_repository
+from quiesce_core.server.shares import AdmissionController
 from quiesce_core.snapshot import (
     Manifest,
     ManifestPosition,
     PageTable,
     TableSummary,
     Totals,
-    build_snapshot_id,
     compute_table_content_id,
     encode_manifest,
 )
@@ -67,8 +70,6 @@ def make_draft(repository: str, snapshot_id: str, node_id: int, epoch: int, cont
             ended_ms=2,
         )
     )
-
-
 
 
 class AnyRepositories(Repositories):
@@ -145,8 +146,12 @@ class LeadingJobs:
         )
         self.snapshots = AnyRepositories(repository)
         client = cluster.async_client
-        self.backups = BackupHandler(client, JobStore(client, JOB_KIND_BACKUP), self.snapshots, make_lineage_checker(cluster), timeouts)
-        self.jobs = JobManager([self.backups, *other_handlers], self.leadership, AdmissionController(""), self.snapshots.known.load, "n:1")
+        self.backups = BackupHandler(
+            client, JobStore(client, JOB_KIND_BACKUP), self.snapshots, make_lineage_checker(cluster), timeouts
+        )
+        self.jobs = JobManager(
+            [self.backups, *other_handlers], self.leadership, AdmissionController(""), self.snapshots.known.load, "n:1"
+        )
         self.tasks: list[asyncio.Task[None]] = []
 
     def start(self, *other_loops: Callable[[], Coroutine[Any, Any, None]]) -> None:

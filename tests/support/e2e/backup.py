@@ -7,12 +7,13 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from coordinator.state.jobs import decode_job
 from quiesce import Client
 from quiesce.errors import (
     QuiesceError,
 )
-from quiesce.v1 import backup_pb2, node_pb2
-from quiesce.v1.backup_pb2 import JobProgress
+from quiesce.v1 import backup_pb2, job_pb2, node_pb2
+from quiesce.v1.job_pb2 import JobProgress
 from quiesce_core.schema.system import SYSTEM
 from scripts.harness.cluster import RunningCluster
 from scripts.harness.waiting import PATIENCE, until
@@ -45,15 +46,15 @@ class Backup(threading.Thread):
                 self.error = error
 
     @property
-    def job(self) -> backup_pb2.Job:
-        return self.seen[-1].job if self.seen else backup_pb2.Job()
+    def job(self) -> job_pb2.Job:
+        return self.seen[-1].job if self.seen else job_pb2.Job()
 
-    def wait_for(self, step: str) -> backup_pb2.Job:
+    def wait_for(self, step: str) -> job_pb2.Job:
         until(lambda: self.job.step == step or not self.is_alive(), 20, f"the step {step}")
         assert self.job.step == step, f"{self.job} {self.error}"
         return self.job
 
-    def recorded(self) -> backup_pb2.Job:
+    def recorded(self) -> job_pb2.Job:
         """Wait until it uploads, and the cluster has stored that."""
         job = self.wait_for("snapshot")
 
@@ -65,7 +66,7 @@ class Backup(threading.Thread):
             until(stored, 10, "the step in the record of the job")
         return job
 
-    def end(self, timeout_s: float = 60) -> backup_pb2.Job:
+    def end(self, timeout_s: float = 60) -> job_pb2.Job:
         # On a busy machine, each worker first gets almost no processor time.
         self.join(PATIENCE * timeout_s)
         assert not self.is_alive(), "the backup hangs"

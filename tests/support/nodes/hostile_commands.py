@@ -380,9 +380,7 @@ KINDS_OF_COMMAND: dict[str, st.SearchStrategy[Any]] = {
     ),
     "publish_database": st.builds(db.PublishDatabaseRequest, name=DATABASES, replaces=mostly(st.just(""), DATABASES)),
     "acquire_lease": st.builds(node_pb2.AcquireLeaseRequest, node_id=U64, owner=TEXTS, reason=TEXTS, ttl_ms=U64),
-    "renew_lease": st.builds(
-        node_pb2.RenewLeaseRequest, epoch=EPOCHS, ttl_ms=U64
-    ),
+    "renew_lease": st.builds(node_pb2.RenewLeaseRequest, epoch=EPOCHS, ttl_ms=U64),
     "release_lease": st.builds(node_pb2.ReleaseLeaseRequest, epoch=EPOCHS),
     "checkpoint": st.builds(node_pb2.CheckpointRequest, epoch=EPOCHS),
     "advance_clock": st.builds(peer_pb2.AdvanceClock),

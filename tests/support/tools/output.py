@@ -10,7 +10,7 @@ import click
 import pytest
 
 from quiesce.text import clock_ms
-from quiesce.v1.backup_pb2 import Job, JobState
+from quiesce.v1.job_pb2 import Job, JobState
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce.v1.policy_pb2 import Policy, PolicySpec, RetentionRules, Schedule
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
@@ -60,8 +60,8 @@ def make_snapshot_summary(number: int, cluster: str = "a") -> SnapshotSummary:
 
 
 JOB = Job(
-    id="nightly-20261218T023000.000Z-0", state=JobState.JOB_STATE_CANCELLED, step="checkpoint", node_id=2,
-    started_ms=NOW_MS - 5 * HOUR_MS, error_reason="UNAVAILABLE", error_message=LONG_ERROR,
+    id="nightly-20261218T023000.000Z-0", state=JobState.JOB_STATE_CANCELLED, step="checkpoint", backup={"node_id": 2},
+    started_ms=NOW_MS - 5 * HOUR_MS, error={"reason": "UNAVAILABLE", "message": LONG_ERROR},
 )  # fmt: skip
 POLICY = Policy(
     spec=PolicySpec(

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-import msgspec
 import pytest
-from msgspec.structs import replace
 
 from coordinator.jobs.backup import impact as impact_module
 from coordinator.jobs.backup.impact import (
@@ -19,25 +16,16 @@ from coordinator.jobs.backup.impact import (
     LatencyMonitor,
     LatencyTimeline,
 )
-from coordinator.jobs.backup.jobs import JOBS
-from coordinator.jobs.backup.machine import begin_job, step_job
-from coordinator.jobs.backup.model import (
-    BackupRequest,
-    BackupStep,
-    CallLatency,
-    ClientImpact,
-    ClientLatency,
-    ClockReading,
-    job_to_message,
-)
+from coordinator.jobs.backup.timeouts import BackupStep
 from quiesce import errors
 from quiesce.v1.backup_pb2 import CreateBackupRequest
-from quiesce.v1.latency_pb2 import GetClientLatencyResponse
+from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED
+from quiesce.v1.latency_pb2 import ClientImpact, ClientWait, GetClientLatencyResponse
 from quiesce_core.repository import open_repository
 from quiesce_core.server.measurements import Latencies
 from scripts.harness.waiting import async_until
 from tests.support.cluster.backups import BackupCluster
-from tests.support.coordinator.parts import POLICY, LeadingJobs, new_repository
+from tests.support.coordinator.parts import LeadingJobs, new_repository
 
 VIRTUAL_TIME = True
 QUICK, SLOW = 1_000, 200_000
@@ -81,14 +69,14 @@ async def test_latency_is_reported_and_all_nodes_get_the_rate_limit(
     cluster.writes, cluster.write_us = 500, SLOW
     cluster.worker_may_end.clear()
     running = await leading.start_backup(CreateBackupRequest(rate_limit=77_000), repository)
-    await async_until(lambda: running.job.clients.HasField("during"))
+    await async_until(lambda: running.job.backup.clients.HasField("during"))
     cluster.worker_may_end.set()
     async for _ in running.feed.subscribe():
         pass
     assert running.job.state == JOB_STATE_SUCCEEDED
     assert cluster.rates == {1: [77_000], 2: [77_000], 3: [77_000]}
-    assert running.job.clients.during.writes_p99_us == SLOW
-    assert running.job.clients.timeline
+    assert running.job.backup.clients.during.writes_p99_us == SLOW
+    assert running.job.backup.clients.timeline
     assert sum(event.text.startswith("clients waited 200 ms for writes") for event in running.job.events) == 1
     impact = open_repository(repository).read_manifest(running.job.snapshot_id).impact
     assert impact is not None
@@ -150,7 +138,7 @@ async def test_measurement_errors_never_fail_backup(tmp_path: Path, error: Excep
         pass
     await leading.stop()
     assert running.job.state == JOB_STATE_SUCCEEDED
-    assert running.job.clients == ClientImpact()
+    assert running.job.backup.clients == ClientImpact()
 
 
 @dataclass
@@ -199,8 +187,6 @@ async def test_tracker_sums_samples_and_skips_polls_without_an_answer() -> None:
         impact = await reports.get()
     assert impact.during == ClientWait(seconds=2, writes=1_000, writes_p50_us=QUICK, writes_p99_us=SLOW)
     assert [point.writes_p99_us for point in impact.timeline] == [QUICK, SLOW]
-
-
 
 
 def calls(number: int, us: int) -> Latencies:

@@ -3,33 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
 
-from coordinator.jobs.backup.jobs import JOBS, MAX_ENDED_JOBS
-from coordinator.jobs.backup.model import (
-    Job,
-    BackupRequest,
-    BackupStep,
-    JobEvent,
-    JobFailure,
-    JobOutcome,
-    JobTimeouts,
-    find_recently_failed_nodes,
-)
-from coordinator.jobs.backup.runner import JobRunner
+from coordinator.jobs.backup.history import find_recently_failed_nodes
+from coordinator.jobs.backup.timeouts import BackupStep
+from coordinator.jobs.results import build_job_error
+from coordinator.jobs.runner import JobRunner
 from coordinator.repositories.access import Repositories, RepositoryHandle
 from coordinator.repositories.threads import MAX_THREADS, BackgroundThreads
 from coordinator.state.documents import StoredDocument
-from coordinator.state.runs import RunRecorder, JobStore
+from coordinator.state.jobs import MAX_ENDED_JOBS, JobStore, is_running
 from quiesce import errors
 from quiesce.client.admin import AsyncAdmin
-from quiesce.records import decode_document, encode_document
-from quiesce.v1.backup_pb2 import CreateBackupRequest
+from quiesce.v1.backup_pb2 import BackupReport, CreateBackupRequest
+from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_STATE_FAILED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
 from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.backups import BackupCluster
@@ -102,8 +93,6 @@ async def test_another_coordinator_resumes_from_any_step(
     assert cluster.lease is None
     assert any("continues the job" in event.text for event in record.events)
     await two.stop()
-
-
 
 
 async def test_a_publication_that_comes_late_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -252,8 +241,6 @@ async def test_unchanged_job_is_decoded_once() -> None:
     assert first.value is second.value
 
 
-
-
 def test_failed_node_is_avoided_until_backup_succeeds_on_it() -> None:
     def backup(state: str, node: int, *failed: int) -> Job:
         return make_job(state=f"JOB_STATE_{state.upper()}", backup=BackupReport(node_id=node, failed_nodes=failed))
@@ -330,12 +317,6 @@ async def test_prune_keeps_the_latest(monkeypatch: pytest.MonkeyPatch) -> None:
         await journal.create(make_finished_job(id=f"job-{number}", started_ms=10 + number))
     await journal.prune(await journal.list_newest_first())
     assert [e.value.id for e in await journal.list_newest_first()] == ["job-5", "job-4", "job-3", "old-but-running"]
-
-
-
-
-
-
 
 
 async def test_a_draft_of_another_epoch_is_not_published(tmp_path: Path) -> None:

@@ -8,27 +8,25 @@ import weakref
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
-from msgspec.structs import replace
 
-from coordinator.api.backups import BackupsService
+from coordinator.api.jobs import BackupsService, JobsService
 from coordinator.jobs import manager
-from coordinator.jobs.backup.model import BackupJob
-from coordinator.jobs.backup.runner import BackupRunner
-from coordinator.repositories.access import resolve_repository
-from coordinator.state.runs import BACKLOG, ProgressFeed
+from coordinator.jobs.backup.jobs import build_backup_job
+from coordinator.jobs.feed import BACKLOG, ProgressFeed
 from quiesce import errors
 from quiesce.client import AsyncBackups, AsyncSnapshots
 from quiesce.text import clock_ms
-from quiesce.v1 import backup_pb2, backup_pb2_grpc, snapshot_pb2_grpc
-from quiesce.v1.backup_pb2 import JobProgress
+from quiesce.v1 import backup_pb2, job_pb2, job_pb2_grpc, snapshot_pb2_grpc
+from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, JobProgress
 from quiesce_core.repository import open_repository
 from quiesce_tools.cli.formatting import format_job
 from scripts.harness.waiting import async_until
 from tests.support.cluster.backups import BackupCluster
 from tests.support.cluster.network import MemoryServer
-from tests.support.coordinator.parts import POLICY, LeadingJobs, make_pruner, make_snapshots_service, new_repository
+from tests.support.coordinator.parts import LeadingJobs, make_pruner, make_snapshots_service, new_repository
 
 VIRTUAL_TIME = True
 
@@ -52,7 +50,7 @@ async def serving(
 ) -> AsyncIterator[tuple[Coordinator, AsyncBackups]]:
     server = MemoryServer()
     coordinator = Coordinator(cluster, repository, name, server.address)
-    backup_pb2_grpc.add_BackupsServicer_to_server(coordinator.service, server.grpc)
+    job_pb2_grpc.add_BackupsServicer_to_server(coordinator.service, server.grpc)
     job_pb2_grpc.add_JobsServicer_to_server(JobsService(coordinator.jobs), server.grpc)
     service = make_snapshots_service(make_pruner(cluster, repository, clock_ms), repository, clock_ms)
     snapshot_pb2_grpc.add_SnapshotsServicer_to_server(service, server.grpc)
@@ -93,8 +91,8 @@ async def test_a_backup_from_end_to_end(running: tuple[Coordinator, AsyncBackups
     assert cluster.lease is None, "a node left rotation for nothing"
     seen = await collect(client.create())
     job = seen[-1].job
-    assert job.state == backup_pb2.JOB_STATE_SUCCEEDED
-    assert job.node_id in (2, 3)
+    assert job.state == job_pb2.JOB_STATE_SUCCEEDED
+    assert job.backup.node_id in (2, 3)
     steps = list(dict.fromkeys(progress.job.step for progress in seen))
     wanted = ["acquire", "drain", "propose", "checkpoint", "snapshot", "fence", "publish", "release", "return", "done"]
     assert [step for step in steps if step in wanted] == wanted
@@ -131,7 +129,7 @@ async def test_a_job_is_shown_with_its_steps(running: tuple[Coordinator, AsyncBa
 
 async def test_next_backup_uses_other_replica(running: tuple[Coordinator, AsyncBackups]) -> None:
     _, client = running
-    nodes = [(await collect(client.create()))[-1].job.node_id for _ in range(3)]
+    nodes = [(await collect(client.create()))[-1].job.backup.node_id for _ in range(3)]
     assert nodes == [2, 3, 2]
 
 
@@ -140,7 +138,7 @@ async def test_requested_leader_transfers_leadership_first(
 ) -> None:
     _, client = running
     job = (await collect(client.create(node_id=1)))[-1].job
-    assert job.node_id == 1
+    assert job.backup.node_id == 1
     assert cluster.leader() != 1
 
 
@@ -154,7 +152,7 @@ async def test_a_second_backup_is_refused_at_once(
     with pytest.raises(errors.LeaseInUse, match=(await client.list())[0].id):
         await collect(client.create())
     cluster.worker_may_end.set()
-    assert (await first)[-1].job.state == backup_pb2.JOB_STATE_SUCCEEDED
+    assert (await first)[-1].job.state == job_pb2.JOB_STATE_SUCCEEDED
     assert len(cluster.drained) == 1
 
 
@@ -168,7 +166,7 @@ async def test_client_disconnect_does_not_end_job(
     await stream.aclose()  # type: ignore[attr-defined]
     await async_until(lambda: "take_snapshot" in cluster.calls)
     cluster.worker_may_end.set()
-    assert (await collect(client.watch(job_id)))[-1].job.state == backup_pb2.JOB_STATE_SUCCEEDED
+    assert (await collect(client.watch(job_id)))[-1].job.state == job_pb2.JOB_STATE_SUCCEEDED
 
 
 async def test_cancel_ends_job(running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster) -> None:
@@ -177,14 +175,14 @@ async def test_cancel_ends_job(running: tuple[Coordinator, AsyncBackups], cluste
     creating = asyncio.create_task(collect(client.create()))
     await async_until(lambda: "take_snapshot" in cluster.calls)
     job = await client.cancel((await client.list())[0].id)
-    assert job.state == backup_pb2.JOB_STATE_CANCELLED
+    assert job.state == job_pb2.JOB_STATE_CANCELLED
     assert cluster.lease is None
     assert not cluster.running_workers
     with pytest.raises(errors.BackupCancelled):
         await creating
     assert await coordinator.snapshots.list() == []
     # Cancelling what has ended changes nothing.
-    assert (await client.cancel(job.id)).state == backup_pb2.JOB_STATE_CANCELLED
+    assert (await client.cancel(job.id)).state == job_pb2.JOB_STATE_CANCELLED
 
 
 @pytest.mark.parametrize(
@@ -209,8 +207,8 @@ async def test_failure_is_typed_and_releases_lease(
     assert cluster.lease is None
     assert await coordinator.snapshots.list() == []
     job = (await client.list())[0]
-    assert job.state == backup_pb2.JOB_STATE_FAILED
-    assert job.error_reason == raised.reason()
+    assert job.state == job_pb2.JOB_STATE_FAILED
+    assert job.error.reason == raised.reason()
     with pytest.raises(raised):
         await collect(client.watch(job.id))
 
@@ -236,7 +234,7 @@ async def test_backup_continues_on_another_replica(
     _, client = running
     cluster.fail["worker"] = [errors.Unavailable(addresses="n:2", seconds=1, detail="connection reset")]
     job = (await collect(client.create()))[-1].job
-    assert job.state == backup_pb2.JOB_STATE_SUCCEEDED
+    assert job.state == job_pb2.JOB_STATE_SUCCEEDED
     assert cluster.drained == [2, 3]
     assert any("connection reset" in event.text for event in job.events)
     # It would be the turn of node 2, but its last backup failed. A preview says this, and drains no node.
@@ -244,7 +242,7 @@ async def test_backup_continues_on_another_replica(
     assert [(one.node_id, one.eligible) for one in preview] == [(3, True), (2, True), (1, True)]
     assert "its last backup failed" in preview[1].reason
     assert cluster.lease is None
-    assert (await collect(client.create()))[-1].job.node_id == 3
+    assert (await collect(client.create()))[-1].job.backup.node_id == 3
     with pytest.raises(errors.UnknownNode):
         await client.preview(node_id=9)
     with pytest.raises(errors.UnknownDatabase):
@@ -263,7 +261,7 @@ async def test_replica_that_died_at_log_position_is_not_awaited(
 
     cluster.hooks["checkpoint_answer"] = lose_checkpoint
     job = (await collect(client.create(node_id=wanted)))[-1].job
-    assert job.state == backup_pb2.JOB_STATE_SUCCEEDED
+    assert job.state == job_pb2.JOB_STATE_SUCCEEDED
     assert cluster.drained == taken, "one that the user named is tried again"
     assert any("has no checkpoint" in event.text for event in job.events)
 
@@ -295,7 +293,7 @@ async def test_serving_replica_replaces_dead_replica(
     cluster.fail["worker"] = [errors.Unavailable(addresses="n:2", seconds=1, detail="connection reset")]
     cluster.worker_may_end.set()
     job = (await creating)[-1].job
-    assert (job.state, job.node_id, job.drained) == (backup_pb2.JOB_STATE_SUCCEEDED, 3, False)
+    assert (job.state, job.backup.node_id, job.backup.drained) == (job_pb2.JOB_STATE_SUCCEEDED, 3, False)
     assert (cluster.drained, cluster.kept_serving) == ([2], [3])
     assert cluster.calls["checkpoint"] == 2, "each attempt has its own log position"
 
@@ -309,15 +307,15 @@ async def test_a_degraded_cluster_is_backed_up_without_draining(
         await collect(client.create(drain=backup_pb2.DRAIN_ALWAYS))
     assert [one.drained for one in await client.preview()] == [False] * 3
     job = (await collect(client.create()))[-1].job
-    assert (job.state, job.node_id, job.drained) == (backup_pb2.JOB_STATE_SUCCEEDED, 2, False)
-    assert "node 3 does not answer" in job.drain_reason
-    assert (list(job.confirmed_nodes), job.replicas) == ([1, 2], 3)
+    assert (job.state, job.backup.node_id, job.backup.drained) == (job_pb2.JOB_STATE_SUCCEEDED, 2, False)
+    assert "node 3 does not answer" in job.backup.drain_reason
+    assert (list(job.backup.confirmed_nodes), job.backup.replicas) == ([1, 2], 3)
     assert (cluster.drained, cluster.kept_serving) == ([], [2])
     impact = open_repository(coordinator.repository).read_manifest(job.snapshot_id).impact
     assert impact is not None
     assert [impact[key] for key in ("drained", "drained_why", "replicas", "confirmed")] == [
         False,
-        job.drain_reason,
+        job.backup.drain_reason,
         3,
         2,
     ]
@@ -329,8 +327,8 @@ async def test_backup_handles_degradation_seen_only_by_leader(
     _, client = running
     cluster.fail["acquire_lease"] = [errors.ClusterDegraded(detail="node 3 is 99999 entries behind")]
     job = (await collect(client.create()))[-1].job
-    assert (job.state, job.drained) == (backup_pb2.JOB_STATE_SUCCEEDED, False)
-    assert "99999 entries behind" in job.drain_reason
+    assert (job.state, job.backup.drained) == (job_pb2.JOB_STATE_SUCCEEDED, False)
+    assert "99999 entries behind" in job.backup.drain_reason
 
 
 async def test_a_replica_serves_while_others_are_verified_and_the_snapshot_is_published(
@@ -356,7 +354,7 @@ async def test_a_replica_serves_while_others_are_verified_and_the_snapshot_is_pu
     assert cluster.lease is not None, "other backups are shut out"
     assert cluster.lease.keep_serving
     may_publish.set()
-    assert (await creating)[-1].job.drained
+    assert (await creating)[-1].job.backup.drained
 
 
 async def test_snapshot_under_lost_lease_is_not_published(
@@ -369,7 +367,7 @@ async def test_snapshot_under_lost_lease_is_not_published(
     cluster.expire_lease()
     cluster.worker_may_end.set()
     job = (await creating)[-1].job
-    assert (job.state, cluster.calls["acquire_lease"]) == (backup_pb2.JOB_STATE_SUCCEEDED, 2), (
+    assert (job.state, cluster.calls["acquire_lease"]) == (job_pb2.JOB_STATE_SUCCEEDED, 2), (
         "the job starts again under a new lease"
     )
     assert [summary.id for summary in await coordinator.snapshots.list()] == [job.snapshot_id]
@@ -392,7 +390,7 @@ async def test_lease_is_recovered_after_lost_drain_response(
 ) -> None:
     _, client = running
     cluster.fail["acquire_lease_answer"] = [errors.OutcomeUnknown(detail="the connection broke")]
-    assert (await collect(client.create()))[-1].job.state == backup_pb2.JOB_STATE_SUCCEEDED
+    assert (await collect(client.create()))[-1].job.state == job_pb2.JOB_STATE_SUCCEEDED
     assert cluster.lease is None
 
 
@@ -422,7 +420,7 @@ async def test_a_node_that_cannot_write_to_the_repository_is_named_and_not_drain
 
     without_access, cluster.hooks["check_repository"] = {2}, check_mount
     job = (await collect(client.create()))[-1].job
-    assert (job.state, cluster.drained) == (backup_pb2.JOB_STATE_SUCCEEDED, [3])
+    assert (job.state, cluster.drained) == (job_pb2.JOB_STATE_SUCCEEDED, [3])
     assert "Node 2 cannot write to the repository" in format_job(job)
     with pytest.raises(errors.NodeCannotWrite, match="Node 2"):
         await collect(client.create(node_id=2))
@@ -492,7 +490,7 @@ async def test_watcher_follows_job_to_next_coordinator(cluster: BackupCluster, t
         cluster.worker_may_end.set()
         seen = await creating
     assert seen[-1].job.id == left.id
-    assert seen[-1].job.state == backup_pb2.JOB_STATE_SUCCEEDED
+    assert seen[-1].job.state == job_pb2.JOB_STATE_SUCCEEDED
     assert len(cluster.drained) == 2
     assert full_flags == [True, True]
     assert cluster.lease is None

@@ -16,7 +16,6 @@ from coordinator.health import webhook as webhook_module
 from coordinator.health.alerts import HOLD_MS, REPEAT_MS, AlertTracker
 from coordinator.health.conditions import Condition, ConditionKind, Severity
 from coordinator.health.webhook import FOLLOWER_DELAY_MS, Webhook
-from coordinator.jobs.backup.model import ClockReading
 from quiesce.errors import NoLeader
 from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster

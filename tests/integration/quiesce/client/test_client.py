@@ -47,7 +47,14 @@ from quiesce.errors import (
 )
 from quiesce.limits import RECORD_BYTES
 from quiesce.records import RID, create
-from quiesce.v1 import backup_pb2, backup_pb2_grpc, node_pb2, policy_pb2, policy_pb2_grpc, record_pb2
+from quiesce.v1 import (
+    job_pb2,
+    job_pb2_grpc,
+    node_pb2,
+    policy_pb2,
+    policy_pb2_grpc,
+    record_pb2,
+)
 from quiesce_core.server.server import RpcServer
 from scripts.harness.waiting import async_until
 from tests.support.client.scripted_servers import NodeService, ScriptedServers, drop_response, hang, refuse
@@ -583,7 +590,7 @@ def test_ctrl_c_in_a_stream_closes_it(monkeypatch: pytest.MonkeyPatch) -> None:
     loop.close()
 
 
-class _Coordinator(backup_pb2_grpc.BackupsServicer, policy_pb2_grpc.PoliciesServicer):
+class _Coordinator(job_pb2_grpc.JobsServicer, policy_pb2_grpc.PoliciesServicer):
     """A coordinator that answers, or stays silent."""
 
     def __init__(self, *, silent: bool) -> None:
@@ -601,9 +608,9 @@ class _Coordinator(backup_pb2_grpc.BackupsServicer, policy_pb2_grpc.PoliciesServ
             self.refusals -= 1
             raise self.refusal
 
-    async def List(self, request: object, context: object) -> backup_pb2.ListJobsResponse:  # noqa: N802
+    async def List(self, request: object, context: object) -> job_pb2.ListJobsResponse:  # noqa: N802
         await self._answer()
-        return backup_pb2.ListJobsResponse(jobs=[backup_pb2.Job(id="job-1")])
+        return job_pb2.ListJobsResponse(jobs=[job_pb2.Job(id="job-1")])
 
     async def Run(self, request: object, context: object) -> policy_pb2.Policy:  # noqa: N802
         await self._answer()
@@ -615,7 +622,7 @@ async def coordinators() -> AsyncIterator[tuple[str, list[_Coordinator]]]:
     found = [_Coordinator(silent=True), _Coordinator(silent=False)]
     servers, ports = [RpcServer("127.0.0.1:0") for _ in found], []
     for one, server in zip(found, servers, strict=True):
-        backup_pb2_grpc.add_BackupsServicer_to_server(one, server.grpc)
+        job_pb2_grpc.add_JobsServicer_to_server(one, server.grpc)
         policy_pb2_grpc.add_PoliciesServicer_to_server(one, server.grpc)
         ports.append(await server.start([]))
     yield ",".join(f"127.0.0.1:{port}" for port in ports), found

@@ -16,7 +16,6 @@ from quiesce.errors import CoordinatorNotLeader, DeadlineExceeded, Unavailable
 from quiesce.limits import WINDOW_BYTES
 from quiesce.v1.orientdb_pb2 import ImportHeader, ImportRequest
 from quiesce.v1.recovery_pb2 import UploadResponse
-from quiesce.v1.recovery_pb2_grpc import RecoveriesServicer, add_RecoveriesServicer_to_server
 from quiesce_core.server.server import RpcServer
 
 

@@ -17,7 +17,7 @@ import quiesce.client
 from quiesce import AsyncClient, Backups, Client
 from quiesce.contexts import ClusterContext, Contexts, write_contexts
 from quiesce.errors import InvalidRequest, NoAnswer, PlainTextRefused, SecretWithoutTls
-from quiesce.v1 import backup_pb2, backup_pb2_grpc, node_pb2, node_pb2_grpc
+from quiesce.v1 import job_pb2, job_pb2_grpc, node_pb2, node_pb2_grpc
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from scripts.harness.paths import ROOT
 from tests.support.client.scripted_servers import ScriptedServers
@@ -35,7 +35,7 @@ def no_defaults(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @dataclass
-class TlsCluster(node_pb2_grpc.NodeServicer, backup_pb2_grpc.BackupsServicer):
+class TlsCluster(node_pb2_grpc.NodeServicer, job_pb2_grpc.JobsServicer):
     """A server with an authority of its own. It records the tokens of its calls."""
 
     name: str
@@ -51,9 +51,9 @@ class TlsCluster(node_pb2_grpc.NodeServicer, backup_pb2_grpc.BackupsServicer):
         members = [node_pb2.Member(node_id=1, address=self.address)]
         return node_pb2.MemberList(members=members, leader_id=1, cluster_id=self.name)
 
-    async def Get(self, request: Any, context: Any) -> backup_pb2.Job:  # noqa: N802
+    async def Get(self, request: Any, context: Any) -> job_pb2.Job:  # noqa: N802
         self._record_token(context)
-        return backup_pb2.Job(id=self.name)
+        return job_pb2.Job(id=self.name)
 
 
 @pytest.fixture
@@ -65,7 +65,7 @@ async def clusters(tmp_path: Path) -> AsyncIterator[list[TlsCluster]]:
         key_pair = (directory / "tls.key").read_bytes(), (directory / "tls.crt").read_bytes()
         server = grpc.aio.server()
         node_pb2_grpc.add_NodeServicer_to_server(cluster, server)
-        backup_pb2_grpc.add_BackupsServicer_to_server(cluster, server)
+        job_pb2_grpc.add_JobsServicer_to_server(cluster, server)
         cluster.address = f"127.0.0.1:{server.add_secure_port('127.0.0.1:0', grpc.ssl_server_credentials([key_pair]))}"
         await server.start()
         started.append(cluster)

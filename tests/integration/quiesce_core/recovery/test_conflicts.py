@@ -20,6 +20,7 @@ from quiesce.errors import (
 )
 from quiesce.records import RID, LinkBag, create, update
 from quiesce.records.changes import format_statement_id
+from quiesce.v1.job_pb2 import Job
 from quiesce.v1.recovery_pb2 import PartReport, Recovery
 from quiesce_core.recovery import checks, undo_selection, worksheet, writer
 from quiesce_tools.cli.commands.recover import describe_result, recovery_to_json
@@ -76,8 +77,8 @@ def test_a_conflict_fails_the_undo_or_is_listed(
     with pytest.raises(UndoConflict, match=reason):
         site.undo(statement_id)
     assert site.read_all() == live
-    result = Recovery(report=site.undo(statement_id, rule), request=site.last_request)
-    assert list_skipped(result.report.part) == skipped
+    result = Job(recovery=Recovery(report=site.undo(statement_id, rule), request=site.last_request))
+    assert list_skipped(result.recovery.report.part) == skipped
     assert f"skip       {skipped[0]} " in describe_result(result)
     assert recovery_to_json(result)["skipped_records"][0]["id"] == str(skipped[0])
     assert (site.get(skipped), site.read(ADA)["age"], site.find_problems()) == ([], 30, set())
@@ -121,7 +122,7 @@ def test_a_contended_write_becomes_steps_only_on_request(site: ArchivedSite) -> 
     with pytest.raises(AtomicWriteContended, match="--allow-steps"):
         site.undo(wrong)
     assert read_ages(site) == [0, 0, 0]
-    result = Recovery(report=site.undo(wrong, allow_steps=True), request=site.last_request)
+    result = Job(recovery=Recovery(report=site.undo(wrong, allow_steps=True), request=site.last_request))
     assert ("in steps" in describe_result(result), read_ages(site)) == (True, [30, 30, 30])
 
 
@@ -243,9 +244,9 @@ def test_a_change_of_the_schema_in_a_script_is_refused_or_listed(site: ArchivedS
     ids = [site.run("UPDATE Person SET age = 0"), site.run("CREATE CLASS Note"), site.run("INSERT INTO Note SET n = 1")]
     with pytest.raises(SchemaChangeNotUndone, match=f"{format_statement_id(ids[1])}.*--on-conflict skip"):
         site.undo(ids)
-    result = Recovery(report=site.undo(ids, "skip"), request=site.last_request)
+    result = Job(recovery=Recovery(report=site.undo(ids, "skip"), request=site.last_request))
     assert f"Skipped changes of the schema: {format_statement_id(ids[1])}" in describe_result(result)
-    assert (result.report.part.reverted, result.report.part.deleted) == (3, 1)
+    assert (result.recovery.report.part.reverted, result.recovery.report.part.deleted) == (3, 1)
 
 
 def test_the_plan_shows_where_values_differ(site: ArchivedSite) -> None:

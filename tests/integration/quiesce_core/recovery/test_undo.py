@@ -24,6 +24,7 @@ from quiesce.records.changes import format_statement_id
 from quiesce.sql import changes as sql_changes
 from quiesce.v1.database_pb2 import DropDatabaseRequest
 from quiesce.v1.history_pb2 import GetHistoryRequest, RecordVersion
+from quiesce.v1.job_pb2 import Job
 from quiesce.v1.recovery_pb2 import RECORD_ACTION_WRITTEN_SINCE, RecoverRequest, Recovery
 from quiesce_core.recovery import undo, worksheet
 from quiesce_core.recovery.history import read_history
@@ -336,7 +337,7 @@ def test_the_history_of_a_record_has_each_version_across_snapshots_and_gaps(site
 def test_the_commands_show_the_history_and_the_plan(site: ArchivedSite, capsys: pytest.CaptureFixture[str]) -> None:
     wrong = site.run("UPDATE Person SET age = 0")
     site.sql(f"UPDATE {ADA} SET fare = 1")
-    plan = Recovery(report=site.undo(wrong, dry_run=True), request=site.last_request)
+    plan = Job(recovery=Recovery(report=site.undo(wrong, dry_run=True), request=site.last_request))
     assert "changes 3 records (3 reverted).\n" in describe_plan(plan)
     assert "Written since: 1 of its records, and 0 besides." in describe_plan(plan)
     assert recovery_to_json(plan)["undo"]["id"] == format_statement_id(wrong)

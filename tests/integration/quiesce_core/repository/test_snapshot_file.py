@@ -16,6 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from coordinator.jobs.recovery.jobs import build_recovery_job
 from coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from coordinator.jobs.recovery.process import RECOVERY
 from quiesce.errors import (
@@ -30,7 +31,7 @@ from quiesce.errors import (
     SnapshotFileLocked,
 )
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database
-from quiesce.v1.recovery_pb2 import RecoverRequest, Recovery
+from quiesce.v1.recovery_pb2 import RecoverRequest
 from quiesce_core.daemon.children import run_child
 from quiesce_core.repository import RecoveryPoint, keys, open_repository, verify_snapshot
 from quiesce_core.repository.snapshot_file import open_snapshot_file, save_snapshot_file, select_databases_to_save
@@ -216,10 +217,10 @@ async def test_recovery_refuses_a_file_with_an_invalid_document(tmp_path: Path, 
     store, repository = build_sample_store(pages=1, per_page=1), open_repository(tmp_path / "forged", create=True)
     store.put(1, 3, 0, body)
     save(RecoveryPoint(repository, take_snapshot(store, repository, "s1")[0]), path := tmp_path / "forged.snapshot")
-    recovery = Recovery(request=RecoverRequest(database="world")).SerializeToString()
-    task = RecoveryTask(["127.0.0.1:1"], RecoverySource(file=str(path)), recovery, None)
+    job = build_recovery_job(RecoverRequest(database="world"), "").SerializeToString()
+    task = RecoveryTask(["127.0.0.1:1"], RecoverySource(file=str(path)), job, None)
     async with run_child(RECOVERY, task, silence_s=60) as child:
-        error = [event async for event in child][-1].recovery.error
+        error = [event async for event in child][-1].job.error
     assert error.reason == DamagedObject.reason()
     assert "#3:0" in str(error)
 

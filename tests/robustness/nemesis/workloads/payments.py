@@ -17,7 +17,8 @@ from quiesce import AsyncBackups, AsyncClient
 from quiesce.errors import NotApplied, OutcomeUnknown, QuiesceError, Scope, StaleVersion, TransactionAborted
 from quiesce.records import Record
 from quiesce.text import clock_ms
-from quiesce.v1.backup_pb2 import DRAIN_NEVER, JOB_STATE_SUCCEEDED, Job
+from quiesce.v1.backup_pb2 import DRAIN_NEVER
+from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
 from tests.robustness.nemesis.backup_site import COORDINATOR
 from tests.robustness.nemesis.history import Operation
 from tests.robustness.nemesis.workload_context import Contents, HistoryCut, WorkloadContext

@@ -4,32 +4,19 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-import msgspec
 import pytest
 
-from coordinator.jobs.backup.machine import begin_job, compute_wake_ms, resume_job, step_job
-from coordinator.jobs.backup.model import (
-    BackupJob,
-    BackupRequest,
-    BackupStep,
-    ClientImpact,
-    ClockReading,
-    JobFailure,
-    JobTimeouts,
-    SnapshotPosition,
-)
 from coordinator.jobs.backup.replicas import (
     LAG_STEP,
     ClusterSurvey,
     CurrentLease,
-    DrainMode,
     ReplicaCriteria,
     ReplicaStatus,
     choose_replica,
     rank_candidates,
 )
-from quiesce import errors
 from quiesce.errors import ClusterDegraded, LeaseInUse, QuiesceError, UnknownNode
+from quiesce.v1.backup_pb2 import DRAIN_ALWAYS, DRAIN_NEVER
 
 
 def cluster(**changes: dict[str, object]) -> ClusterSurvey:
@@ -111,7 +98,7 @@ def test_choice_fails_without_eligible_replica(
     survey: ClusterSurvey, arguments: dict[str, object], error: type[QuiesceError], said: str
 ) -> None:
     with pytest.raises(error, match=said):
-        choose_replica(survey, ReplicaCriteria(drain=DrainMode.ALWAYS, **arguments))  # type: ignore[arg-type]
+        choose_replica(survey, ReplicaCriteria(drain=DRAIN_ALWAYS, **arguments))  # type: ignore[arg-type]
 
 
 def test_refusal_of_a_second_backup_names_the_job_and_no_node() -> None:
@@ -147,7 +134,7 @@ ONE = ClusterSurvey("c", 1, (ReplicaStatus(1, healthy=True, serving=True),))
         # It failed, and may have been restarted since.
         (ONE, ReplicaCriteria(tried=frozenset({1})), 1, "node 1 has failed in this backup"),
         (cluster(n3={"healthy": False}), ReplicaCriteria(tried=frozenset({2})), 1, "node 3"),
-        (cluster(), ReplicaCriteria(drain=DrainMode.NEVER), 2, "the request does not allow draining"),
+        (cluster(), ReplicaCriteria(drain=DRAIN_NEVER), 2, "the request does not allow draining"),
     ],
 )
 def test_a_replica_keeps_serving_if_none_can_be_drained(
@@ -170,4 +157,3 @@ def test_choice_fails_if_no_eligible_replica_serves() -> None:
         )
     with pytest.raises(ClusterDegraded, match="node 3 does not answer"):
         choose_replica(cluster(n3={"healthy": False, "detail": "does not answer"}), ReplicaCriteria(node_id=3))
-

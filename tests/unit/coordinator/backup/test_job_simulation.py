@@ -6,7 +6,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from coordinator.jobs.backup.model import BackupStep, JobOutcome, build_lease_owner
+from coordinator.jobs.backup.lease import build_lease_owner
+from coordinator.jobs.backup.timeouts import BackupStep
+from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, JOB_STATE_SUCCEEDED
 from tests.support.coordinator.job_world import World
 from tests.support.sampling import EXHAUSTIVE
 
@@ -29,7 +31,7 @@ def test_every_order_of_events_keeps_the_invariants() -> None:
     for world in outcomes(SEEDS):
         verdicts[world.job.state] += 1
         elsewhere += world.job.state == JOB_STATE_SUCCEEDED and bool(world.job.backup.failed_nodes)
-        late += bool(world.granted.keys() - {world.job.epoch})
+        late += bool(world.granted.keys() - {world.job.backup.epoch})
         survived += len(world.coordinators) > 1 and world.job.state == JOB_STATE_SUCCEEDED
         settled += any(event.step == BackupStep.SETTLE for event in world.job.events)
         suspended += any("was suspended" in event.text for event in world.job.events)

@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from coordinator.jobs.results import build_job_error
 from coordinator.repositories.lineage import LineageDecisions, OwnLog, find_conflicts, inherit_decisions
 from coordinator.state.cluster_watch import find_replacement_cluster
 from coordinator.upkeep.pruner import (
@@ -124,11 +125,11 @@ async def test_a_refused_job_fails_before_it_drains_a_replica(tmp_path: Path) ->
     coordinator = LeadingJobs(cluster)
     coordinator.start()
     try:
-        runner = await coordinator.jobs.start_backup(CreateBackupRequest(), repository)
-        await runner.task
+        runner = await coordinator.start_backup(CreateBackupRequest(), repository)
+        await coordinator.wait_for_end(runner.job.id)
     finally:
         await coordinator.stop()
-    assert isinstance(runner.job.build_error(), LineageConflict)
+    assert isinstance(build_job_error(runner.job), LineageConflict)
     assert not cluster.calls["acquire_lease"]
 
 

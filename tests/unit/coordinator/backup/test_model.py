@@ -1,7 +1,8 @@
 """The classes of the failures of backup jobs."""
 
-from coordinator.jobs.backup.model import BackupStep, JobFailure, is_replica_fault
-from quiesce.errors import build_error_from_reason, NoAnswer, NoSpaceOnDevice, RepositoryFull
+from coordinator.jobs.backup.attempt import is_replica_fault
+from coordinator.jobs.backup.timeouts import BackupStep
+from quiesce.errors import NoAnswer, NoSpaceOnDevice, RepositoryFull, build_error_from_reason
 
 
 def test_replica_faults_include_subclasses() -> None:

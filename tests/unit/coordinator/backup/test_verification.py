@@ -11,31 +11,18 @@ from typing import Any, NamedTuple
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from msgspec.structs import replace
 
 from coordinator.jobs.backup.cluster import ReplicaVerification
-from coordinator.jobs.backup.jobs import JOBS
-from coordinator.jobs.backup.machine import begin_job, step_job
-from coordinator.jobs.backup.model import (
-    BackupJob,
-    BackupRequest,
-    BackupStep,
-    ClockReading,
-    JobTimeouts,
-    SnapshotPosition,
-    find_diverged_nodes,
-    find_recently_failed_nodes,
-    job_to_message,
-)
+from coordinator.jobs.backup.history import find_diverged_nodes, find_recently_failed_nodes
 from coordinator.jobs.backup.replicas import (
-    ClusterSurvey,
     ReplicaComparison,
     ReplicaContentId,
-    ReplicaStatus,
     compare_replicas,
 )
+from coordinator.jobs.results import build_job_error
 from quiesce.errors import ChecksumMismatch, DamagedStore, NoCheckpoint, ReplicaDiverged, Unavailable
-from quiesce.v1.backup_pb2 import CreateBackupRequest
+from quiesce.v1.backup_pb2 import BackupReport, CreateBackupRequest
+from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot.checksums import digest_definitions, digest_tallies

@@ -17,21 +17,18 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordinator.config import get_default_drill_directory
-from coordinator.jobs.backup.model import ClockReading
-from coordinator.jobs.drill.assertions import DrillAssertion
-from coordinator.jobs.drill.drill import (
-    ARCHIVE_STEPS,
-    Drill,
-    DrillOutcome,
-    DrillStep,
-    DrillTimeouts,
-    RunningDrill,
-    find_check_mismatch,
-)
+from coordinator.jobs.drill.drill import ARCHIVE_STEPS, DrillStep, DrillTimeouts, RunningDrill, find_check_mismatch
+from coordinator.jobs.drill.jobs import build_drill_job
 from coordinator.jobs.drill.temporary_cluster import DrillCheckResult, TemporaryCluster
+from coordinator.jobs.results import build_job_error
+from coordinator.jobs.runner import JobRunner
+from coordinator.state.documents import StoredDocument
+from coordinator.state.jobs import is_running
 from coordinator.state.scratch import ScratchDirectory
 from quiesce import errors
 from quiesce.errors import DirectoryInUse, FileUnusable, NoSpaceForDrill
+from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest
+from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import RestoreProgress
 from quiesce_core.daemon.children import ChildFailed
 from quiesce_core.repository import open_repository
@@ -140,7 +137,7 @@ def location(tmp_path_factory: pytest.TempPathFactory) -> str:
 @in_virtual_time
 async def test_bad_archive_fails_the_drill_but_not_the_snapshot(location: str, how: Behaviour) -> None:
     steps = DrillHarness(location, {DrillStep.PROVE: how})
-    assert (await steps.run()).state == DRILL_OUTCOME_FAILED
+    assert (await steps.run()).state == JOB_STATE_FAILED
     assert [record.verified for record in steps.records] == [True]
     assert steps.begun[-2:] == [DrillStep.PROVE, DrillStep.CLEAN]
 
@@ -150,9 +147,14 @@ async def test_a_drill_performs_all_steps_in_order_and_measures_each(location: s
     steps = DrillHarness(location, {}, DrillTimeouts())
     drill = await steps.run()
     assert steps.begun == STEPS
-    assert (drill.state, drill.step, drill.error.reason) == (DRILL_OUTCOME_VERIFIED, "done", "")
+    assert (drill.state, drill.step, drill.error.reason) == (JOB_STATE_SUCCEEDED, "done", "")
     assert [part.step for part in drill.drill.parts] == STEPS
-    assert (drill.drill.records, drill.drill.index_entries, drill.drill.links, drill.drill.dangling_links) == (10, 3, 4, 1)
+    assert (drill.drill.records, drill.drill.index_entries, drill.drill.links, drill.drill.dangling_links) == (
+        10,
+        3,
+        4,
+        1,
+    )
     assert drill.ended_ms >= drill.started_ms
     [record] = steps.records
     assert (record.verified, list(record.parts)) == (True, STEPS[:7])
@@ -182,9 +184,9 @@ async def test_a_failure_at_any_step_ends_the_drill_and_cleans_up(
     assert steps.begun.count(DrillStep.CLEAN) == 1
     if at is DrillStep.CLEAN:
         # Leftover files prove nothing about the snapshot.
-        assert drill.state == DRILL_OUTCOME_VERIFIED
+        assert drill.state == JOB_STATE_SUCCEEDED
         return
-    assert drill.state == DRILL_OUTCOME_FAILED
+    assert drill.state == JOB_STATE_FAILED
     assert type(build_job_error(drill)) is error
     # Only damage that the restore has met is the fault of the snapshot, and is recorded beside it.
     rejected = at is DrillStep.RESTORE and how is is_damaged
@@ -197,7 +199,7 @@ async def test_an_interruption_gives_no_verdict_on_the_snapshot(location: str, a
     steps = DrillHarness(location, {at: is_interrupted}, DrillTimeouts())
     drill = await steps.run()
     decided = at in (DrillStep.RECORD, DrillStep.CLEAN)
-    assert drill.state == (DRILL_OUTCOME_VERIFIED if decided else DRILL_OUTCOME_INTERRUPTED)
+    assert drill.state == (JOB_STATE_SUCCEEDED if decided else JOB_STATE_CANCELLED)
     assert steps.begun[-1] is DrillStep.CLEAN
     assert (DrillStep.RECORD in steps.begun) is decided
 
@@ -221,7 +223,7 @@ async def test_mismatch_is_recorded_in_repository(
     steps.cluster.counts = counts
     steps.cluster.check_result = replace(steps.cluster.check_result, **check)
     drill = await steps.run()
-    assert (drill.state, [record.verified for record in steps.records]) == (DRILL_OUTCOME_FAILED, [False])
+    assert (drill.state, [record.verified for record in steps.records]) == (JOB_STATE_FAILED, [False])
     error = build_job_error(drill)
     assert isinstance(error, errors.DrillFailed)
     assert text in error.message()
@@ -236,7 +238,7 @@ async def test_a_failed_assertion_fails_the_drill_but_does_not_hide_damage(locat
     if is_damaged:
         steps.cluster.check_result = replace(steps.cluster.check_result, content_id="bad")
     drill = await steps.run()
-    assert (drill.state, [record.verified for record in steps.records]) == (DRILL_OUTCOME_FAILED, [False] * is_damaged)
+    assert (drill.state, [record.verified for record in steps.records]) == (JOB_STATE_FAILED, [False] * is_damaged)
     text = "step assert: assertion 2 on database `people`: it is false. 2 of 3 assertions have failed"
     assert (text in str(build_job_error(drill))) is not is_damaged
 
@@ -248,7 +250,7 @@ async def test_a_part_that_cannot_be_restored_fails_the_drill(location: str, err
 
     steps = DrillHarness(location, {DrillStep.RESTORE: refuses}, DrillTimeouts())
     drill = await steps.run()
-    assert (drill.state, [record.verified for record in steps.records]) == (DRILL_OUTCOME_FAILED, [False])
+    assert (drill.state, [record.verified for record in steps.records]) == (JOB_STATE_FAILED, [False])
     assert type(build_job_error(drill)) is type(error)
 
 
@@ -265,7 +267,7 @@ async def test_a_step_may_take_any_time_while_it_makes_progress(location: str) -
             await asyncio.sleep(0.05)
 
     limits = DrillTimeouts(stall_ms=200)
-    assert (await DrillHarness(location, {DrillStep.RESTORE: moves}, limits).run()).state == DRILL_OUTCOME_VERIFIED
+    assert (await DrillHarness(location, {DrillStep.RESTORE: moves}, limits).run()).state == JOB_STATE_SUCCEEDED
 
 
 @in_virtual_time
@@ -293,7 +295,7 @@ def test_a_drill_always_cleans_up_and_verifies_only_if_every_step_passed(
         assert not is_running(drill)
         assert steps.begun[-1] is DrillStep.CLEAN
         assert len(steps.begun) == len(set(steps.begun))
-        if drill.state == DRILL_OUTCOME_VERIFIED:
+        if drill.state == JOB_STATE_SUCCEEDED:
             assert steps.begun == STEPS
             assert all(how is is_interrupted for step, how in behaviour.items() if step is not DrillStep.CLEAN)
         else:

@@ -3,24 +3,31 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import itertools
 from collections.abc import AsyncGenerator
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 
+from coordinator.api.jobs import JobsService
 from coordinator.api.recoveries import RecoveriesService
-from coordinator.jobs.recovery.jobs import MAX_ATTEMPTS, RecoveryJobs
-from coordinator.jobs.recovery.model import HIDDEN_TEXT, error_to_message
+from coordinator.jobs.manager import JobManager
+from coordinator.jobs.recovery.jobs import MAX_ATTEMPTS, RecoveryHandler
+from coordinator.jobs.recovery.model import HIDDEN_TEXT
 from coordinator.jobs.recovery.uploads import SnapshotUploads
-from coordinator.state.leadership import Leadership
+from coordinator.jobs.results import build_failure
+from coordinator.state.jobs import MAX_ENDED_JOBS
+from coordinator.state.leadership import Leadership, run_while_leading
 from coordinator.state.spool import Spool
 from quiesce import errors
-from quiesce.v1 import recovery_pb2 as pb
+from quiesce.v1 import job_pb2
 from quiesce.v1.access_pb2 import RIGHT_BACKUP, RIGHT_MONITOR, RIGHT_READ, RIGHT_RESTORE
 from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING
-from quiesce.v1.recovery_pb2 import RecoverRequest, Recovery, RecoveryEvent
+from quiesce.v1.job_pb2 import JOB_KIND_RECOVERY, JOB_STATE_SUCCEEDED, Job, JobProgress
+from quiesce.v1.recovery_pb2 import RecoverRequest, Recovery
 from quiesce_core.recovery.hidden import format_hidden_name
 from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, AdmissionController
@@ -45,15 +52,15 @@ class World(InProcessCluster):
         self.uploads = SnapshotUploads(
             Spool(Path("unused"), AdmissionController(""), "upload", max_bytes=0, max_directories=0)
         )
-        self.attempts: list[tuple[Job, asyncio.Queue[Job | Recovery | RecoveryEvent | None]]] = []
+        self.attempts: list[tuple[Job, asyncio.Queue[Job | Recovery | JobProgress | None]]] = []
         self.tasks: list[asyncio.Task[Any]] = []
         self._ids = itertools.count(1)
 
     async def choose_snapshot(self, request: RecoverRequest, *_: object) -> None:
         request.snapshot_id = request.snapshot_id or f"s{next(self._ids)}"
 
-    async def run(self, job: Job, _: object, stop: asyncio.Future[str]) -> AsyncGenerator[RecoveryEvent, None]:
-        queue: asyncio.Queue[Job | Recovery | RecoveryEvent | None] = asyncio.Queue()
+    async def run(self, job: Job, _: object, stop: asyncio.Future[str]) -> AsyncGenerator[JobProgress, None]:
+        queue: asyncio.Queue[Job | Recovery | JobProgress | None] = asyncio.Queue()
         assert not job.id or PRINCIPAL.get() == OWN_WORK
         self.attempts.append((copy.deepcopy(job), queue))
         if job.id and not job.recovery.request.HasField("selection"):
@@ -61,12 +68,16 @@ class World(InProcessCluster):
             self.apply(entries.new_database(name, importing=True, request_id=job.id))
         stop.add_done_callback(lambda _: queue.put_nowait(None))
         while (item := await queue.get()) is not None:
-            yield item if isinstance(item, RecoveryEvent) else JobProgress(job=item if isinstance(item, Job) else Job(recovery=item))
+            yield (
+                item
+                if isinstance(item, JobProgress)
+                else JobProgress(job=item if isinstance(item, Job) else Job(recovery=item))
+            )
             if isinstance(item, Job):
                 return
         raise errors.RecoveryInterrupted(detail="its process was killed by SIGKILL")
 
-    async def direct(self, number: int, *items: Job | Recovery | RecoveryEvent | None) -> None:
+    async def direct(self, number: int, *items: Job | Recovery | JobProgress | None) -> None:
         """Wait for the process with this number, from 1, and let it report these items. None kills it."""
         await async_until(lambda: len(self.attempts) >= number)
         for item in items:
@@ -91,20 +102,22 @@ class World(InProcessCluster):
         await leadership.gained.wait()
         handler = RecoveryHandler(client, processes, AdmissionController(""))
         jobs = JobManager([handler], leadership, AdmissionController(""), AsyncMock(), "")
-        self.tasks.append(asyncio.create_task(run_while_leading(leadership, [jobs.run_as_leader, handler.sweep_hidden_databases])))
+        self.tasks.append(
+            asyncio.create_task(run_while_leading(leadership, [jobs.run_as_leader, handler.sweep_hidden_databases]))
+        )
         await jobs.ready.wait()
         return Services(jobs, handler), self.tasks[-1]
 
 
-def call_run(service: Services, **fields: Any) -> asyncio.Task[list[RecoveryEvent]]:
-    async def collect_events() -> list[RecoveryEvent]:
+def call_run(service: Services, **fields: Any) -> asyncio.Task[list[JobProgress]]:
+    async def collect_events() -> list[JobProgress]:
         return [event async for event in service.Run(RecoverRequest(**{"database": "shop", **fields}), NO_CONTEXT)]
 
     return asyncio.create_task(collect_events())
 
 
 async def list_jobs(service: Services) -> list[Job]:
-    return list((await service.List(pb.ListRecoveriesRequest(), NO_CONTEXT)).jobs)
+    return list((await service.List(job_pb2.ListJobsRequest(), NO_CONTEXT)).jobs)
 
 
 async def test_watchers_see_the_end_only_after_it_is_recorded() -> None:
@@ -115,7 +128,7 @@ async def test_watchers_see_the_end_only_after_it_is_recorded() -> None:
     world.fail["write"] = [errors.NoLeader() for _ in range(10)]
     await world.direct(1, SUCCESS)
     assert not call.done()
-    assert (await list_jobs(service))[0].state == pb.RECOVERY_STATE_RUNNING
+    assert (await list_jobs(service))[0].state == job_pb2.JOB_STATE_RUNNING
     assert (await call)[-1].job.recovery.report.records == 7
     assert not world.fail["write"]
 
@@ -141,7 +154,7 @@ async def test_takeover_fences_the_old_attempt_and_publishes_once(published: boo
         world.publish()
         await world.direct(2, SUCCESS)
     [job] = await list_jobs(new)
-    assert (job.state, job.attempts, len(world.attempts)) == (pb.RECOVERY_STATE_SUCCEEDED, 2, 1 if published else 2)
+    assert (job.state, job.attempts, len(world.attempts)) == (job_pb2.JOB_STATE_SUCCEEDED, 2, 1 if published else 2)
 
 
 async def test_job_that_ends_each_coordinator_is_given_up() -> None:
@@ -180,8 +193,8 @@ async def test_error_says_whether_anything_was_changed(
     call = call_run(service, selection=selection)
     await world.direct(1, *items)
     if cancel:
-        ended = await service.Cancel(pb.RecoveryRequest(job_id=world.attempts[0][0].id), NO_CONTEXT)
-        assert ended.state == pb.RECOVERY_STATE_CANCELLED
+        ended = await service.Cancel(job_pb2.JobRequest(job_id=world.attempts[0][0].id), NO_CONTEXT)
+        assert ended.state == job_pb2.JOB_STATE_CANCELLED
     with pytest.raises(error):
         await call
     assert not world.hidden_names
@@ -215,7 +228,7 @@ async def test_published_database_is_a_success_whatever_the_process_says(end: Jo
     world.publish()
     world.fail["list_databases"] = [errors.NoLeader(), errors.NoLeader()]
     await world.direct(1, end)
-    assert (await call)[-1].job.state == pb.RECOVERY_STATE_SUCCEEDED
+    assert (await call)[-1].job.state == job_pb2.JOB_STATE_SUCCEEDED
     assert len(world.attempts) == 1
 
 
@@ -312,7 +325,7 @@ async def test_only_readers_see_values_of_records(may_read: bool) -> None:
     service, _ = await world.start_coordinator()
     CALLER.set(Caller("olga", frozenset({RIGHT_RESTORE, RIGHT_MONITOR, *[RIGHT_READ] * may_read})))
     dry_run = call_run(service, selection=PART, dry_run=True)
-    await world.direct(1, RecoveryEvent(changes={}), SUCCESS)
+    await world.direct(1, JobProgress(changes={}), SUCCESS)
     assert any(event.HasField("changes") for event in await dry_run) == may_read
     call = call_run(service, selection={"where": "pin = 'secret'"})
     try:
@@ -328,12 +341,14 @@ async def test_only_readers_see_values_of_records(may_read: bool) -> None:
     CALLER.set(Caller("other", frozenset({RIGHT_MONITOR, RIGHT_READ}), frozenset({"other"})))
     assert await list_jobs(service) == []
     with pytest.raises(errors.UnknownJob):
-        await service.Get(pb.RecoveryRequest(job_id=job.id), NO_CONTEXT)
+        await service.Get(job_pb2.JobRequest(job_id=job.id), NO_CONTEXT)
 
 
 async def test_upload_stays_if_its_job_cannot_be_recorded(tmp_path: Path) -> None:
     world = World()
-    world.uploads = SnapshotUploads(Spool(tmp_path / "spool", AdmissionController(""), "upload", max_bytes=9, max_directories=6))
+    world.uploads = SnapshotUploads(
+        Spool(tmp_path / "spool", AdmissionController(""), "upload", max_bytes=9, max_directories=6)
+    )
     service, _ = await world.start_coordinator()
     with world.uploads.create("", "file", "") as upload:
         world.fail["write"] = [errors.NoLeader()]

@@ -318,7 +318,7 @@ async def test_node_that_is_cut_off_stops_trusting_its_tokens(monkeypatch: pytes
     now_s += 1
     for method in ("Records/Scan", "Records/Get", "Records/OpenView", "Records/Combine", "Changes/Watch", "Users/List"):
         assert not await is_admitted(method)
-    for method in ("Node/GetStatus", "Node/ReleaseSpace", "Backups/List", "Snapshots/Restore"):
+    for method in ("Node/GetStatus", "Node/ReleaseSpace", "Jobs/List", "Snapshots/Restore"):
         assert await is_admitted(method)
     has_majority = True
     assert await is_admitted("Records/Scan")

@@ -38,8 +38,6 @@ def test_previous_owner_is_fenced_by_the_epoch(tmp_path: Path) -> None:
     assert replica.state.store.state.lease == outcome.lease
 
 
-
-
 def test_a_node_may_keep_serving_under_a_lease(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
     assert replica.apply_ok(acquire_lease(2, keep_serving=True))[0].lease.keep_serving

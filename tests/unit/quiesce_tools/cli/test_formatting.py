@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from importlib import import_module
 
 import quiesce.v1
-from quiesce.v1.backup_pb2 import Job, JobEvent, JobState
+from quiesce.v1.job_pb2 import Job, JobEvent, JobState
 from quiesce.v1.node_pb2 import AcquireLeaseRequest, RestoreProgress, RestoreStep
 from quiesce_tools.cli.formatting import show_restore_progress
 from quiesce_tools.cli.output import Output, StagedProgress

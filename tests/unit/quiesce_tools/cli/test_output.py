@@ -15,14 +15,14 @@ import yaml
 from rich.console import Console
 
 import quiesce
-from coordinator.jobs.backup.model import CallLatency, ClientImpact, ClientLatency
 from quiesce.errors import ConfirmationRequired, UnknownDatabase
+from quiesce.v1.latency_pb2 import ClientImpact
+from quiesce_core.base.client_impact import impact_to_json
 from quiesce_core.daemon.process import configure_logs
 from quiesce_tools.cli.formatting import build_impact_properties
 from quiesce_tools.cli.main import run
 from quiesce_tools.cli.output import Output
 from quiesce_tools.cli.progress_bar import BarProgress
-from quiesce_tools.json_forms import impact_to_json
 from tests.support.tools.output import Terminal
 
 

@@ -8,7 +8,7 @@ import json
 import pytest
 import yaml
 
-from quiesce.v1.backup_pb2 import JobEvent, JobProgress
+from quiesce.v1.job_pb2 import JobEvent, JobProgress
 from quiesce.v1.snapshot_pb2 import SnapshotDetails
 from quiesce_tools.cli import main
 from quiesce_tools.cli.commands import backup, policies, snapshots
@@ -79,7 +79,7 @@ def test_a_long_command_prints_messages_and_progress_first(monkeypatch: pytest.M
 def test_backup_prints_ten_lines_at_most(monkeypatch: pytest.MonkeyPatch) -> None:
     progress = JobProgress(job=JOB)
     progress.job.events.extend([JobEvent(at_ms=1, step="propose", text="x")] * 20)
-    progress.job.reread_reason, progress.snapshot.pages_total = "a wrong stamp", 2
+    progress.job.backup.reread_reason, progress.snapshot.pages_total = "a wrong stamp", 2
     monkeypatch.setattr(backup, "Backups", StubClient(create=[progress]))
     monkeypatch.setattr(backup, "Snapshots", StubClient(get=SnapshotDetails(summary=make_snapshot_summary(0))))
     brief, wide = io.StringIO(), io.StringIO()

@@ -10,9 +10,8 @@ from typing import Any
 import pytest
 
 from quiesce.errors import Unavailable
-from quiesce.v1.drill_pb2 import DrillOutcome, DrillReport
+from quiesce.v1.job_pb2 import JOB_STATE_FAILED, Job
 from quiesce.v1.node_pb2 import Member, MemberList, NodeRole, NodeStatus, ServingState
-from quiesce.v1.recovery_pb2 import Recovery
 from quiesce.v1.retention_pb2 import RetentionDecision
 from quiesce_tools.cli import main
 from quiesce_tools.cli.commands import backup, drills, nodes, policies, snapshots
@@ -29,9 +28,9 @@ from tests.support.tools.output import (
     make_snapshot_summary,
 )
 
-DRILL = DrillReport(
-    id="nightly-drill-20261218T023000.000Z-0", snapshot_id="20261218T183051Z-3fa9c1", records=10_000_000,
-    outcome=DrillOutcome.DRILL_OUTCOME_FAILED, started_ms=NOW_MS - HOUR_MS, ended_ms=NOW_MS, error_message=LONG_ERROR,
+DRILL = Job(
+    id="nightly-drill-20261218T023000.000Z-0", snapshot_id="20261218T183051Z-3fa9c1", drill={"records": 10_000_000},
+    state=JOB_STATE_FAILED, started_ms=NOW_MS - HOUR_MS, ended_ms=NOW_MS, error={"message": LONG_ERROR},
 )  # fmt: skip
 MEMBERS = [Member(node_id=node, address=f"10.20.30.4{node}:7101") for node in (1, 2)]
 STATUS = NodeStatus(
@@ -62,9 +61,9 @@ EVERY_COMMAND = pytest.mark.parametrize(("arguments", "module", "client", "answe
 @pytest.fixture(autouse=True)
 def failed_recovery(monkeypatch: pytest.MonkeyPatch) -> None:
     """`quiesce jobs` lists recoveries, too."""
-    recovery = Recovery(
+    recovery = Job(
         id="recovery-20261218T183000Z-3fa9c1",
-        state="RECOVERY_STATE_FAILED",
+        state="JOB_STATE_FAILED",
         started_ms=1,
         error={"message": LONG_ERROR},
     )

@@ -9,7 +9,7 @@ import pytest
 
 from quiesce.errors import RepositoryMissing, Unavailable
 from quiesce.text import DAY_MS
-from quiesce.v1.backup_pb2 import Job, JobState
+from quiesce.v1.job_pb2 import Job, JobState
 from quiesce.v1.latency_pb2 import ClientImpact, ClientWait
 from quiesce.v1.node_pb2 import (
     CheckpointPosition,
@@ -81,7 +81,7 @@ def test_calendar_day_states() -> None:
         make_job(days[2]),
         # Retention has deleted this snapshot.
         make_job(days[3]),
-        make_job(days[4], JobState.JOB_STATE_FAILED, error_message="the disk is full"),
+        make_job(days[4], JobState.JOB_STATE_FAILED, error={"message": "the disk is full"}),
         make_job(days[0], JobState.JOB_STATE_RUNNING),
     ]
     # The next run is not missed yet.
@@ -155,9 +155,9 @@ def test_impact_headline() -> None:
     clients = ClientImpact(
         before=ClientWait(writes=9, writes_p99_us=8_000), during=ClientWait(writes=9, writes_p99_us=9_000)
     )
-    found = build_impact_headline(make_job(NOW, clients=clients))
+    found = build_impact_headline(make_job(NOW, backup={"clients": clients}))
     assert (found.level, found.parts) == (Urgency.GOOD, ("Writes took 9 ms instead of 8 ms (p99).",))
     assert found.notes == (("Measured: 9 writes and 0 reads.",),)
-    broken = build_impact_headline(make_job(NOW, JobState.JOB_STATE_FAILED, error_message="the disk is full"))
+    broken = build_impact_headline(make_job(NOW, JobState.JOB_STATE_FAILED, error={"message": "the disk is full"}))
     assert (broken.level, broken.parts) == (Urgency.WARN, ("The backup failed.",))
     assert broken.detail == "the disk is full"
