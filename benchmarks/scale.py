@@ -57,7 +57,13 @@ _BATCH_RECORDS, _BATCHES_IN_FLIGHT = 10_000, 3
 _CHANGED_SHARE, _CHANGE_BATCH_RECORDS = 0.001, 1_000
 _SAMPLE_INTERVAL_S, _SAVE_INTERVAL_S = 0.2, 2.0
 # Each process has the first role whose text is in its command line.
-_ROLES = {" node ": "node", " coordinator ": "coordinator", "nodes.worker": "worker", "restore_workers": "worker"}
+_ROLES = {
+    " node ": "node",
+    "run_drill_node": "node",
+    " coordinator ": "coordinator",
+    "nodes.worker": "worker",
+    "restore_workers": "worker",
+}
 _TEMPLATE = b'{"@class":"%s","key":1%%012d,"text":"%%s"}' % CLASS.encode()
 _TEXT_BYTES = RECORD_BYTES - len(_TEMPLATE % (0, b""))
 _TEXTS = [body(number)[-2 - _TEXT_BYTES : -2] for number in range(8191)]

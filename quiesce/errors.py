@@ -841,7 +841,7 @@ class ClusterAwaitsRestore(NotApplied, status=Status.FAILED_PRECONDITION):
 
 
 class SnapshotWorkerFailed(QuiesceError, status=Status.ABORTED):
-    """The snapshot worker on node {node_id} ended with code {code}: {detail}."""
+    """The snapshot worker on node {node_id} has failed: {detail}."""
 
 
 class RestoreWorkerFailed(QuiesceError, status=Status.ABORTED):

@@ -7,6 +7,7 @@ than a period.
 from __future__ import annotations
 
 from enum import StrEnum
+from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
@@ -37,6 +38,14 @@ class ScrubPosition(msgspec.Struct, frozen=True):
 
     stage: ScrubStage = ScrubStage.METADATA
     key: bytes = b""
+
+
+class ScrubTask(msgspec.Struct, frozen=True):
+    """The input of one step. It ends at the first opportunity after `duration_s`."""
+
+    checkpoint: Path
+    position: ScrubPosition
+    duration_s: float
 
 
 class ScrubReport(msgspec.Struct, frozen=True):

@@ -8,22 +8,19 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
-from contextlib import aclosing
 
-import msgspec
 import structlog
 from msgspec.structs import replace
 
 from nodes.data_directory import DataDirectory, NodeIdentity
 from nodes.disk.watermark import Watermark
-from nodes.scrub.progress import NORMAL_RATE, RATE_DURING_BACKUP, ScrubProgress, ScrubReport
+from nodes.scrub.progress import NORMAL_RATE, RATE_DURING_BACKUP, ScrubProgress, ScrubReport, ScrubTask
 from nodes.state import ReplicatedState
 from nodes.state.divergence import list_diverged_members
 from nodes.state.membership import list_voter_ids
-from nodes.worker.messages import decode_message
-from nodes.worker.process import ReportFormat, WorkerProcess
+from nodes.worker.process import WorkerOrder, WorkerProgram, run_worker
 from quiesce.client import AsyncClient
-from quiesce.errors import DeadlineExceeded, QuiesceError, build_disk_error
+from quiesce.errors import QuiesceError, build_disk_error
 from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.node_pb2 import ScrubStatus
 from quiesce.v1.verify_pb2 import RecordVerificationRequest
@@ -38,14 +35,11 @@ POLL_S = 0.5
 MAX_RETRY_PAUSE_S = 60.0
 _RESULT_LOST = "its last result is lost, while the node counts as diverged"
 _log = structlog.get_logger("scrub")
+SCRUB = WorkerProgram("scrub worker", "nodes.scrub.worker:scrub_checkpoint", ScrubReport)
 
 
-def _parse_report_line(line: bytes) -> ScrubReport | QuiesceError | str:
-    message = decode_message(line)
-    return message if isinstance(message, QuiesceError | str) else msgspec.convert(message, ScrubReport)
-
-
-SCRUB: ReportFormat[ScrubReport] = ReportFormat(_parse_report_line, lambda _: True, "nodes.scrub", "scrub")
+class _StepGivenUp(Exception):
+    """The disk needs the space of the step's checkpoint, or the store was replaced."""
 
 
 class Scrubber:
@@ -138,29 +132,16 @@ class Scrubber:
 
     async def _run_step(self) -> None:
         await asyncio.to_thread(self._prepare_step)
-        arguments = [
-            f"--checkpoint={self._data.scrub_checkpoint}",
-            f"--position={self._data.scrub_checkpoint.with_name('position')}",
-            f"--seconds={STEP_S}",
-            f"--rate-limit={self._choose_rate()}",
-            f"--parent={os.getpid()}",
-        ]
-        worker = await WorkerProcess.start(self._identity.node_id, arguments, SCRUB, self._has_clients)
         self._obstacle = ""
-        reader = asyncio.create_task(_read_report(worker, max(self._period_ms, DAY_MS) / 1000))
+        task = ScrubTask(self._data.scrub_checkpoint, self._progress.position, STEP_S)
+        node_id, silence_s = self._identity.node_id, max(self._period_ms, DAY_MS) / 1000
         try:
-            while not (await asyncio.wait([reader], timeout=POLL_S))[0]:
-                if self._lacks_space():
-                    self._failure = "a step was given up, because the disk had too little free space"
-                    return
-                if self._progress.store_id != self._get_store_id():
-                    return
-                worker.change_rate(self._choose_rate())
-        finally:
-            reader.cancel()
-            worker.kill(QuiesceError(detail="the step was given up"))
-            await worker.wait_terminated()
-        report, self._failure = reader.result(), ""
+            report = await run_worker(
+                SCRUB, task, node_id=node_id, choose_order=self._choose_order, silence_s=silence_s
+            )
+        except _StepGivenUp:
+            return
+        self._failure = ""
         self._progress = self._progress.apply_report(report, clock_ms())
         if report.damage:
             _log.error("scrub found damage", damage=report.damage, remedy="see docs/guide/verification.md")
@@ -171,8 +152,6 @@ class Scrubber:
         checkpoint = self._data.scrub_checkpoint
         try:
             self._state.create_checkpoint(checkpoint, durable=False)
-            # The position may be an index key. Other users of the machine can read the arguments of a process.
-            checkpoint.with_name("position").write_bytes(msgspec.json.encode(self._progress.position))
         except OSError as error:
             raise build_disk_error("writing", checkpoint, error) from error
 
@@ -188,6 +167,14 @@ class Scrubber:
         # During a backup, one replica reads, and the others serve all clients. So none has time to spare.
         has_lease = self._state.store.state.lease is not None
         return has_lease and not self._progress.is_urgent(clock_ms(), self._period_ms)
+
+    def _choose_order(self) -> WorkerOrder:
+        if self._lacks_space():
+            self._failure = "a step was given up, because the disk had too little free space"
+            raise _StepGivenUp
+        if self._progress.store_id != self._get_store_id():
+            raise _StepGivenUp
+        return WorkerOrder(self._choose_rate(), self._has_clients())
 
     def _choose_rate(self) -> int:
         """Return the bytes per second that the worker may read; 0: no limit."""
@@ -238,11 +225,3 @@ class Scrubber:
         voters = list_voter_ids(state.membership) if state.membership is not None else ()
         is_spare_voter = self._identity.node_id in voters and len(voters) > 1
         return is_spare_voter and not list_diverged_members(state)
-
-
-async def _read_report(worker: WorkerProcess[ScrubReport], timeout_s: float) -> ScrubReport:
-    try:
-        async with asyncio.timeout(timeout_s), aclosing(worker.iter_reports()) as reports:
-            return [report async for report in reports][-1]
-    except TimeoutError:
-        raise DeadlineExceeded(operation="A step of the scrub", seconds=timeout_s) from None

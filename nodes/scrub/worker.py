@@ -1,4 +1,4 @@
-"""One step of a scrub: a process that checks a part of a checkpoint, and writes one `ScrubReport` as a line of JSON.
+"""One step of a scrub: a process that checks a part of a checkpoint, and sends one `ScrubReport`.
 
 Each step has a newer checkpoint. So it compares only things that it reads itself. It can end after any key, except
 within the metadata or a record cluster: their sums need one state.
@@ -6,24 +6,19 @@ within the metadata or a record cluster: their sums need one state.
 
 from __future__ import annotations
 
-import argparse
-import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from pathlib import Path
-
-import msgspec
 
 from nodes.offline.check_content import ContentCheck
 from nodes.offline.check_files import Findings
-from nodes.scrub.progress import ScrubPosition, ScrubReport, ScrubStage
+from nodes.scrub.progress import ScrubPosition, ScrubReport, ScrubStage, ScrubTask
 from nodes.store import keys
 from nodes.store.engine import CHANGES, META, Engine
 from nodes.store.metadata import load_state
-from nodes.worker.command import SIGTERM_EXIT_CODE, WorkerStopped, install_stop_handlers
-from nodes.worker.messages import WorkerReporter
-from nodes.worker.priority import CheckpointCache, YieldingThrottle, lower_disk_priority
-from quiesce.errors import DamagedStore, QuiesceError
+from nodes.worker.process import enter_worker
+from quiesce.errors import DamagedStore
+from quiesce_core.daemon.child_protocol import Parent
 
 # What a row and a lookup count for, beyond their bytes. So the rate also limits the processor time for small rows.
 _ROW_BYTES, _LOOKUP_BYTES = 128, 2048
@@ -114,21 +109,9 @@ def _check_stage(check: ContentCheck, engine: Engine, stage: ScrubStage, begin: 
             pass
 
 
-def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python -m nodes.scrub", description=__doc__)
-    parser.add_argument("--checkpoint", type=Path, required=True)
-    parser.add_argument("--position", type=Path, required=True, help="a file with the position at which to begin")
-    parser.add_argument("--seconds", type=float, required=True, help="end at the first opportunity after this time")
-    parser.add_argument("--rate-limit", type=int, default=0, help="most bytes read a second; 0: no limit")
-    parser.add_argument("--parent", type=int, help="process id of the daemon, so as not to outlive it")
-    return parser.parse_args(arguments)
-
-
-def _check_checkpoint(
-    options: argparse.Namespace, throttle: YieldingThrottle, warn: Callable[[str], None]
-) -> ScrubReport:
-    position = msgspec.json.decode(options.position.read_bytes(), type=ScrubPosition)
-    cache, bytes_read = CheckpointCache(options.checkpoint), 0
+def scrub_checkpoint(task: ScrubTask, parent: Parent[ScrubReport]) -> None:
+    """The function of the worker."""
+    bytes_read = 0
 
     def pace_reads(size_bytes: int) -> None:
         nonlocal bytes_read
@@ -136,29 +119,13 @@ def _check_checkpoint(
         cache.drop_pages_if_due(bytes_read)
         throttle.consume(size_bytes)
 
-    try:
-        engine = MeteredEngine(options.checkpoint, pace_reads)
-        deadline = time.monotonic() + options.seconds
-        return run_scrub_step(engine, position, lambda: time.monotonic() >= deadline, warn)
-    except DamagedStore as error:
-        # Not DiskFailed: the system may only lack memory, space or file descriptors. The daemon repeats the step.
-        warn(error.message())
-        return ScrubReport(None, _DAMAGED_FILE)
-    finally:
-        cache.drop_pages()
-
-
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run one step, and return the exit code."""
-    options = _parse_arguments(arguments)
-    reporter, throttle = WorkerReporter(sys.stdout), YieldingThrottle(options.rate_limit)
-    try:
-        install_stop_handlers(options.parent, throttle)
-        lower_disk_priority()
-        reporter.report_result(msgspec.to_builtins(_check_checkpoint(options, throttle, reporter.report_warning)))
-    except QuiesceError as error:
-        reporter.report_error(error)
-        return error.exit_code
-    except (WorkerStopped, BrokenPipeError):
-        return SIGTERM_EXIT_CODE
-    return 0
+    with enter_worker(task.checkpoint, parent) as (throttle, cache):
+        try:
+            engine = MeteredEngine(task.checkpoint, pace_reads)
+            deadline_s = time.monotonic() + task.duration_s
+            report = run_scrub_step(engine, task.position, lambda: time.monotonic() >= deadline_s, parent.warn)
+        except DamagedStore as error:
+            # Not DiskFailed: the system may only lack memory, space or file descriptors. The daemon repeats the step.
+            parent.warn(error.message())
+            report = ScrubReport(None, _DAMAGED_FILE)
+    parent.report(report)

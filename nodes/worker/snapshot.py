@@ -16,9 +16,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from nodes.worker.deltas import BATCH_BYTES, PARALLEL_BATCHES, DeltaEncoder, EncodedSegment
-from nodes.worker.messages import SnapshotCounts
 from nodes.worker.reuse import ReusableContent, SegmentLocation
-from nodes.worker.walk import CheckpointWalk, SnapshotSource
+from nodes.worker.walk import CheckpointWalk, SnapshotCounts, SnapshotSource
 from quiesce.errors import DamagedObject
 from quiesce.v1.database_pb2 import Database
 from quiesce_core.base.throttle import Throttle

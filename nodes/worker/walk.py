@@ -9,12 +9,12 @@ nothing.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
 from msgspec.structs import replace
 
-from nodes.worker.messages import SnapshotCounts
 from nodes.worker.reuse import BaseSnapshot, SegmentLocation
 from quiesce.errors import DamagedStore, UnknownDatabase
 from quiesce.v1.database_pb2 import Database
@@ -43,6 +43,29 @@ from quiesce_core.snapshot.checksums import (
 
 class TallyMismatch(Exception):
     """All records were read, and they do not match the checksums or counts of their store. The text says how."""
+
+
+@dataclass(slots=True)
+class SnapshotCounts:
+    """The progress of a snapshot. The names and meanings are those of SnapshotProgress and ContentIdProgress."""
+
+    pages_total: int = 0
+    pages_done: int = 0
+    pages_reused: int = 0
+    pages_matched: int = 0
+    pages_uploaded: int = 0
+    bytes_read: int = 0
+    bytes_uploaded: int = 0
+    bytes_downloaded: int = 0
+    records: int = 0
+    checksum: str = ""
+    definitions_digest: str = ""
+    reread_reason: str = ""
+    diverged: bool = False
+
+    def reset_pages(self) -> None:
+        """Count pages and records from 0, because the pages are visited again. The bytes keep adding up."""
+        self.pages_done = self.pages_reused = self.pages_matched = self.pages_uploaded = self.records = 0
 
 
 class CheckpointWalk:

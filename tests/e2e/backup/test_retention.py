@@ -131,7 +131,7 @@ def workers(cluster: Cluster) -> list[int]:
         for node in cluster.nodes.values()
         for child in Path(f"/proc/{node.pid}/task/{node.pid}/children").read_text().split()
     )
-    return [child for child in children if b"--snapshot-id=" in Path(f"/proc/{child}/cmdline").read_bytes()]
+    return [child for child in children if b"create_snapshot" in Path(f"/proc/{child}/cmdline").read_bytes()]
 
 
 @pytest.mark.promise("P9", fault="SIGSTOP of a worker during a collection")

@@ -289,7 +289,7 @@ def suspend_scrub(site: Production) -> Case:
 _SUSPENDED_SCRUB = """
 import os, sys, time
 
-while "nodes.scrub" in sys.orig_argv and os.path.exists({flag!r}):
+while "nodes.scrub.worker" in sys.orig_argv and os.path.exists({flag!r}):
     time.sleep(0.2)
 """
 

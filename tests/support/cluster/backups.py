@@ -1,21 +1,20 @@
-"""Three nodes that take real snapshots. The command of a worker runs in this process, when the test permits it."""
+"""Three nodes that take real snapshots. The function of a worker runs in this process, when the test permits it."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import io
-from collections.abc import AsyncIterator, Sequence
+import pkgutil
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 from nodes.daemon import run_until_first_completes
-from nodes.worker import command
+from nodes.worker import programs, runner
 from nodes.worker.priority import YieldingThrottle
-from nodes.worker.process import SNAPSHOT, ReportFormat, WorkerProcess
-from quiesce.errors import QuiesceError
 from quiesce.v1.node_pb2 import ReplicaLease, SnapshotProgress
+from quiesce_core.daemon.child_protocol import Parent
 from tests.support.cleanup import call_after_test
 from tests.support.cluster.in_process import InProcessCluster
 from tests.support.nodes import entries
@@ -26,7 +25,7 @@ class BackupCluster(InProcessCluster):
 
     Attributes:
         worker_may_end: a snapshot worker waits for it after its first report, and then visits the fault point `worker`.
-        running_workers: the workers that have neither ended nor been killed.
+        running_workers: the number of workers that have not ended.
         drained, kept_serving: the nodes on which the clients got a lease, with and without a drain.
     """
 
@@ -34,19 +33,41 @@ class BackupCluster(InProcessCluster):
         super().__init__(directory, size=3)
         self.worker_may_end = asyncio.Event()
         self.worker_may_end.set()
-        self.running_workers: set[_Worker] = set()
+        self.running_workers = 0
         self.drained: list[int] = []
         self.kept_serving: list[int] = []
         self.hooks = {"acquire_lease_answer": self._record_lease, "move_lease_answer": self._record_lease}
-        patch = mock.patch.object(WorkerProcess, "start", self._start_worker)
+        patch = mock.patch.object(runner, "run_worker", self._run_worker)
         patch.start()
         call_after_test(patch.stop)
 
     def _record_lease(self, lease: ReplicaLease) -> None:
         (self.kept_serving if lease.keep_serving else self.drained).append(lease.node_id)
 
-    async def _start_worker(self, _node_id: int, arguments: Sequence[str], report_format: Any, _: object) -> _Worker:
-        return _Worker(self, arguments, report_format)
+    async def _run_worker(self, program: Any, task: Any, *, choose_order: Any, on_report: Any, **_: object) -> None:
+        async def wait_for_test() -> None:
+            await self.worker_may_end.wait()
+            await self.visit("worker")
+
+        async def raise_when_stopped() -> None:
+            while choose_order():  # noqa: ASYNC110 — as `run_worker` does
+                await asyncio.sleep(0.1)
+
+        self.running_workers += 1
+        try:
+            if program is programs.SNAPSHOT:
+                on_report(SnapshotProgress(phase=SnapshotProgress.PHASE_UPLOADING, pages_total=1))
+                await run_until_first_completes(wait_for_test(), raise_when_stopped())
+            choose_order()
+            # The function must not change the signals and the priority of this process, or sleep.
+            throttle, parent = YieldingThrottle(0), Parent[Any](io.BytesIO(), io.BytesIO())
+            throttle.has_clients, parent.report = False, on_report
+            with mock.patch.object(
+                programs, "enter_worker", lambda *_: contextlib.nullcontext((throttle, mock.Mock()))
+            ):
+                pkgutil.resolve_name(program.entry)(task, parent)
+        finally:
+            self.running_workers -= 1
 
     @property
     def lease(self) -> ReplicaLease | None:
@@ -58,51 +79,3 @@ class BackupCluster(InProcessCluster):
 
     def list_checkpoints(self) -> list[int]:
         return [epoch for replica in self.log.replicas.values() for epoch in replica.state.checkpoints.list_epochs()]
-
-
-class _Worker:
-    """Replaces `WorkerProcess`."""
-
-    def __init__(self, cluster: BackupCluster, arguments: Sequence[str], report_format: ReportFormat[Any]) -> None:
-        self._cluster, self._arguments, self._format = cluster, arguments, report_format
-        self._kill_reasons: asyncio.Queue[QuiesceError] = asyncio.Queue()
-        cluster.running_workers.add(self)
-
-    async def iter_reports(self) -> AsyncIterator[Any]:
-        if self._format is SNAPSHOT:
-            yield SnapshotProgress(phase=SnapshotProgress.PHASE_UPLOADING, pages_total=1)
-            await run_until_first_completes(self._wait_for_test(), self._raise_when_killed())
-        for report in map(self._format.parse, _run_command(self._arguments)):
-            if isinstance(report, QuiesceError):
-                raise report
-            if not isinstance(report, str):
-                yield report
-
-    async def _wait_for_test(self) -> None:
-        await self._cluster.worker_may_end.wait()
-        await self._cluster.visit("worker")
-
-    async def _raise_when_killed(self) -> None:
-        raise await self._kill_reasons.get()
-
-    def kill(self, reason: QuiesceError) -> None:
-        self._kill_reasons.put_nowait(reason)
-        self._cluster.running_workers.discard(self)
-
-    async def wait_terminated(self) -> None:
-        pass
-
-
-def _run_command(arguments: Sequence[str]) -> list[bytes]:
-    """Return the lines of a worker. It must not change the signals and the priority of this process, or sleep."""
-
-    def remove_pauses(_parent: int, throttle: YieldingThrottle) -> None:
-        throttle.has_clients = False
-        throttle.set_rate(0)
-
-    with (
-        mock.patch.multiple(command, install_stop_handlers=remove_pauses, lower_disk_priority=lambda: None),
-        contextlib.redirect_stdout(io.StringIO()) as output,
-    ):
-        command.main(arguments)
-    return output.getvalue().encode().splitlines()

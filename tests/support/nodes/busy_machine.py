@@ -13,10 +13,10 @@ import sys
 from pathlib import Path
 
 from nodes.worker import priority, process
-from nodes.worker.process import SNAPSHOT, WorkerProcess, build_checkpoint_arguments, build_repository_arguments
-from quiesce.v1.node_pb2 import CheckpointPosition, SnapshotProgress
+from nodes.worker.process import WorkerOrder, run_worker
+from nodes.worker.programs import SNAPSHOT
 from quiesce_core.repository import open_repository
-from tests.support.nodes.snapshots import make_checkpoint
+from tests.support.nodes.snapshots import build_worker_task, make_checkpoint
 
 RECORDS = 3000
 
@@ -38,19 +38,12 @@ async def main(directory: Path) -> None:
     priority.SHARE_WINDOW_S = 1.0
     checkpoint = make_checkpoint(directory, RECORDS)
     open_repository(directory / "repository", create=True)
-    position = CheckpointPosition(epoch=7, term=3, index=1000, time_ms=5)
-    arguments = [
-        "--snapshot-id=s1",
-        *build_checkpoint_arguments(checkpoint, position, node_id=2, cluster_id="c1"),
-        *build_repository_arguments(str(directory / "repository"), (), 0),
-    ]
+    task = build_worker_task(checkpoint, directory / "repository")
     # With several processors, the scheduler can leave one to the worker, and put the busy processes on the rest.
     os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
     others += [subprocess.Popen([sys.executable, "-c", "while True: pass"]) for _ in range(2)]  # noqa: ASYNC220
-    last = SnapshotProgress()
     try:
-        async for report in (await WorkerProcess.start(2, arguments, SNAPSHOT, lambda: True)).iter_reports():
-            last = report
+        last = await run_worker(SNAPSHOT, task, node_id=2, choose_order=lambda: WorkerOrder(0, has_clients=True))
     finally:
         for other in others:
             other.kill()

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
+from typing import Any
 
 import pytest
 from hypothesis import strategies as st
@@ -15,15 +16,16 @@ from nodes.levels import LEVEL
 from nodes.store import Store, StoreLoader
 from nodes.store.keys import RECORD_HEADER
 from nodes.store.restore_workers import PageSegment
-from nodes.worker.messages import SnapshotCounts
+from nodes.worker.programs import CheckpointTask
 from nodes.worker.reuse import find_reusable_content
 from nodes.worker.snapshot import SnapshotBuilder, SnapshotRequest
-from nodes.worker.walk import CheckpointWalk, compute_content_id
+from nodes.worker.walk import CheckpointWalk, SnapshotCounts, compute_content_id
 from quiesce.errors import (
     DamagedObject,
 )
 from quiesce.text import clock_ms
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
+from quiesce.v1.node_pb2 import TakeSnapshotRequest
 from quiesce.v1.peer_pb2 import Account
 from quiesce_core._native import record_hash
 from quiesce_core.base.throttle import Throttle
@@ -221,3 +223,9 @@ RECORD_CHANGES = st.lists(
 def compute_verified_content_id(store: MemoryStore, names: tuple[str, ...] = (), index: int = 0) -> str:
     at = ManifestPosition(store.term, index or store.index, 5, 5)
     return compute_content_id(CheckpointWalk(store, None, Throttle(0), lambda _: None), at, names)
+
+
+def build_worker_task(checkpoint: Path, repository: Path, **fields: Any) -> CheckpointTask[TakeSnapshotRequest]:
+    """Return the task for a snapshot of `make_checkpoint`. `fields` are those of the request."""
+    request = TakeSnapshotRequest(**{"snapshot_id": "s1", "repository": str(repository)} | fields)
+    return CheckpointTask(request, checkpoint, ManifestPosition(3, 1000, 5, 7), node_id=2, cluster_id="c1")

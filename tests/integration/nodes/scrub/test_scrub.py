@@ -258,7 +258,7 @@ async def test_step_is_given_up_if_the_disk_needs_the_space(
     monkeypatch.setattr(scheduler, "NORMAL_RATE", 10)
     async with scrubbed.start() as scrubber:
         scrubbed.now_ms += DAY_MS
-        await async_until(scrubbed.data.scrub_checkpoint.with_name("position").exists)
+        await async_until(scrubbed.data.scrub_checkpoint.exists)
         scrubbed.watermark.free = 1 << 20
         await async_until(lambda: "free space for a checkpoint" in scrubber.get_status().obstacle)
         assert not scrubbed.data.scrub_checkpoint.exists()

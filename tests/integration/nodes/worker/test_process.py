@@ -4,24 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
-import os
-import signal
 import subprocess
 import sys
 import threading
-from asyncio.subprocess import Process
-from collections.abc import AsyncIterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from nodes.store import Store
-from nodes.worker.messages import OrderReader, encode_order, parse_content_id_line, parse_snapshot_line
-from nodes.worker.priority import ProcessorShare, YieldingThrottle
-from nodes.worker.process import SNAPSHOT, WorkerProcess
-from nodes.worker.runner import CheckpointDigests
+from nodes.worker.priority import ProcessorShare
+from nodes.worker.process import WorkerOrder, WorkerProgram, run_worker
+from nodes.worker.programs import SNAPSHOT, VERIFICATION
+from nodes.worker.runner import CheckpointDigests, CheckpointWorkers
 from quiesce import __version__
 from quiesce.errors import (
     DamagedStore,
@@ -30,20 +28,26 @@ from quiesce.errors import (
     RepositoryChanged,
     RepositoryMissing,
     SnapshotWorkerFailed,
+    Unavailable,
     UnknownDatabase,
 )
-from quiesce.v1.node_pb2 import SnapshotProgress
-from quiesce.v1.verify_pb2 import ContentIdProgress
+from quiesce.v1.node_pb2 import ReplicaLease, SnapshotProgress
+from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import RecoveryPoint, open_repository, verify_snapshot
-from quiesce_core.snapshot import decode_manifest
+from quiesce_core.snapshot import ManifestPosition, decode_manifest
 from quiesce_core.snapshot.checksums import digest_definitions
+from scripts.harness.paths import ROOT
 from scripts.harness.reference_segments import decode_segment, encode_page
-from scripts.harness.waiting import async_until, until
-from tests.support.nodes.snapshots import list_object_files, make_checkpoint
+from scripts.harness.waiting import until
+from tests.support.children import is_dead
+from tests.support.nodes.snapshots import build_worker_task, list_object_files, make_checkpoint
 
 _RECORDS = 3000
-_DEADLINE_S = 20.0
+_DEADLINE_S = 60.0
+# At the slow rate, the first page of records alone takes minutes.
+FAST, SLOW = WorkerOrder(0, has_clients=False), WorkerOrder(1_000, has_clients=False)
+WRONG_POSITION = ManifestPosition(3, 999, 5, 7)
 
 
 @pytest.fixture(scope="module")
@@ -57,30 +61,29 @@ def repository(tmp_path: Path) -> Path:
     return tmp_path / "repository"
 
 
-def start(checkpoint: Path, repository: Path, *more: str, parent: int | None = None) -> subprocess.Popen[str]:
-    arguments = {
-        "checkpoint": checkpoint, "repository": repository, "snapshot-id": "s1", "cluster-id": "c1", "node-id": 2,
-        "log-term": 3, "log-index": 1000, "log-time-ms": 5, "epoch": 7, "parent": parent or os.getpid(),
-    }  # fmt: skip
-    command = [sys.executable, "-m", "nodes.worker", *(f"--{name}={value}" for name, value in arguments.items()), *more]
-    return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+async def collect_reports(
+    task: Any, program: WorkerProgram[Any] = SNAPSHOT, choose_order: Callable[[], WorkerOrder] = lambda: FAST
+) -> list[Any]:
+    reports: list[Any] = []
+    await run_worker(program, task, node_id=2, choose_order=choose_order, on_report=reports.append)
+    return reports
 
 
-def read_messages(process: subprocess.Popen[str]) -> list[SnapshotProgress | QuiesceError | str]:
-    # Not communicate(): it closes the worker's input, and that means that the daemon is gone.
-    assert process.stdout is not None
-    lines = [parse_snapshot_line(line) for line in process.stdout]
-    process.wait(_DEADLINE_S)
-    return lines
+def as_verification(task: Any) -> Any:
+    return replace(task, request=ComputeContentIdRequest())
 
 
-def test_worker_produces_a_draft_whose_pages_the_next_worker_reuses(checkpoint: Path, repository: Path) -> None:
-    process = start(checkpoint, repository)
-    lines = read_messages(process)
-    assert process.returncode == 0
-    first, last = lines[0], lines[-1]
-    assert isinstance(first, SnapshotProgress)
-    assert isinstance(last, SnapshotProgress)
+@pytest.fixture(autouse=True)
+def pids(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The processes of the workers that a test starts. They keep their priority."""
+    started: list[int] = []
+    monkeypatch.setattr("nodes.worker.process.lower_priority", lambda pid, *, idle: started.append(pid) or idle)
+    return started
+
+
+async def test_worker_produces_a_draft_whose_pages_the_next_worker_reuses(checkpoint: Path, repository: Path) -> None:
+    first, *_, last = await collect_reports(build_worker_task(checkpoint, repository))
+    assert first.phase != SnapshotProgress.PHASE_DONE
     assert last.phase == SnapshotProgress.PHASE_DONE
     assert (last.pages_done, last.pages_total, last.records) == (4, 4, _RECORDS)
     manifest = decode_manifest(last.manifest_draft)
@@ -97,116 +100,85 @@ def test_worker_produces_a_draft_whose_pages_the_next_worker_reuses(checkpoint: 
     assert records[5] == (1029, 1, 1, b'{"n":1029,"text":"%s"}' % (b"x" * 200))
     assert [raw for raw, _ in encode_page(1, records)] == [segment]
 
-    second = read_messages(start(checkpoint, repository, "--snapshot-id=s2", "--node-id=3"))[-1]
-    assert isinstance(second, SnapshotProgress)
+    *_, second = await collect_reports(replace(build_worker_task(checkpoint, repository, snapshot_id="s2"), node_id=3))
     assert (second.bytes_uploaded, second.pages_reused) == (0, 4)
     assert decode_manifest(second.manifest_draft).content_id == manifest.content_id
 
 
 @pytest.mark.parametrize(
-    ("more", "error"),
+    ("task_fields", "request_fields", "error"),
     [
-        (["--log-index=999"], DamagedStore),
-        (["--database=moon"], UnknownDatabase),
-        (["--repository=/nonexistent/repository"], RepositoryMissing),
-        (["--encrypted"], RepositoryChanged),
-        (["--repository-id=another"], RepositoryChanged),
-        (["--checkpoint=/nonexistent/checkpoint"], DamagedStore),
+        ({"log_position": WRONG_POSITION}, {}, DamagedStore),
+        ({"checkpoint": Path("/nonexistent/checkpoint")}, {}, DamagedStore),
+        ({}, {"databases": ["moon"]}, UnknownDatabase),
+        ({}, {"repository": "/nonexistent/repository"}, RepositoryMissing),
+        ({}, {"protection": {"encrypted": True}}, RepositoryChanged),
+        ({}, {"protection": {"id": "another"}}, RepositoryChanged),
     ],
 )
-def test_errors_keep_their_type_and_exit_code(
-    checkpoint: Path, repository: Path, more: list[str], error: type[QuiesceError]
+async def test_errors_keep_their_type(
+    checkpoint: Path, repository: Path, task_fields: Any, request_fields: Any, error: type[QuiesceError]
 ) -> None:
-    process = start(checkpoint, repository, *more)
-    last = read_messages(process)[-1]
-    assert type(last) is error
-    assert process.returncode == error.exit_code
+    task = build_worker_task(checkpoint, **{"repository": repository} | request_fields)
+    with pytest.raises(error):
+        await collect_reports(replace(task, **task_fields))
     assert not list((repository / "packs").rglob("*"))
 
 
-def slow(checkpoint: Path, repository: Path, **options: int) -> subprocess.Popen[str]:
-    process = start(checkpoint, repository, "--rate-limit=10000", **options)
-    assert process.stdout is not None
-    assert json.loads(process.stdout.readline())["type"] == "progress"
-    return process
-
-
-def test_daemon_changes_rate_of_running_worker(checkpoint: Path, repository: Path) -> None:
-    # At the rate that it begins with it would take a minute for the first page of records alone.
-    for more in ((), ("--snapshot-id=", "--content-id-only")):
-        process = start(checkpoint, repository, "--rate-limit=1000", *more)
-        assert process.stdin is not None
-        for rate in (2_000, 2_000, 10**9):
-            process.stdin.write(encode_order(rate_limit=rate).decode())
-            process.stdin.flush()
-        assert process.stdout is not None
-        *_, last = process.stdout
-        assert json.loads(last)["type"] == "done"
-        assert process.wait(_DEADLINE_S) == 0
+async def test_daemon_changes_rate_of_running_worker(checkpoint: Path, repository: Path) -> None:
+    snapshot_task, reports = build_worker_task(checkpoint, repository), list[Any]()
+    for program, task in ((SNAPSHOT, snapshot_task), (VERIFICATION, as_verification(snapshot_task))):
+        reports.clear()
+        async with asyncio.timeout(_DEADLINE_S):
+            await run_worker(
+                program, task, node_id=2, choose_order=lambda: FAST if reports else SLOW, on_report=reports.append
+            )
 
 
 def has_no_leftovers(repository: Path) -> bool:
     return [path.name for path in list_object_files(repository)] == ["format.json"]
 
 
-def test_worker_exits_on_sigterm(checkpoint: Path, repository: Path) -> None:
-    process = slow(checkpoint, repository)
-    process.terminate()
-    assert process.wait(_DEADLINE_S) == 128 + signal.SIGTERM
+async def test_stopped_worker_cleans_up_and_gives_the_reason(
+    checkpoint: Path, repository: Path, pids: list[int]
+) -> None:
+    task, reports = build_worker_task(checkpoint, repository), list[Any]()
+
+    def choose_order() -> WorkerOrder:
+        if reports:
+            raise LeaseLost(epoch=7)
+        return SLOW
+
+    with pytest.raises(LeaseLost):
+        await run_worker(SNAPSHOT, task, node_id=2, choose_order=choose_order, on_report=reports.append)
+    assert is_dead(pids[0])
     assert has_no_leftovers(repository)
-
-
-def test_worker_exits_on_stdin_eof(checkpoint: Path, repository: Path) -> None:
-    process = slow(checkpoint, repository)
-    assert process.stdin is not None
-    process.stdin.close()
-    assert process.wait(_DEADLINE_S) == 128 + signal.SIGTERM
-    assert has_no_leftovers(repository)
-
-
-def test_worker_does_not_start_without_parent(checkpoint: Path, repository: Path) -> None:
-    process = start(checkpoint, repository, parent=2**22 + 1)
-    assert read_messages(process) == []
-    assert process.returncode == 128 + signal.SIGTERM
 
 
 _DAEMON = """
-import subprocess, sys
-worker = subprocess.Popen(sys.argv[1:], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
-worker.stdout.readline()
-print(worker.pid, flush=True)
-worker.wait()
+import asyncio, os, pathlib, sys
+from nodes.worker import process, programs
+from tests.support.nodes.snapshots import build_worker_task
+process.lower_priority = lambda pid, idle: print(pid, flush=True)
+asyncio.run(process.run_worker(
+    programs.SNAPSHOT, build_worker_task(*map(pathlib.Path, sys.argv[1:])), node_id=2,
+    choose_order=lambda: process.WorkerOrder(1000, False), on_report=lambda _: os._exit(0),
+))
 """
 
 
-def test_worker_exits_when_parent_is_killed(checkpoint: Path, repository: Path) -> None:
-    probe = start(checkpoint, repository, "--rate-limit=10000")
-    command = [str(argument) for argument in probe.args if not str(argument).startswith("--parent")]  # type: ignore[union-attr]
-    probe.kill()
-    probe.communicate()
-    daemon = subprocess.Popen([sys.executable, "-c", _DAEMON, *command], stdout=subprocess.PIPE, text=True)
-    assert daemon.stdout is not None
-    pid = int(daemon.stdout.readline())
-    daemon.kill()
-    daemon.communicate()
-    until(lambda: not Path(f"/proc/{pid}").exists() or "State:\tZ" in Path(f"/proc/{pid}/status").read_text())
+def test_worker_cleans_up_when_its_daemon_dies(checkpoint: Path, repository: Path) -> None:
+    pid = int(subprocess.check_output([sys.executable, "-c", _DAEMON, checkpoint, repository], cwd=ROOT).split()[0])
+    until(lambda: is_dead(pid))
     assert has_no_leftovers(repository)
 
 
-def test_verification_computes_content_id_and_writes_nothing(checkpoint: Path, repository: Path) -> None:
-    def tree() -> list[Path]:
-        return sorted(repository.rglob("*"))
-
-    before = tree()
-    process = start(checkpoint, repository, "--snapshot-id=", "--content-id-only", "--node-id=3")
-    lines = [parse_content_id_line(line) for line in process.stdout or ()]
-    assert process.wait(_DEADLINE_S) == 0
-    last = lines[-1]
-    assert isinstance(last, ContentIdProgress)
+async def test_verification_computes_content_id_and_writes_nothing(checkpoint: Path, repository: Path) -> None:
+    task = build_worker_task(checkpoint, repository)
+    *_, last = await collect_reports(replace(as_verification(task), node_id=3), VERIFICATION)
     assert (last.pages_done, last.records) == (4, _RECORDS)
-    assert tree() == before
-    taken = read_messages(start(checkpoint, repository))[-1]
-    assert isinstance(taken, SnapshotProgress)
+    assert has_no_leftovers(repository)
+    *_, taken = await collect_reports(task)
     draft = decode_manifest(taken.manifest_draft)
     assert last.content_id == draft.content_id
     assert (last.checksum, last.definitions_digest) == (draft.records_checksum, taken.definitions_digest)
@@ -217,10 +189,10 @@ def test_verification_computes_content_id_and_writes_nothing(checkpoint: Path, r
     assert last.definitions_digest not in ("", digest_definitions([]))
 
 
-def test_verification_worker_keeps_error_types(checkpoint: Path, repository: Path) -> None:
-    process = start(checkpoint, repository, "--snapshot-id=", "--content-id-only", "--log-index=999")
-    assert isinstance([parse_content_id_line(line) for line in process.stdout or ()][-1], DamagedStore)
-    assert process.wait(_DEADLINE_S) == DamagedStore.exit_code
+async def test_verification_worker_keeps_error_types(checkpoint: Path, repository: Path) -> None:
+    task = replace(build_worker_task(checkpoint, repository), log_position=WRONG_POSITION)
+    with pytest.raises(DamagedStore):
+        await collect_reports(as_verification(task), VERIFICATION)
 
 
 class SleepClock:
@@ -267,140 +239,67 @@ def test_rate_change_wakes_waiting_thread() -> None:
     assert ended.wait(20), "it would have waited for thirty years"
 
 
-def test_order_reader_joins_partial_lines_and_skips_invalid_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    heard, throttle = list[int](), YieldingThrottle(0)
-    monkeypatch.setattr(throttle, "set_rate", heard.append)
-    orders = OrderReader(throttle)
-    assert throttle.has_clients
-    text = (
-        encode_order(rate_limit=5)
-        + encode_order(rate_limit=7)
-        + encode_order(has_clients=False)
-        + b"nonsense\n[1]\n{}\n"
-        + b'{"rate_limit": "8"}\n{"rate_limit": -1}\n{"has_clients": "yes"}\n'
-        + encode_order(rate_limit=9)
-    )
-    for first in range(0, len(text), 3):
-        orders.feed(text[first : first + 3])
-    assert throttle.has_clients is False
-    assert heard == [5, 7, 9]
-    orders.feed(b" " * 10**6 + b'{"rate_limit": 1}')
-    orders.feed(b"\n" + encode_order(rate_limit=2))
-    assert heard[3:] == [2], "an endless line must not stay in memory"
-
-
-def replace_worker(directory: Path, monkeypatch: pytest.MonkeyPatch, script: str) -> None:
-    """Have a shell script started instead of workers."""
-    fake = directory / "worker"
-    fake.write_text(f"#!/bin/sh\n{script}\n")
-    fake.chmod(0o755)
-    monkeypatch.setattr("nodes.worker.process.sys.executable", str(fake))
-
-
-@pytest.fixture
-async def processes(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[Process]]:
-    """The processes of the workers that a test starts."""
-    start_process, started = asyncio.create_subprocess_exec, []
-
-    async def record_process(*arguments: Any, **options: Any) -> Process:
-        started.append(await start_process(*arguments, **options))
-        return started[-1]
-
-    monkeypatch.setattr(asyncio, "create_subprocess_exec", record_process)
-    yield started
-    # A pipe that stays open would fail a later test with a ResourceWarning.
-    for process in started:
-        await asyncio.wait_for(asyncio.gather(process.stdout.read(), process.wait()), _DEADLINE_S)
-        await async_until(process.stderr.at_eof)
-
-
-async def test_worker_killed_during_replacement_is_not_restarted(
-    processes: list[Process], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+async def test_starved_worker_is_replaced_once(
+    checkpoint: Path, repository: Path, pids: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    replace_worker(
-        tmp_path,
-        monkeypatch,
-        f"cd {tmp_path}; trap 'touch stopping; trap - TERM' TERM; touch started; "
-        "while kill -0 $PPID; do sleep 0.1; done",
-    )
     monkeypatch.setattr(ProcessorShare, "is_starved", lambda _: True)
-    worker = await WorkerProcess.start(2, [], SNAPSHOT, lambda: True)
-    until((tmp_path / "started").exists)
-    reading = asyncio.ensure_future(anext(worker.iter_reports()))
-    await asyncio.sleep(0)
-    # This blocks the event loop, so the replacement cannot end before the kill.
-    until((tmp_path / "stopping").exists)
-    worker.kill(LeaseLost(epoch=7))
+    assert (await collect_reports(build_worker_task(checkpoint, repository)))[-1].records == _RECORDS
+    assert len(pids) == 2
+
+
+async def test_worker_stopped_during_replacement_is_not_restarted(
+    pids: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ProcessorShare, "is_starved", lambda _: True)
     with pytest.raises(LeaseLost):
-        await asyncio.wait_for(reading, _DEADLINE_S)
-    assert processes[0].returncode is not None
-    assert len(processes) == 1
+        await collect_reports(None, SNAPSHOT, Mock(side_effect=[FAST, LeaseLost(epoch=7)]))
+    assert [is_dead(pid) for pid in pids] == [True]
 
 
-async def test_rate_is_not_sent_to_exited_worker(processes: list[Process], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("nodes.worker.process.sys.executable", "/bin/sleep")
-    # It knows nothing of a module to run, and ends.
-    worker = await WorkerProcess.start(2, [], SNAPSHOT, lambda: True)
-    await processes[0].wait()
-    assert not worker.change_rate(5)
+async def test_worker_hears_when_clients_leave_and_return(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    heard: list[bool] = []
+    program = WorkerProgram("echo", "tests.support.children:report_clients", bool, is_result=lambda _: len(heard) == 3)
+    async with asyncio.timeout(_DEADLINE_S):
+        await run_worker(
+            program, tmp_path, node_id=2, choose_order=lambda: WorkerOrder(0, len(heard) == 1), on_report=heard.append
+        )
+    assert heard == [False, True, False]
 
 
-async def test_worker_hears_when_clients_leave_and_return(
-    processes: list[Process], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+async def test_cancelled_waiter_does_not_cancel_termination(
+    checkpoint: Path, repository: Path, pids: list[int]
 ) -> None:
-    replace_worker(tmp_path, monkeypatch, "exec head -n 3")
-    answers = iter([True, False, False, True, True])
-    await WorkerProcess.start(2, [], SNAPSHOT, lambda: next(answers, False))
-    assert processes[0].stdout is not None
-    orders = await asyncio.wait_for(processes[0].stdout.read(), _DEADLINE_S)
-    assert [json.loads(line)["has_clients"] for line in orders.splitlines()] == [False, True, False]
-
-
-async def test_unread_rate_messages_do_not_accumulate(
-    processes: list[Process], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    replace_worker(tmp_path, monkeypatch, "exec sleep 60")
-    worker = await WorkerProcess.start(2, [], SNAPSHOT, lambda: True)
-    try:
-        told = [worker.change_rate(number) for number in range(50_000)]
-        assert told[0]
-        assert not told[-1]
-        assert processes[0].stdin is not None
-        assert processes[0].stdin.transport.get_write_buffer_size() < 1_000
-    finally:
-        worker.kill(SnapshotWorkerFailed(node_id=2, code=-1, detail="the test has ended"))
-        await worker.wait_terminated()
-
-
-@pytest.mark.usefixtures("processes")
-async def test_cancelled_waiter_does_not_cancel_termination(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    replace_worker(tmp_path, monkeypatch, "exec sleep 60")
-    worker = await WorkerProcess.start(2, [], SNAPSHOT, lambda: True)
-    worker.kill(LeaseLost(epoch=7))
-    waiter = asyncio.create_task(worker.wait_terminated())
-    await asyncio.sleep(0)
+    workers = CheckpointWorkers(
+        node_id=2,
+        cluster_id="c1",
+        data=Mock(find_checkpoint=lambda _: (checkpoint, ManifestPosition(3, 1000, 5, 7))),
+        get_lease=lambda: ReplicaLease(node_id=2, epoch=7),
+        is_disk_full=lambda: False,
+        has_clients=lambda: False,
+        on_damage=Mock(),
+    )
+    request = build_worker_task(checkpoint, repository, epoch=7, rate_limit=SLOW.rate_limit).request
+    replaced, stopped = workers.create_snapshot(request), workers.create_snapshot(request)
+    await anext(replaced)
+    await anext(stopped)
+    waiter = asyncio.create_task(workers.stop())
+    await asyncio.sleep(0.01)
     waiter.cancel()
-    await worker.wait_terminated()
+    await workers.stop()
+    assert [is_dead(pid) for pid in pids] == [True, True]
+    assert has_no_leftovers(repository)
+    late = workers.create_snapshot(request)
+    for reports, error in ((replaced, SnapshotWorkerFailed), (stopped, Unavailable), (late, Unavailable)):
+        with pytest.raises(error):
+            [report async for report in reports]
 
 
 @pytest.mark.parametrize(
     ("running", "detail"),
     [(__version__, "(?!.* was installed)"), ("0.0.1", f"{__version__} was installed.* so restart the node;")],
 )
-@pytest.mark.usefixtures("processes")
-async def test_failed_worker_error_has_its_last_log_line(monkeypatch, running, detail):
+async def test_error_of_a_failed_worker_has_the_cause(monkeypatch, running, detail):
     monkeypatch.setattr("nodes.worker.process.__version__", running)
-    worker = await WorkerProcess.start(2, ["--nonsense"], SNAPSHOT, lambda: True)
-    with pytest.raises(SnapshotWorkerFailed, match=rf"node 2 ended with code 2: {detail}.*required"):
-        async for _ in worker.iter_reports():
-            pass
-
-
-@pytest.mark.usefixtures("processes")
-async def test_killed_worker_reports_the_reason():
-    worker = await WorkerProcess.start(2, ["--help"], SNAPSHOT, lambda: True)
-    worker.kill(LeaseLost(epoch=7))
-    with pytest.raises(LeaseLost):
-        async for _ in worker.iter_reports():
-            pass
-    await worker.wait_terminated()
+    with pytest.raises(SnapshotWorkerFailed, match=rf"node 2 has failed: {detail}.*required"):
+        await collect_reports({})

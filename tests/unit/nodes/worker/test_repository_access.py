@@ -5,32 +5,24 @@ from __future__ import annotations
 import asyncio
 import threading
 from pathlib import Path
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
-from nodes.worker.runner import SnapshotRunner
+from nodes.worker.repository_check import RepositoryWriteChecks
 from quiesce.errors import NodeCannotWrite
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys import create_repository, generate_key
 
 
-def runner() -> SnapshotRunner:
-    unused: Any = None
-    return SnapshotRunner(
-        node_id=7, cluster_id="c", data=unused, own_lease=unused, has_clients=unused, on_damage=unused
-    )
-
-
 async def test_repository_error_names_the_remedy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     open_repository(tmp_path / "good", create=True)
-    await runner().check_repository(str(tmp_path / "good"))
+    await RepositoryWriteChecks().run(7, str(tmp_path / "good"))
     monkeypatch.delenv("QUIESCE_KEY_FILE", raising=False)
     create_repository(str(tmp_path / "encrypted"), {"cluster": generate_key()}, 1)
     for place, remedy in (("missing", "Mount the same file system"), ("encrypted", "Set QUIESCE_KEY_FILE")):
         with pytest.raises(NodeCannotWrite, match=f"Node 7 cannot write.*{remedy}"):
-            await runner().check_repository(str(tmp_path / place))
+            await RepositoryWriteChecks().run(7, str(tmp_path / place))
     assert not (tmp_path / "missing").exists()
 
 
@@ -43,13 +35,13 @@ async def test_a_file_system_that_hangs_blocks_one_thread_at_most(
         assert location == "/other" or responds.wait(30)
         return Mock()
 
-    monkeypatch.setattr("nodes.worker.runner.open_repository", open_slowly)
-    node = runner()
-    first = asyncio.create_task(node.check_repository(str(tmp_path)))
+    monkeypatch.setattr("nodes.worker.repository_check.open_repository", open_slowly)
+    node = RepositoryWriteChecks()
+    first = asyncio.create_task(node.run(7, str(tmp_path)))
     await asyncio.sleep(0)
     with pytest.raises(NodeCannotWrite, match="has not ended"):
-        await node.check_repository(str(tmp_path))
-    await node.check_repository("/other")
+        await node.run(7, str(tmp_path))
+    await node.run(7, "/other")
     responds.set()
     await first
-    await node.check_repository(str(tmp_path))
+    await node.run(7, str(tmp_path))

@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from nodes.worker import snapshot as snapshot_module
-from nodes.worker.messages import SnapshotCounts
 from nodes.worker.reuse import SPARSE_FRACTION, find_reusable_content
 from nodes.worker.snapshot import SegmentPipeline, SnapshotBuilder, SnapshotRequest
+from nodes.worker.walk import SnapshotCounts
 from quiesce.errors import DamagedStore, RepositoryFull, UnknownDatabase
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
 from quiesce_core.base.throttle import Throttle

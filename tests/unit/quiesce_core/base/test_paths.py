@@ -9,7 +9,6 @@ import pytest
 from coordinator.config import parse_coordinator_config
 from nodes.config import parse_node_config
 from nodes.restore_mode import parse_restore_identity
-from nodes.worker.process import build_repository_arguments
 from quiesce.errors import InvalidConfiguration, InvalidRequest, UnsupportedAddress
 from quiesce.v1.node_pb2 import Member, RestoreNodeRequest
 from quiesce_core.base.paths import (
@@ -131,7 +130,7 @@ def test_data_directories_use_same_address_parser(tmp_path: Path, monkeypatch: p
 def test_requests_use_same_address_parser(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     with pytest.raises(UnsupportedAddress):
-        build_repository_arguments("gs://bucket/x", (), 0)
+        resolve_shared_repository("gs://bucket/x")
     with pytest.raises(UnsupportedAddress):
         open_repository("gs://bucket/x", create=True)
     members = [Member(node_id=1, address="127.0.0.1:1")]

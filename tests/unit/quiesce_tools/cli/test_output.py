@@ -264,7 +264,6 @@ def test_commands_print_through_output_only() -> None:
     assert found == {
         "quiesce_tools/cli/output.py",
         "nodes/raft/disk.py",
-        "nodes/worker/command.py",
     }
 
 

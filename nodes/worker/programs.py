@@ -1,0 +1,160 @@
+"""The two workers of a backup: one makes a snapshot, and one computes the content id of a checkpoint."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Generic, TypeVar
+
+import msgspec
+
+from nodes.store import CheckpointReader
+from nodes.worker.process import WorkerProgram, WorkerStopped, enter_worker
+from nodes.worker.reuse import find_reusable_content
+from nodes.worker.snapshot import SnapshotBuilder, SnapshotRequest
+from nodes.worker.walk import CheckpointWalk, SnapshotCounts, TallyMismatch, compute_content_id, select_databases
+from quiesce import __version__
+from quiesce.errors import ChecksumMismatch, QuiesceError
+from quiesce.text import clock_ms
+from quiesce.v1.node_pb2 import SnapshotProgress, TakeSnapshotRequest
+from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
+from quiesce_core.base.paths import resolve_shared_repository
+from quiesce_core.daemon.child_protocol import Parent
+from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.garbage import WriterLease
+from quiesce_core.repository.protection import Protection
+from quiesce_core.snapshot import ManifestPosition, encode_manifest
+
+Request = TypeVar("Request")
+SNAPSHOT = WorkerProgram(
+    "snapshot worker",
+    f"{__name__}:create_snapshot",
+    SnapshotProgress,
+    is_result=lambda report: bool(report.manifest_draft),
+)
+VERIFICATION = WorkerProgram(
+    "verification worker",
+    f"{__name__}:verify_checkpoint",
+    ContentIdProgress,
+    is_result=lambda report: bool(report.content_id),
+)
+
+
+class CheckpointTask(msgspec.Struct, Generic[Request], frozen=True):
+    """The input of a worker: the request of the coordinator, and the checkpoint that it means."""
+
+    request: Request
+    checkpoint: Path
+    log_position: ManifestPosition
+    node_id: int
+    cluster_id: str
+    # The version of the daemon, for the manifest.
+    software: str = f"quiesce {__version__}"
+
+    @contextlib.contextmanager
+    def name_node_in_mismatch(self) -> Iterator[None]:
+        """Raise ChecksumMismatch for a TallyMismatch in the block."""
+        try:
+            yield
+        except TallyMismatch as mismatch:
+            data_directory = self.checkpoint.absolute().parent.parent
+            raise ChecksumMismatch(node_id=self.node_id, detail=mismatch, path=data_directory) from mismatch
+
+
+def create_snapshot(task: CheckpointTask[TakeSnapshotRequest], parent: Parent[SnapshotProgress]) -> None:
+    """Upload a checkpoint. The last report has the draft of the manifest."""
+    request, database_names, started_ms = task.request, tuple(task.request.databases), clock_ms()
+
+    def report_progress(counts: SnapshotCounts) -> None:
+        writer_lease.renew_if_due()
+        cache.drop_pages_if_due(counts.bytes_read)
+        if parent.is_progress_due():
+            parent.report(_build_snapshot_progress(counts))
+
+    with enter_worker(task.checkpoint, parent) as (throttle, cache):
+        repository = open_repository(
+            resolve_shared_repository(request.repository),
+            expected=Protection.from_message(request.protection),
+            has_waiting_clients=lambda: throttle.has_clients,
+        )
+        with _announce_snapshot(repository, request.snapshot_id) as writer_lease, task.name_node_in_mismatch():
+            repository.objects.remove_stale_temp_files(time.time())
+            source = CheckpointReader(task.checkpoint)
+            reusable = find_reusable_content(
+                repository,
+                task.cluster_id,
+                task.log_position,
+                [database.name for database in select_databases(source.list_databases(), database_names)],
+                parent.warn,
+                writer_lease.excluded_names,
+                full=request.full,
+            )
+            builder = SnapshotBuilder(source, repository, reusable, throttle, report_progress)
+            parameters = SnapshotRequest(
+                request.snapshot_id, task.cluster_id, task.node_id, task.log_position, database_names, task.software
+            )
+            manifest = builder.run(parameters, started_ms=started_ms)
+    # Outside of the blocks: the daemon stops a worker that has sent its result, and that must not release the lease.
+    draft = encode_manifest(msgspec.structs.replace(manifest, ended_ms=clock_ms()))
+    parent.report(_build_snapshot_progress(builder.counts, draft))
+
+
+@contextlib.contextmanager
+def _announce_snapshot(repository: Repository, snapshot_id: str) -> Iterator[WriterLease]:
+    """From now on, objects that the worker finds are not removed. After a success, the lease stays for the manifest."""
+    writer_lease = WriterLease(repository, snapshot_id, clock_ms)
+    try:
+        yield writer_lease
+    except (WorkerStopped, QuiesceError) as error:
+        if isinstance(error, WorkerStopped):
+            repository.objects.abort_writes()
+        with contextlib.suppress(QuiesceError):
+            writer_lease.release()
+        raise
+
+
+def _build_snapshot_progress(counts: SnapshotCounts, manifest_draft: bytes = b"") -> SnapshotProgress:
+    phase = SnapshotProgress.PHASE_UPLOADING if counts.pages_total else SnapshotProgress.PHASE_SCANNING
+    return SnapshotProgress(
+        phase=SnapshotProgress.PHASE_DONE if manifest_draft else phase,
+        pages_total=counts.pages_total,
+        pages_done=counts.pages_done,
+        pages_reused=counts.pages_reused + counts.pages_matched,
+        bytes_read=counts.bytes_read,
+        bytes_uploaded=counts.bytes_uploaded,
+        bytes_downloaded=counts.bytes_downloaded,
+        records=counts.records,
+        manifest_draft=manifest_draft,
+        definitions_digest=counts.definitions_digest,
+    )
+
+
+def verify_checkpoint(task: CheckpointTask[ComputeContentIdRequest], parent: Parent[ContentIdProgress]) -> None:
+    """Read all records of a checkpoint, and upload nothing. The last report has the content id."""
+
+    def report_progress(counts: SnapshotCounts) -> None:
+        cache.drop_pages_if_due(counts.bytes_read)
+        if parent.is_progress_due():
+            parent.report(_build_content_id_progress(counts))
+
+    with enter_worker(task.checkpoint, parent) as (throttle, cache), task.name_node_in_mismatch():
+        source = CheckpointReader(task.checkpoint)
+        walk = CheckpointWalk(source, None, throttle, report_progress)
+        walk.counts.diverged = source.has_diverged(task.node_id)
+        content_id = compute_content_id(walk, task.log_position, tuple(task.request.databases))
+    parent.report(_build_content_id_progress(walk.counts, content_id))
+
+
+def _build_content_id_progress(counts: SnapshotCounts, content_id: str = "") -> ContentIdProgress:
+    return ContentIdProgress(
+        pages_total=counts.pages_total,
+        pages_done=counts.pages_done,
+        bytes_read=counts.bytes_read,
+        records=counts.records,
+        content_id=content_id,
+        checksum=counts.checksum,
+        definitions_digest=counts.definitions_digest,
+        diverged=counts.diverged,
+    )
