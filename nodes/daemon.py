@@ -54,10 +54,9 @@ from nodes.serving.gate import GateState, ServingGate
 from nodes.serving.leadership import Leadership
 from nodes.serving.proposals import LogClock, Proposer
 from nodes.state import ReplicatedState
-from nodes.state.leases import LeaseId
 from nodes.store.engine import FULL_WORKSPACE_BYTES
 from nodes.store.store import StoreFileSystem
-from nodes.worker.runner import SnapshotRunner, VerificationWorker
+from nodes.worker.runner import CheckpointWorkers
 from quiesce.addresses import format_members, to_client_address, to_internal_address
 from quiesce.client import AsyncClient
 from quiesce.errors import NodeRemoved, PeersUnreachable, QuiesceError, build_disk_error
@@ -281,7 +280,6 @@ class RunningNode:
             proposals=self._proposals,
             leadership=self._leadership,
             set_health=self._set_health,
-            on_lease=self._snapshots.handle_lease_change,
         )
         self._create_disk_upkeep()
         self._node_service = self._create_node_service()
@@ -313,14 +311,6 @@ class RunningNode:
     def _create_workers(self) -> None:
         """Create the parts that read checkpoints in other processes."""
         identity, data, watermark = self._identity, self._data, self._watermark
-        self._snapshots = SnapshotRunner(
-            node_id=identity.node_id,
-            cluster_id=identity.cluster_id,
-            data=data,
-            own_lease=self._get_own_lease_id,
-            has_clients=self._has_clients,
-            on_damage=self._on_damage,
-        )
         self._scrubber = Scrubber(
             identity,
             data,
@@ -330,11 +320,11 @@ class RunningNode:
             list_addresses=self._list_client_addresses,
             has_clients=self._has_clients,
         )
-        self._verification = VerificationWorker(
+        self._workers = CheckpointWorkers(
             node_id=identity.node_id,
             cluster_id=identity.cluster_id,
             data=data,
-            lease=self._get_lease_epoch_and_ownership,
+            get_lease=lambda: self._state.store.state.lease,
             has_clients=self._has_clients,
             is_disk_full=lambda: watermark.nearly_exhausted,
             on_damage=self._on_damage,
@@ -389,8 +379,7 @@ class RunningNode:
             leadership=self._leadership,
             calls=self._calls,
             serving_control=self._serving_control,
-            snapshots=self._snapshots,
-            verification=self._verification,
+            workers=self._workers,
             latencies=self._latencies,
             watermark=self._watermark,
             compactor=self._compactor,
@@ -499,7 +488,7 @@ class RunningNode:
             self._free_space.run(),
             self._compactor.run(),
             self._trimmer.run(),
-            self._verification.run(),
+            self._workers.run(),
             self._scrubber.run(),
             self._address_reconciler.run(self._consensus, self._proposals),
             self._node_service.members.raise_level_when_supported(),
@@ -535,21 +524,9 @@ class RunningNode:
         last_call_s = max(self._latencies.reads.last_call_s, self._state.last_client_write_s)
         return bool(self._calls.scans) or time.monotonic() < last_call_s + _CLIENTS_GONE_S
 
-    def _get_own_lease_id(self) -> LeaseId | None:
-        """Return the lease on this node, if there is one."""
-        # Read the applied state now. The checkpoint is removed together with the lease, before the next regular look.
-        self._serving_control.refresh_lease()
-        return self._serving_control.own_lease
-
-    def _get_lease_epoch_and_ownership(self) -> tuple[int | None, bool]:
-        """Return the epoch of the lease on any node, and whether it is on this one. None: there is no lease."""
-        self._serving_control.refresh_lease()
-        lease = self._serving_control.lease
-        return (None, False) if lease is None else (lease.epoch, lease.node_id == self._identity.node_id)
-
     def _on_checkpoint(self, data: DataDirectory, epoch: int, log_position: CheckpointPosition) -> None:
         data.record_log_position(log_position)
-        self._verification.capture_digests(epoch, self._state.store, self._read_executor)
+        self._workers.capture_digests(epoch, self._state.store, self._read_executor)
 
     def _on_removed(self) -> None:
         # Record the removal before anything else. However this process ends, the next one must know of it.
@@ -575,8 +552,7 @@ class RunningNode:
         notify_systemd("STOPPING=1")
         self._serving_control.stop_serving()
         await self._set_health(False)
-        await self._snapshots.stop()
-        await self._verification.stop()
+        await self._workers.stop()
         await self._leadership.step_down(self._config.stop_grace, leaving=True)
         if not await self._intake.wait_until_idle(self._config.stop_grace):
             _log.warning("cancelling calls that are still running", running=self._intake.calls.used)

@@ -6,6 +6,8 @@
 * No file imports from a test file, and only tests import `tests`.
 * A test imports and patches no private name. ruff finds the other uses of private names.
 * No package has more lines of code than `MAX_CODE_LINES` allows.
+* In the daemons, except `raft/` and `store/`: no module starts a process, only `THREAD_MODULES` create threads, a
+  function has at most 80 lines, and a hand-written constructor at most eight parameters.
 """
 
 import ast
@@ -30,6 +32,21 @@ MAX_CODE_LINES = {
 PACKAGES = tuple(MAX_CODE_LINES)
 GENERATED = Path("quiesce/v1")
 TEST_NAME_LENGTH = 80
+FUNCTION_LINES = 80
+CONSTRUCTOR_PARAMETERS = 8
+THREAD_MODULES = {
+    # Each daemon has one module with threads for repositories.
+    "coordinator/repositories/threads.py",
+    "nodes/worker/repository_check.py",
+    # Reads of the store.
+    "nodes/daemon.py",
+    # In the process of a worker.
+    "nodes/worker/process.py",
+    "nodes/worker/snapshot.py",
+}
+_DAEMON_PATH = re.compile(r"coordinator/|nodes/(?!raft/|store/)")
+_STARTS_PROCESS = re.compile(r"subprocess|multiprocessing|ProcessPoolExecutor|^os\.(fork|system|popen|exec|\w*spawn)")
+_CREATES_THREAD = re.compile(r"\b(Thread|Timer|ThreadPoolExecutor)$")
 # `_native` is the module of the Rust part.
 _PRIVATE_NAME = re.compile(r"([\w.]+\.)?_(?!_|native\b)[\w.]*")
 _NOT_CODE = {tokenize.COMMENT, tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT, tokenize.ENDMARKER}
@@ -93,6 +110,34 @@ def find_private_names(trees: Trees) -> Iterator[str]:
                 yield f"{path}:{node.lineno}: {name} is private: test through a public name"
 
 
+def find_processes_and_threads(trees: Trees) -> Iterator[str]:
+    for path, tree in trees.items():
+        for node in ast.walk(tree):
+            names = []
+            if isinstance(node, ast.Call):
+                names = [ast.unparse(node.func)]
+            elif isinstance(node, ast.Import | ast.ImportFrom):
+                prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+                names = [prefix + alias.name for alias in node.names]
+            for name in names:
+                if _STARTS_PROCESS.search(name):
+                    yield f"{path}:{node.lineno}: {name} starts a process: use `run_child`"
+                elif isinstance(node, ast.Call) and _CREATES_THREAD.search(name) and str(path) not in THREAD_MODULES:
+                    yield f"{path}:{node.lineno}: {name} creates threads: use those of the repository's handle"
+
+
+def find_large_functions(trees: Trees) -> Iterator[str]:
+    for path, tree in trees.items():
+        for node in ast.walk(tree):
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+                if (lines := (node.end_lineno or node.lineno) - node.lineno + 1) > FUNCTION_LINES:
+                    yield f"{path}:{node.lineno}: {node.name} has {lines} lines, more than {FUNCTION_LINES}"
+                # Without `self`.
+                count = len(node.args.posonlyargs + node.args.args + node.args.kwonlyargs) - 1
+                if node.name == "__init__" and count > CONSTRUCTOR_PARAMETERS:
+                    yield f"{path}:{node.lineno}: __init__ has {count} parameters, more than {CONSTRUCTOR_PARAMETERS}"
+
+
 def count_code_lines(source: str, tree: ast.Module) -> int:
     """Count the lines without docstrings, comments and blank lines, so that deleting an explanation gains nothing."""
     lines: set[int] = set()
@@ -122,6 +167,7 @@ def complaints(sources: dict[Path, str]) -> list[str]:
     parsed = {path: ast.parse(source, str(path)) for path, source in sources.items()}
     tests = {path: tree for path, tree in parsed.items() if path.parts[0] == "tests"}
     trees = {path: tree for path, tree in parsed.items() if path.parts[0] in PACKAGES}
+    daemons = {path: tree for path, tree in trees.items() if _DAEMON_PATH.match(str(path))}
     # It patches Hypothesis, not the product.
     tests.pop(Path("tests/conftest.py"), None)
     return [
@@ -130,6 +176,8 @@ def complaints(sources: dict[Path, str]) -> list[str]:
         *long_test_names(tests),
         *find_imports_of_tests(parsed),
         *find_private_names(tests),
+        *find_processes_and_threads(daemons),
+        *find_large_functions(daemons),
         *find_oversized_packages(sources, trees),
     ]
 

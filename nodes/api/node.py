@@ -7,7 +7,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from prometheus_client import Metric
 
@@ -25,7 +25,8 @@ from nodes.serving.proposals import Proposer
 from nodes.state import ReplicatedState
 from nodes.state.divergence import list_diverged_members
 from nodes.store.change_log import build_change_log_status
-from nodes.worker.runner import SnapshotRunner, VerificationWorker
+from nodes.worker.repository_check import RepositoryWriteChecks
+from nodes.worker.runner import CheckpointWorkers
 from quiesce import __version__
 from quiesce.errors import ClusterDegraded, DamagedStore, NotAwaitingRestore, ReplicaDiverged
 from quiesce.text import clock_ms
@@ -57,8 +58,8 @@ class NodeService(node_pb2_grpc.NodeServicer):
     leadership: Leadership
     calls: ClientCalls
     serving_control: ServingControl
-    snapshots: SnapshotRunner
-    verification: VerificationWorker
+    workers: CheckpointWorkers
+    write_checks: RepositoryWriteChecks = field(default_factory=RepositoryWriteChecks)
     latencies: ClientLatencies
     watermark: Watermark
     compactor: Compactor
@@ -209,7 +210,8 @@ class NodeService(node_pb2_grpc.NodeServicer):
     ) -> node_pb2.CheckRepositoryResponse:
         """Check that this node can write to a repository."""
         self.calls.check_cluster_id(context)
-        await self.snapshots.check_repository(request.repository, Protection.from_message(request.protection))
+        protection = Protection.from_message(request.protection)
+        await self.write_checks.run(self.identity.node_id, request.repository, protection)
         return node_pb2.CheckRepositoryResponse()
 
     async def TakeSnapshot(
@@ -222,7 +224,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
         self.serving_control.refresh_lease()
         if self.identity.node_id in list_diverged_members(self.state.store.state):
             raise ReplicaDiverged(node_id=self.identity.node_id, detail="an earlier backup or its scrub has found that")
-        async with aclosing(self.snapshots.create_snapshot(request)) as reports:
+        async with aclosing(self.workers.create_snapshot(request)) as reports:
             async for progress in reports:
                 yield progress
 
@@ -231,8 +233,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
     ) -> node_pb2.DeleteCheckpointResponse:
         """Remove the checkpoint of an epoch, if it exists."""
         self.calls.check_cluster_id(context)
-        await self.snapshots.delete_checkpoint(request)
-        await self.verification.remove_checkpoint(request.epoch)
+        await self.workers.remove_checkpoint(request.epoch)
         return node_pb2.DeleteCheckpointResponse()
 
     async def ReleaseSpace(
@@ -245,8 +246,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
             read.cancel("an administrator has ended this read, because it held disk space")
         for holder in checkpoints.values():
             if holder.kind == node_pb2.SpaceHolder.KIND_BACKUP:
-                await self.snapshots.remove_checkpoint(int(holder.name))
-                await self.verification.remove_checkpoint(int(holder.name))
+                await self.workers.remove_checkpoint(int(holder.name))
             else:
                 await self.consensus.state_transfers.remove_checkpoint(holder.name)
         return node_pb2.ReleaseSpaceResponse(views=len(reads), checkpoints=len(checkpoints))
@@ -262,7 +262,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
         if damage and self.identity.node_id in list_diverged_members(self.state.store.state):
             # Its records may equal those of the others, but it must not return to service with a damaged index.
             raise DamagedStore(path=self.data.store, detail=f"the scrub has found that {damage}")
-        async with aclosing(self.verification.compute_content_id(request)) as reports:
+        async with aclosing(self.workers.compute_content_id(request)) as reports:
             async for progress in reports:
                 yield progress
 

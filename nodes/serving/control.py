@@ -28,7 +28,7 @@ from nodes.serving.gate import (
 from nodes.serving.leadership import Leadership
 from nodes.serving.proposals import Proposer
 from nodes.state import ReplicatedState
-from nodes.state.leases import LeaseId, get_drained_node_id
+from nodes.state.leases import get_drained_node_id
 from quiesce.errors import QuiesceError
 from quiesce.limits import APPLY_STALL_S
 from quiesce.v1 import node_pb2, peer_pb2
@@ -52,7 +52,6 @@ class ServingControl:
 
     Args:
         set_health: called with whether clients may use this node.
-        on_lease: called with `own_lease` whenever it changes.
     """
 
     def __init__(
@@ -64,7 +63,6 @@ class ServingControl:
         proposals: Proposer,
         leadership: Leadership,
         set_health: Callable[[bool], Awaitable[None]],
-        on_lease: Callable[[LeaseId | None], Awaitable[None]],
     ) -> None:
         self.lease: node_pb2.ReplicaLease | None = None
         self._node_id = consensus.node_id
@@ -75,7 +73,6 @@ class ServingControl:
         self._proposals = proposals
         self._leadership = leadership
         self._set_health = set_health
-        self._on_lease = on_lease
         self._wake = asyncio.Event()
         # Pulsed when another node is drained than before, and when this node stops.
         self._drain_changed = asyncio.Event()
@@ -103,12 +100,6 @@ class ServingControl:
             tasks.create_task(self._advance_log_time_periodically())
             tasks.create_task(self._step_down_while_drained())
 
-    @property
-    def own_lease(self) -> LeaseId | None:
-        """The lease on this node and its owner, or None. The node may serve under a lease."""
-        lease = self.lease
-        return LeaseId.from_lease(lease) if lease is not None and lease.node_id == self._node_id else None
-
     async def wait_for_drain_change(self, drained_node_id: int, timeout_s: float) -> None:
         """Wait until the drained node is not `drained_node_id` (0: none), this node stops, or `timeout_s` is over."""
         self.refresh_lease()
@@ -133,7 +124,6 @@ class ServingControl:
 
     async def _watch_lease(self) -> None:
         reported_serving: bool | None = None
-        notified_lease = self.own_lease
         while True:
             self.refresh_lease()
             self._suspend_if_stalled()
@@ -141,9 +131,6 @@ class ServingControl:
             if self._gate.is_open is not reported_serving:
                 reported_serving = self._gate.is_open
                 await self._set_health(reported_serving)
-            if self.own_lease != notified_lease:
-                notified_lease = self.own_lease
-                await self._on_lease(notified_lease)
             try:
                 async with asyncio.timeout(_POLL_INTERVAL_S):
                     await self._wake.wait()

@@ -24,7 +24,8 @@ pytestmark = pytest.mark.timeout(600)
 
 
 def count_workers(cluster: Cluster) -> int:
-    return sum(node.log.read_text().count("snapshot worker started") for node in cluster.nodes.values())
+    logs = "".join(node.log.read_text() for node in cluster.nodes.values())
+    return logs.count("snapshot worker started") + logs.count("verification worker started")
 
 
 def list_damaged(report: HealthReport) -> list[int]:

@@ -25,8 +25,7 @@ from nodes.serving.control import ServingControl
 from nodes.serving.gate import CaughtUp, GateState, ServingGate
 from nodes.serving.leadership import Leadership
 from nodes.serving.proposals import LogClock, Proposer
-from nodes.state.leases import LeaseId
-from nodes.worker.runner import SnapshotRunner, VerificationWorker
+from nodes.worker.runner import CheckpointWorkers
 from quiesce.limits import CHANGE_LOG_BYTES
 from quiesce.text import clock_ms
 from quiesce.v1 import change_pb2_grpc, database_pb2_grpc, node_pb2_grpc, record_pb2_grpc
@@ -98,25 +97,20 @@ class NodeServices(Services):
 
     def _build_node_service(self, lineage: Lineage, calls: ClientCalls, latencies: ClientLatencies) -> NodeService:
         state, data, node_id = self._state, self._data, self._state.node_id
-        workers: Any = {
-            "node_id": node_id,
-            "cluster_id": lineage.cluster_id,
-            "data": data,
-            "has_clients": lambda: False,
-        }
-        snapshots = SnapshotRunner(own_lease=self._get_own_lease_id, on_damage=_raise, **workers)
-        self._verification = VerificationWorker(
-            lease=lambda: (getattr(self._get_lease_id(), "epoch", None), self._get_own_lease_id() is not None),
+        self._workers = CheckpointWorkers(
+            node_id=node_id,
+            cluster_id=lineage.cluster_id,
+            data=data,
+            get_lease=lambda: state.store.state.lease,
             is_disk_full=lambda: False,
+            has_clients=lambda: False,
             on_damage=_raise,
-            **workers,
         )
         shared: Any = {"consensus": self._consensus, "state": state, "proposals": self._proposals}
         shared["leadership"] = Leadership(self._consensus, state)
         self._control = ServingControl(
             calls=calls,
             set_health=lambda _: asyncio.sleep(0),
-            on_lease=snapshots.handle_lease_change,
             **shared,
         )
         addresses, watermark = self._consensus.peers.addresses, Watermark(lambda: 1 << 40, 1 << 30)
@@ -128,8 +122,7 @@ class NodeServices(Services):
             data=data,
             serving_control=self._control,
             calls=calls,
-            snapshots=snapshots,
-            verification=self._verification,
+            workers=self._workers,
             latencies=latencies,
             watermark=watermark,
             compactor=Compactor(state.store, data, watermark, Ballast(data.ballast, 0), calls.scans),
@@ -137,19 +130,11 @@ class NodeServices(Services):
             **shared,
         )
 
-    def _get_lease_id(self) -> LeaseId | None:
-        lease = self._state.store.state.lease
-        return None if lease is None else LeaseId.from_lease(lease)
-
-    def _get_own_lease_id(self) -> LeaseId | None:
-        self._control.refresh_lease()
-        return self._control.own_lease
-
     def follow_lease(self) -> None:
         """Run the serving control until there is no lease, and the node serves."""
 
         def is_idle() -> bool:
-            return not (self._get_lease_id() or self._control.lease) and self._gate.state is GateState.SERVING
+            return not (self._state.store.state.lease or self._control.lease) and self._gate.state is GateState.SERVING
 
         self._run_until(self._control_serving, is_idle)
 
@@ -162,7 +147,7 @@ class NodeServices(Services):
 
     def _record_checkpoint(self, epoch: int, position: CheckpointPosition) -> None:
         self._data.record_log_position(position)
-        self._verification.capture_digests(epoch, self._state.store, _InlineExecutor())
+        self._workers.capture_digests(epoch, self._state.store, _InlineExecutor())
 
     def build_indexes(self) -> None:
         """Fill the indexes that are too large for one command."""

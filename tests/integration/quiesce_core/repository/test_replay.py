@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import io
+import socket
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -15,6 +16,7 @@ from typing import Any
 import pytest
 
 from coordinator.jobs.drill.archive_proof import ProofTask, prove_snapshot
+from coordinator.jobs.drill.assertions import DrillAssertion
 from coordinator.jobs.drill.temporary_cluster import TemporaryCluster
 from coordinator.state.scratch import ScratchDirectory
 from nodes.data_directory import require_identity
@@ -31,6 +33,7 @@ from quiesce.v1.change_pb2 import Change
 from quiesce.v1.node_pb2 import RestoreExclusions
 from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
+from quiesce_core.daemon.ports import find_free_port
 from quiesce_core.repository import changed_pages
 from quiesce_core.repository.changed_pages import SpillFile
 from quiesce_core.repository.protection import Protection
@@ -347,6 +350,27 @@ async def test_process_of_the_proof_returns_its_result_or_its_error(source: Arch
     with pytest.raises(ChangesDoNotFit, match="next snapshot, s3"):
         await cluster.prove_archive(bad, lambda: None)
     await cluster.clean()
+
+
+@pytest.mark.long
+async def test_drill_node_takes_another_port_if_the_first_is_in_use(
+    source: ArchivedReplica, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    manifest = source.back_up("s1")
+    cluster = TemporaryCluster(ScratchDirectory(tmp_path / "scratch"), idle_s=60)
+    with socket.create_server(("127.0.0.1", port := find_free_port())):
+        ports = [find_free_port(), port]
+        monkeypatch.setattr("coordinator.jobs.drill.temporary_cluster.find_free_port", ports.pop)
+        await cluster.start(manifest)
+    await cluster.restore(source.repository.location, Protection().to_message(), "s1", lambda _: None)
+    counts = await cluster.count()
+    assertions = [DrillAssertion(min(counts), f"SELECT {value}") for value in ("true", "false")]
+    assert await cluster.check_assertions(assertions, lambda: None) == ["", "it is false"]
+    await cluster.stop()
+    result = await cluster.check(lambda *_: None)
+    assert (result.content_id, result.records, result.finding_count) == (manifest.content_id, counts, 0)
+    await cluster.clean()
+    assert not list((tmp_path / "scratch").glob("entry-*"))
 
 
 def test_missing_file_and_full_disk_stop_a_restore(

@@ -1,0 +1,169 @@
+"""Every kind of child ends with a typed error and leaves no process, whatever happens to it."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from coordinator.api.orientdb import EXPORT, IMPORT, ExportTask, ImportTask
+from coordinator.jobs.drill.archive_proof import PROOF, ProofTask
+from coordinator.jobs.drill.assertion_process import ASSERTION_CHECK, AssertionTask
+from coordinator.jobs.drill.assertions import DrillAssertion
+from coordinator.jobs.drill.temporary_cluster import DRILL_CHECK, DRILL_NODE
+from coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
+from coordinator.jobs.recovery.process import RECOVERY
+from coordinator.upkeep.archive_state import ARCHIVER, ArchiverTask
+from nodes.scrub.progress import ScrubPosition, ScrubTask
+from nodes.scrub.scheduler import SCRUB
+from nodes.worker.programs import SNAPSHOT, VERIFICATION
+from quiesce.errors import FileUnusable
+from quiesce.v1.orientdb_pb2 import ExportRequest, ImportHeader
+from quiesce.v1.verify_pb2 import ComputeContentIdRequest
+from quiesce_core.daemon import children
+from quiesce_core.daemon.children import ChildFailed, ChildProgram, run_child
+from quiesce_core.repository.protection import Protection
+from scripts.harness.paths import ROOT
+from scripts.harness.waiting import async_until, until
+from tests.support.children import is_dead
+from tests.support.nodes.snapshots import build_worker_task
+
+TASKS: dict[ChildProgram[Any], object] = {
+    ARCHIVER: ArchiverTask([], "c1", "/repository", Protection(), b"", 1.0, None, "c1"),
+    RECOVERY: RecoveryTask([], RecoverySource(), b"", None),
+    PROOF: ProofTask("/repository", Protection(), "s1"),
+    ASSERTION_CHECK: AssertionTask("", [DrillAssertion("shop", "SELECT true")]),
+    DRILL_NODE: ["--await-restore"],
+    DRILL_CHECK: Path(),
+    IMPORT: ImportTask("", Path(), ImportHeader(database="shop")),
+    EXPORT: ExportTask("", Path(), ExportRequest(database="shop")),
+    SNAPSHOT: build_worker_task(Path(), Path()),
+    VERIFICATION: msgspec.structs.replace(build_worker_task(Path(), Path()), request=ComputeContentIdRequest()),
+    SCRUB: ScrubTask(Path(), ScrubPosition(), 1.0),
+}
+# The statement that a child runs, and the error that follows.
+FAULTS = {
+    "killed": ("signal.raise_signal(signal.SIGKILL)", "was killed by SIGKILL"),
+    "stalled": ("signal.raise_signal(signal.SIGSTOP)", "made no progress"),
+    # The pages are only reserved. Two halves, because the system itself may refuse one block of this size.
+    "starved": ("[bytes({memory_bytes} // 2) for _ in range(2)]", "failed with MemoryError"),
+}
+# Python runs this at its start. The fault strikes when the child has decoded its task, and enters its real function.
+_PLANT_FAULT = """
+import signal, sys
+def strike(frame, *_):
+    if frame.f_code.co_name == {function!r}:
+        {statement}
+sys.settrace(strike)
+"""
+CODE = ChildProgram("code", "tests.support.children:run_code", str)
+
+
+@pytest.fixture(autouse=True)
+def _children_import_from_the_test(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "site").mkdir()
+    monkeypatch.setenv("PYTHONPATH", f"{tmp_path / 'site'}:{ROOT}")
+
+
+def test_every_kind_of_child_is_listed() -> None:
+    source = "".join(path.read_text() for top in ("coordinator", "nodes") for path in (ROOT / top).rglob("*.py"))
+    assert set(re.findall(r'Program\(\s*"(.*?)"', source)) == {program.name for program in TASKS}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("program", TASKS, ids=lambda program: program.name)
+async def test_fault_ends_the_child_with_an_error(
+    program: ChildProgram[Any], fault: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    statement, text = FAULTS[fault]
+    function, statement = program.entry.partition(":")[2], statement.format(memory_bytes=program.memory_bytes)
+    (tmp_path / "site/sitecustomize.py").write_text(_PLANT_FAULT.format(function=function, statement=statement))
+    if fault == "stalled":
+        monkeypatch.setattr(children, "START_TIMEOUT_S", 0)
+    async with run_child(replace(program, grace_s=min(program.grace_s, 0.1)), TASKS[program], silence_s=0.1) as child:
+        if fault == "stalled":
+            await async_until(lambda: "State:\tT" in Path(f"/proc/{child.pid}/status").read_text(), 120)
+        with pytest.raises(ChildFailed, match=text):
+            await child.wait()
+    await async_until(lambda: is_dead(child.pid))
+
+
+async def collect_reports(code: str, program: ChildProgram[str] = CODE) -> list[str]:
+    async with run_child(program, code, silence_s=60) as child:
+        return [report async for report in child]
+
+
+async def test_output_and_hanging_threads_do_not_disturb() -> None:
+    code = """
+import threading
+threading.Thread(target=threading.Event().wait).start()
+print("x" * 10**6, flush=True)
+parent.warn("a warning")
+parent.report("y" * 10**7)
+"""
+    assert await collect_reports(code) == ["y" * 10**7]
+
+
+async def test_error_keeps_its_type_and_fields() -> None:
+    with pytest.raises(FileUnusable, match=r"a\\udcff"):
+        await collect_reports(r"from quiesce import errors; raise errors.FileUnusable(file='a\udcff', detail='d')")
+
+
+@pytest.mark.parametrize("code", ["raise ValueError('secret')", "import os; os.write(2, b'secret'); os._exit(0)"])
+@pytest.mark.parametrize("may_quote_records", [False, True])
+async def test_failure_has_its_cause_unless_that_may_quote_records(code: str, may_quote_records: bool) -> None:
+    with pytest.raises(ChildFailed) as failure:
+        await collect_reports(code, replace(CODE, may_quote_records=may_quote_records))
+    assert ("secret" in str(failure.value)) is not may_quote_records
+
+
+async def test_report_of_another_type_is_refused() -> None:
+    with pytest.raises(ChildFailed, match="invalid report"):
+        await collect_reports("parent.report(5)")
+
+
+async def test_files_in_the_current_directory_hide_no_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("nodes", "quiesce", "quiesce_core"):
+        (tmp_path / f"{name}.py").write_text("raise SystemExit('the wrong module')")
+    monkeypatch.chdir(tmp_path)
+    assert await collect_reports("") == []
+
+
+async def test_silent_child_gets_few_orders_and_a_dead_one_none() -> None:
+    async with run_child(CODE, "import time; parent.report(''); time.sleep(600)", silence_s=0.1) as child:
+        await anext(child)
+        assert child.send_order(0)
+        assert not all(child.send_order(number) for number in range(10**6))
+        with pytest.raises(ChildFailed, match="no progress"):
+            await asyncio.wait_for(child.wait(), 30)
+    assert not child.send_order(0)
+
+
+_DAEMON = """
+import asyncio, os
+from quiesce_core.daemon.children import ChildProgram, run_child
+async def main():
+    program = ChildProgram("code", "tests.support.children:run_code", str)
+    async with run_child(program, "import time; parent.report(''); time.sleep(600)", silence_s=60) as child:
+        print(child.pid, await anext(child), flush=True)
+        os._exit(0)
+asyncio.run(main())
+"""
+
+
+def test_child_dies_with_its_daemon() -> None:
+    pid = int(subprocess.check_output([sys.executable, "-c", _DAEMON]))
+    until(lambda: is_dead(pid))
+
+
+def test_child_does_not_start_without_its_daemon() -> None:
+    command = [sys.executable, "-m", "quiesce_core.daemon.child_main", *CODE.entry.split(":"), "0", str(1 << 32)]
+    assert subprocess.check_output(command, input=b'"pass"\n') == b""
