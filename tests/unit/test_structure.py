@@ -63,6 +63,11 @@ def test_client_imports_only_its_dependencies_and_portable_modules() -> None:
         ({"tests/unit/test_a.py": f"async def test_{'a' * 76}(): ...\n"}, "81 characters"),
         ({"tests/unit/test_a.py": "from tests.unit import test_b"}, "move the imported code"),
         ({"nodes/a.py": "def _read(): ..."}, "nothing in its folder uses _read"),
+        ({"coordinator/a.py": "asyncio.create_subprocess_exec('ls')"}, "starts a process"),
+        ({"nodes/a.py": "from subprocess import run"}, "starts a process"),
+        ({"coordinator/a.py": "threading.Thread()"}, "creates threads"),
+        ({"nodes/a.py": "def run():\n" + "    pass\n" * 80}, "81 lines"),
+        ({"nodes/a.py": "def __init__(self, a, b, c, d, *, e, f, g, h, i): ..."}, "9 parameters"),
         ({"benchmarks/a.py": "import tests.support"}, "move the imported code"),
         ({"tests/unit/test_a.py": "monkeypatch.setattr(module, '_run', None)"}, "_run is private"),
     ],
@@ -76,6 +81,7 @@ def test_violation_is_reported(sources: dict[str, str], complaint: str) -> None:
     "sources",
     [
         {"tests/unit/test_a.py": f"def test_{'a' * 75}(): ...\n"},
+        {"nodes/store/a.py": "import subprocess"},
         {"nodes/a/x.py": "class _Same:\n    pass\n", "nodes/a/y.py": "class _Same:\n    pass\n"},
     ],
 )
