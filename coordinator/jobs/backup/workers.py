@@ -43,7 +43,7 @@ async def upload_pages(
             progress.ClearField("manifest_draft")
             runner.publish_progress(snapshot=progress)
     if not draft:
-        raise SnapshotWorkerFailed(node_id=backup.node_id, code="unknown", detail="it ended without a result")
+        raise SnapshotWorkerFailed(node_id=backup.node_id, detail="it ended without a result")
     manifest = decode_draft(draft)
     backup.data_bytes, backup.uploaded_bytes = manifest.totals.bytes_raw, manifest.totals.bytes_uploaded
     backup.reread_reason = manifest.reread_reason
