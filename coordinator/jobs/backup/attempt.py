@@ -241,7 +241,7 @@ class BackupAttempt:
             self._runner.add_event(error.message())
 
     async def _choose(self, node_id: int, timeout_ms: int) -> ReplicaCandidate:
-        """Choose the replica; `node_id` 0: any. Wait for an election, for a node that catches up, or after a failure."""
+        """Choose the replica; `node_id` 0: any. Wait for an election, or for a node that catches up or restarts."""
         backup, is_retry = self._backup, self._job.attempts > 1
         while True:
             may_recover = is_retry
@@ -351,7 +351,7 @@ class BackupAttempt:
     async def _upload_and_confirm(
         self, position: CheckpointPosition, tracker: ImpactTracker
     ) -> tuple[bytes, dict[int, str]]:
-        """Return the draft of the manifest, and the content ids by node. Another replica that fails only has no vote."""
+        """Return the draft of the manifest, and the content ids by node. Another replica that fails has no vote."""
         runner, stall_s, loop = self._runner, self._timeouts.stall_ms / 1000, asyncio.get_running_loop()
         started_s, mismatch = loop.time(), None
         async with tracker.measure(self._backup.clients.CopyFrom):

@@ -29,7 +29,7 @@ def is_own_lease(lease: CurrentLease, job: Job) -> bool:
 
 
 async def release_own_lease(nodes: AsyncAdmin, job: Job, epoch: int = 0) -> None:
-    """Release the lease of a job, if it has one. Without `epoch`, ask the cluster for it. The caller limits the time."""
+    """Release the lease of a job, if it has one. Without `epoch`, look it up. The caller limits the time."""
     node_id = job.backup.node_id
     while True:
         try:

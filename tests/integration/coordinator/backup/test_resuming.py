@@ -387,7 +387,7 @@ async def test_unrecorded_end_is_written_when_coordinator_leads_again(
 async def test_hanging_release_does_not_abort_the_shutdown(tmp_path: Path) -> None:
     cluster = BackupCluster(tmp_path)
     cluster.worker_may_end.clear()
-    one, running = await start_job(cluster, new_repository(tmp_path), "snapshot")
+    one, _ = await start_job(cluster, new_repository(tmp_path), "snapshot")
     cluster.hooks["release_lease"] = hang
     await one.stop()
     assert not one.leadership.is_leader

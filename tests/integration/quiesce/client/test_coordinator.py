@@ -14,6 +14,7 @@ from quiesce.client.coordinator import AsyncBackups, FileUpload
 from quiesce.client.recoveries import AsyncRecoveries
 from quiesce.errors import CoordinatorNotLeader, DeadlineExceeded, Unavailable
 from quiesce.limits import WINDOW_BYTES
+from quiesce.v1 import job_pb2_grpc
 from quiesce.v1.orientdb_pb2 import ImportHeader, ImportRequest
 from quiesce.v1.recovery_pb2 import UploadResponse
 from quiesce_core.server.server import RpcServer
@@ -49,7 +50,7 @@ async def test_upload_ends_if_only_full_windows_are_confirmed(size: int) -> None
 
 
 async def test_upload_is_complete_after_a_standby_has_refused_it(tmp_path: Path) -> None:
-    class StandbyThenLeader(RecoveriesServicer):
+    class StandbyThenLeader(job_pb2_grpc.RecoveriesServicer):
         has_refused = False
 
         async def Upload(self, _: object, context: Any) -> None:  # type: ignore[override]  # noqa: N802
@@ -63,7 +64,7 @@ async def test_upload_is_complete_after_a_standby_has_refused_it(tmp_path: Path)
 
     received, path, server = bytearray(), tmp_path / "file", RpcServer("127.0.0.1:0")
     path.write_bytes(b"the content")
-    add_RecoveriesServicer_to_server(StandbyThenLeader(), server.grpc)  # type: ignore[abstract]
+    job_pb2_grpc.add_RecoveriesServicer_to_server(StandbyThenLeader(), server.grpc)  # type: ignore[abstract]
     address = f"127.0.0.1:{await server.start([])}"
     try:
         async with asyncio.timeout(60), AsyncRecoveries(address) as recoveries:
