@@ -291,7 +291,8 @@ class RunningCoordinator:
 
     async def _collect_metrics(self) -> list[Metric]:
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._monitor.refreshed.wait(), _FIRST_REFRESH_WAIT_S)
+            async with asyncio.timeout(_FIRST_REFRESH_WAIT_S):
+                await self._monitor.refreshed.wait()
         metrics = build_metrics(
             self._monitor.state, self._monitor.conditions, clock_ms(), leads=self._jobs.ready.is_set()
         )

@@ -16,7 +16,7 @@ from coordinator.jobs.drill.jobs import build_drill_job
 from coordinator.jobs.manager import JobManager
 from coordinator.jobs.recovery.model import hide_record_values
 from coordinator.jobs.results import build_job_error
-from coordinator.policies.scheduler import Scheduler
+from coordinator.upkeep.scheduler import Scheduler
 from quiesce.errors import DeadlineExceeded, InvalidRequest, UnknownJob
 from quiesce.v1 import backup_pb2, job_pb2, job_pb2_grpc
 from quiesce.v1.access_pb2 import RIGHT_BACKUP, RIGHT_READ, RIGHT_RESTORE

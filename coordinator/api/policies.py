@@ -1,33 +1,31 @@
-"""The gRPC services for policies and for restore drills."""
+"""The gRPC service for policies."""
 
 from __future__ import annotations
 
 import asyncio
 import heapq
 import math
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 
 from coordinator.jobs.drill.assertions import assertions_from_messages
-from coordinator.jobs.drill.drill import RunningDrill
 from coordinator.policies.policies import (
     BackupPolicy,
     RunKind,
 )
-from coordinator.policies.scheduler import Scheduler
 from coordinator.policies.spec import apply_spec_update, estimate_retention_ms, list_repository_names, normalize_spec
 from coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from coordinator.upkeep.results import UpkeepResults
-from quiesce.errors import DeadlineExceeded, InvalidRequest
+from coordinator.upkeep.scheduler import Scheduler
+from quiesce.errors import InvalidRequest
 from quiesce.text import DAY_MS, format_amount, format_duration
-from quiesce.v1 import drill_pb2, job_pb2, policy_pb2
+from quiesce.v1 import policy_pb2
 from quiesce.v1.access_pb2 import RIGHT_READ
 from quiesce.v1.policy_pb2_grpc import PoliciesServicer
 from quiesce_core.server.access import CALLER
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context
-from quiesce_core.snapshot.manifest import LATEST
 
 
 def policy_to_message(policy: BackupPolicy, results: UpkeepResults, now_ms: int) -> policy_pb2.Policy:
@@ -253,68 +251,3 @@ class PoliciesService(PoliciesServicer):
             if caller is not None and not (RIGHT_READ in caller.rights and caller.can_use_database(assertion.database)):
                 assertion.query = "hidden"
         return message
-
-
-DRILLS_SERVICE = drill_pb2.DESCRIPTOR.services_by_name["Drills"].full_name
-_DRILL_START_TIMEOUT_S = 10.0
-_POLL_S = 0.05
-
-
-class DrillsService(DrillsServicer):
-    """Implements `Drills` of drill.proto. `locate` returns the path of the repository that a request names."""
-
-    def __init__(self, *, drills: RestoreDrills, scheduler: Scheduler, locate: Callable[[str], str]) -> None:
-        self._drills = drills
-        self._scheduler = scheduler
-        self._locate = locate
-
-    async def Run(  # noqa: N802
-        self,
-        request: drill_pb2.RunDrillRequest,
-        context: Context,  # noqa: ARG002
-    ) -> AsyncIterator[job_pb2.JobProgress]:
-        """Start a drill and follow it to its end."""
-        if request.policy:
-            if request.repository or request.snapshot_id:
-                raise InvalidRequest(detail="a restore drill needs either a policy or a snapshot, not both")
-            if request.assertions:
-                raise InvalidRequest(detail="the restore drill of a policy checks the assertions of the policy")
-            started_drill = await self._wait_for_drill_start(await self._scheduler.start_manual_drill(request.policy))
-        else:
-            snapshot_id = request.snapshot_id or LATEST
-            assertions = assertions_from_messages(request.assertions)
-            started_drill = await self._drills.start(
-                self._locate(request.repository), snapshot_id, assertions=assertions
-            )
-        if isinstance(started_drill, RunningDrill):
-            async for progress in started_drill.feed.subscribe():
-                yield progress
-            drill = started_drill.drill
-        else:
-            drill = started_drill
-            yield job_pb2.JobProgress(drill=drill_to_message(drill))
-        error = drill.get_error()
-        if error is not None:
-            raise error
-
-    async def List(self, request: job_pb2.ListJobsRequest, context: Context) -> job_pb2.ListJobsResponse:  # noqa: ARG002, N802
-        """List drills, newest first."""
-        drills = await self._drills.list(request.limit)
-        page_items, token = paginate(request, map(drill_to_message, drills), lambda drill: drill.id)
-        return job_pb2.ListJobsResponse(drills=page_items, next_page_token=token)
-
-    async def _wait_for_drill_start(self, drill_id: str) -> RunningDrill | Drill:
-        """Wait until the scheduler has started a drill. Return its state instead if it has already ended."""
-        deadline = asyncio.get_running_loop().time() + _DRILL_START_TIMEOUT_S
-        while asyncio.get_running_loop().time() < deadline:
-            running = self._drills.get_running_drill(drill_id)
-            if running is not None:
-                return running
-            drill = await self._drills.find(drill_id)
-            if drill is not None and not drill.running:
-                return drill
-            await asyncio.sleep(_POLL_S)
-        # The drill will start when the running drill has ended, or when the cluster answers.
-        raise DeadlineExceeded(
-            operation=f"The start of restore drill {drill_id}", seconds=f"{_DRILL_START_TIMEOUT_S:g}"
-        )

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from coordinator.health.conditions import BLINDING_KINDS, Condition, ConditionKind, Severity
-from quiesce.text import DAY_MS
+from quiesce.text import DAY_MS, clock_ms
 
 # A condition is reported after it has lasted this long, so that a restart or an election wakes no operator.
 HOLD_MS = 30_000
@@ -17,6 +19,18 @@ RESOLVE_MS = 15_000
 REPEAT_MS = DAY_MS
 
 ConditionKey = tuple[str, str]
+
+
+class ClockReading(NamedTuple):
+    """A point in time. Decisions use `mono_ms`, because it never jumps. `unix_ms` is for display."""
+
+    mono_ms: int
+    unix_ms: int
+
+
+def read_clocks() -> ClockReading:
+    """Return the current time."""
+    return ClockReading(time.monotonic_ns() // 1_000_000, clock_ms())
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 import structlog
 
-from coordinator.health.alerts import Alert, AlertTracker, ConditionKey
+from coordinator.health.alerts import Alert, AlertTracker, ClockReading, ConditionKey
 from coordinator.health.conditions import BLINDING_KINDS, Condition
 from coordinator.health.monitor import HealthMonitor
 from coordinator.health.receiver import AlarmReceiver

@@ -13,7 +13,7 @@ from structlog.testing import capture_logs
 
 from coordinator.health import receiver as receiver_module
 from coordinator.health import webhook as webhook_module
-from coordinator.health.alerts import HOLD_MS, REPEAT_MS, AlertTracker
+from coordinator.health.alerts import HOLD_MS, REPEAT_MS, AlertTracker, ClockReading
 from coordinator.health.conditions import Condition, ConditionKind, Severity
 from coordinator.health.webhook import FOLLOWER_DELAY_MS, Webhook
 from quiesce.errors import NoLeader

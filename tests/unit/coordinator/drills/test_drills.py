@@ -10,7 +10,8 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from coordinator.upkeep.scheduler import Scheduler
+from coordinator.jobs.backup.model import ClockReading
+from coordinator.jobs.drill.drills import HEARTBEAT_TIMEOUT_MS, RestoreDrills
 
 from coordinator.api.policies import (
     DrillsService,
@@ -18,13 +19,12 @@ from coordinator.api.policies import (
     policy_to_message,
     spec_from_message,
 )
-from coordinator.jobs.backup.model import ClockReading
 from coordinator.jobs.drill.assertions import DrillAssertion
 from coordinator.jobs.drill.drill import DrillOutcome, DrillTimeouts
-from coordinator.jobs.drill.drills import HEARTBEAT_TIMEOUT_MS, RestoreDrills
 from coordinator.policies.policies import BackupPolicy
 from coordinator.policies.store import PolicyStore
 from coordinator.state.scratch import ScratchDirectory
+from coordinator.upkeep.scheduler import Scheduler
 from quiesce import errors
 from quiesce.client import AsyncDrills as Client
 from quiesce.v1 import drill_pb2, drill_pb2_grpc, policy_pb2
