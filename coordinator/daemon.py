@@ -184,7 +184,7 @@ class RunningCoordinator:
         self._jobs = JobManager(
             handlers, self._leadership, admission, repositories.known.load, ", ".join(config.cluster)
         )
-        self._jobs.on_ended.append(self._handle_ended_job)
+        self._jobs.add_end_listener(self._handle_ended_job)
 
     def _build_upkeep(self, context: UpkeepContext, heartbeats: Heartbeats) -> None:
         config, throttle = self._config, Throttle(self._config.copy_rate_limit)

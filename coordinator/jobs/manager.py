@@ -107,8 +107,11 @@ class JobManager:
         self._not_ready_error: QuiesceError | None = None
         self._is_leading = self._is_stopping = False
         self.ready = asyncio.Event()
-        # Called with each job whose end this coordinator has recorded.
-        self.on_ended: list[Callable[[Job], None]] = []
+        self._end_listeners: list[Callable[[Job], None]] = []
+
+    def add_end_listener(self, listener: Callable[[Job], None]) -> None:
+        """Call `listener` with each job whose end this coordinator records."""
+        self._end_listeners.append(listener)
 
     async def run_as_leader(self) -> None:
         """Take over orphans and accept new jobs. When cancelled, abandon the jobs to the next leader."""
@@ -227,7 +230,7 @@ class JobManager:
                 # Another coordinator may have led for only a moment.
                 self._may_have_orphans.set()
             else:
-                for callback in self.on_ended:
+                for callback in self._end_listeners:
                     callback(runner.visible_job)
 
         task = asyncio.create_task(runner.run(handler.run))

@@ -67,7 +67,7 @@ class Scheduler:
         self._wake_event = asyncio.Event()
         # By policy: the monotonic time at which this coordinator last started its backup.
         self._started_s: dict[str, float] = {}
-        jobs.on_ended.append(lambda _: self.wake())
+        jobs.add_end_listener(lambda _: self.wake())
 
     def wake(self) -> None:
         """Check all policies now: a run has ended, or a policy was changed."""

@@ -62,7 +62,7 @@ class Site:
         coordinator = LeadingJobs(
             self.cluster, repository=self.repository, other_handlers=handlers, timeouts=JobTimeouts(), **options
         )
-        coordinator.jobs.on_ended.append(self.ended.append)
+        coordinator.jobs.add_end_listener(self.ended.append)
         coordinator.start()
         await coordinator.jobs.ready.wait()
         return coordinator

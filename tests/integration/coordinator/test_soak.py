@@ -18,25 +18,22 @@ from pathlib import Path
 
 import pytest
 import structlog
-from coordinator.upkeep.scheduler import Scheduler
 
 from coordinator.jobs.backup import impact as impact_module
-from coordinator.jobs.backup import jobs as jobs_module
-from coordinator.jobs.backup.jobs import BackupJobManager
-from coordinator.jobs.backup.model import ClockReading, JobTimeouts
+from coordinator.jobs.backup.timeouts import JobTimeouts
 from coordinator.policies.policies import EVENT_LIMIT, BackupPolicy, PolicyEvent
-from coordinator.policies.store import PolicyStore
-from coordinator.state.leadership import Leadership
+from coordinator.state.jobs import MAX_ENDED_JOBS, is_running
 from coordinator.upkeep import scheduler as scheduler_module
+from coordinator.upkeep.results import UpkeepResults
+from coordinator.upkeep.scheduler import Scheduler
 from quiesce import errors
 from quiesce.v1 import policy_pb2
+from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JobState
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.storage import format_manifest_name
-from quiesce_core.snapshot import build_snapshot_id
 from scripts.harness.waiting import async_until
 from tests.support.cluster.backups import BackupCluster
-from tests.support.coordinator.drills import NoRuns
-from tests.support.coordinator.parts import AnyRepositories, new_repository
+from tests.support.coordinator.parts import LeadingJobs, make_context, new_repository
 from tests.support.coordinator.specs import make_spec
 
 VIRTUAL_TIME = True
@@ -125,29 +122,12 @@ def measure_usage(cluster: WeekCluster) -> ResourceUsage:
 async def simulate_week(
     cluster: WeekCluster, location: str
 ) -> tuple[list[ResourceUsage], list[BackupPolicy], Counter[str], int]:
-    numbers, repository, published = iter(range(1, 1_000_000)), open_repository(location), 0
+    repository, published = open_repository(location), 0
     # Seconds in the product, and a renewal each: a week of them would take most of the time of this test.
-    leadership = Leadership(
-        cluster.async_client, holder="one", address="one:1", clock_ms=lambda: unix_ms() - START, ttl_ms=2 * HOUR
-    )
-    jobs = BackupJobManager(
-        client=cluster.async_client,
-        repositories=AnyRepositories(),
-        timeouts=DEADLINES,
-        clock=lambda: ClockReading(unix_ms() - START, unix_ms()),
-        new_snapshot_id=lambda: build_snapshot_id(unix_ms(), next(numbers) % 2**24),
-        addresses="n:1",
-        leadership=leadership,
-    )
-    policies = PolicyStore(cluster.async_client)
-    scheduler = Scheduler(
-        jobs=jobs,
-        drills=NoRuns(ready=False),
-        policies=policies,
-        clock=unix_ms,
-        locate=lambda name: name or location,
-        find_stall=lambda _: asyncio.sleep(0),
-    )
+    leading = LeadingJobs(cluster, timeouts=DEADLINES, ttl_ms=2 * HOUR, repository=location)
+    context = make_context(cluster, leading.snapshots, unix_ms)
+    leadership, jobs, policies = leading.leadership, leading.jobs, context.policies
+    scheduler = Scheduler(context, jobs, lambda *_: None)
     await cluster.async_client.create_database("shop")
     works = [asyncio.create_task(leadership.run()), asyncio.create_task(jobs.run_as_leader())]
     await jobs.ready.wait()
@@ -157,13 +137,13 @@ async def simulate_week(
     seen: set[str] = set()
 
     async def count() -> None:
-        for job in await jobs.list_jobs(0):
-            if not job.running and job.id not in seen:
+        for job in await jobs.list_jobs():
+            if not is_running(job) and job.id not in seen:
                 seen.add(job.id)
-                ended[job.state] += 1
+                ended[JobState.Name(job.state).removeprefix("JOB_STATE_").lower()] += 1
 
     async def is_idle() -> bool:
-        return not any(job.running or jobs.find_runner(job.id) for job in await jobs.list_jobs(0))
+        return not any(is_running(job) or jobs.find_runner(job.id) for job in await jobs.list_jobs())
 
     running = asyncio.create_task(scheduler.run())
     sights = []
@@ -192,7 +172,7 @@ async def simulate_week(
 
 @pytest.fixture
 def quickly(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(jobs_module, "MAX_ENDED_JOBS", KEPT)
+    monkeypatch.setitem(MAX_ENDED_JOBS, JOB_KIND_BACKUP, KEPT)
     # Nobody else changes a policy here, and it wakes for what is due all the same.
     monkeypatch.setattr(scheduler_module, "MAX_PAUSE_S", 1_800.0)
     monkeypatch.setattr(scheduler_module, "RETRY_PAUSE_S", 600.0)
@@ -213,7 +193,7 @@ async def test_resource_usage_stops_growing_with_ten_policies(tmp_path: Path) ->
     assert ended["succeeded"] > 100
     assert ended["failed"] > 10
     assert ended["cancelled"] > 1
-    assert [policy.spec.name for policy in policies if policy.alarm] == ["never-works"]
+    assert [policy.spec.name for policy in policies if UpkeepResults().has_alarm(policy)] == ["never-works"]
     late = [policy.spec.name for policy in policies if policy.backups.last_success_ms < START + 4 * DAY]
     assert late == ["never-works"]
     # A run is named before it starts, so one may be there beyond those that are kept.

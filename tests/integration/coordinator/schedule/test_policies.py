@@ -6,32 +6,33 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
-from coordinator.upkeep.scheduler import Scheduler
 
 from coordinator.api.policies import PoliciesService, spec_from_message
 from coordinator.policies.policies import BackupPolicy, PolicyRuns
 from coordinator.policies.store import POLICIES, PolicyStore
 from coordinator.policies.timetable import Timetable
 from coordinator.policies.timing import Cron
-from coordinator.repositories.access import resolve_repository
+from coordinator.repositories.access import Lane, Repositories, RepositoryHandle
+from coordinator.upkeep.queue import WorkQueue
+from coordinator.upkeep.scheduler import Scheduler
 from quiesce import errors
 from quiesce.client import AsyncPolicies
 from quiesce.errors import InvalidRequest
 from quiesce.records import create, decode_document, encode_document
 from quiesce.v1 import backup_pb2, policy_pb2, policy_pb2_grpc
 from quiesce.v1.backup_pb2 import CreateBackupRequest
+from quiesce.v1.job_pb2 import JobState
 from quiesce_core.snapshot.manifest import PolicyDocument
 from scripts.harness.waiting import async_until
 from tests.support.cluster.backups import BackupCluster
 from tests.support.cluster.network import MemoryServer
-from tests.support.coordinator.drills import NoRuns
-from tests.support.coordinator.parts import AnyRepositories, LeadingJobs, make_draft, new_repository
+from tests.support.coordinator.parts import AnyRepositories, LeadingJobs, make_context, make_draft, new_repository
 from tests.support.coordinator.specs import make_spec
 
 VIRTUAL_TIME = True
@@ -47,45 +48,38 @@ def make_policy_spec(name: str = "hourly", **fields: object) -> policy_pb2.Polic
     return policy_pb2.PolicySpec(name=name, schedule=schedule)
 
 
+class TwoSites(Repositories):
+    """The repository `offsite` has locks. With `offsite_timeout`, it hangs until that event is set."""
+
+    offsite_timeout: asyncio.Event | None = None
+
+    def get(self, name: str, lane: Lane = Lane.REQUESTS) -> RepositoryHandle:
+        repository: Any = super().get(name, lane)
+        if name == "offsite":
+            repository.find_stall, repository.read_lock_days = self.find_stall, AsyncMock(return_value=30)
+        return repository
+
+    async def find_stall(self) -> errors.RepositoryStalled | None:
+        if self.offsite_timeout is None:
+            return None
+        await self.offsite_timeout.wait()
+        return errors.RepositoryStalled(repository="offsite", seconds=15)
+
+
 class Coordinator:
     """The jobs, policies and scheduler of one coordinator; `time_ms` is its clock for schedules."""
 
     def __init__(self, cluster: BackupCluster, repository: str, name: str = "one", ttl_ms: int = 1_000) -> None:
         self.time_ms = START + 1
-        self.locate = partial(
-            resolve_repository, repositories={"default": repository, "offsite": f"{repository}-offsite"}
-        )
         self.cluster = cluster
         self.leading = LeadingJobs(cluster, name=name, ttl_ms=ttl_ms)
-        self.jobs = self.leading.jobs
-        self.policies = PolicyStore(cluster.async_client)
-        self.scheduler = Scheduler(
-            jobs=self.jobs,
-            drills=NoRuns(ready=False),
-            policies=self.policies,
-            clock=lambda: self.time_ms,
-            locate=self.locate,
-            find_stall=self.find_stall,
-        )
-        # If this is set, the repository `offsite` hangs. The event ends the wait for it.
-        self.offsite_timeout: asyncio.Event | None = None
-        self.service = PoliciesService(
-            policies=self.policies,
-            scheduler=self.scheduler,
-            clock=lambda: self.time_ms,
-            locate=self.locate,
-            lock_days=self.lock_days,
-        )
+        names = self.leading.snapshots.configured = {"default": repository, "offsite": f"{repository}-offsite"}
+        self.repositories = TwoSites(cluster.async_client, names)
+        context = make_context(cluster, self.repositories, lambda: self.time_ms)
+        self.jobs, self.policies, self.published = self.leading.jobs, context.policies, list[str]()
+        self.scheduler = Scheduler(context, self.jobs, lambda policy_name, _: self.published.append(policy_name))
+        self.service = PoliciesService(context, WorkQueue(context), self.scheduler)
         self.dead = False
-
-    async def find_stall(self, location: str) -> errors.RepositoryStalled | None:
-        if self.offsite_timeout is None or not location.endswith("-offsite"):
-            return None
-        await self.offsite_timeout.wait()
-        return errors.RepositoryStalled(repository=location, seconds=15)
-
-    async def lock_days(self, location: str) -> int:
-        return 30 if location.endswith("-offsite") else 0
 
     async def start(self, *, leads: bool = True) -> None:
         self.leading.start(self.scheduler.run)
@@ -94,7 +88,7 @@ class Coordinator:
 
     def at(self, time_ms: int) -> None:
         self.time_ms = time_ms
-        self.scheduler.wake()
+        Scheduler.wake(self.scheduler)
 
     async def die(self) -> None:
         """End without giving anything back."""
@@ -129,7 +123,11 @@ async def running(cluster: BackupCluster, tmp_path: Path) -> AsyncIterator[tuple
 
 
 async def list_job_ids(coordinator: Coordinator, state: str = "succeeded") -> list[str]:
-    return sorted(job.id for job in await coordinator.jobs.list_jobs(0) if job.state == state)
+    return sorted(
+        job.id
+        for job in await coordinator.jobs.list_jobs()
+        if job.state == JobState.Value(f"JOB_STATE_{state.upper()}")
+    )
 
 
 async def wait_for_jobs(coordinator: Coordinator, count: int, state: str = "succeeded") -> list[str]:
@@ -154,7 +152,7 @@ async def test_a_run_starts_when_it_is_due_and_not_before(running: tuple[Coordin
     [job] = await wait_for_jobs(coordinator, 1)
     found = await client.get("hourly")
     assert found.job_id == job
-    assert (await coordinator.jobs.find_job(job)).request.policy == "hourly"
+    assert (await coordinator.jobs.find_job(job)).policy == "hourly"
     assert found.last_success_ms > 0
     assert found.next_ms == START + 2 * HOUR
     assert found.events[0].text == "created"
@@ -250,8 +248,7 @@ async def test_failed_run_is_retried_then_alarms_until_success(
     await client.create(make_policy_spec(retries=1, retry_pause_ms=MINUTE))
     damaged = errors.DamagedObject(object="packs/1", repository="r", detail="its bytes do not fit its digest")
     cluster.fail["worker"] = [damaged] * 2
-    published: list[str] = []
-    coordinator.scheduler.on_published = lambda policy_name, _snapshot_id: published.append(policy_name)
+    published = coordinator.published
     coordinator.at(START + HOUR)
     await wait_for_jobs(coordinator, 1, "failed")
     policy = await client.get("hourly")
@@ -294,7 +291,7 @@ async def test_a_run_that_cannot_begin_fails_or_waits(
     await client.pause("wrong")
     # Somebody's backup is under way: that will be over.
     cluster.worker_may_end.clear()
-    await coordinator.jobs.start_backup(CreateBackupRequest(), coordinator.locate(""))
+    await coordinator.leading.start_backup(CreateBackupRequest(), "")
     await async_until(lambda: cluster.drained)
     await client.create(make_policy_spec())
     await client.run("hourly")
@@ -322,7 +319,7 @@ async def test_policies_take_turns(running: tuple[Coordinator, AsyncPolicies], c
         await client.run(name)
     cluster.worker_may_end.set()
     await wait_for_jobs(coordinator, 3)
-    assert [job.request.policy for job in await coordinator.jobs.list_jobs(0)] == ["a", "b", "a"]
+    assert [job.policy for job in await coordinator.jobs.list_jobs()] == ["a", "b", "a"]
 
 
 async def test_repository_that_leaves_the_configuration_does_not_stop_other_policies(
@@ -355,15 +352,15 @@ async def test_policy_with_unknown_time_zone_is_named(cluster: BackupCluster) ->
 
 async def test_hanging_repository_does_not_delay_other_policies(running: tuple[Coordinator, AsyncPolicies]) -> None:
     coordinator, client = running
-    coordinator.offsite_timeout = asyncio.Event()
+    coordinator.repositories.offsite_timeout = asyncio.Event()
     hanging = make_policy_spec("a")
     hanging.repository = "offsite"
     for spec in (hanging, make_policy_spec("b")):
         await client.create(spec)
         await client.run(spec.name)
     await async_until(lambda: list_job_ids(coordinator, "succeeded"))
-    assert [job.request.policy for job in await coordinator.jobs.list_jobs(0)] == ["b"]
-    coordinator.offsite_timeout.set()
+    assert [job.policy for job in await coordinator.jobs.list_jobs()] == ["b"]
+    coordinator.repositories.offsite_timeout.set()
     await wait_for_jobs(coordinator, 1, "failed")
     assert "has not answered" in (await client.get("a")).last_error
 
@@ -379,14 +376,14 @@ async def test_next_coordinator_continues_run(
         async def never(*_: object, **__: object) -> None:
             await asyncio.Event().wait()
 
-        monkeypatch.setattr(first.jobs, "start_backup", never)
+        monkeypatch.setattr(first.jobs, "start", never)
     elif died == "during the job":
         cluster.worker_may_end.clear()
     async with serving(first) as client:
         await client.create(make_policy_spec(retry_pause_ms=MINUTE))
         if died == "after the job had ended":
             # The news does not reach the scheduler.
-            first.jobs.on_ended.clear()
+            monkeypatch.setattr(first.scheduler, "wake", lambda: None)
         first.at(START + HOUR)
 
         async def begun() -> bool:
@@ -432,7 +429,7 @@ async def test_slow_coordinator_does_not_start_duplicate_run(
     repository = new_repository(tmp_path)
     # The second takes the lease at once, because it has the same name. The first must not notice that by a renewal.
     slow, other = (Coordinator(cluster, repository, ttl_ms=HOUR) for _ in range(2))
-    start, go_on, came = slow.jobs.start_backup, asyncio.Event(), asyncio.Event()
+    start, go_on, came = slow.jobs.start, asyncio.Event(), asyncio.Event()
 
     async def late(*args: Any, **more: Any) -> object:
         await go_on.wait()
@@ -441,7 +438,7 @@ async def test_slow_coordinator_does_not_start_duplicate_run(
         finally:
             came.set()
 
-    monkeypatch.setattr(slow.jobs, "start_backup", late)
+    monkeypatch.setattr(slow.jobs, "start", late)
     cluster.worker_may_end.clear()
     async with serving(slow) as client, serving(other):
         await client.create(make_policy_spec(retries=0))
@@ -541,7 +538,7 @@ async def test_schedule_change_causes_no_missed_runs(running: tuple[Coordinator,
     change = policy_pb2.PolicySpec(schedule=policy_pb2.Schedule(every_ms=HOUR))
     assert (await client.update("daily", change, ["schedule.every_ms"])).next_ms == START + 6 * HOUR
     await asyncio.sleep(0.2)
-    assert await coordinator.jobs.list_jobs(0) == []
+    assert await coordinator.jobs.list_jobs() == []
 
 
 async def test_policy_must_name_existing_databases_and_repositories(
@@ -594,7 +591,7 @@ async def test_a_restored_cluster_has_the_policies_paused(
         assert (found.spec, found.paused, found.next_ms) == ((await client.get("hourly")).spec, True, 0)
         coordinator.at(START + 5 * HOUR)
         await asyncio.sleep(0.1)
-        assert await coordinator.jobs.list_jobs(0) == []
+        assert await coordinator.jobs.list_jobs() == []
         assert (await other.resume("hourly")).next_ms == START + 6 * HOUR
         coordinator.at(START + 6 * HOUR)
         assert len(await wait_for_jobs(coordinator, 1)) == 1
