@@ -36,7 +36,7 @@ from coordinator.health.webhook import Webhook
 from coordinator.jobs.backup.cluster import read_majority_clock_ms
 from coordinator.jobs.backup.jobs import BackupHandler
 from coordinator.jobs.drill.drill import DrillTimeouts
-from coordinator.jobs.drill.jobs import DrillHandler
+from coordinator.jobs.drill.jobs import DrillHandler, remove_drill_leftovers
 from coordinator.jobs.drill.temporary_cluster import TemporaryCluster
 from coordinator.jobs.manager import JobManager
 from coordinator.jobs.recovery.jobs import RecoveryHandler
@@ -176,9 +176,8 @@ class RunningCoordinator:
             stall_s=self._stall_s,
         )
         self._recoveries = RecoveryHandler(client, processes, admission)
-        make_cluster = partial(
-            TemporaryCluster, ScratchDirectory(config.drill_directory, "drill"), idle_s=self._stall_s
-        )
+        self._drill_scratch = ScratchDirectory(config.drill_directory, "drill")
+        make_cluster = partial(TemporaryCluster, self._drill_scratch, idle_s=self._stall_s)
         drills = DrillHandler(client, repositories, make_cluster, DrillTimeouts(stall_ms=config.timeouts.stall_ms))
         handlers = [self._backups, self._recoveries, drills]
         self._jobs = JobManager(
@@ -239,9 +238,14 @@ class RunningCoordinator:
         endpoint = serve_metrics(
             config.metrics, self._collect_metrics, self._jobs.ready.is_set, lambda: server.admission
         )
-        leader_loops = [self._jobs.run_as_leader, self._scheduler.run, self._run_upkeep]
+        leader_loops = [
+            self._jobs.run_as_leader,
+            self._recoveries.sweep_hidden_databases,
+            self._scheduler.run,
+            self._run_upkeep,
+        ]
         loops = [leadership.run(), run_while_leading(leadership, leader_loops), self._report_service_health()]
-        tasks = [asyncio.create_task(loop) for loop in loops]
+        tasks = [asyncio.create_task(loop) for loop in (*loops, remove_drill_leftovers(self._drill_scratch))]
         members_task = asyncio.create_task(
             watch_cluster_members(self._client, config.cluster, lambda: self._snapshots.running_restores > 0)
         )

@@ -19,6 +19,7 @@ from coordinator.jobs.backup.jobs import build_backup_job
 from coordinator.jobs.drill.jobs import build_drill_job
 from coordinator.jobs.manager import JobManager
 from coordinator.jobs.results import build_failure, build_job_error
+from coordinator.jobs.runner import end_job
 from coordinator.policies.policies import BackupPolicy, PolicyRuns, RunKind
 from coordinator.policies.timetable import CancelRun, RaiseAlarm, ScheduleDecision, Timetable
 from coordinator.state.documents import StoredDocument
@@ -281,8 +282,7 @@ class Scheduler:
         job = build_backup_job(request)
         job.id, job.policy, job.backup.manual_run = runs.run_id, spec.name, runs.table.manual
         if (stall := probe.result()) is not None:
-            job.MergeFrom(build_failure(stall))
-            job.step, job.ended_ms = "done", self._clock()
+            end_job(job, build_failure(stall))
         await self._jobs.start(job)
         self._started_s[spec.name] = time.monotonic()
         if stall is not None:

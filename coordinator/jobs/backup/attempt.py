@@ -208,7 +208,8 @@ class BackupAttempt:
                 step, work, timeout_ms / 1000, cancellable=interruptible, failure=lease_loss
             )
         except QuiesceError as error:
-            cause = (self._timeout_error or error) if isinstance(error, DeadlineExceeded) else error
+            is_timeout = round(self._runner.idle_s * 1000) >= timeout_ms
+            cause = self._timeout_error if self._timeout_error and is_timeout else error
             self._runner.add_event(cause.message())
             follows_suspension = self._runner.was_just_suspended and isinstance(cause, _SUSPENSION_ERRORS)
             if follows_suspension:

@@ -52,19 +52,6 @@ def put_snapshot(location: str, snapshot_id: str, records: Mapping[str, int] = R
     )
 
 
-class NoRuns:
-    """Stands for the jobs or the drills in a test that has none."""
-
-    def __init__(self, *, ready: bool) -> None:
-        self.on_ended: list[Callable[[], None]] = []
-        self.ready = asyncio.Event()
-        if ready:
-            self.ready.set()
-
-    def check_is_leader(self) -> None:
-        """This coordinator always leads."""
-
-
 class FakeTemporaryCluster:
     """`fail[name]` is what the call of that name raises; `gate`, once cleared, holds up the restore."""
 

@@ -298,6 +298,16 @@ async def test_serving_replica_replaces_dead_replica(
     assert cluster.calls["checkpoint"] == 2, "each attempt has its own log position"
 
 
+@pytest.mark.parametrize("call", ["check_repository", "acquire_lease", "acquire_lease_answer", "checkpoint"])
+async def test_replica_that_dies_before_its_checkpoint_is_replaced(
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster, call: str
+) -> None:
+    _, client = running
+    cluster.hooks[call] = lambda *_: cluster.disconnect(2)
+    job = (await collect(client.create(lease_ms=30_000)))[-1].job
+    assert (job.backup.node_id, job.backup.drained, cluster.lease) == (3, False, None)
+
+
 async def test_a_degraded_cluster_is_backed_up_without_draining(
     running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
 ) -> None:
