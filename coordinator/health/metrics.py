@@ -128,9 +128,10 @@ def _sample_backup(job: Job) -> Samples:
     yield "backup_data_bytes", [job.policy], job.backup.data_bytes
     yield "backup_uploaded_bytes", [job.policy], job.backup.uploaded_bytes
     for phase, latencies in (("before", job.backup.clients.before), ("during", job.backup.clients.during)):
-        for call, latency in (("read", latencies.reads), ("write", latencies.writes)):
-            if latency.calls:
-                yield "backup_client_p99_seconds", [job.policy, call, phase], latency.p99_us / 1e6
+        if latencies.reads:
+            yield "backup_client_p99_seconds", [job.policy, "read", phase], latencies.read_p99_us / 1e6
+        if latencies.writes:
+            yield "backup_client_p99_seconds", [job.policy, "write", phase], latencies.write_p99_us / 1e6
 
 
 def _sample_archive(status: ArchiveStatus) -> Samples:

@@ -165,7 +165,7 @@ def _upgrade_flat_spec(fields: dict[str, Any]) -> dict[str, Any]:
     """Return the message's JSON for the settings in a manifest from before 0.3, which must restore for ever."""
 
     def upgrade_schedule(flat: dict[str, Any]) -> dict[str, Any]:
-        enums = {
+        enums: dict[str, str] = {
             name: f"{name}_{flat[name]}".upper().replace("-", "_") for name in ("overlap", "missed") if name in flat
         }
         return {"zone": "UTC", **flat, **enums, "every_ms" if flat.get("cron") else "cron": None}

@@ -204,9 +204,9 @@ class Copier:
 
         with stop_on_exit() as check_stopped:
             try:
-                position = await target.run_copy(source, copy_new_files) or ChangePosition(0)
+                reached = await target.run_copy(source, copy_new_files)
             except ArchiveDiverged:
                 # The first repository was set back with the nodes, so only the copy has the lost writes.
                 await context.lineage_checker.record_divergence(timeline_id, target.location)
                 raise
-        self._copied_changes[repository] = inputs, position, context.clock()
+        self._copied_changes[repository] = inputs, reached or ChangePosition(0), context.clock()

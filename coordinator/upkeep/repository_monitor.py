@@ -248,7 +248,11 @@ class RepositoryMonitor:
         unusable_ids = {*window.damaged_ids, *window.damaged_manifests, *inventory.missing}
         for policy in own:
             await self._back_up_if_needed(policy, unusable_ids, watch.timeline if policy is continuous else None)
-        if active and not self._queue.is_running(WorkKey(WorkKind.SCRUB, watch.location)):
+        scrub_key = WorkKey(WorkKind.SCRUB, watch.location)
+        if not policies:
+            # No later scrub could end the alarm.
+            self._queue.record_result(scrub_key)
+        elif active and not self._queue.is_running(scrub_key):
             sources = {self._locate_all(policy)[0] for policy in active} - {watch.location, ""}
             watch.checked = window, inventory, list(map(self._context.get_repository, sources))
             self._queue.request(WorkKind.SCRUB, watch.location)

@@ -13,8 +13,9 @@ from unittest.mock import AsyncMock
 import msgspec
 import pytest
 
-from coordinator.api.policies import PoliciesService, spec_from_message
+from coordinator.api.policies import PoliciesService
 from coordinator.policies.policies import BackupPolicy, PolicyRuns
+from coordinator.policies.spec import normalize_spec
 from coordinator.policies.store import POLICIES, PolicyStore
 from coordinator.policies.timetable import Timetable
 from coordinator.policies.timing import Cron
@@ -194,7 +195,7 @@ async def test_invalid_policies_are_rejected(running: tuple[Coordinator, AsyncPo
 
 def test_midnight_means_daily() -> None:
     message = policy_pb2.PolicySpec(name="a", schedule=policy_pb2.Schedule(cron="@midnight"))
-    assert Cron(spec_from_message(message).cron).fields == Cron("@daily").fields
+    assert Cron(normalize_spec(message).schedule.cron).fields == Cron("@daily").fields
 
 
 async def test_paused_policy_starts_no_runs_and_does_not_catch_up(running: tuple[Coordinator, AsyncPolicies]) -> None:

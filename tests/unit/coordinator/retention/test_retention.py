@@ -23,10 +23,11 @@ from coordinator.api.snapshots import RetentionService
 from coordinator.policies.policies import BackupPolicy, CopyState, PolicyRuns, RunKind
 from coordinator.policies.retention import RetentionCandidate, plan_retention
 from coordinator.policies.timetable import Timetable
-from coordinator.upkeep.pruner import DAY_MS, CopyConstraints, SnapshotOwner, StillRetained, remove_expired_snapshot
+from coordinator.upkeep.pruner import CopyConstraints, SnapshotOwner, StillRetained, remove_expired_snapshot
 from quiesce import errors
 from quiesce.client import AsyncRetention, AsyncSnapshots
 from quiesce.limits import COPY_WAIT_DAYS
+from quiesce.text import DAY_MS
 from quiesce.v1 import retention_pb2_grpc, snapshot_pb2_grpc
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.removal import pin_snapshot, pin_while_reading

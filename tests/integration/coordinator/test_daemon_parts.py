@@ -1,0 +1,53 @@
+"""All parts of a coordinator together, on the cluster in one process."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from coordinator import daemon
+from coordinator.config import parse_coordinator_config
+from coordinator.health.heartbeats import Heartbeats
+from quiesce.client import AsyncPolicies
+from quiesce_core.repository import open_repository
+from scripts.harness.cluster import free_ports
+from scripts.harness.waiting import async_until
+from tests.support.cluster.backups import BackupCluster
+from tests.support.coordinator.parts import new_repository
+from tests.support.coordinator.specs import make_spec
+
+
+async def test_backups_of_a_policy_are_copied_and_pruned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(daemon, "schedule_forced_exit", lambda: None)
+    client, stop = BackupCluster(tmp_path).async_client, asyncio.Event()
+    here, there = new_repository(tmp_path / "here"), new_repository(tmp_path / "there")
+    settings = {
+        "listen": f"127.0.0.1:{free_ports(1)[0]}",
+        "cluster": (await client.admin.members()).members[0].address,
+        "repository": here,
+        "repositories": f"offsite={there}",
+        "spool_directory": str(tmp_path / "spool"),
+        "drill_directory": str(tmp_path / "drills"),
+    }
+    coordinator = daemon.RunningCoordinator(parse_coordinator_config(settings), client, Heartbeats({}))
+    running = asyncio.create_task(coordinator.run(stop, None))
+    try:
+        async with AsyncPolicies(settings["listen"]) as policies:
+            await policies.create(make_spec(cron="@yearly", copy_to=["offsite"], retention={"keep_last": 1}))
+
+            async def count_events(word: str) -> int:
+                return sum(word in event.text for event in (await policies.get("nightly")).events)
+
+            await policies.run("nightly")
+            await async_until(lambda: count_events("copied"), 60)
+            first_ids = open_repository(there).list_snapshot_ids()
+            await policies.run("nightly")
+            await async_until(
+                lambda: not any(first_ids & open_repository(site).list_snapshot_ids() for site in (here, there)), 60
+            )
+            assert not await count_events("failed")
+    finally:
+        stop.set()
+        await running
