@@ -13,7 +13,7 @@ from coordinator.jobs.backup.history import find_recently_failed_nodes
 from coordinator.jobs.backup.timeouts import BackupStep
 from coordinator.jobs.results import build_job_error
 from coordinator.jobs.runner import JobRunner
-from coordinator.repositories.access import Repositories, RepositoryHandle
+from coordinator.repositories.access import RepositoryHandle
 from coordinator.repositories.threads import MAX_THREADS, BackgroundThreads
 from coordinator.state.documents import StoredDocument
 from coordinator.state.jobs import MAX_ENDED_JOBS, JobStore, is_running
@@ -88,7 +88,7 @@ async def test_another_coordinator_resumes_from_any_step(
     two.start()
     record = await wait_for_job_end(two, running.job.id)
     assert record.state == JOB_STATE_SUCCEEDED, record
-    assert len(await two.snapshots.list_snapshots(repository)) == 1
+    assert len(await two.snapshots.get(repository).list_snapshots()) == 1
     assert len(cluster.drained) == (2 if step in ("propose", "snapshot", "fence", "publish") else 1)
     assert cluster.lease is None
     assert any("continues the job" in event.text for event in record.events)
@@ -99,7 +99,7 @@ async def test_a_publication_that_comes_late_is_refused(tmp_path: Path, monkeypa
     cluster, repository = BackupCluster(tmp_path), new_repository(tmp_path)
     late: list[tuple[object, ...]] = []
 
-    async def never(_: Repositories, *arguments: object) -> None:
+    async def never(_: RepositoryHandle, *arguments: object) -> None:
         late.append(arguments)
         await asyncio.Event().wait()
 
@@ -111,10 +111,10 @@ async def test_a_publication_that_comes_late_is_refused(tmp_path: Path, monkeypa
     two = LeadingJobs(cluster, name="two")
     two.start()
     assert (await wait_for_job_end(two, running.job.id)).state == JOB_STATE_SUCCEEDED
-    [before] = await two.snapshots.list_snapshots(repository)
+    [before] = await two.snapshots.get(repository).list_snapshots()
     with pytest.raises(errors.LeaseLost):
-        await one.snapshots.publish_snapshot(*late[0])  # type: ignore[arg-type]
-    assert await two.snapshots.list_snapshots(repository) == [before]
+        await one.snapshots.get(repository).publish_snapshot(*late[0])  # type: ignore[arg-type]
+    assert await two.snapshots.get(repository).list_snapshots() == [before]
     await two.stop()
 
 
@@ -143,7 +143,7 @@ async def test_a_job_that_another_coordinator_took_for_a_moment_is_resumed(tmp_p
     cluster.worker_may_end.set()
     assert (await wait_for_job_end(one, running.job.id)).state == JOB_STATE_SUCCEEDED
     assert is_running(running.visible_job)
-    assert len(await one.snapshots.list_snapshots(repository)) == 1
+    assert len(await one.snapshots.get(repository).list_snapshots()) == 1
     await one.stop()
 
 
@@ -323,8 +323,8 @@ async def test_a_draft_of_another_epoch_is_not_published(tmp_path: Path) -> None
     repository = new_repository(tmp_path)
     snapshots = AnyRepositories()
     with pytest.raises(errors.LeaseLost):
-        await snapshots.publish_snapshot(repository, make_draft(repository, SNAPSHOT, 2, 101), 102, {}, {})
-    assert await snapshots.list_snapshots(repository) == []
+        await snapshots.get(repository).publish_snapshot(make_draft(repository, SNAPSHOT, 2, 101), 102, {}, {})
+    assert await snapshots.get(repository).list_snapshots() == []
 
 
 async def test_hanging_repositories_do_not_take_all_threads() -> None:
@@ -351,15 +351,15 @@ async def test_slow_calls_of_clients_do_not_stop_a_backup(tmp_path: Path, monkey
         return []
 
     monkeypatch.setattr("coordinator.repositories.access.summarise_all_snapshots", slow)
-    listing = [asyncio.create_task(snapshots.list_snapshots(repository)) for _ in range(MAX_THREADS * 7 // 8)]
+    listing = [asyncio.create_task(snapshots.get(repository).list_snapshots()) for _ in range(MAX_THREADS * 7 // 8)]
     await async_until(lambda: len(waiting) == len(listing))
     try:
         with pytest.raises(errors.RepositoryBusy) as refused:
-            await snapshots.list_snapshots(repository)
+            await snapshots.get(repository).list_snapshots()
         assert refused.value.retryable
-        await snapshots.check_writable(repository)
-        await snapshots.publish_snapshot(repository, make_draft(repository, SNAPSHOT, 2, 101), 101, {}, {})
-        assert not await snapshots.withdraw_snapshot(repository, SNAPSHOT, "it is published")
+        await snapshots.get(repository).check_writable()
+        await snapshots.get(repository).publish_snapshot(make_draft(repository, SNAPSHOT, 2, 101), 101, {}, {})
+        assert not await snapshots.get(repository).withdraw_snapshot(SNAPSHOT, "it is published")
     finally:
         release.set()
         await asyncio.gather(*listing)

@@ -16,6 +16,7 @@ from coordinator.api.jobs import BackupsService, JobsService
 from coordinator.jobs import manager
 from coordinator.jobs.backup.jobs import build_backup_job
 from coordinator.jobs.feed import BACKLOG, ProgressFeed
+from coordinator.repositories.access import RepositoryHandle
 from quiesce import errors
 from quiesce.client import AsyncBackups, AsyncSnapshots
 from quiesce.text import clock_ms
@@ -216,12 +217,11 @@ async def test_failure_is_typed_and_releases_lease(
 async def test_no_other_replica_waits_for_a_hanging_repository(
     running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def time_out(_location: str, *, create: bool) -> None:
+    async def time_out(_repository: object, *, create: bool) -> None:
         await asyncio.Event().wait()
 
-    coordinator, client = running
-    repositories = coordinator.leading.snapshots
-    cluster.hooks["worker"] = lambda: monkeypatch.setattr(repositories, "check_writable", time_out)
+    _, client = running
+    cluster.hooks["worker"] = lambda: monkeypatch.setattr(RepositoryHandle, "check_writable", time_out)
     cluster.fail["worker"] = [errors.DeadlineExceeded(operation="The snapshot", seconds=120)]
     with pytest.raises(errors.RepositoryStalled):
         await collect(client.create())
@@ -344,16 +344,16 @@ async def test_backup_handles_degradation_seen_only_by_leader(
 async def test_a_replica_serves_while_others_are_verified_and_the_snapshot_is_published(
     running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    coordinator, client = running
+    _, client = running
     is_publishing, may_publish = asyncio.Event(), asyncio.Event()
-    publish = coordinator.leading.snapshots.publish_snapshot
+    publish = RepositoryHandle.publish_snapshot
 
     async def hang(*arguments: Any) -> None:
         is_publishing.set()
         await may_publish.wait()
         await publish(*arguments)
 
-    monkeypatch.setattr(coordinator.leading.snapshots, "publish_snapshot", hang)
+    monkeypatch.setattr(RepositoryHandle, "publish_snapshot", hang)
     may_verify = asyncio.Event()
     cluster.hooks["compute_content_id"] = lambda *_: may_verify.wait()
     creating = asyncio.create_task(collect(client.create()))

@@ -26,7 +26,7 @@ from quiesce import errors
 from quiesce.client import AsyncPolicies
 from quiesce.errors import InvalidRequest
 from quiesce.records import create, decode_document, encode_document
-from quiesce.v1 import backup_pb2, policy_pb2, policy_pb2_grpc
+from quiesce.v1 import job_pb2, policy_pb2, policy_pb2_grpc
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.job_pb2 import JobState
 from quiesce_core.snapshot.manifest import PolicyDocument
@@ -657,4 +657,4 @@ def test_policy_history_is_bounded_and_deduplicated() -> None:
         policy = policy.with_event(number, f"{number // 2}")
     assert len(policy.events) == 50
     assert policy.events[-1].text == "99"
-    assert backup_pb2.Job(policy="a").policy == "a"
+    assert job_pb2.Job(policy="a").policy == "a"

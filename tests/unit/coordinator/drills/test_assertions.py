@@ -60,4 +60,4 @@ def test_assertions_that_can_never_hold_are_refused() -> None:
         with pytest.raises((InvalidRequest, InvalidDatabaseName)):
             assertions_from_messages(messages)
     with pytest.raises(InvalidRequest, match="does not back it up"):
-        make_spec("a", every_ms=60_000, databases=("other",), assertions=assertions_from_messages([valid]))
+        make_spec("a", every_ms=60_000, databases=("other",), assertions=[valid])

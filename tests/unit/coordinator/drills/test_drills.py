@@ -22,9 +22,10 @@ from coordinator.upkeep.results import UpkeepResults
 from coordinator.upkeep.scheduler import Scheduler
 from quiesce import errors
 from quiesce.client import AsyncDrills as Client
-from quiesce.v1 import drill_pb2, drill_pb2_grpc, job_pb2_grpc
+from quiesce.v1 import job_pb2_grpc
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR, User
 from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest
+from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED
 from quiesce.v1.policy_pb2 import GetPolicyRequest
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.storage import format_manifest_name
@@ -105,7 +106,7 @@ async def serving(coordinator: Coordinator) -> AsyncIterator[Client]:
     server = MemoryServer()
     service = DrillsService(coordinator.jobs, coordinator.scheduler)
     job_pb2_grpc.add_JobsServicer_to_server(JobsService(coordinator.jobs), server.grpc)
-    drill_pb2_grpc.add_DrillsServicer_to_server(service, server.grpc)
+    job_pb2_grpc.add_DrillsServicer_to_server(service, server.grpc)
     async with Client(server.address) as client:
         try:
             yield client
@@ -128,7 +129,7 @@ async def test_drill_verifies_streams_progress_and_is_listed(coordinator: Coordi
     async with serving(coordinator) as client:
         answers = [answer async for answer in client.run()]
         last = answers[-1].job
-        assert (last.state, last.snapshot_id) == (drill_pb2.DRILL_OUTCOME_VERIFIED, "s1")
+        assert (last.state, last.snapshot_id) == (JOB_STATE_SUCCEEDED, "s1")
         assert (last.drill.records, last.drill.index_entries, last.drill.links, last.drill.dangling_links) == (
             10,
             3,
@@ -202,7 +203,7 @@ async def test_failed_drill_raises_alarm_until_next_success(coordinator: Coordin
     coordinator.set_time(START + HOUR)
     await wait_for_outcomes(coordinator, ["failed"])
     policy = await coordinator.policy()
-    assert policy.alarm
+    assert policy_to_message(policy, UpkeepResults(), START).alarm
     message = policy_to_message(policy, UpkeepResults(), coordinator.time_ms)
     assert "packs/aa" in message.drill.last_error
     assert any("ALARM" in event.text for event in policy.events)
@@ -211,7 +212,7 @@ async def test_failed_drill_raises_alarm_until_next_success(coordinator: Coordin
     coordinator.temporary.fail = {}
     coordinator.set_time(START + 2 * HOUR)
     await wait_for_outcomes(coordinator, ["verified", "failed"])
-    assert not (await coordinator.policy()).alarm
+    assert not policy_to_message((await coordinator.policy()), UpkeepResults(), START).alarm
 
 
 async def test_manual_drill_counts_for_its_policy(coordinator: Coordinator) -> None:
@@ -237,7 +238,7 @@ async def test_a_policy_without_snapshot_has_nothing_to_drill(coordinator: Coord
     policy = await coordinator.policy()
     assert policy.drills is not None
     assert not policy.drills.table.running
-    assert not policy.alarm
+    assert not policy_to_message(policy, UpkeepResults(), START).alarm
     async with serving(coordinator) as client:
         with pytest.raises(errors.UnknownSnapshot):
             _ = [answer async for answer in client.run(policy="hourly")]
@@ -258,7 +259,7 @@ async def test_drill_of_crashed_coordinator_is_repeated_by_successor(
     # Without a look at the list of jobs, which could hide that the leader has missed the orphan.
     await async_until(following.verified)
     await wait_for_outcomes(following, ["verified"])
-    assert not (await following.policy()).alarm
+    assert not policy_to_message((await following.policy()), UpkeepResults(), START).alarm
 
 
 async def test_stopped_coordinator_cleans_up_and_leaves_its_drill(coordinator: Coordinator) -> None:

@@ -32,11 +32,12 @@ from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, JOB_STATE_
 from quiesce.v1.node_pb2 import RestoreProgress
 from quiesce_core.daemon.children import ChildFailed
 from quiesce_core.repository import open_repository
+from quiesce_core.repository.protection import Protection
 from quiesce_core.repository.summary import DrillRecord
 from quiesce_core.repository.targets import find_snapshot
 from scripts.harness.waiting import async_until
 from tests.support.coordinator.drills import RECORDS, FakeTemporaryCluster, put_snapshot, release_file_locks
-from tests.support.coordinator.parts import AnyRepositories, new_repository
+from tests.support.coordinator.parts import new_repository
 from tests.support.sampling import examples
 from tests.support.virtual_time import in_virtual_time
 
@@ -72,7 +73,7 @@ class DrillHarness:
         self.cluster.run_step = lambda name: self.perform(DrillStep(name))  # type: ignore[method-assign]
         self.records: list[DrillRecord] = []
         self.recorded = FakeStore()
-        self.known_repositories = AnyRepositories().known_repositories
+        self.address_with_profile, self.expected_protection = location, Protection()
         self.location = location
         assertions = [Assertion(database="people", query=f"SELECT {name}") for name in "abc"]
         job = build_drill_job(RunDrillRequest(repository=location, snapshot_id="s1", assertions=assertions))
@@ -85,14 +86,14 @@ class DrillHarness:
         if step in self.behaviour:
             await self.behaviour[step](self)
 
-    async def find_manifest(self, location: str, snapshot_id: str) -> Any:
+    async def find_manifest(self, snapshot_id: str) -> Any:
         await self.perform(DrillStep.CHOOSE)
-        return find_snapshot(open_repository(location), snapshot_id)
+        return find_snapshot(open_repository(self.location), snapshot_id)
 
-    async def has_archive(self, _location: str, _cluster_id: str) -> bool:
+    async def has_archive(self, _cluster_id: str) -> bool:
         return DrillStep.PROVE in self.behaviour
 
-    async def put_drill_record(self, _location: str, record: DrillRecord) -> None:
+    async def put_drill_record(self, record: DrillRecord) -> None:
         await self.perform(DrillStep.RECORD)
         self.records.append(record)
 
