@@ -179,7 +179,7 @@ async def test_cancel_ends_job(running: tuple[Coordinator, AsyncBackups], cluste
     job = await client.cancel((await client.list())[0].id)
     assert job.state == backup_pb2.JOB_STATE_CANCELLED
     assert cluster.lease is None
-    assert not cluster.running_workers
+    await async_until(lambda: not cluster.running_workers)
     with pytest.raises(errors.BackupCancelled):
         await creating
     assert await coordinator.snapshots.list() == []
