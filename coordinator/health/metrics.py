@@ -129,9 +129,9 @@ def _sample_backup(job: Job) -> Samples:
     yield "backup_uploaded_bytes", [job.policy], job.backup.uploaded_bytes
     for phase, latencies in (("before", job.backup.clients.before), ("during", job.backup.clients.during)):
         if latencies.reads:
-            yield "backup_client_p99_seconds", [job.policy, "read", phase], latencies.read_p99_us / 1e6
+            yield "backup_client_p99_seconds", [job.policy, "read", phase], latencies.reads_p99_us / 1e6
         if latencies.writes:
-            yield "backup_client_p99_seconds", [job.policy, "write", phase], latencies.write_p99_us / 1e6
+            yield "backup_client_p99_seconds", [job.policy, "write", phase], latencies.writes_p99_us / 1e6
 
 
 def _sample_archive(status: ArchiveStatus) -> Samples:

@@ -45,7 +45,7 @@ class _AsyncClosable(Protocol):
     async def close(self) -> None: ...
 
 
-AsyncClientT = TypeVar("AsyncClientT")
+AsyncClientT_co = TypeVar("AsyncClientT_co", covariant=True)
 ClosableT = TypeVar("ClosableT", bound=_AsyncClosable)
 CoordinatorClientT = TypeVar("CoordinatorClientT", bound=AsyncCoordinatorClient[Any])
 Parameters = ParamSpec("Parameters")
@@ -118,10 +118,10 @@ class LoopThread:
         return self._thread.is_alive()
 
 
-class Blocking(Generic[AsyncClientT]):
+class Blocking(Generic[AsyncClientT_co]):
     """The base of all blocking clients: the asynchronous client, and the loop in which it runs."""
 
-    def __init__(self, loop: LoopThread, async_client: AsyncClientT) -> None:
+    def __init__(self, loop: LoopThread, async_client: AsyncClientT_co) -> None:
         self._thread = loop
         self._async_client = async_client
 
@@ -138,11 +138,13 @@ def _copy_signature(method: Callable[..., object], blocking_method: Any) -> None
 
 
 def make_blocking_method(
-    method: Callable[Concatenate[AsyncClientT, Parameters], Awaitable[Result]],
-) -> Callable[Concatenate[Blocking[AsyncClientT], Parameters], Result]:
+    method: Callable[Concatenate[AsyncClientT_co, Parameters], Awaitable[Result]],
+) -> Callable[Concatenate[Blocking[AsyncClientT_co], Parameters], Result]:
     """Return the blocking form of an asynchronous method."""
 
-    def call_blocking(self: Blocking[AsyncClientT], /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
+    def call_blocking(
+        self: Blocking[AsyncClientT_co], /, *args: Parameters.args, **kwargs: Parameters.kwargs
+    ) -> Result:
         async def await_method() -> Result:
             return await method(self._async_client, *args, **kwargs)
 
@@ -153,12 +155,12 @@ def make_blocking_method(
 
 
 def make_blocking_iterator(
-    method: Callable[Concatenate[AsyncClientT, Parameters], AsyncIterator[Result]],
-) -> Callable[Concatenate[Blocking[AsyncClientT], Parameters], Iterator[Result]]:
+    method: Callable[Concatenate[AsyncClientT_co, Parameters], AsyncIterator[Result]],
+) -> Callable[Concatenate[Blocking[AsyncClientT_co], Parameters], Iterator[Result]]:
     """Return the blocking form of a method that yields a stream."""
 
     def iterate_blocking(
-        self: Blocking[AsyncClientT], /, *args: Parameters.args, **kwargs: Parameters.kwargs
+        self: Blocking[AsyncClientT_co], /, *args: Parameters.args, **kwargs: Parameters.kwargs
     ) -> Iterator[Result]:
         return _iterate_async_stream(self._thread, method(self._async_client, *args, **kwargs))
 
@@ -167,11 +169,11 @@ def make_blocking_iterator(
 
 
 def make_blocking_scan(
-    method: Callable[Concatenate[AsyncClientT, Parameters], AsyncScan],
-) -> Callable[Concatenate[Blocking[AsyncClientT], Parameters], Scan]:
+    method: Callable[Concatenate[AsyncClientT_co, Parameters], AsyncScan],
+) -> Callable[Concatenate[Blocking[AsyncClientT_co], Parameters], Scan]:
     """Return the blocking form of a method that scans. Each batch, not each record, takes a step in the loop."""
 
-    def scan_blocking(self: Blocking[AsyncClientT], /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Scan:
+    def scan_blocking(self: Blocking[AsyncClientT_co], /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Scan:
         return Scan(_iterate_async_stream(self._thread, method(self._async_client, *args, **kwargs).batches))
 
     _copy_signature(method, scan_blocking)

@@ -120,6 +120,11 @@ LIMITS = {
     "User.tokens": TOKENS,
     "WriteResponse.written": BATCH_OPERATIONS,
 }
+# A call that starts a job returns only its own kind. A drill has an event only for a takeover, a cancel and its end.
+METHOD_LIMITS = {
+    "Backups.Create": {"Job.drill": 0, "JobProgress.restore": 0},
+    "Drills.Run": {"Job.backup": 0, "JobProgress.snapshot": 0, "Job.events": 10},
+}
 
 
 def compute_max_message_bytes(kind: Descriptor, limits: dict[str, int]) -> int:
@@ -143,7 +148,9 @@ def compute_max_field_bytes(field: FieldDescriptor, limits: dict[str, int]) -> i
 def test_a_response_fits_the_default_of_grpc_clients_unless_the_request_allows_more() -> None:
     for name, method in METHODS.items():
         if "max_response_bytes" not in method.input_type.fields_by_name:
-            assert compute_max_message_bytes(method.output_type, LIMITS) < RESPONSE_BYTES, name
+            assert (
+                compute_max_message_bytes(method.output_type, LIMITS | METHOD_LIMITS.get(name, {})) < RESPONSE_BYTES
+            ), name
 
 
 def test_every_limit_of_a_field_is_needed() -> None:

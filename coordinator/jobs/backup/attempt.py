@@ -3,7 +3,7 @@
 If **the replica** dies or hangs at:
 * check, choose: it is not chosen. The cluster then has no replica to spare, so another one is read while it serves.
   With DRAIN_ALWAYS, or if the request names the dead node, the job fails.
-* leadership, acquire: the attempt fails, and the next one chooses again. No replica is blamed.
+* leadership, acquire: the attempt fails, here or at checkpoint, and the next one chooses again.
 * drain, propose, checkpoint, snapshot: the attempt fails, and the next one avoids this replica.
 * any step after its upload: nothing. The pages are in the repository.
 
@@ -201,7 +201,6 @@ class BackupAttempt:
         self, step: BackupStep, work: Coroutine[Any, Any, Result], timeout_ms: int, *, interruptible: bool = True
     ) -> Result:
         """Run a step until `timeout_ms` pass without progress. A cancel or a lost lease ends it if `interruptible`."""
-        self._timeout_error = None
         lease_loss = self._lease.lost if interruptible else None
         try:
             return await self._runner.run_step(
@@ -215,6 +214,8 @@ class BackupAttempt:
             if follows_suspension:
                 self._runner.add_event("the coordinator was suspended, so no replica is at fault")
             raise StepFailed(step, cause, follows_suspension) from error
+        finally:
+            self._timeout_error = None
 
     @property
     def _repository(self) -> RepositoryHandle:

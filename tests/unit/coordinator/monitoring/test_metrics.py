@@ -137,7 +137,9 @@ async def test_divergence_that_only_a_backup_knows_is_shown_until_the_node_agree
 
 
 def test_the_last_successful_backup_of_each_policy_is_shown() -> None:
-    clients = {phase: {"reads": 100, "read_p99_us": p99_us} for phase, p99_us in (("before", 2_000), ("during", 3_000))}
+    clients = {
+        phase: {"reads": 100, "reads_p99_us": p99_us} for phase, p99_us in (("before", 2_000), ("during", 3_000))
+    }
     done, older = job("proven", clients=clients, data_bytes=7, uploaded_bytes=1), job("proven", data_bytes=6)
     # One job was started by hand, and the policy of another job was deleted.
     shown = show(
