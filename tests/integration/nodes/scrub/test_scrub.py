@@ -8,6 +8,7 @@ import resource
 import shutil
 import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -183,6 +184,7 @@ class ScrubbedNode:
     @contextlib.asynccontextmanager
     async def start(self) -> AsyncIterator[Scrubber]:
         scrubber = self.create_scrubber()
+        asyncio.get_running_loop().set_default_executor(threads := ThreadPoolExecutor())
         task = asyncio.create_task(scrubber.run())
         try:
             await async_until((self.data.scrub / "progress").exists)
@@ -191,6 +193,8 @@ class ScrubbedNode:
             task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await task
+            # A thread may still create a checkpoint. After a real restart, it would not meet the next scrubber.
+            threads.shutdown()
 
     def change_record(self) -> None:
         engine = self.replica.state.store.engine
