@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import os
 import re
+import socket
 import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from coordinator.jobs.backup.model import MAX_LEASE_MS, MIN_LEASE_MS, JobTimeouts, is_policy_name
+from coordinator.jobs.backup.timeouts import MAX_LEASE_MS, MIN_LEASE_MS, JobTimeouts
+from coordinator.policies.spec import is_policy_name
 from quiesce.addresses import join_address, split_address
 from quiesce.errors import InvalidConfiguration, UnsupportedAddress
 from quiesce.text import DAY_MS
@@ -81,6 +83,16 @@ class CoordinatorConfig:
     key_file: Path | None
     log_format: str
     log_level: str
+
+    @property
+    def own_address(self) -> str:
+        """The address at which clients reach this coordinator."""
+        return self.advertise or self.listen
+
+    @property
+    def own_name(self) -> str:
+        """It stays the same after a restart, so that the coordinator need not wait until its own lease ends."""
+        return f"{socket.gethostname()} {self.own_address}"
 
 
 def _parse_scrub_period(key: str, value: object) -> int:

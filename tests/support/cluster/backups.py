@@ -36,7 +36,7 @@ class BackupCluster(InProcessCluster):
         self.running_workers = 0
         self.drained: list[int] = []
         self.kept_serving: list[int] = []
-        self.hooks = {"acquire_lease_answer": self._record_lease, "move_lease_answer": self._record_lease}
+        self.hooks = {"acquire_lease_answer": self._record_lease}
         patch = mock.patch.object(runner, "run_worker", self._run_worker)
         patch.start()
         call_after_test(patch.stop)

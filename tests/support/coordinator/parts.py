@@ -3,36 +3,38 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import itertools
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+import time
+from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
 
 from coordinator.api.snapshots import SnapshotsService
-from coordinator.daemon import read_clocks
-from coordinator.jobs.backup.jobs import JOBS, MAX_ENDED_JOBS, BackupJobManager
-from coordinator.jobs.backup.model import JobTimeouts
-from coordinator.policies.scheduler import PolicyStore
+from coordinator.jobs.backup.jobs import BackupHandler, build_backup_job
+from coordinator.jobs.backup.timeouts import JobTimeouts
+from coordinator.jobs.manager import JobHandler, JobManager
+from coordinator.jobs.runner import JobRunner
+from coordinator.policies.store import PolicyStore
 from coordinator.repositories.access import Lane, Repositories, RepositoryHandle
 from coordinator.repositories.lineage import LineageChecker
+from coordinator.state.jobs import JobStore
 from coordinator.state.leadership import Leadership, run_while_leading
-from coordinator.state.runs import RunStore
 from coordinator.upkeep.pruner import Pruner
+from coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from coordinator.upkeep.repository_monitor import RepositoryMonitor
 from nodes.levels import LEVEL
-from quiesce import AsyncClient
 from quiesce.text import DAY_MS
+from quiesce.v1.backup_pb2 import CreateBackupRequest
+from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, Job
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import open_repository
+from quiesce_core.server.shares import AdmissionController
 from quiesce_core.snapshot import (
     Manifest,
     ManifestPosition,
     PageTable,
     TableSummary,
     Totals,
-    build_snapshot_id,
     compute_table_content_id,
     encode_manifest,
 )
@@ -70,12 +72,6 @@ def make_draft(repository: str, snapshot_id: str, node_id: int, epoch: int, cont
     )
 
 
-def make_snapshot_id_generator(name: str = "one") -> Callable[[], str]:
-    numbers = itertools.count(1)
-    seed = sum(name.encode()) << 12
-    return lambda: build_snapshot_id(1_795_000_000_000, seed + next(numbers))
-
-
 class AnyRepositories(Repositories):
     """Accepts every address, as if the configuration had it. Their protection is kept in a cluster of its own."""
 
@@ -93,20 +89,18 @@ def new_repository(path: Path) -> str:
 def make_lineage_checker(cluster: InProcessCluster) -> LineageChecker:
     return LineageChecker(
         cluster.async_client,
-        RunStore(cluster.async_client, JOBS, max_ended=MAX_ENDED_JOBS),
+        JobStore(cluster.async_client, JOB_KIND_BACKUP),
     )
 
 
-def make_monitor(cluster: InProcessCluster, known: Repositories, clock: Callable[[], int]) -> RepositoryMonitor:
-    return RepositoryMonitor(
-        cluster.async_client,
-        known,
-        make_lineage_checker(cluster),
-        clock=clock,
-        start_backup=AsyncMock(),
-        throttle=Throttle(0),
-        scrub_period_ms=0,
-    )
+def make_context(cluster: InProcessCluster, repositories: Repositories, clock: Callable[[], int]) -> UpkeepContext:
+    client = cluster.async_client
+    return UpkeepContext(client, PolicyStore(client), repositories, make_lineage_checker(cluster), clock)
+
+
+def make_monitor(cluster: InProcessCluster, repositories: Repositories, clock: Callable[[], int]) -> RepositoryMonitor:
+    context = make_context(cluster, repositories, clock)
+    return RepositoryMonitor(context, WorkQueue(context), AsyncMock(), Throttle(0), scrub_period_ms=0)
 
 
 def make_pruner(
@@ -117,37 +111,16 @@ def make_pruner(
     async def ask_nodes() -> int:
         return cluster_clock()
 
-    return Pruner(
-        policies=PolicyStore(cluster.async_client),
-        cluster_id=lambda: "c1",
-        load_decisions=make_lineage_checker(cluster).load_decisions,
-        repositories=AnyRepositories(repository),
-        clock=clock,
-        cluster_clock=ask_nodes,
-        locate=lambda name: name or repository,
-        default_repository=repository,
-        grace_ms=DAY_MS,
-    )
+    return Pruner(make_context(cluster, AnyRepositories(repository), clock), ask_nodes, DAY_MS)
 
 
 def make_snapshots_service(pruner: Pruner, repository: str, clock: Callable[[], int]) -> SnapshotsService:
     """Return the service for the snapshots in `repository`. It cannot restore, because no nodes wait."""
 
     cluster = InProcessCluster()
-
-    @contextlib.asynccontextmanager
-    async def connect(_addresses: list[str]) -> AsyncIterator[AsyncClient]:
-        yield cluster.async_client
-
-    return SnapshotsService(
-        repositories=AnyRepositories(repository),
-        pruner=pruner,
-        monitor=make_monitor(cluster, Repositories(cluster.async_client, {"default": repository}), clock),
-        lineage_checker=make_lineage_checker(cluster),
-        clock=clock,
-        connect=connect,
-        idle_s=1.0,
-    )
+    context = make_context(cluster, AnyRepositories(repository), clock)
+    monitor = make_monitor(cluster, context.repositories, clock)
+    return SnapshotsService(context=context, queue=WorkQueue(context), pruner=pruner, monitor=monitor, idle_s=1.0)
 
 
 class LeadingJobs:
@@ -161,23 +134,23 @@ class LeadingJobs:
         address: str = "",
         timeouts: JobTimeouts = POLICY,
         ttl_ms: int = 1_000,
+        repository: str = "",
+        other_handlers: Sequence[JobHandler] = (),
     ) -> None:
         self.leadership = Leadership(
             cluster.async_client,
             holder=name,
             address=address or f"{name}:1",
-            clock_ms=lambda: read_clocks().mono_ms,
+            clock_ms=lambda: time.monotonic_ns() // 1_000_000,
             ttl_ms=ttl_ms,
         )
-        self.snapshots = AnyRepositories()
-        self.jobs = BackupJobManager(
-            client=cluster.async_client,
-            repositories=self.snapshots,
-            timeouts=timeouts,
-            clock=read_clocks,
-            new_snapshot_id=make_snapshot_id_generator(name),
-            addresses="n:1",
-            leadership=self.leadership,
+        self.snapshots = AnyRepositories(repository)
+        client = cluster.async_client
+        self.backups = BackupHandler(
+            client, JobStore(client, JOB_KIND_BACKUP), self.snapshots, make_lineage_checker(cluster), timeouts
+        )
+        self.jobs = JobManager(
+            [self.backups, *other_handlers], self.leadership, AdmissionController(""), self.snapshots.known.load, "n:1"
         )
         self.tasks: list[asyncio.Task[None]] = []
 
@@ -185,28 +158,31 @@ class LeadingJobs:
         works = [self.jobs.run_as_leader, *other_loops]
         self.tasks = [
             asyncio.create_task(self.leadership.run()),
-            asyncio.create_task(run_while_leading(self.leadership, works, self.jobs.abandon_jobs)),
+            asyncio.create_task(run_while_leading(self.leadership, works)),
         ]
+
+    async def start_backup(self, request: CreateBackupRequest, repository: str) -> JobRunner:
+        job = build_backup_job(request)
+        job.backup.request.repository = repository
+        runner = self.jobs.find_runner(await self.jobs.start(job))
+        assert runner is not None
+        return runner
+
+    async def wait_for_end(self, job_id: str) -> Job:
+        await self.jobs.ready.wait()
+        return [progress async for progress in self.jobs.follow(job_id)][-1].job
 
     async def die(self) -> None:
         """End without giving anything back."""
         for task in self.tasks:
             task.cancel()
         await asyncio.gather(*self.tasks, return_exceptions=True)
-        await self.jobs.abandon_jobs()
 
     async def stop(self) -> None:
         """End in good order."""
         await self.jobs.stop(4.0)
         await self.leadership.release(3)
         await self.die()
-
-
-async def run_with_started_tasks(start: Awaitable[object]) -> int:
-    """Await a call, and then the background tasks of the coordinator that it has started. Return their number."""
-    earlier_tasks = asyncio.all_tasks()
-    await start
-    return len(await asyncio.gather(*list_coordinator_tasks() - earlier_tasks))
 
 
 def list_coordinator_tasks() -> set[asyncio.Task[Any]]:

@@ -7,12 +7,13 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from coordinator.state.jobs import decode_job
 from quiesce import Client
 from quiesce.errors import (
     QuiesceError,
 )
-from quiesce.v1 import backup_pb2, node_pb2
-from quiesce.v1.backup_pb2 import JobProgress
+from quiesce.v1 import backup_pb2, job_pb2, node_pb2
+from quiesce.v1.job_pb2 import JobProgress
 from quiesce_core.schema.system import SYSTEM
 from scripts.harness.cluster import RunningCluster
 from scripts.harness.waiting import PATIENCE, until
@@ -45,26 +46,27 @@ class Backup(threading.Thread):
                 self.error = error
 
     @property
-    def job(self) -> backup_pb2.Job:
-        return self.seen[-1].job if self.seen else backup_pb2.Job()
+    def job(self) -> job_pb2.Job:
+        return self.seen[-1].job if self.seen else job_pb2.Job()
 
-    def wait_for(self, step: str) -> backup_pb2.Job:
+    def wait_for(self, step: str) -> job_pb2.Job:
         until(lambda: self.job.step == step or not self.is_alive(), 20, f"the step {step}")
         assert self.job.step == step, f"{self.job} {self.error}"
         return self.job
 
-    def recorded(self) -> backup_pb2.Job:
-        """Wait until it uploads, and the cluster has stored what another coordinator needs to continue it."""
+    def recorded(self) -> job_pb2.Job:
+        """Wait until it uploads, and the cluster has stored that."""
         job = self.wait_for("snapshot")
 
         def stored() -> bool:
-            return any(job.id.encode() in one.body and b"log position is" in one.body for one in client.scan(SYSTEM))
+            stored_jobs = [decode_job(record.document()) for record in client.scan(SYSTEM, class_name="Job")]
+            return any((stored_job.id, stored_job.step) == (job.id, "snapshot") for stored_job in stored_jobs)
 
         with self.cluster.client() as client:
-            until(stored, 10, "the log position in the record of the job")
+            until(stored, 10, "the step in the record of the job")
         return job
 
-    def end(self, timeout_s: float = 60) -> backup_pb2.Job:
+    def end(self, timeout_s: float = 60) -> job_pb2.Job:
         # On a busy machine, each worker first gets almost no processor time.
         self.join(PATIENCE * timeout_s)
         assert not self.is_alive(), "the backup hangs"

@@ -8,27 +8,26 @@ import weakref
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
-from msgspec.structs import replace
 
-from coordinator.api.backups import BackupsService
-from coordinator.jobs.backup import jobs
-from coordinator.jobs.backup.model import BackupJob
-from coordinator.jobs.backup.runner import BackupRunner
-from coordinator.repositories.access import resolve_repository
-from coordinator.state.runs import BACKLOG, ProgressFeed
+from coordinator.api.jobs import BackupsService, JobsService
+from coordinator.jobs import manager
+from coordinator.jobs.backup.jobs import build_backup_job
+from coordinator.jobs.feed import BACKLOG, ProgressFeed
+from coordinator.repositories.access import RepositoryHandle
 from quiesce import errors
 from quiesce.client import AsyncBackups, AsyncSnapshots
 from quiesce.text import clock_ms
-from quiesce.v1 import backup_pb2, backup_pb2_grpc, snapshot_pb2_grpc
-from quiesce.v1.backup_pb2 import JobProgress
+from quiesce.v1 import backup_pb2, job_pb2, job_pb2_grpc, snapshot_pb2_grpc
+from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, JobProgress
 from quiesce_core.repository import open_repository
 from quiesce_tools.cli.formatting import format_job
 from scripts.harness.waiting import async_until
 from tests.support.cluster.backups import BackupCluster
 from tests.support.cluster.network import MemoryServer
-from tests.support.coordinator.parts import POLICY, LeadingJobs, make_pruner, make_snapshots_service, new_repository
+from tests.support.coordinator.parts import LeadingJobs, make_pruner, make_snapshots_service, new_repository
 
 VIRTUAL_TIME = True
 
@@ -38,12 +37,11 @@ class Coordinator:
         self.cluster = cluster
         self.repository = repository
         self.address = address
-        self.leading = LeadingJobs(cluster, name=name, address=address, timeouts=replace(POLICY, move_ms=4_000))
+        self.leading = LeadingJobs(cluster, name=name, address=address, repository=repository)
         self.jobs = self.leading.jobs
         places = {name: str(Path(repository).with_name(name)) for name in ("mount", "other")}
-        self.service = BackupsService(
-            jobs=self.jobs, locate=lambda name: resolve_repository(name, {"default": repository, **places})
-        )
+        self.leading.snapshots.configured = {"default": repository, **places}
+        self.service = BackupsService(self.jobs, self.leading.backups)
         self.snapshots: AsyncSnapshots
 
 
@@ -53,7 +51,8 @@ async def serving(
 ) -> AsyncIterator[tuple[Coordinator, AsyncBackups]]:
     server = MemoryServer()
     coordinator = Coordinator(cluster, repository, name, server.address)
-    backup_pb2_grpc.add_BackupsServicer_to_server(coordinator.service, server.grpc)
+    job_pb2_grpc.add_BackupsServicer_to_server(coordinator.service, server.grpc)
+    job_pb2_grpc.add_JobsServicer_to_server(JobsService(coordinator.jobs), server.grpc)
     service = make_snapshots_service(make_pruner(cluster, repository, clock_ms), repository, clock_ms)
     snapshot_pb2_grpc.add_SnapshotsServicer_to_server(service, server.grpc)
     coordinator.leading.start()
@@ -93,8 +92,8 @@ async def test_a_backup_from_end_to_end(running: tuple[Coordinator, AsyncBackups
     assert cluster.lease is None, "a node left rotation for nothing"
     seen = await collect(client.create())
     job = seen[-1].job
-    assert job.state == backup_pb2.JOB_STATE_SUCCEEDED
-    assert job.node_id in (2, 3)
+    assert job.state == job_pb2.JOB_STATE_SUCCEEDED
+    assert job.backup.node_id in (2, 3)
     steps = list(dict.fromkeys(progress.job.step for progress in seen))
     wanted = ["acquire", "drain", "propose", "checkpoint", "snapshot", "fence", "publish", "release", "return", "done"]
     assert [step for step in steps if step in wanted] == wanted
@@ -131,7 +130,7 @@ async def test_a_job_is_shown_with_its_steps(running: tuple[Coordinator, AsyncBa
 
 async def test_next_backup_uses_other_replica(running: tuple[Coordinator, AsyncBackups]) -> None:
     _, client = running
-    nodes = [(await collect(client.create()))[-1].job.node_id for _ in range(3)]
+    nodes = [(await collect(client.create()))[-1].job.backup.node_id for _ in range(3)]
     assert nodes == [2, 3, 2]
 
 
@@ -140,7 +139,7 @@ async def test_requested_leader_transfers_leadership_first(
 ) -> None:
     _, client = running
     job = (await collect(client.create(node_id=1)))[-1].job
-    assert job.node_id == 1
+    assert job.backup.node_id == 1
     assert cluster.leader() != 1
 
 
@@ -154,7 +153,7 @@ async def test_a_second_backup_is_refused_at_once(
     with pytest.raises(errors.LeaseInUse, match=(await client.list())[0].id):
         await collect(client.create())
     cluster.worker_may_end.set()
-    assert (await first)[-1].job.state == backup_pb2.JOB_STATE_SUCCEEDED
+    assert (await first)[-1].job.state == job_pb2.JOB_STATE_SUCCEEDED
     assert len(cluster.drained) == 1
 
 
@@ -168,7 +167,7 @@ async def test_client_disconnect_does_not_end_job(
     await stream.aclose()  # type: ignore[attr-defined]
     await async_until(lambda: "take_snapshot" in cluster.calls)
     cluster.worker_may_end.set()
-    assert (await collect(client.watch(job_id)))[-1].job.state == backup_pb2.JOB_STATE_SUCCEEDED
+    assert (await collect(client.watch(job_id)))[-1].job.state == job_pb2.JOB_STATE_SUCCEEDED
 
 
 async def test_cancel_ends_job(running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster) -> None:
@@ -177,14 +176,14 @@ async def test_cancel_ends_job(running: tuple[Coordinator, AsyncBackups], cluste
     creating = asyncio.create_task(collect(client.create()))
     await async_until(lambda: "take_snapshot" in cluster.calls)
     job = await client.cancel((await client.list())[0].id)
-    assert job.state == backup_pb2.JOB_STATE_CANCELLED
+    assert job.state == job_pb2.JOB_STATE_CANCELLED
     assert cluster.lease is None
     await async_until(lambda: not cluster.running_workers)
     with pytest.raises(errors.BackupCancelled):
         await creating
     assert await coordinator.snapshots.list() == []
     # Cancelling what has ended changes nothing.
-    assert (await client.cancel(job.id)).state == backup_pb2.JOB_STATE_CANCELLED
+    assert (await client.cancel(job.id)).state == job_pb2.JOB_STATE_CANCELLED
 
 
 @pytest.mark.parametrize(
@@ -209,8 +208,8 @@ async def test_failure_is_typed_and_releases_lease(
     assert cluster.lease is None
     assert await coordinator.snapshots.list() == []
     job = (await client.list())[0]
-    assert job.state == backup_pb2.JOB_STATE_FAILED
-    assert job.error_reason == raised.reason()
+    assert job.state == job_pb2.JOB_STATE_FAILED
+    assert job.error.reason == raised.reason()
     with pytest.raises(raised):
         await collect(client.watch(job.id))
 
@@ -218,12 +217,11 @@ async def test_failure_is_typed_and_releases_lease(
 async def test_no_other_replica_waits_for_a_hanging_repository(
     running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def time_out(_location: str, *, create: bool) -> None:
-        raise TimeoutError
+    async def time_out(_repository: object, *, create: bool) -> None:
+        await asyncio.Event().wait()
 
-    coordinator, client = running
-    repositories = coordinator.leading.snapshots
-    cluster.hooks["worker"] = lambda: monkeypatch.setattr(repositories, "check_writable", time_out)
+    _, client = running
+    cluster.hooks["worker"] = lambda: monkeypatch.setattr(RepositoryHandle, "check_writable", time_out)
     cluster.fail["worker"] = [errors.DeadlineExceeded(operation="The snapshot", seconds=120)]
     with pytest.raises(errors.RepositoryStalled):
         await collect(client.create())
@@ -236,7 +234,7 @@ async def test_backup_continues_on_another_replica(
     _, client = running
     cluster.fail["worker"] = [errors.Unavailable(addresses="n:2", seconds=1, detail="connection reset")]
     job = (await collect(client.create()))[-1].job
-    assert job.state == backup_pb2.JOB_STATE_SUCCEEDED
+    assert job.state == job_pb2.JOB_STATE_SUCCEEDED
     assert cluster.drained == [2, 3]
     assert any("connection reset" in event.text for event in job.events)
     # It would be the turn of node 2, but its last backup failed. A preview says this, and drains no node.
@@ -244,7 +242,7 @@ async def test_backup_continues_on_another_replica(
     assert [(one.node_id, one.eligible) for one in preview] == [(3, True), (2, True), (1, True)]
     assert "its last backup failed" in preview[1].reason
     assert cluster.lease is None
-    assert (await collect(client.create()))[-1].job.node_id == 3
+    assert (await collect(client.create()))[-1].job.backup.node_id == 3
     with pytest.raises(errors.UnknownNode):
         await client.preview(node_id=9)
     with pytest.raises(errors.UnknownDatabase):
@@ -263,7 +261,7 @@ async def test_replica_that_died_at_log_position_is_not_awaited(
 
     cluster.hooks["checkpoint_answer"] = lose_checkpoint
     job = (await collect(client.create(node_id=wanted)))[-1].job
-    assert job.state == backup_pb2.JOB_STATE_SUCCEEDED
+    assert job.state == job_pb2.JOB_STATE_SUCCEEDED
     assert cluster.drained == taken, "one that the user named is tried again"
     assert any("has no checkpoint" in event.text for event in job.events)
 
@@ -295,9 +293,19 @@ async def test_serving_replica_replaces_dead_replica(
     cluster.fail["worker"] = [errors.Unavailable(addresses="n:2", seconds=1, detail="connection reset")]
     cluster.worker_may_end.set()
     job = (await creating)[-1].job
-    assert (job.state, job.node_id, job.drained) == (backup_pb2.JOB_STATE_SUCCEEDED, 3, False)
+    assert (job.state, job.backup.node_id, job.backup.drained) == (job_pb2.JOB_STATE_SUCCEEDED, 3, False)
     assert (cluster.drained, cluster.kept_serving) == ([2], [3])
-    assert cluster.calls["checkpoint"] == 1, "the log position stays"
+    assert cluster.calls["checkpoint"] == 2, "each attempt has its own log position"
+
+
+@pytest.mark.parametrize("call", ["check_repository", "acquire_lease", "acquire_lease_answer", "checkpoint"])
+async def test_replica_that_dies_before_its_checkpoint_is_replaced(
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster, call: str
+) -> None:
+    _, client = running
+    cluster.hooks[call] = lambda *_: cluster.disconnect(2)
+    job = (await collect(client.create(lease_ms=30_000)))[-1].job
+    assert (job.backup.node_id, job.backup.drained, cluster.lease) == (3, False, None)
 
 
 async def test_a_degraded_cluster_is_backed_up_without_draining(
@@ -309,15 +317,15 @@ async def test_a_degraded_cluster_is_backed_up_without_draining(
         await collect(client.create(drain=backup_pb2.DRAIN_ALWAYS))
     assert [one.drained for one in await client.preview()] == [False] * 3
     job = (await collect(client.create()))[-1].job
-    assert (job.state, job.node_id, job.drained) == (backup_pb2.JOB_STATE_SUCCEEDED, 2, False)
-    assert "node 3 does not answer" in job.drain_reason
-    assert (list(job.confirmed_nodes), job.replicas) == ([1, 2], 3)
+    assert (job.state, job.backup.node_id, job.backup.drained) == (job_pb2.JOB_STATE_SUCCEEDED, 2, False)
+    assert "node 3 does not answer" in job.backup.drain_reason
+    assert (list(job.backup.confirmed_nodes), job.backup.replicas) == ([1, 2], 3)
     assert (cluster.drained, cluster.kept_serving) == ([], [2])
     impact = open_repository(coordinator.repository).read_manifest(job.snapshot_id).impact
     assert impact is not None
     assert [impact[key] for key in ("drained", "drained_why", "replicas", "confirmed")] == [
         False,
-        job.drain_reason,
+        job.backup.drain_reason,
         3,
         2,
     ]
@@ -329,23 +337,23 @@ async def test_backup_handles_degradation_seen_only_by_leader(
     _, client = running
     cluster.fail["acquire_lease"] = [errors.ClusterDegraded(detail="node 3 is 99999 entries behind")]
     job = (await collect(client.create()))[-1].job
-    assert (job.state, job.drained) == (backup_pb2.JOB_STATE_SUCCEEDED, False)
-    assert "99999 entries behind" in job.drain_reason
+    assert (job.state, job.backup.drained) == (job_pb2.JOB_STATE_SUCCEEDED, False)
+    assert "99999 entries behind" in job.backup.drain_reason
 
 
 async def test_a_replica_serves_while_others_are_verified_and_the_snapshot_is_published(
     running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    coordinator, client = running
+    _, client = running
     is_publishing, may_publish = asyncio.Event(), asyncio.Event()
-    publish = coordinator.leading.snapshots.publish_snapshot
+    publish = RepositoryHandle.publish_snapshot
 
     async def hang(*arguments: Any) -> None:
         is_publishing.set()
         await may_publish.wait()
         await publish(*arguments)
 
-    monkeypatch.setattr(coordinator.leading.snapshots, "publish_snapshot", hang)
+    monkeypatch.setattr(RepositoryHandle, "publish_snapshot", hang)
     may_verify = asyncio.Event()
     cluster.hooks["compute_content_id"] = lambda *_: may_verify.wait()
     creating = asyncio.create_task(collect(client.create()))
@@ -356,7 +364,7 @@ async def test_a_replica_serves_while_others_are_verified_and_the_snapshot_is_pu
     assert cluster.lease is not None, "other backups are shut out"
     assert cluster.lease.keep_serving
     may_publish.set()
-    assert (await creating)[-1].job.drained
+    assert (await creating)[-1].job.backup.drained
 
 
 async def test_snapshot_under_lost_lease_is_not_published(
@@ -369,7 +377,7 @@ async def test_snapshot_under_lost_lease_is_not_published(
     cluster.expire_lease()
     cluster.worker_may_end.set()
     job = (await creating)[-1].job
-    assert (job.state, cluster.calls["acquire_lease"]) == (backup_pb2.JOB_STATE_SUCCEEDED, 2), (
+    assert (job.state, cluster.calls["acquire_lease"]) == (job_pb2.JOB_STATE_SUCCEEDED, 2), (
         "the job starts again under a new lease"
     )
     assert [summary.id for summary in await coordinator.snapshots.list()] == [job.snapshot_id]
@@ -392,7 +400,7 @@ async def test_lease_is_recovered_after_lost_drain_response(
 ) -> None:
     _, client = running
     cluster.fail["acquire_lease_answer"] = [errors.OutcomeUnknown(detail="the connection broke")]
-    assert (await collect(client.create()))[-1].job.state == backup_pb2.JOB_STATE_SUCCEEDED
+    assert (await collect(client.create()))[-1].job.state == job_pb2.JOB_STATE_SUCCEEDED
     assert cluster.lease is None
 
 
@@ -422,7 +430,7 @@ async def test_a_node_that_cannot_write_to_the_repository_is_named_and_not_drain
 
     without_access, cluster.hooks["check_repository"] = {2}, check_mount
     job = (await collect(client.create()))[-1].job
-    assert (job.state, cluster.drained) == (backup_pb2.JOB_STATE_SUCCEEDED, [3])
+    assert (job.state, cluster.drained) == (job_pb2.JOB_STATE_SUCCEEDED, [3])
     assert "Node 2 cannot write to the repository" in format_job(job)
     with pytest.raises(errors.NodeCannotWrite, match="Node 2"):
         await collect(client.create(node_id=2))
@@ -466,7 +474,7 @@ async def test_invalid_requests_are_rejected(running: tuple[Coordinator, AsyncBa
 async def test_unreachable_cluster_is_reported(
     cluster: BackupCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(jobs, "READY_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(manager, "READY_TIMEOUT_S", 0.05)
     cluster.fail["database"] = [errors.Unavailable(addresses="n:1", seconds=1, detail="refused")] * 50
     async with serving(cluster, new_repository(tmp_path)) as (coordinator, client):
         with pytest.raises(errors.Unavailable, match="refused"):
@@ -489,25 +497,23 @@ async def test_watcher_follows_job_to_next_coordinator(cluster: BackupCluster, t
         await async_until(lambda: "take_snapshot" in cluster.calls)
         [left] = await client.list()
         await one.leading.stop()
-        assert cluster.lease is not None
         cluster.worker_may_end.set()
         seen = await creating
     assert seen[-1].job.id == left.id
-    assert seen[-1].job.state == backup_pb2.JOB_STATE_SUCCEEDED
-    assert cluster.drained == [seen[-1].job.node_id], "no second lease was needed"
+    assert seen[-1].job.state == job_pb2.JOB_STATE_SUCCEEDED
+    assert len(cluster.drained) == 2
     assert full_flags == [True, True]
     assert cluster.lease is None
 
 
-async def test_coordinator_stop_shortens_lease(cluster: BackupCluster, tmp_path: Path) -> None:
+async def test_coordinator_stop_releases_lease(cluster: BackupCluster, tmp_path: Path) -> None:
     cluster.worker_may_end.clear()
     async with serving(cluster, new_repository(tmp_path)) as (coordinator, _):
         await coordinator.jobs.ready.wait()
-        await coordinator.jobs.start_backup(backup_pb2.CreateBackupRequest(lease_ms=60_000), coordinator.repository)
+        await coordinator.leading.start_backup(backup_pb2.CreateBackupRequest(lease_ms=60_000), coordinator.repository)
         await async_until(lambda: "take_snapshot" in cluster.calls)
         await coordinator.leading.stop()
-        assert cluster.lease is not None
-        assert cluster.lease.expires_ms - clock_ms() <= jobs.HAND_OVER_MS
+        assert cluster.lease is None
 
 
 async def test_a_request_that_is_sent_again_follows_the_same_job(cluster: BackupCluster, tmp_path: Path) -> None:
@@ -516,24 +522,21 @@ async def test_a_request_that_is_sent_again_follows_the_same_job(cluster: Backup
     async with serving(cluster, repository) as (one, _), serving(cluster, repository, "two") as (two, _):
         await one.jobs.ready.wait()
         cluster.worker_may_end.clear()
-        first, again = await asyncio.gather(*(one.jobs.start_backup(request, repository) for _ in range(2)))
-        assert first is again, "also if both arrive at the same moment"
+        first, again = await asyncio.gather(*(one.jobs.start(build_backup_job(request)) for _ in range(2)))
+        assert first == again, "also if both arrive at the same moment"
         with pytest.raises(errors.RequestIdReused):
-            await one.jobs.start_backup(backup_pb2.CreateBackupRequest(request_id="mine"), repository)
+            await one.jobs.start(build_backup_job(backup_pb2.CreateBackupRequest(request_id="mine")))
         await async_until(lambda: "take_snapshot" in cluster.calls)
         await one.leading.stop()
         await async_until(two.jobs.ready.is_set)
-        taken_over = await two.jobs.start_backup(request, repository)
-        assert isinstance(taken_over, BackupRunner)
-        assert isinstance(first, BackupRunner)
-        assert taken_over.job.id == first.job.id
+        taken_over = await two.jobs.start(build_backup_job(request))
+        assert taken_over == first
         cluster.worker_may_end.set()
-        await async_until(lambda: taken_over.job.state == "succeeded")
-        await async_until(lambda: two.jobs.find_runner(first.job.id) is None)
-        ended = await two.jobs.start_backup(request, repository)
-        assert isinstance(ended, BackupJob)
-        assert (ended.id, ended.state) == (first.job.id, "succeeded")
-    assert len(cluster.drained) == 1
+        assert (await two.leading.wait_for_end(first)).state == JOB_STATE_SUCCEEDED
+        # The preparation is not repeated, so it cannot fail.
+        two.leading.backups.prepare = AsyncMock(side_effect=errors.UnknownDatabase)
+        assert await two.jobs.start(build_backup_job(request)) == first
+    assert len(open_repository(repository).list_snapshots()) == 1
 
 
 async def collect_feed(feed: ProgressFeed[int]) -> list[int]:
