@@ -18,7 +18,7 @@ from quiesce_core.server.shares import interleave_by_owner
 
 # How many ended jobs are kept.
 MAX_ENDED_JOBS = {JOB_KIND_BACKUP: 1_000, JOB_KIND_RECOVERY: 100, JOB_KIND_DRILL: 200}
-_CLASS_NAMES = {JOB_KIND_BACKUP: "Job", JOB_KIND_RECOVERY: "Recovery", JOB_KIND_DRILL: "Drill"}
+JOB_CLASS_NAMES = {JOB_KIND_BACKUP: "Job", JOB_KIND_RECOVERY: "Recovery", JOB_KIND_DRILL: "Drill"}
 
 
 def is_running(job: Job) -> bool:
@@ -42,7 +42,7 @@ class JobStore(DocumentStore[Job]):
     """Reads and writes the jobs of one kind. Readers share the messages, and must copy one before they change it."""
 
     def __init__(self, client: AsyncClient, kind: JobKind.ValueType) -> None:
-        super().__init__(client, DocumentClass(_CLASS_NAMES[kind], "id", _encode_job, decode_job))
+        super().__init__(client, DocumentClass(JOB_CLASS_NAMES[kind], "id", _encode_job, decode_job))
         self.kind = kind
         # Each job with the hash of its record, so that the regular reads of an idle coordinator decode nothing.
         # A version would not do, because it repeats in a cluster that was set back.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from coordinator.state.jobs import JOB_CLASS_NAMES
 from nodes.store import engine, keys
 from nodes.store.metadata import StoreState
 from quiesce.v1.database_pb2 import Database
@@ -23,6 +24,7 @@ def names_in_code() -> set[str]:
     system_classes = {
         POLICY,
         PROTECTION,
+        *JOB_CLASS_NAMES.values(),
         *re.findall(r'(?:define_json_class|DocumentClass)\(\s*(?:name=)?"(\w+)"', sources),
     }
     return {
