@@ -241,7 +241,7 @@ class ArchiveSupervisor:
             # The previous archiver may have ended because files were lost.
             self._queue.request(WorkKind.CHECK)
         self._written = report.progress.end.position
-        if report.progress != self._state.progress:
+        if report.progress != self._state.progress or self._written != self._reported:
             self._state = replace(self._state, progress=report.progress)
             self._state_changed.set()
 

@@ -15,7 +15,6 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from unittest import mock
 
 import pytest
 import structlog
@@ -190,7 +189,8 @@ def quickly(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.mark.long
 async def test_resource_usage_stops_growing_with_ten_policies(tmp_path: Path) -> None:
     loop = asyncio.get_running_loop()
-    with mock.patch("time.time_ns", lambda: START * 10**6 + int(loop.time() * 1e9)):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("time.time_ns", lambda: START * 10**6 + int(loop.time() * 1e9))
         sights, policies, ended, tasks = await simulate_week(WeekCluster(tmp_path), new_repository(tmp_path))
     # It was a week as weeks are: runs succeed, fail and are cancelled, and each policy has had its own.
     assert ended["succeeded"] > 100

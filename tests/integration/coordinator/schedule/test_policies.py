@@ -405,7 +405,7 @@ async def test_next_coordinator_continues_run(
     second.time_ms = START + HOUR + 10
     async with serving(second) as client:
         await wait_for_jobs(second, 1)
-        assert len(cluster.drained) == 1, "no second lease was needed"
+        assert len(cluster.drained) == (2 if died == "during the job" else 1)
         policy = await client.get("hourly")
         assert not policy.running
         assert policy.last_success_ms
@@ -552,7 +552,7 @@ async def test_policy_must_name_existing_databases_and_repositories(
         await client.create(spec)
     await cluster.async_client.create_database("shop")
     await client.create(spec)
-    own = coordinator.locate("")
+    own = coordinator.repositories.get("").location
     for change, path, error in [
         (policy_pb2.PolicySpec(databases=["shop", "gone"]), "databases", errors.UnknownDatabase),
         (policy_pb2.PolicySpec(repository="/of/a/stranger"), "repository", errors.UnknownRepository),
