@@ -22,7 +22,7 @@ ROOT = Path(__file__).resolve().parent.parent
 # Lower a bound with each deletion. To raise one, give the reason in the commit message.
 MAX_CODE_LINES = {
     "quiesce_tools": 13_623,
-    "nodes": 17_610,
+    "nodes": 17_612,
     "coordinator": 13_257,
     "quiesce_core": 20_514,
     "quiesce": 15_211,

@@ -145,7 +145,7 @@ def build_audit_entry(recovery: Recovery) -> AuditEntry:
         "undo": format_statement_ids(request.undo.resolved.ids),
         "statement": format_statement_id(statement_id) if (statement_id := recovery.report.statement_id) else "",
         "database": request.database,
-        "target": get_target_database(request),
+        "target_database": get_target_database(request),
         "records": str(recovery.report.records or ""),
         "replaced": recovery.report.whole_database.replaced_database,
     }

@@ -110,6 +110,9 @@ class AddressReconciler:
         if self._startup_membership is None:
             self._startup_membership = membership
             self.new_addresses = find_new_addresses(self._identity, self._configured, membership)
+        if self.new_addresses:
+            # The node may stop before it sees the move replicated. A return to the old addresses must count as new.
+            self._persist_configured_members({})
         for node, address in self.new_addresses.items():
             consensus.add_alternative_address(node, address)
         while self.new_addresses:
@@ -121,7 +124,7 @@ class AddressReconciler:
             self.new_addresses = find_unreplicated_addresses(
                 self.new_addresses, self._startup_membership, self._state.membership or membership
             )
-        self._persist_configured_members()
+        self._persist_configured_members(self._configured)
         await asyncio.Event().wait()
 
     async def _run_logging_errors(self, operation: Callable[[], Awaitable[object]]) -> None:
@@ -158,9 +161,9 @@ class AddressReconciler:
                     metadata=((CLUSTER_ID_KEY, self._identity.cluster_id),),
                 )
 
-    def _persist_configured_members(self) -> None:
-        if self._configured and self._configured != self._identity.configured:
-            self._identity = replace(self._identity, configured=dict(self._configured))
+    def _persist_configured_members(self, members: Addresses) -> None:
+        if self._configured and members != self._identity.configured:
+            self._identity = replace(self._identity, configured=dict(members))
             # Write on the event loop, as `record_removal` does. Otherwise one write could undo the other.
             write_identity(self._directory, self._identity)
 

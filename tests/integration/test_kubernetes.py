@@ -167,9 +167,9 @@ def run_script(command: list[str], variables: Mapping[str, str]) -> list[str]:
     return execvp.call_args.args[1] if execvp.called else []
 
 
-@pytest.mark.parametrize("answer", [NO_ANSWER, MemberList(leader_id=0)])
+@pytest.mark.parametrize("answer", [NO_ANSWER, [(Member(), NodeStatus(leader_id=0))]])
 def test_initial_pods_bootstrap_cluster(admin: mock.Mock, tmp_path: Path, answer: object) -> None:
-    admin.members.side_effect = [answer]
+    admin.statuses.side_effect = [answer]
     words = run_script(*process(NODE_SET))
     assert words[:2] == ["quiesce", "node"]
     config = parse_node_config(parse_arguments(start_node, words[2:], {}))
@@ -178,7 +178,7 @@ def test_initial_pods_bootstrap_cluster(admin: mock.Mock, tmp_path: Path, answer
 
 
 def test_pods_of_a_recovery_wait_for_the_restore(admin: mock.Mock) -> None:
-    admin.members.side_effect = NO_ANSWER
+    admin.statuses.side_effect = NO_ANSWER
     config = parse_node_config(parse_arguments(start_node, run_script(*process(NODE_SET, *OTHER_OPTIONS))[2:], {}))
     assert (config.cluster_name, config.await_restore) == ("2026", True)
 
@@ -193,7 +193,7 @@ def test_a_pod_keeps_the_node_of_its_volume(admin: mock.Mock, tmp_path: Path) ->
 def test_an_empty_volume_gets_a_new_id_from_the_cluster(admin: mock.Mock, pod: str) -> None:
     command, variables = process(NODE_SET, *OTHER_OPTIONS, pod=pod)
     address = variables["QUIESCE_NODE_ADVERTISE"]
-    admin.members.return_value = MemberList(leader_id=1)
+    admin.statuses.return_value = [(Member(), answer) for answer in (NO_ANSWER, NodeStatus(), NodeStatus(leader_id=1))]
     admin.add_node.return_value = MemberList(members=[Member(node_id=1), Member(node_id=9, address=address)])
     config = parse_node_config(parse_arguments(start_node, run_script(command, variables)[2:], {}))
     assert (config.node_id, config.join, config.await_restore) == (9, tuple(NODES.values()), False)
@@ -201,7 +201,7 @@ def test_an_empty_volume_gets_a_new_id_from_the_cluster(admin: mock.Mock, pod: s
 
 
 def test_pod_waits_for_cluster_that_it_cannot_bootstrap(admin: mock.Mock) -> None:
-    admin.members.side_effect = NO_ANSWER
+    admin.statuses.side_effect = NO_ANSWER
     with pytest.raises(SystemExit, match="no cluster"):
         run_script(*process(NODE_SET, pod="quiesce-3"))
 

@@ -116,7 +116,9 @@ def check_rights(site: Production, client: Client, foreign_job_id: str) -> None:
     def list_audited_results() -> set[str]:
         entries = json.loads(site.run("audit", "--output", "json"))["entries"]
         own = [entry for entry in entries if entry["user"] == "olga"]
-        return {f"{entry['call']} {entry['result']} {entry['subject'].get('target', '')}".strip() for entry in own}
+        return {
+            f"{entry['call']} {entry['result']} {entry['subject'].get('target_database', '')}".strip() for entry in own
+        }
 
     expected = {"Recoveries/Run OK copy", "Recoveries/Job OK copy", "Recoveries/Run NOT_ALLOWED"}
     until(lambda: list_audited_results() >= expected, 30, "the audit log has the calls")

@@ -39,9 +39,11 @@ def has_leader() -> bool:
     # Unusable credentials must end the start, because they do not say that there is no cluster.
     with Client(FIRST, timeout_s=5, **get_daemon_credentials()) as client:
         try:
-            return client.admin.members().leader_id != 0
+            statuses = client.admin.statuses(timeout_s=5)
         except QuiesceError:
             return False
+    # One answer is not enough, because a node that has just started knows no leader yet.
+    return any(status.leader_id for _, status in statuses if not isinstance(status, QuiesceError))
 
 
 try:

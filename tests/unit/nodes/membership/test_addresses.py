@@ -97,6 +97,15 @@ def test_new_addresses_are_used_and_replicated_once(tmp_path):
     assert node.create_reconciler(moved).new_addresses == {}
 
 
+def test_return_to_the_old_addresses_counts_after_an_interrupted_move(tmp_path):
+    node = FakeNode(tmp_path, adopt(1, 2, 3))
+    node.refusals = [MembershipChangeRefused(detail="not now")]
+    node.run(node.create_reconciler({**MEMBERS, 1: "m:1"}), lambda: node.proposed)
+    # Another node has replicated the move, and this one has stopped before it noticed that.
+    node.apply(readdress({1: "m:1"}))
+    assert node.create_reconciler(MEMBERS).new_addresses == {1: MEMBERS[1]}
+
+
 def test_unchanged_config_changes_nothing(tmp_path):
     node = FakeNode(tmp_path, adopt(1, 2, 3), readdress({1: "m:1"}), change(remove=3))
     found = node.create_reconciler()
