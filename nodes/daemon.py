@@ -51,7 +51,7 @@ from nodes.scrub.scheduler import Scrubber
 from nodes.serving.calls import CLIENT_SERVICES, NODE, RECORDS, ClientCalls
 from nodes.serving.control import ServingControl
 from nodes.serving.gate import GateState, ServingGate
-from nodes.serving.leadership import Leadership
+from nodes.serving.leadership import NodeLeadership
 from nodes.serving.proposals import LogClock, Proposer
 from nodes.state import ReplicatedState
 from nodes.store.engine import FULL_WORKSPACE_BYTES
@@ -255,7 +255,7 @@ class RunningNode:
         self._failure: asyncio.Future[QuiesceError] = asyncio.get_running_loop().create_future()
         self._address_reconciler = AddressReconciler(identity, config.members, data.path, self._state)
         self._consensus = self._create_consensus(workspace_bytes)
-        self._leadership = Leadership(self._consensus, self._state)
+        self._leadership = NodeLeadership(self._consensus, self._state)
         self._calls = ClientCalls(
             node_id=identity.node_id,
             cluster_id=identity.cluster_id,

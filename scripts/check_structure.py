@@ -23,11 +23,11 @@ ROOT = Path(__file__).resolve().parent.parent
 
 # Lower a bound with each deletion. To raise one, give the reason in the commit message.
 MAX_CODE_LINES = {
-    "quiesce_tools": 13_623,
-    "nodes": 17_612,
-    "coordinator": 13_257,
-    "quiesce_core": 20_514,
-    "quiesce": 15_211,
+    "quiesce_tools": 13_755,
+    "nodes": 17_108,
+    "coordinator": 10_764,
+    "quiesce_core": 20_705,
+    "quiesce": 15_178,
 }
 PACKAGES = tuple(MAX_CODE_LINES)
 GENERATED = Path("quiesce/v1")

@@ -20,7 +20,7 @@ from nodes.membership.members import ClusterMembers, check_drainable
 from nodes.raft import Consensus
 from nodes.serving.calls import ClientCalls, get_remaining_timeout_s
 from nodes.serving.control import ServingControl
-from nodes.serving.leadership import Leadership
+from nodes.serving.leadership import NodeLeadership
 from nodes.serving.proposals import Proposer
 from nodes.state import ReplicatedState
 from nodes.state.divergence import list_diverged_members
@@ -55,7 +55,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
     consensus: Consensus
     state: ReplicatedState
     proposals: Proposer
-    leadership: Leadership
+    leadership: NodeLeadership
     calls: ClientCalls
     serving_control: ServingControl
     workers: CheckpointWorkers

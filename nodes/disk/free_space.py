@@ -18,7 +18,7 @@ from nodes.disk.watermark import Watermark
 from nodes.raft import Consensus
 from nodes.raft.peers import DiskState
 from nodes.serving.control import ServingControl
-from nodes.serving.leadership import Leadership
+from nodes.serving.leadership import NodeLeadership
 from quiesce.errors import DiskFull, QuiesceError
 from quiesce.text import format_node_ids, format_size
 
@@ -45,7 +45,7 @@ class FreeSpaceMonitor:
         watermark: Watermark,
         compactor: Compactor,
         consensus: Consensus,
-        leadership: Leadership,
+        leadership: NodeLeadership,
         serving_control: ServingControl,
         count_dropped_databases: Callable[[], int],
         change_log_limit_bytes: int = 0,

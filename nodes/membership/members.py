@@ -11,7 +11,7 @@ import structlog
 from nodes.levels import compute_next_level
 from nodes.membership.checks import check_learner_caught_up, check_majority_reachable, check_voter_removal
 from nodes.raft import Consensus, PeerProgress
-from nodes.serving.leadership import Leadership
+from nodes.serving.leadership import NodeLeadership
 from nodes.serving.proposals import Proposer, raise_on_failure
 from nodes.state import ReplicatedState, membership
 from nodes.state.leases import get_drained_node_id
@@ -45,7 +45,7 @@ class ClusterMembers:
         consensus: Consensus,
         state: ReplicatedState,
         proposals: Proposer,
-        leadership: Leadership,
+        leadership: NodeLeadership,
     ) -> None:
         self._node_id = consensus.node_id
         self._lineage = lineage

@@ -25,7 +25,7 @@ from nodes.serving.gate import (
     ServingTick,
     Stopping,
 )
-from nodes.serving.leadership import Leadership
+from nodes.serving.leadership import NodeLeadership
 from nodes.serving.proposals import Proposer
 from nodes.state import ReplicatedState
 from nodes.state.leases import get_drained_node_id
@@ -61,7 +61,7 @@ class ServingControl:
         consensus: Consensus,
         state: ReplicatedState,
         proposals: Proposer,
-        leadership: Leadership,
+        leadership: NodeLeadership,
         set_health: Callable[[bool], Awaitable[None]],
     ) -> None:
         self.lease: node_pb2.ReplicaLease | None = None

@@ -30,7 +30,7 @@ class Handicap(enum.IntEnum):
     DIVERGED = 3
 
 
-class Leadership:
+class NodeLeadership:
     """The members as a leader sees them, and the choice of its successor."""
 
     def __init__(self, consensus: Consensus, state: ReplicatedState) -> None:

@@ -4,12 +4,13 @@ If **the replica** dies or hangs at:
 * check, choose: it is not chosen. The cluster then has no replica to spare, so another one is read while it serves.
   With DRAIN_ALWAYS, or if the request names the dead node, the job fails.
 * leadership, acquire: the attempt fails, here or at checkpoint, and the next one chooses again.
-* drain, propose, checkpoint, snapshot: the attempt fails, and the next one avoids this replica.
+* drain, propose, checkpoint, snapshot: the attempt fails, and the next one prefers another replica. While this one is
+  dead, the next attempt chooses as above.
 * any step after its upload: nothing. The pages are in the repository.
 
 If **the repository** fails at check, snapshot or publish, the job fails, because no other replica would do better. A
-hang at snapshot looks like a hanging replica, so it is the check of the next attempt that ends the job. If it is
-unknown whether the manifest was written, `_settle` decides.
+hang at snapshot looks like a hanging replica, so the job ends at the check of the next attempt, if there is one.
+If it is unknown whether the manifest was written, `_settle` decides.
 
 If **the coordinator** dies or loses its leadership at any step, this coroutine is cancelled and cleans up nothing. The
 next leader calls `run_backup` again. Without a next leader the lease expires, and the replica returns by itself.
@@ -50,7 +51,7 @@ Result = TypeVar("Result")
 
 # What an election or the loss of any node causes. No replica is at fault.
 _CLUSTER_ERRORS = (errors.NoLeader, errors.NotLeader, errors.Unavailable, errors.OutcomeUnknown, DeadlineExceeded)
-_CLUSTER_STEPS = (BackupStep.LEADERSHIP, BackupStep.ACQUIRE, BackupStep.PROPOSE)
+_CLUSTER_STEPS = (BackupStep.CHECK, BackupStep.LEADERSHIP, BackupStep.ACQUIRE, BackupStep.PROPOSE, BackupStep.FENCE)
 _RESTART_ERRORS = (errors.Unavailable, errors.NoCheckpoint)
 _REPLICA_ERRORS = (
     *_RESTART_ERRORS,
@@ -182,10 +183,12 @@ class BackupAttempt:
             draft, content_ids = await self._run_step(
                 BackupStep.SNAPSHOT, self._upload_and_confirm(position, tracker), timeouts.stall_ms
             )
-            await self._run_step(BackupStep.FENCE, self._confirm_lease(), 2 * backup.request.lease_ms)
+            origin = await self._run_step(
+                BackupStep.FENCE, self._prepare_publication(position), 2 * backup.request.lease_ms
+            )
             try:
                 # From here on, the result of the write decides, even if the job is cancelled or the lease ends.
-                publication = self._publish(draft, content_ids, position)
+                publication = self._publish(draft, content_ids, origin)
                 await self._run_step(BackupStep.PUBLISH, publication, timeouts.stall_ms, interruptible=False)
             except StepFailed:
                 await self._settle()
@@ -378,16 +381,16 @@ class BackupAttempt:
             raise failure
         return draft, content_ids
 
-    async def _confirm_lease(self) -> None:
-        """Renew the lease once more: a job may publish only while it holds the lease."""
+    async def _prepare_publication(self, position: CheckpointPosition) -> SnapshotOrigin:
+        """Read the lineage, and renew the lease once more: a job may publish only while it holds the lease."""
+        lineage_fields = await self._context.lineage_checker.build_manifest_fields()
         await self._lease.renew()
         self._runner.add_event(f"the lease of epoch {self._lease.epoch} is still valid")
+        return SnapshotOrigin(self._job.policy, self._backup.manual_run, position.time_ms, lineage_fields)
 
-    async def _publish(self, draft: bytes, content_ids: dict[int, str], position: CheckpointPosition) -> None:
+    async def _publish(self, draft: bytes, content_ids: dict[int, str], origin: SnapshotOrigin) -> None:
         job, backup = self._job, self._backup
         impact = await build_manifest_impact(self._nodes, job)
-        lineage_fields = await self._context.lineage_checker.build_manifest_fields()
-        origin = SnapshotOrigin(job.policy, backup.manual_run, position.time_ms, lineage_fields)
         # A coordinator that takes over after this commit settles the publication. After an earlier takeover, this
         # coordinator stops here.
         backup.publication = PUBLICATION_IN_DOUBT

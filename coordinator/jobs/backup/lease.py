@@ -18,6 +18,10 @@ from quiesce.v1.job_pb2 import Job
 _RELEASE_PAUSE_S = 0.2
 
 
+# A renewal may end a drain, so even a long lease retries soon.
+_MAX_RENEWAL_PAUSE_S = 2.0
+
+
 def build_lease_owner(job_id: str, attempt: int = 1) -> str:
     """Return the owner name in the lease of an attempt."""
     return f"backup {job_id} ({attempt})" if attempt > 1 else f"backup {job_id}"
@@ -130,7 +134,7 @@ class BackupLease:
                 raise
             except (QuiesceError, TimeoutError) as error:
                 self._runner.add_event(f"the lease was not renewed yet: {str(error) or 'the cluster does not answer'}")
-                await asyncio.sleep(self._ttl_s / 15)
+                await asyncio.sleep(min(self._ttl_s / 15, _MAX_RENEWAL_PAUSE_S))
             else:
                 # Two renewals may overlap. The answer to the older one must not shorten the lease.
                 self._renewed_s = max(self._renewed_s, requested_s)

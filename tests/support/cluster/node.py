@@ -23,7 +23,7 @@ from nodes.membership.members import ClusterMembers
 from nodes.serving.calls import ClientCalls
 from nodes.serving.control import ServingControl
 from nodes.serving.gate import CaughtUp, GateState, ServingGate
-from nodes.serving.leadership import Leadership
+from nodes.serving.leadership import NodeLeadership
 from nodes.serving.proposals import LogClock, Proposer
 from nodes.worker.runner import CheckpointWorkers
 from quiesce.limits import CHANGE_LOG_BYTES
@@ -107,7 +107,7 @@ class NodeServices(Services):
             on_damage=_raise,
         )
         shared: Any = {"consensus": self._consensus, "state": state, "proposals": self._proposals}
-        shared["leadership"] = Leadership(self._consensus, state)
+        shared["leadership"] = NodeLeadership(self._consensus, state)
         self._control = ServingControl(
             calls=calls,
             set_health=lambda _: asyncio.sleep(0),

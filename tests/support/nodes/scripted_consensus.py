@@ -7,7 +7,7 @@ from typing import Any
 
 from nodes.raft import ConsensusOptions, ConsensusStatus, PeerProgress
 from nodes.raft.peers import DiskState, Peers
-from nodes.serving.leadership import Leadership
+from nodes.serving.leadership import NodeLeadership
 from nodes.store.metadata import StoreState
 from quiesce.errors import NoLeader, NotLeader, QuiesceError
 from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER, ReplicaLease
@@ -33,7 +33,7 @@ class ScriptedConsensus:
         )
         self.store = SimpleNamespace(state=StoreState())
         stand_in: Any = self
-        self.leadership = Leadership(stand_in, stand_in)
+        self.leadership = NodeLeadership(stand_in, stand_in)
 
     def set_state(self, *, drained: int = 0, diverged: tuple[int, ...] = ()) -> None:
         self.store.state = StoreState(
