@@ -1,14 +1,17 @@
-"""What both the commands and the status page show: backups and snapshots as JSON, and the health of the cluster."""
+"""The JSON form of results, for the commands and the status page. It is derived, so a new field needs no code here."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping, Sequence
 from typing import Any
 
+import msgspec
 from google.protobuf.message import Message
 
-from quiesce.records.changes import ChangePosition
+from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.text import format_rfc3339
+from quiesce.v1 import change_pb2
 from quiesce.v1.health_pb2 import ArchiveStatus, HealthReport
 from quiesce.v1.job_pb2 import Job
 from quiesce.v1.node_pb2 import RepositoryProtection
@@ -25,6 +28,66 @@ TIMESTAMP_FIELDS = frozenset(
         "checkpoint_log_time_ms", "clock_after_ms", "clock_before_ms",
     )
 )  # fmt: skip
+
+
+def to_json(result: object) -> Any:
+    """Return a result as plain values. It may consist of messages, dataclasses, structs, dicts and lists.
+
+    A message has all its fields, with their names in the protocol. Unlike in protobuf's own JSON, numbers stay numbers,
+    enums are words, and log positions and statement ids have the form that options accept. A field that is not set is
+    None. Bytes are hexadecimal. A time like `started_ms` also has its RFC 3339 form as `started`.
+    """
+    return msgspec.to_builtins(result, enc_hook=convert_protobuf)
+
+
+def convert_protobuf(value: object) -> object:
+    """Return a message, or a map or a list of one, in a form that msgspec can encode. It is an `enc_hook`."""
+    match value:
+        case change_pb2.ChangePosition():
+            return str(ChangePosition.from_message(value))
+        case Message():
+            return _convert_message(value)
+        case Mapping():
+            return dict(value)
+        case Sequence():
+            return list(value)
+    raise TypeError(f"{type(value).__name__} has no JSON form")
+
+
+def _convert_message(message: Message) -> dict[str, object]:
+    json_form: dict[str, object] = {}
+    for field in message.DESCRIPTOR.fields:
+        value = getattr(message, field.name)
+        if field.has_presence and not message.HasField(field.name):
+            json_form[field.name] = None
+        elif field.is_repeated and field.message_type is None:
+            json_form[field.name] = [_convert_field(field, item) for item in value]
+        else:
+            json_form[field.name] = _convert_field(field, value)
+        if field.name in TIMESTAMP_FIELDS:
+            json_form.setdefault(field.name.removesuffix("_ms"), format_rfc3339(value))
+    return json_form
+
+
+def _convert_field(field: Any, value: Any) -> object:
+    if field.enum_type is not None:
+        return _get_enum_word(field.enum_type, value)
+    # The protocol uses this type for the ids of statements. JavaScript and jq would round them as numbers.
+    if field.type == field.TYPE_FIXED64:
+        return format_statement_id(value) if value else None
+    return value.hex() if isinstance(value, bytes) else value
+
+
+def format_enum(message: Message, name: str) -> str:
+    """Return a field of a message that is an enum as words, such as `catching up`."""
+    return _get_enum_word(message.DESCRIPTOR.fields_by_name[name].enum_type, getattr(message, name))
+
+
+def _get_enum_word(enum: Any, number: int) -> str:
+    # A newer server may send a value that this version does not know.
+    if number not in enum.values_by_number:
+        return str(number)
+    return str(enum.values_by_number[number].name).removeprefix(_get_enum_prefix(enum)).lower().replace("_", " ")
 
 
 def fields_to_json(message: Message, *names: str) -> dict[str, Any]:

@@ -17,8 +17,10 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from copy import copy
+from dataclasses import KW_ONLY, dataclass
 from datetime import tzinfo
-from typing import IO, TYPE_CHECKING, Any, Protocol, Self
+from operator import attrgetter, itemgetter
+from typing import IO, TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar
 
 import click
 import msgspec
@@ -46,6 +48,31 @@ _MIN_CELL_WIDTH = 8
 # A word with the spaces before it. A command counts as one word, because it must stay in one line to be pasted. It
 # stands between backticks, or at the end of the line.
 _WORD = re.compile(r" *(?:quiesce .*|(?:`[^`]*`|\S)+)")
+
+Item = TypeVar("Item")
+
+
+@dataclass(frozen=True, slots=True)
+class Column(Generic[Item]):
+    """A column of a table, such as `Column("free disk", "disk.free_bytes", format_size, right=True)`."""
+
+    label: str
+    # The path of an item's attribute, or a function of the item. The default is the attribute named like the label.
+    field: str | Callable[[Item], object] = ""
+    # Without it, an int is shown as a count, such as 79,505. So an id needs `str`.
+    format: Callable[[Any], object] | None = None
+    _: KW_ONLY
+    # Aligned to the right.
+    right: bool = False
+    # Shown only with `--output wide`.
+    wide: bool = False
+
+    def format_cell(self, item: Item) -> str:
+        """Return the cell of an item. None and an empty text are shown as `-`."""
+        value = self.field(item) if callable(self.field) else attrgetter(self.field or self.label)(item)
+        if self.format is not None and value is not None:
+            value = self.format(value)
+        return f"{value:,}" if isinstance(value, int) else escape_to_single_line(str(value or "-"))
 
 
 class Output:
@@ -99,9 +126,12 @@ class Output:
         redirected._out_override = self._err  # noqa: SLF001 - an object of this class
         return redirected
 
-    def print_result(self, json_form: Mapping[str, Any], text: str) -> None:
-        """Print the result of a command: `json_form` as JSON or YAML, or `text`."""
-        self.print_item("result", {**json_form, **self._target}, text)
+    def print_result(self, result: object, text: str, /, **extra: object) -> None:
+        """Print the result of a command: `text` for people, or `result` with the `extra` fields as JSON or YAML.
+
+        `result` is a message of the protocol, a dataclass or a dict. They may contain each other: see `to_json`.
+        """
+        self.print_item("result", _convert_to_json(result) | extra | self._target if self.structured else {}, text)
 
     def print_item(self, kind: str, json_form: Mapping[str, Any], text: str) -> None:
         """Print one part of a result with many parts: `json_form` as an object of the type `kind`, or `text`."""
@@ -132,27 +162,25 @@ class Output:
         *,
         wide: Collection[str] = (),
     ) -> None:
-        """Print a result as a table, or `json_form` as JSON or YAML.
+        """Deprecated: use `print_rows`."""
+        declared: list[Column[Any]] = [
+            Column(name.lstrip(">"), itemgetter(index), right=name[0] == ">", wide=name.lstrip(">") in wide)
+            for index, name in enumerate(columns)
+        ]
+        self.print_rows(rows, declared, json_form)
 
-        On a terminal, the last column is cut to the width of the terminal. Elsewhere, and with `--output wide`, the
-        table is complete.
+    def print_rows(self, items: Iterable[Item], columns: Sequence[Column[Item]], result: object) -> None:
+        """Print a table with a row for each item, or `result` as JSON or YAML.
 
-        Args:
-            columns: the names of the columns. Columns named `>…` are aligned to the right. Put long texts last.
-            rows: the cells of each row. An int is a count, such as 79,505; give an id as text. None: unknown.
-            json_form: the result for programs.
-            wide: the names of the columns that only `--output wide` shows.
+        Put long texts last: on a terminal, the last column is cut to its width, except with `--output wide`.
         """
         if self.structured:
-            self.print_result(json_form, "")
+            self.print_result(result, "")
             return
-        names = [column.lstrip(">") for column in columns]
-        visible_indexes = [
-            index for index, name in enumerate(names) if self.output_format == "wide" or name not in wide
-        ]
-        lines = [[names[index].upper() for index in visible_indexes]]
-        lines += [[_format_cell(row[index]) for index in visible_indexes] for row in rows]
-        widths = [max(map(measure_width, column)) for column in zip(*lines, strict=True)]
+        columns = [column for column in columns if self.output_format == "wide" or not column.wide]
+        lines = [[column.label.upper() for column in columns]]
+        lines += [[column.format_cell(item) for column in columns] for item in items]
+        widths = [max(map(measure_width, cells)) for cells in zip(*lines, strict=True)]
         # An id or a name that is cut is useless, so only the last column is cut.
         last_column_width = None
         if self.output_format == "text" and self._out.isatty():
@@ -162,16 +190,16 @@ class Output:
         for *cells, last_cell in lines:
             cells.append(last_cell if last_column_width is None else truncate_cell(last_cell, last_column_width, "…"))
             aligned = (
-                pad_cell(cell, width, align_right=columns[index].startswith(">"))
-                for cell, width, index in zip(cells, widths, visible_indexes, strict=True)
+                pad_cell(cell, width, align_right=column.right)
+                for cell, width, column in zip(cells, widths, columns, strict=True)
             )
             click.echo("  ".join(aligned).rstrip(), file=self._out)
 
     def format_past_time(self, unix_ms: int, zone: tzinfo | None = None) -> str:
-        """Return a cell for a past time: `3 h ago`, or the time itself with `--output wide`; `-` for 0."""
-        return (
-            format_age(clock_ms() - unix_ms) if unix_ms and self.output_format == "text" else format_time(unix_ms, zone)
-        )
+        """Return a cell for a past time: `3 h ago`, or the time itself with `--output wide`; `never` for 0."""
+        if not unix_ms:
+            return "never"
+        return format_age(clock_ms() - unix_ms) if self.output_format == "text" else format_time(unix_ms, zone)
 
     def print_message(self, text: str, **details: object) -> None:
         """Print a message while the command runs."""
@@ -290,7 +318,9 @@ class Output:
         return self._err_override or sys.stderr
 
     def _write_json_line(self, stream: IO[str], json_form: Mapping[str, Any]) -> None:
-        click.echo(escape_control_characters(msgspec.json.encode(json_form).decode()), file=stream)
+        click.echo(
+            escape_control_characters(msgspec.json.encode(json_form, enc_hook=_convert_to_json).decode()), file=stream
+        )
 
 
 # Text lines are read in a log. JSON lines come more often, because a program may draw them.
@@ -372,10 +402,14 @@ def truncate_cell(text: str, width: int, ellipsis: str) -> str:
     return set_cell_size(text, width - len(ellipsis)) + ellipsis
 
 
-def _format_cell(value: object) -> str:
-    if value is None:
-        return "-"
-    return f"{value:,}" if isinstance(value, int) else escape_to_single_line(str(value))
+def _convert_to_json(result: object) -> dict[str, Any]:
+    if isinstance(result, dict):
+        return result
+    # Imported here, because it imports protobuf, and `quiesce --help` must be quick.
+    from quiesce_tools.json_forms import to_json
+
+    json_form: dict[str, Any] = to_json(result)
+    return json_form
 
 
 def _format_yaml(json_form: Mapping[str, Any]) -> str:
@@ -383,7 +417,7 @@ def _format_yaml(json_form: Mapping[str, Any]) -> str:
     import yaml
 
     def dump_yaml(*, escaped: bool) -> str:
-        values = msgspec.to_builtins(json_form)
+        values = msgspec.to_builtins(json_form, enc_hook=_convert_to_json)
         return str(yaml.safe_dump(values, sort_keys=False, allow_unicode=not escaped, width=sys.maxsize))
 
     text = dump_yaml(escaped=False)
