@@ -16,11 +16,12 @@ from benchmarks.recovery import DATABASE, DELAY_S, Results, Site, open_site
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.v1.change_pb2 import Change, LogEvent
-from quiesce_core.repository import Repository, open_repository, storage
-from quiesce_core.repository.archive import Archive, ArchiveEnd, list_archived_timelines
-from quiesce_core.repository.archive_format import ChangeFile, ChangeFileHeader, Header
-from quiesce_core.repository.archive_history import StatementFilter, list_statements
-from quiesce_core.repository.archive_outline import summarize_full_groups
+from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.archive.archive import Archive, ArchiveEnd, list_archived_timelines
+from quiesce_core.repository.archive.archive_format import ChangeFile, ChangeFileHeader, Header
+from quiesce_core.repository.archive.history import StatementFilter, list_statements
+from quiesce_core.repository.archive.outline import summarize_full_groups
+from quiesce_core.repository.storage import storage
 from scripts.harness.archives import get_position, read_timeline
 from scripts.harness.archiving import turn_on, wait_until_restorable
 

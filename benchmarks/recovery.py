@@ -32,8 +32,8 @@ from quiesce.records import update
 from quiesce.text import clock_ms
 from quiesce_core.base.durable_files import remove_tree
 from quiesce_core.repository import open_repository
-from quiesce_core.repository.keys import create_repository, generate_key
-from quiesce_core.repository.targets import find_snapshot
+from quiesce_core.repository.keys.keys import create_repository, generate_key
+from quiesce_core.repository.snapshots.targets import find_snapshot
 from scripts.harness import archiving
 from scripts.harness.cluster import STABLE_LEADER, Cluster
 from scripts.harness.s3_proxy import Proxy, running_proxy

@@ -20,8 +20,8 @@ from quiesce.text import clock_ms
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, open_repository
-from quiesce_core.repository.garbage import WriterLease
-from quiesce_core.repository.keys import create_repository, generate_key
+from quiesce_core.repository.keys.keys import create_repository, generate_key
+from quiesce_core.repository.upkeep.garbage import WriterLease
 from quiesce_core.snapshot import ManifestPosition
 from scripts.harness.reference_segments import encode_segments
 from scripts.harness.s3_server import running_s3

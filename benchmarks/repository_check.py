@@ -25,12 +25,12 @@ from coordinator.upkeep.window import WindowPromise, WindowState, assess_window
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS
 from quiesce_core.repository import Repository, open_repository
-from quiesce_core.repository.archive import Archive
-from quiesce_core.repository.archive_format import IDLE_FILE_INTERVAL_S
-from quiesce_core.repository.archive_outline import summarize_full_groups
-from quiesce_core.repository.check import scrub_repository
-from quiesce_core.repository.storage import ObjectInfo
-from quiesce_core.repository.window import RecoveryWindow, compute_window
+from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.archive.archive_format import IDLE_FILE_INTERVAL_S
+from quiesce_core.repository.archive.outline import summarize_full_groups
+from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
+from quiesce_core.repository.storage.storage import ObjectInfo
+from quiesce_core.repository.upkeep.check import scrub_repository
 from scripts.harness.archives import START_MS, MemoryObjects, get_position, make_change, publish_empty_snapshot
 
 _WEEK_MS, _CLUSTER_ID = 7 * DAY_MS, "bench"

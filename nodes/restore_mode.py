@@ -76,7 +76,7 @@ async def needs_restore(config: NodeConfig) -> bool:
 def _has_cluster_snapshots(address: str, cluster_name: str) -> bool:
     """Return whether a repository has a snapshot that is, or may be, of a cluster with this name."""
     from quiesce_core.repository import open_repository
-    from quiesce_core.repository.protection import needs_encryption
+    from quiesce_core.repository.storage.protection import needs_encryption
 
     try:
         repository = open_repository(address)
@@ -131,7 +131,7 @@ async def serve_until_restored(
 def _build_snapshot_loader(config: NodeConfig, data: DataDirectory) -> LoadSnapshot:
     from nodes.offline.restore import restore_node
     from quiesce_core.repository import open_repository
-    from quiesce_core.repository.protection import Protection
+    from quiesce_core.repository.storage.protection import Protection
 
     def load_snapshot(
         identity: NodeIdentity,

@@ -12,7 +12,7 @@ from pathlib import Path
 from quiesce.addresses import format_members, parse_node_address, to_client_address, to_internal_address
 from quiesce.errors import InvalidConfiguration
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
-from quiesce_core.repository.kit_file import KitAlarms
+from quiesce_core.repository.keys.kit_file import KitAlarms
 from quiesce_core.server.certificates import issue_certificate
 from quiesce_core.server.daemon_certificate import AUTHORITY
 

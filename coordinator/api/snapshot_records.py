@@ -57,8 +57,8 @@ from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
 from quiesce.v1.node_pb2 import CheckpointPosition, MemberList
 from quiesce.v1.snapshot_records_pb2_grpc import SnapshotRecordsServicer
 from quiesce_core.repository import Repository
-from quiesce_core.repository.pack_reads import Segment
-from quiesce_core.repository.recovery_point import RecoveryPoint, SnapshotDatabase
+from quiesce_core.repository.snapshots.pack_reads import Segment
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase
 from quiesce_core.server.access import CALLER, Caller, format_roles_with_right
 from quiesce_core.server.admission import get_max_response_bytes, paginate
 from quiesce_core.server.calls import Context

@@ -35,7 +35,6 @@ from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_PURGE, RIGHT_READ
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce.v1.retention_pb2_grpc import RetentionServicer
 from quiesce_core.repository import Repository, VerifyProgress, markers
-from quiesce_core.repository.protection import Protection
 from quiesce_core.repository.removal import (
     build_min_redundancy_check,
     pin_snapshot,
@@ -43,8 +42,9 @@ from quiesce_core.repository.removal import (
     remove_snapshot,
     unpin_snapshot,
 )
-from quiesce_core.repository.restore_check import check_restorable
-from quiesce_core.repository.targets import check_no_later_changes, find_snapshot
+from quiesce_core.repository.snapshots.restore_check import check_restorable
+from quiesce_core.repository.snapshots.targets import check_no_later_changes, find_snapshot
+from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.server.access import CALLER, require_right
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context

@@ -25,7 +25,7 @@ from quiesce.errors import (
 from quiesce.text import DAY_MS, format_age, format_duration, format_size, format_time
 from quiesce.v1.health_pb2 import CoordinatorStatus
 from quiesce.v1.node_pb2 import SERVING_STATE_SERVING, NodeStatus, SpaceHolder
-from quiesce_core.repository.recovery_kit import format_write_command
+from quiesce_core.repository.upkeep.recovery_kit import format_write_command
 from quiesce_core.server.expiry import EXPIRY_WARNING_MS
 
 _ERROR, _WARNING = Severity.ERROR, Severity.WARNING

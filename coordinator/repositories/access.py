@@ -45,9 +45,11 @@ from quiesce_core.base.paths import (
     strip_profile,
 )
 from quiesce_core.repository import Repository, VerifyProgress, open_repository, verify_snapshot
-from quiesce_core.repository.archive import list_archived_timelines
-from quiesce_core.repository.copying import open_copy_target
-from quiesce_core.repository.protection import (
+from quiesce_core.repository.archive.archive import list_archived_timelines
+from quiesce_core.repository.archive.window import compute_window
+from quiesce_core.repository.removal import pin_while_reading
+from quiesce_core.repository.snapshots.targets import find_snapshot, resolve_target
+from quiesce_core.repository.storage.protection import (
     ANY_PROTECTION,
     Protection,
     build_missing_repository_error,
@@ -55,17 +57,15 @@ from quiesce_core.repository.protection import (
     format_init_command,
     needs_encryption,
 )
-from quiesce_core.repository.recovery_kit import check_receipts
-from quiesce_core.repository.removal import pin_while_reading
-from quiesce_core.repository.summary import (
+from quiesce_core.repository.upkeep.copying import open_copy_target
+from quiesce_core.repository.upkeep.recovery_kit import check_receipts
+from quiesce_core.repository.upkeep.summary import (
     DrillRecord,
     measure_stored_bytes,
     put_drill_record,
     summarise_all_snapshots,
     summarise_snapshots,
 )
-from quiesce_core.repository.targets import find_snapshot, resolve_target
-from quiesce_core.repository.window import compute_window
 from quiesce_core.server.daemon_certificate import get_process_certificate
 from quiesce_core.snapshot import Manifest, decode_manifest
 from quiesce_core.snapshot.containers import MalformedObject
@@ -531,7 +531,7 @@ class RepositoryHandle:
         return cluster_id in await self.run(list_archived_timelines)
 
     async def resolve_target(self, target: RecoveryTarget, **options: Any) -> ResolvedTarget:
-        """Return what a target means. `quiesce_core.repository.targets.resolve_target` has the options and errors."""
+        """Return what a target means. `repository.snapshots.targets.resolve_target` has the options and errors."""
         return await self.run(lambda repository: resolve_target(repository, target, **options))
 
     async def read_protection(self) -> RepositoryProtection:

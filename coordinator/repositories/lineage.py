@@ -28,8 +28,8 @@ from quiesce.errors import (
     UnknownSnapshot,
 )
 from quiesce.v1.node_pb2 import NodeStatus
-from quiesce_core.repository.archive import Archive
-from quiesce_core.repository.window import RecoveryWindow, compute_window
+from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
 from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.lineage import (
     Lineage,

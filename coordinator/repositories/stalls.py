@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from quiesce_core.repository.storage import ObjectInfo, ObjectStore, parse_content_digest
+from quiesce_core.repository.storage.storage import ObjectInfo, ObjectStore, parse_content_digest
 from quiesce_core.snapshot.containers import MAX_SEALED_BYTES
 
 # A large object gets more time: as much as it needs at this rate.

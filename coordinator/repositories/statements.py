@@ -38,8 +38,8 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.recovery.history import read_history
 from quiesce_core.recovery.undo_selection import resolve_undo
-from quiesce_core.repository.archive import Archive
-from quiesce_core.repository.targets import resolve_target
+from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.snapshots.targets import resolve_target
 from quiesce_core.server.access import CALLER
 
 Result = TypeVar("Result")

@@ -15,9 +15,9 @@ from quiesce.client import AsyncClient
 from quiesce.errors import DamagedObject, NoLeader, QuiesceError, WrongCluster
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.v1.change_pb2 import ChangeLogStatus
-from quiesce_core.repository.archive import Archive, ArchiveEnd, select_changes
-from quiesce_core.repository.archive_format import ArchiveSpan
-from quiesce_core.repository.archive_outline import join_spans
+from quiesce_core.repository.archive.archive import Archive, ArchiveEnd, select_changes
+from quiesce_core.repository.archive.archive_format import ArchiveSpan
+from quiesce_core.repository.archive.outline import join_spans
 
 
 async def fetch_change_log(client: AsyncClient) -> ChangeLogStatus:

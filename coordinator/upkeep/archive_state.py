@@ -11,9 +11,9 @@ from coordinator.state.documents import DocumentStore, define_json_class
 from quiesce.client import AsyncClient
 from quiesce.limits import CHILD_MEMORY_BYTES
 from quiesce_core.daemon.children import ChildProgram
-from quiesce_core.repository.archive import ArchiveEnd
-from quiesce_core.repository.archive_format import ChangeFileHeader
-from quiesce_core.repository.protection import Protection
+from quiesce_core.repository.archive.archive import ArchiveEnd
+from quiesce_core.repository.archive.archive_format import ChangeFileHeader
+from quiesce_core.repository.storage.protection import Protection
 
 
 class ArchiverTask(msgspec.Struct, frozen=True):

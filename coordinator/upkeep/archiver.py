@@ -29,9 +29,9 @@ from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.paths import resolve_shared_repository, strip_profile
 from quiesce_core.daemon.child_protocol import ChildCrash, Parent
 from quiesce_core.repository import open_repository
-from quiesce_core.repository.archive import Archive, ArchiveEnd
-from quiesce_core.repository.archive_format import FILE_BYTES, IDLE_FILE_INTERVAL_S, ChangeFileHeader, get_group
-from quiesce_core.repository.archive_outline import summarize_full_groups
+from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
+from quiesce_core.repository.archive.archive_format import FILE_BYTES, IDLE_FILE_INTERVAL_S, ChangeFileHeader, get_group
+from quiesce_core.repository.archive.outline import summarize_full_groups
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 
 Result = TypeVar("Result")

@@ -36,11 +36,11 @@ from quiesce.records.changes import ChangePosition
 from quiesce.text import format_amount
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository
-from quiesce_core.repository.archive import Archive
-from quiesce_core.repository.archive_format import ChangeFileHeader
-from quiesce_core.repository.archive_upkeep import copy_archive
-from quiesce_core.repository.copying import copy_snapshot
+from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.archive.archive_format import ChangeFileHeader
 from quiesce_core.repository.removal import copy_pins
+from quiesce_core.repository.upkeep.archive_upkeep import copy_archive
+from quiesce_core.repository.upkeep.copying import copy_snapshot
 
 log = structlog.get_logger("copies")
 

@@ -38,8 +38,7 @@ from quiesce.v1.policy_pb2 import PolicySpec
 from quiesce.v1.retention_pb2 import ApplyRetentionResponse, RetentionDecision
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.repository import Repository
-from quiesce_core.repository.archive_upkeep import delete_abandoned_archives, find_first_needed_group, prune_archive
-from quiesce_core.repository.garbage import CollectionResult, collect_garbage
+from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
 from quiesce_core.repository.removal import (
     RemovalContext,
     build_min_redundancy_check,
@@ -48,8 +47,13 @@ from quiesce_core.repository.removal import (
     remove_snapshot,
     select_intact_snapshots,
 )
-from quiesce_core.repository.summary import read_verified_times
-from quiesce_core.repository.window import RecoveryWindow, compute_window
+from quiesce_core.repository.upkeep.archive_upkeep import (
+    delete_abandoned_archives,
+    find_first_needed_group,
+    prune_archive,
+)
+from quiesce_core.repository.upkeep.garbage import CollectionResult, collect_garbage
+from quiesce_core.repository.upkeep.summary import read_verified_times
 from quiesce_core.snapshot import Manifest
 
 log = structlog.get_logger("retention")

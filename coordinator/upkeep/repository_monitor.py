@@ -46,10 +46,10 @@ from quiesce.v1.snapshot_pb2 import SnapshotSummary
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, markers
-from quiesce_core.repository.archive_format import GROUP_FILES, ChangeFileHeader
-from quiesce_core.repository.check import scrub_repository
-from quiesce_core.repository.copying import heal_copy
-from quiesce_core.repository.window import RecoveryWindow, Timeline, compute_window
+from quiesce_core.repository.archive.archive_format import GROUP_FILES, ChangeFileHeader
+from quiesce_core.repository.archive.window import RecoveryWindow, Timeline, compute_window
+from quiesce_core.repository.upkeep.check import scrub_repository
+from quiesce_core.repository.upkeep.copying import heal_copy
 
 log = structlog.get_logger("check")
 

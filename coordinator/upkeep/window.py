@@ -11,9 +11,9 @@ import msgspec
 
 from coordinator.repositories.lineage import WindowMark
 from quiesce.v1.health_pb2 import ArchivePeriod, ArchiveStatus, ChangeHistogram
-from quiesce_core.repository.archive_format import MINUTE_MS
-from quiesce_core.repository.archive_outline import ArchiveOutline
-from quiesce_core.repository.window import Period, Timeline
+from quiesce_core.repository.archive.archive_format import MINUTE_MS
+from quiesce_core.repository.archive.outline import ArchiveOutline
+from quiesce_core.repository.archive.window import Period, Timeline
 
 # The state is stored with each change file, so it must stay small. These are the newest ones.
 _MAX_PERIODS, _MAX_SNAPSHOTS = 40, 100

@@ -33,7 +33,7 @@ from quiesce.text import clock_ms
 from quiesce.v1 import latency_pb2, node_pb2, node_pb2_grpc, verify_pb2
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, SERVING_STATE_SERVING, NodeStatus, ServingState
 from quiesce_core.daemon.metrics import build_gauge, build_unlabeled_gauge
-from quiesce_core.repository.protection import Protection
+from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.server.tls import read_certificate_expiry

@@ -54,13 +54,14 @@ from quiesce.v1.database_pb2 import Database
 from quiesce.v1.node_pb2 import RestoreExclusions, RestoreProgress, RestoreStep
 from quiesce_core._native import merge_segments
 from quiesce_core.base.durable_files import sync_directory, sync_path
-from quiesce_core.repository import Repository, open_repository, storage
-from quiesce_core.repository.pack_reads import Segment
-from quiesce_core.repository.recovery_point import RecoveryPoint, SnapshotDatabase
+from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.removal import pin_while_reading
-from quiesce_core.repository.restore_check import check_exclusions, read_restored_accounts
-from quiesce_core.repository.targets import find_snapshot
-from quiesce_core.repository.window import compute_window
+from quiesce_core.repository.snapshots.pack_reads import Segment
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase
+from quiesce_core.repository.snapshots.restore_check import check_exclusions, read_restored_accounts
+from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.storage import storage
 from quiesce_core.schema.changes import build_new_database, change_schema, check_database_name
 from quiesce_core.schema.system import (
     POLICY,

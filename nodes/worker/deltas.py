@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from nodes.worker.reuse import BaseSnapshot
 from quiesce.errors import DamagedObject, SnapshotUnreadable
-from quiesce_core.repository.request_pool import RequestPool
+from quiesce_core.repository.storage.request_pool import RequestPool
 from quiesce_core.snapshot.containers import Compression, compress, compress_delta, decompress
 from quiesce_core.snapshot.pages import SEGMENT_BYTES, DeltaBase
 

@@ -23,8 +23,8 @@ from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce_core.base.paths import resolve_shared_repository
 from quiesce_core.daemon.child_protocol import Parent
 from quiesce_core.repository import Repository, open_repository
-from quiesce_core.repository.garbage import WriterLease
-from quiesce_core.repository.protection import Protection
+from quiesce_core.repository.storage.protection import Protection
+from quiesce_core.repository.upkeep.garbage import WriterLease
 from quiesce_core.snapshot import ManifestPosition, encode_manifest
 
 Request = TypeVar("Request")

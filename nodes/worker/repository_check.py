@@ -16,7 +16,7 @@ from quiesce.errors import (
 )
 from quiesce_core.base.paths import resolve_shared_repository
 from quiesce_core.repository import open_repository
-from quiesce_core.repository.protection import ANY_PROTECTION, Protection
+from quiesce_core.repository.storage.protection import ANY_PROTECTION, Protection
 
 # Each check that hangs keeps a thread.
 _MAX_REPOSITORY_CHECKS = 64

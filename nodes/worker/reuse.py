@@ -12,9 +12,10 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from quiesce.errors import DamagedObject, ObjectArchived
-from quiesce_core.repository import Repository, storage
-from quiesce_core.repository.pack_reads import PackFetcher
-from quiesce_core.repository.recovery_point import read_checked_table
+from quiesce_core.repository import Repository
+from quiesce_core.repository.snapshots.pack_reads import PackFetcher
+from quiesce_core.repository.snapshots.recovery_point import read_checked_table
+from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot import Manifest, ManifestPosition, PageTable, SegmentRow
 from quiesce_core.snapshot.containers import PACK_BYTES, compute_pack_size
 from quiesce_core.snapshot.pages import DeltaBase

@@ -21,9 +21,10 @@ from nodes.worker.walk import CheckpointWalk, SnapshotCounts, SnapshotSource
 from quiesce.errors import DamagedObject
 from quiesce.v1.database_pb2 import Database
 from quiesce_core.base.throttle import Throttle
-from quiesce_core.repository import Repository, markers, storage
-from quiesce_core.repository.garbage import StoredPack, put_pack
-from quiesce_core.repository.users import put_user_table
+from quiesce_core.repository import Repository, markers
+from quiesce_core.repository.snapshots.users import put_user_table
+from quiesce_core.repository.storage import storage
+from quiesce_core.repository.upkeep.garbage import StoredPack, put_pack
 from quiesce_core.snapshot import (
     DATABASE_PAGE,
     FORMAT_VERSION,

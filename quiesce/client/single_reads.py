@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from quiesce.errors import QuiesceError
 from quiesce.sql.catalog import Catalog
-from quiesce.sql.graph import GRAPH_FUNCTIONS
+from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
 from quiesce.sql.rows import Row
 from quiesce.sql.syntax import ClassTarget, FunctionCall, MemberAccess, MethodCall, Select
 from quiesce.sql.variables import walk_syntax_tree

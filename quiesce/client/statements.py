@@ -35,9 +35,9 @@ from quiesce.records import RID, Record, arguments, encode_key
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.database_access import IndexPage
 from quiesce.sql.execution import CommandResult, WriteStatement, run_command, run_query
-from quiesce.sql.parameters import Parameters
-from quiesce.sql.parser import is_script, parse_script, parse_statement
-from quiesce.sql.queries import QueryExecutor
+from quiesce.sql.parsing.parameters import Parameters
+from quiesce.sql.parsing.parser import is_script, parse_script, parse_statement
+from quiesce.sql.reads.queries import QueryExecutor
 from quiesce.sql.record_writes import RecordWrite, build_operations
 from quiesce.sql.rows import Row
 from quiesce.sql.scripts import check_script, run_script

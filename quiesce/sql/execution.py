@@ -7,12 +7,11 @@ from dataclasses import dataclass, field, replace
 from typing import TypeAlias
 
 from quiesce.errors import InvalidRequest, QuiesceError
-from quiesce.sql.aggregates import AGGREGATE_NAMES
-from quiesce.sql.changes import StatementProgress, WriteExecutor
 from quiesce.sql.database_access import DatabaseAccess
-from quiesce.sql.functions import get_builtin_function
-from quiesce.sql.graph import GRAPH_FUNCTIONS
-from quiesce.sql.queries import QueryExecutor
+from quiesce.sql.expressions.aggregates import AGGREGATE_NAMES
+from quiesce.sql.expressions.functions import get_builtin_function
+from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
+from quiesce.sql.reads.queries import QueryExecutor
 from quiesce.sql.rows import Row
 from quiesce.sql.schema_statements import SchemaStatement, plan_schema_changes
 from quiesce.sql.syntax import (
@@ -29,6 +28,7 @@ from quiesce.sql.syntax import (
     Update,
 )
 from quiesce.sql.variables import walk_syntax_tree
+from quiesce.sql.writes.changes import StatementProgress, WriteExecutor
 from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import Database
 

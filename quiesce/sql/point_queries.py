@@ -15,7 +15,7 @@ from quiesce.records import RID, Record
 from quiesce.records.point_database import PageSummary, PointDatabase
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.execution import CommandResult, WriteStatement, run_query
-from quiesce.sql.parser import parse_statement
+from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import Row
 from quiesce.sql.scripts import ScriptSession, ScriptStep

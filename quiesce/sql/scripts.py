@@ -20,8 +20,6 @@ from quiesce.records import RID, Document
 from quiesce.records.changes import generate_statement_id
 from quiesce.records.temporary_ids import is_allocated_id
 from quiesce.sql.catalog import Catalog
-from quiesce.sql.changes import StatementProgress
-from quiesce.sql.console_statements import ConsoleStatement
 from quiesce.sql.database_access import DatabaseAccess
 from quiesce.sql.execution import (
     MAX_ATTEMPTS,
@@ -32,9 +30,10 @@ from quiesce.sql.execution import (
     run_command,
     run_query,
 )
-from quiesce.sql.parser import Statement
-from quiesce.sql.planner import MAX_SORT_ROWS, explain_plan, plan_query
-from quiesce.sql.queries import MemoryLimits, QueryExecutor
+from quiesce.sql.parsing.console_statements import ConsoleStatement
+from quiesce.sql.parsing.parser import Statement
+from quiesce.sql.reads.planner import MAX_SORT_ROWS, explain_plan, plan_query
+from quiesce.sql.reads.queries import MemoryLimits, QueryExecutor
 from quiesce.sql.record_writes import CONFLICTS, back_off_after_conflict
 from quiesce.sql.rows import ComputedRow, RecordRow, Row
 from quiesce.sql.schema_statements import (
@@ -72,8 +71,9 @@ from quiesce.sql.syntax import (
     get_returning,
 )
 from quiesce.sql.transactions import StagedTransaction, build_schema_statement_error
-from quiesce.sql.upserts import KeyConflicts
 from quiesce.sql.variables import Variable, bind_variables, find_variable_names, walk_syntax_tree
+from quiesce.sql.writes.changes import StatementProgress
+from quiesce.sql.writes.upserts import KeyConflicts
 from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import Database
 

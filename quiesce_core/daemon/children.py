@@ -41,7 +41,7 @@ from quiesce_core.daemon.child_protocol import (
     encode_value,
 )
 from quiesce_core.daemon.process import NOTIFY_SOCKET
-from quiesce_core.repository.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
+from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
 from quiesce_core.server.daemon_certificate import CERTIFICATES_VARIABLE, ON_BEHALF_OF_VARIABLE
 
 _log = structlog.get_logger("child")

@@ -19,7 +19,7 @@ from typing import Any
 import structlog
 
 from quiesce.text import escape_control_characters, escape_to_single_line
-from quiesce_core.repository.protection import KEY_FILE_VARIABLE
+from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE
 from quiesce_core.server.access import AUDIT_EVENT
 from quiesce_core.server.daemon_certificate import allow_plain_text, use_certificates
 from quiesce_core.server.tls import check_own_certificate

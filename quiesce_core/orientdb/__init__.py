@@ -8,9 +8,9 @@ checked.
 from quiesce_core.orientdb.compare import Difference, Differences, compare_exports
 from quiesce_core.orientdb.export_file import build_export_path
 from quiesce_core.orientdb.exporter import ExportProgress, ExportReport, export_database
-from quiesce_core.orientdb.import_check import KeyConflict
-from quiesce_core.orientdb.import_report import ImportProgress, ImportReport
-from quiesce_core.orientdb.importer import import_database
+from quiesce_core.orientdb.imports.check import KeyConflict
+from quiesce_core.orientdb.imports.importer import import_database
+from quiesce_core.orientdb.imports.report import ImportProgress, ImportReport
 from quiesce_core.orientdb.links import DanglingLink
 from quiesce_core.orientdb.options import (
     ExportOptions,

@@ -37,7 +37,7 @@ from quiesce.v1.database_pb2 import (
 from quiesce.v1.recovery_pb2 import RecoverRequest, RecoveryReport
 from quiesce_core._native import segment_checksum
 from quiesce_core.base.failpoints import hit_failpoint
-from quiesce_core.orientdb.importer import (
+from quiesce_core.orientdb.imports.importer import (
     BATCH_RECORDS,
     BATCHES_IN_FLIGHT,
     WRITE_TIMEOUT_S,
@@ -53,7 +53,7 @@ from quiesce_core.recovery.hidden import (
     format_replaced_name,
     get_target_database,
 )
-from quiesce_core.repository.recovery_point import RecoveryPoint
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.schema.changes import check_database_name
 from quiesce_core.snapshot.checksums import RecordTally, add_to_checksum
 from quiesce_core.snapshot.lineage import Lineage

@@ -24,18 +24,18 @@ from quiesce.text import format_time
 from quiesce.v1.change_pb2 import Change, ClusterChange
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, RecordVersion, StatementSummary
 from quiesce_core.recovery.fields import add_field_changes, compare_fields
-from quiesce_core.repository.archive import Archive, list_archived_timelines
-from quiesce_core.repository.archive_history import (
+from quiesce_core.repository.archive.archive import Archive, list_archived_timelines
+from quiesce_core.repository.archive.history import (
     ArchivedStatement,
     ChangedClass,
     StatementFilter,
     list_statements,
     read_record_changes,
 )
-from quiesce_core.repository.archive_outline import ArchiveOutline
-from quiesce_core.repository.recovery_point import RecoveryPoint
+from quiesce_core.repository.archive.outline import ArchiveOutline
+from quiesce_core.repository.archive.window import Timeline, compute_window
 from quiesce_core.repository.repository import Repository
-from quiesce_core.repository.window import Timeline, compute_window
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.snapshot.lineage import select_cluster_snapshots
 from quiesce_core.snapshot.manifest import Manifest
 

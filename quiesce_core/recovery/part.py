@@ -64,7 +64,7 @@ from quiesce_core.recovery.undo_ids import derive_recovery_id, is_undo
 from quiesce_core.recovery.vertices import GraphSchema, list_link_targets
 from quiesce_core.recovery.worksheet import Worksheet, batch_items, open_worksheet
 from quiesce_core.recovery.writer import DraftOutdatedError, LiveDatabase, PartWriter
-from quiesce_core.repository.recovery_point import RecoveryPoint
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.snapshot.lineage import Lineage
 

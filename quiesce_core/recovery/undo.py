@@ -38,9 +38,9 @@ from quiesce_core.recovery.undo_selection import is_of_user
 from quiesce_core.recovery.vertices import GraphSchema
 from quiesce_core.recovery.worksheet import Worksheet, batch_items, open_worksheet
 from quiesce_core.recovery.writer import LiveDatabase
-from quiesce_core.repository.archive import Archive
-from quiesce_core.repository.archive_history import read_record_changes, scan_changes
-from quiesce_core.repository.recovery_point import RecoveryPoint, SnapshotDatabase
+from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.archive.history import read_record_changes, scan_changes
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase
 from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.snapshot.pages import PAGE_POSITIONS
 

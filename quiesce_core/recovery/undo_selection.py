@@ -12,10 +12,10 @@ from quiesce.records.changes import format_statement_id
 from quiesce.v1.history_pb2 import GetHistoryRequest
 from quiesce.v1.recovery_pb2 import ON_CONFLICT_OVERWRITE, ON_CONFLICT_SKIP, RecoverRequest, ResolvedUndo, UndoSelection
 from quiesce_core.recovery.history import describe_gaps, read_timeline, summarize_statement
-from quiesce_core.repository.archive import Archive
-from quiesce_core.repository.archive_history import ArchivedStatement, StatementFilter, find_statements, list_statements
-from quiesce_core.repository.targets import resolve_position
-from quiesce_core.repository.window import Timeline
+from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.archive.history import ArchivedStatement, StatementFilter, find_statements, list_statements
+from quiesce_core.repository.archive.window import Timeline
+from quiesce_core.repository.snapshots.targets import resolve_position
 
 
 def resolve_undo(archive: Archive, request: RecoverRequest, is_allowed: Callable[[str], bool]) -> None:

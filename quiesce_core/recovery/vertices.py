@@ -1,6 +1,7 @@
 """Vertices and edges as a recovery sees them. Nothing here does any I/O.
 
-A *bag* is a field of a vertex that lists its edges of one class and one direction: see `quiesce.sql.graph`. A recovery
+A *bag* is a field of a vertex that lists its edges of one class and one direction: see `sql.expressions.graph`. A
+recovery
 compares and replaces all other fields as a whole, but merges bags link by link.
 """
 
@@ -11,8 +12,8 @@ from typing import Any
 
 from quiesce.records import RID, LinkBag, LinkList, LinkSet, Record, RecordKind, encode_document
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
-from quiesce.sql.graph import can_hold_edges
-from quiesce.sql.queries import find_links
+from quiesce.sql.expressions.graph import can_hold_edges
+from quiesce.sql.reads.queries import find_links
 from quiesce.unicode import to_lower_case
 from quiesce_core.recovery.fields import FieldDifference, compare_fields, join_fields, split_body
 from quiesce_core.schema.database_schema import DatabaseSchema

@@ -5,10 +5,10 @@
 because other processes may use it.
 """
 
-from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.repository.repository import Repository, open_repository
-from quiesce_core.repository.storage import DirectoryStore, ObjectInfo, ObjectStore
-from quiesce_core.repository.verification import VerifyProgress, VerifyReport, verify_snapshot
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
+from quiesce_core.repository.snapshots.verification import VerifyProgress, VerifyReport, verify_snapshot
+from quiesce_core.repository.storage.storage import DirectoryStore, ObjectInfo, ObjectStore
 
 __all__ = [
     "DirectoryStore",

@@ -15,8 +15,8 @@ from typing import Generic, TypeVar
 import msgspec
 
 from quiesce.errors import DamagedObject
-from quiesce_core.repository import storage
-from quiesce_core.repository.storage import ObjectStore
+from quiesce_core.repository.storage import storage
+from quiesce_core.repository.storage.storage import ObjectStore
 from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json_as
 
 _SUFFIX = ".json"

@@ -21,9 +21,10 @@ from quiesce.errors import (
     UnknownSnapshot,
 )
 from quiesce.text import clock_ms
-from quiesce_core.repository import markers, storage
+from quiesce_core.repository import markers
 from quiesce_core.repository.markers import Pin, StoredMarker
 from quiesce_core.repository.repository import Repository, list_snapshot_objects
+from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.manifest import Manifest, is_snapshot_id
 
 

@@ -29,16 +29,17 @@ from quiesce.errors import (
 )
 from quiesce.text import DAY_MS, clock_ms
 from quiesce_core.base.paths import Bucket, parse_repository_address
-from quiesce_core.repository import markers, storage
-from quiesce_core.repository.format_file import (
+from quiesce_core.repository import markers
+from quiesce_core.repository.keys.key_files import KeyFile, read_configured_key_file
+from quiesce_core.repository.storage import storage
+from quiesce_core.repository.storage.format_file import (
     FormatFile,
     check_lockable,
     create_format_file,
     open_store,
     parse_format_file,
 )
-from quiesce_core.repository.key_files import KeyFile, read_configured_key_file
-from quiesce_core.repository.protection import (
+from quiesce_core.repository.storage.protection import (
     ANY_PROTECTION,
     KEY_FILE_VARIABLE,
     Protection,
@@ -47,7 +48,7 @@ from quiesce_core.repository.protection import (
     check_protection,
     format_repair_command,
 )
-from quiesce_core.repository.storage import ObjectInfo, ObjectStore
+from quiesce_core.repository.storage.storage import ObjectInfo, ObjectStore
 from quiesce_core.snapshot.containers import (
     DEFAULT_COMPRESSION,
     Compression,
@@ -70,7 +71,7 @@ from quiesce_core.snapshot.manifest import (
 from quiesce_core.snapshot.pages import PageTable, decode_table, encode_table
 
 if TYPE_CHECKING:
-    from quiesce_core.repository.encrypted import EncryptedStore
+    from quiesce_core.repository.keys.encrypted import EncryptedStore
 
 # Manifests are read in parallel, because a request to a bucket takes some 20 ms.
 READ_AHEAD = 8
@@ -92,7 +93,7 @@ class ObjectLockSettings(NamedTuple):
     def lock(self, stored_names: Iterable[str], until_ms: int, on_locked: Callable[[], None] = lambda: None) -> None:
         """Lock objects, given their names in the bucket. Raises RepositoryUnusable if that fails."""
         # Imported here, because the library takes time to load.
-        from quiesce_core.repository.versions import BucketVersions
+        from quiesce_core.repository.storage.versions import BucketVersions
 
         BucketVersions(self.bucket).lock(stored_names, until_ms, on_locked)
 
@@ -162,8 +163,8 @@ def open_repository(
         raise RepositoryUnusable(repository=objects.location, detail=detail)
     if protection.encrypted:
         # Imported here, because the library takes time to load, and a worker should start quickly.
-        from quiesce_core.repository.encrypted import EncryptedStore
-        from quiesce_core.repository.keys import unlock_keyring
+        from quiesce_core.repository.keys.encrypted import EncryptedStore
+        from quiesce_core.repository.keys.keys import unlock_keyring
 
         keyring = unlock_keyring(objects, protection.id, key_file)
         if not has_format_file:
@@ -177,7 +178,7 @@ def _read_format_from_kit(objects: ObjectStore, location: Path | Bucket, key_fil
     """Return what the lost format file of a repository said, if the key file is a kit that has this repository."""
     if key_file.kit is None:
         return None
-    from quiesce_core.repository.keys import identify_repository
+    from quiesce_core.repository.keys.keys import identify_repository
 
     repository = identify_repository(objects, location, key_file.kit)
     return repository.format_file if repository else None
@@ -491,7 +492,7 @@ class Repository:
     def record_key_use(self, now_ms: int) -> None:
         """Record that the key of this process has opened snapshots, if the repository is encrypted."""
         if self.encrypted and not self.encrypted.keyring.read_only:
-            from quiesce_core.repository.keys import record_key_test
+            from quiesce_core.repository.keys.keys import record_key_test
 
             record_key_test(self.encrypted.inner, self.encrypted.keyring.slot, now_ms)
 

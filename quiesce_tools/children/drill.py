@@ -8,7 +8,7 @@ from coordinator.jobs.drill.temporary_cluster import DrillCheckReport, DrillChec
 from nodes.data_directory import DataDirectory
 from nodes.offline.check import check_data_directory
 from quiesce_core.daemon.child_protocol import Parent
-from quiesce_tools.cli.commands.node import start_node
+from quiesce_tools.cli.commands.cluster.node import start_node
 
 
 def run_drill_node(task: list[str], _parent: Parent[object]) -> None:

@@ -9,7 +9,7 @@ import click
 from coordinator.config import parse_heartbeats, parse_secret_url
 from coordinator.policies.policies import SUGGESTED_NAME
 from coordinator.policies.spec import is_policy_name
-from quiesce_core.repository.kit_file import KitAlarms
+from quiesce_core.repository.keys.kit_file import KitAlarms
 
 webhook_option = click.option("--webhook", metavar="URL", help="URL for alerts, or a file with it.")
 heartbeat_option = click.option(

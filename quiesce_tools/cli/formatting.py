@@ -27,7 +27,7 @@ from quiesce_tools.json_forms import fields_to_json, format_job_state
 
 if TYPE_CHECKING:
     from quiesce.v1.health_pb2 import ArchivePeriod
-    from quiesce_core.repository.window import Period
+    from quiesce_core.repository.archive.window import Period
 
 
 def format_index_status(index: IndexDefinition) -> str:

@@ -22,48 +22,51 @@ from quiesce_tools.cli.options import (
 )
 from quiesce_tools.cli.output import Output
 
-# Name, `module:function` under quiesce_tools.cli.commands, and short help. A module is imported only when its command
+# Name, `module:function` under quiesce_tools.cli, and short help. A module is imported only when its command
 # is used, so that `quiesce --help` starts quickly. Neighbours with the same help share a line of it.
 # The console and the doctor build on other commands, and have packages of their own beside `commands`.
 _COMMANDS = {
-    "up": ("up:start_local_cluster", "Start a cluster on this machine, or prepare one on hosts."),
-    "init": ("init:init_cluster", "Start a cluster on this machine, or prepare one on hosts."),
-    "nodes": ("nodes:nodes_group", "Show, add, remove and drain nodes."),
-    "databases": ("databases:databases_group", "List, create, show and drop databases."),
+    "up": ("commands.cluster.up:start_local_cluster", "Start a cluster on this machine, or prepare one on hosts."),
+    "init": ("commands.cluster.init:init_cluster", "Start a cluster on this machine, or prepare one on hosts."),
+    "nodes": ("commands.cluster.nodes:nodes_group", "Show, add, remove and drain nodes."),
+    "databases": ("commands.data.databases:databases_group", "List, create, show and drop databases."),
     "console": ("console.command:run_console", "Run SQL as in OrientDB's console, or watch changes."),
-    "watch": ("watch:watch_database", "Run SQL as in OrientDB's console, or watch changes."),
-    "import": ("import_:run_import", "Copy a database from or to OrientDB, or to Parquet."),
-    "export": ("export:run_export", "Copy a database from or to OrientDB, or to Parquet."),
-    "orientdb": ("orientdb:orientdb_group", "Compare files in OrientDB's format."),
-    "backup": ("backup:run_backup", "Back up the cluster while it serves."),
-    "restore": ("restore:restore_snapshot", "Restore a new cluster, or recover data into this one."),
-    "recover": ("recover:recover_snapshot", "Restore a new cluster, or recover data into this one."),
-    "history": ("history:show_history", "Find a statement, and revert it."),
-    "undo": ("undo:undo_statement", "Find a statement, and revert it."),
-    "snapshots": ("snapshots:snapshots_group", "List, verify, pin, delete and compare snapshots."),
-    "diff": ("diff:run_diff", "List, verify, pin, delete and compare snapshots."),
-    "policies": ("policies:policies_group", "Manage scheduled backups."),
-    "jobs": ("backup:jobs_group", "List, watch and cancel backups and recoveries."),
-    "drills": ("drills:drills_group", "Test that snapshots can be restored."),
-    "repository": ("repository:repository_group", "Create, check, repair and copy repositories."),
-    "kit": ("kit:kit_group", "Write and show the recovery kit."),
-    "context": ("context:context_group", "Name clusters, and choose the current one."),
-    "login": ("users:login", "Log in to a cluster with users, or log out."),
-    "logout": ("users:logout", "Log in to a cluster with users, or log out."),
-    "users": ("users:users_group", "Manage users, their roles and tokens."),
-    "tokens": ("tokens:tokens_group", "Manage users, their roles and tokens."),
-    "audit": ("audit:audit_group", "Show who did what, and verify the audit log."),
-    "certs": ("certs:certs_group", "Create certificates for the daemons of a cluster."),
-    "health": ("health:check_health", "Check whether a node or a coordinator serves."),
+    "watch": ("commands.data.watch:watch_database", "Run SQL as in OrientDB's console, or watch changes."),
+    "import": ("commands.data.import_:run_import", "Copy a database from or to OrientDB, or to Parquet."),
+    "export": ("commands.data.export:run_export", "Copy a database from or to OrientDB, or to Parquet."),
+    "orientdb": ("commands.data.orientdb:orientdb_group", "Compare files in OrientDB's format."),
+    "backup": ("commands.backups.backup:run_backup", "Back up the cluster while it serves."),
+    "restore": ("commands.backups.restore:restore_snapshot", "Restore a new cluster, or recover data into this one."),
+    "recover": ("commands.backups.recover:recover_snapshot", "Restore a new cluster, or recover data into this one."),
+    "history": ("commands.backups.history:show_history", "Find a statement, and revert it."),
+    "undo": ("commands.backups.undo:undo_statement", "Find a statement, and revert it."),
+    "snapshots": ("commands.backups.snapshots:snapshots_group", "List, verify, pin, delete and compare snapshots."),
+    "diff": ("commands.backups.diff:run_diff", "List, verify, pin, delete and compare snapshots."),
+    "policies": ("commands.backups.policies:policies_group", "Manage scheduled backups."),
+    "jobs": ("commands.backups.backup:jobs_group", "List, watch and cancel backups and recoveries."),
+    "drills": ("commands.backups.drills:drills_group", "Test that snapshots can be restored."),
+    "repository": ("commands.backups.repository:repository_group", "Create, check, repair and copy repositories."),
+    "kit": ("commands.backups.kit:kit_group", "Write and show the recovery kit."),
+    "context": ("commands.access.context:context_group", "Name clusters, and choose the current one."),
+    "login": ("commands.access.users:login", "Log in to a cluster with users, or log out."),
+    "logout": ("commands.access.users:logout", "Log in to a cluster with users, or log out."),
+    "users": ("commands.access.users:users_group", "Manage users, their roles and tokens."),
+    "tokens": ("commands.access.tokens:tokens_group", "Manage users, their roles and tokens."),
+    "audit": ("commands.access.audit:audit_group", "Show who did what, and verify the audit log."),
+    "certs": ("commands.access.certs:certs_group", "Create certificates for the daemons of a cluster."),
+    "health": ("commands.cluster.health:check_health", "Check whether a node or a coordinator serves."),
     "status": ("doctor.status:show_status", "Show what is wrong, and say what to do."),
     "doctor": ("doctor.command:run_doctor", "Show what is wrong, and say what to do."),
-    "support-bundle": ("support_bundle:write_support_bundle", "Collect what a maintainer needs to help."),
-    "check": ("check:check_node", "Check the data of a stopped node, or save it."),
-    "salvage": ("salvage:salvage_data", "Check the data of a stopped node, or save it."),
-    "node": ("node:start_node", "Run a daemon."),
-    "coordinator": ("coordinator:start_coordinator", "Run a daemon."),
-    "web": ("web:run_web_server", "Serve a status page and OrientDB's HTTP interface."),
-    "completion": ("completion:print_completion_script", "Print the completion script of a shell."),
+    "support-bundle": (
+        "commands.cluster.support_bundle:write_support_bundle",
+        "Collect what a maintainer needs to help.",
+    ),
+    "check": ("commands.cluster.check:check_node", "Check the data of a stopped node, or save it."),
+    "salvage": ("commands.cluster.salvage:salvage_data", "Check the data of a stopped node, or save it."),
+    "node": ("commands.cluster.node:start_node", "Run a daemon."),
+    "coordinator": ("commands.cluster.coordinator:start_coordinator", "Run a daemon."),
+    "web": ("commands.cluster.web:run_web_server", "Serve a status page and OrientDB's HTTP interface."),
+    "completion": ("commands.completion:print_completion_script", "Print the completion script of a shell."),
 }
 _SHORT_HELPS = [(name, short_help) for name, (_, short_help) in _COMMANDS.items()]
 
@@ -80,8 +83,7 @@ class LazyCommandGroup(click.Group):
         if cmd_name not in _COMMANDS:
             return None
         module, _, name = _COMMANDS[cmd_name][0].partition(":")
-        package = "quiesce_tools.cli" if "." in module else "quiesce_tools.cli.commands"
-        return _add_shared_options(getattr(importlib.import_module(f"{package}.{module}"), name))
+        return _add_shared_options(getattr(importlib.import_module(f"quiesce_tools.cli.{module}"), name))
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]

@@ -43,14 +43,14 @@ def is_snapshot_file(argument: str) -> bool:
 
 def open_user_file(path: Path, passphrase_file: Path | None, *, check_packs: bool = True) -> RecoveryPoint:
     """Open a snapshot file that a user has named. `open_snapshot_file` describes `check_packs` and the errors."""
-    from quiesce_core.repository.snapshot_file import open_snapshot_file
+    from quiesce_core.repository.snapshots.snapshot_file import open_snapshot_file
 
     return open_snapshot_file(path, find_passphrase(path, passphrase_file), check_packs=check_packs)
 
 
 def find_passphrase(path: Path, passphrase_file: Path | None) -> str:
     """Return the passphrase for an existing snapshot file, from its option or the terminal. Empty: there is none."""
-    from quiesce_core.repository.snapshot_file import is_snapshot_file_encrypted
+    from quiesce_core.repository.snapshots.snapshot_file import is_snapshot_file_encrypted
 
     if passphrase_file is not None:
         return _read_passphrase(passphrase_file)
@@ -80,7 +80,7 @@ def choose_passphrase(passphrase_file: Path | None, *, plain: bool, source_encry
 
 def _read_passphrase(passphrase_file: Path) -> str:
     from quiesce.errors import FileUnusable
-    from quiesce_core.repository.key_files import read_key_file
+    from quiesce_core.repository.keys.key_files import read_key_file
 
     key_file = read_key_file(passphrase_file)
     if key_file.kit or len(key_file.keys) != 1:

@@ -107,9 +107,9 @@ def open_snapshot(
         return
     # Imported here, because a console on a cluster must start quickly.
     from quiesce_core.repository import open_repository
-    from quiesce_core.repository.recovery_point import RecoveryPoint
     from quiesce_core.repository.removal import pin_while_reading
-    from quiesce_core.repository.targets import find_snapshot, resolve_target
+    from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
+    from quiesce_core.repository.snapshots.targets import find_snapshot, resolve_target
 
     repository = open_repository(source.repository)
     resolved = target and resolve_target(

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from quiesce.text import escape_to_single_line, format_amount, format_rfc3339
-from quiesce_core.repository.archive import format_restore_command
-from quiesce_core.repository.window import RecoveryWindow, Timeline
+from quiesce_core.repository.archive.archive import format_restore_command
+from quiesce_core.repository.archive.window import RecoveryWindow, Timeline
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_tools.cli.formatting import format_periods
 

@@ -33,7 +33,7 @@ from quiesce.v1.access_pb2 import RIGHT_SCHEMA
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition
 from quiesce.v1.orientdb_pb2 import ImportHeader
 from quiesce_core.orientdb import ImportOptions, ImportReport, export_database, import_database
-from quiesce_core.orientdb.import_plan import ImportClient
+from quiesce_core.orientdb.imports.plan import ImportClient
 from quiesce_core.server.access import Caller
 from quiesce_tools.web.requests import WebRequest, build_json_response
 

@@ -23,8 +23,8 @@ from quiesce.records import RID, Document
 from quiesce.records.temporary_ids import find_temporary_links
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.database_access import DatabaseAccess
-from quiesce.sql.parameters import Parameters
-from quiesce.sql.parser import Statement, parse_script, parse_statement
+from quiesce.sql.parsing.parameters import Parameters
+from quiesce.sql.parsing.parser import Statement, parse_script, parse_statement
 from quiesce.sql.rows import RecordRow
 from quiesce.sql.scripts import ScriptStep, check_script, run_as_transaction, run_script
 from quiesce.sql.syntax import (

@@ -34,7 +34,7 @@ from quiesce.records import (
     Short,
     decode_document,
 )
-from quiesce.sql.conversion import (
+from quiesce.sql.expressions.conversion import (
     RoundedDouble,
     ValueType,
     convert,

@@ -20,9 +20,9 @@ from quiesce.errors import InvalidRequest, StatementNotSupported, UnknownClass
 from quiesce.records import RID, Record
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.execution import CommandResult, WriteStatement
-from quiesce.sql.link_cache import fetch_records
-from quiesce.sql.parameters import Parameters
-from quiesce.sql.parser import is_script, parse_statement
+from quiesce.sql.expressions.link_cache import fetch_records
+from quiesce.sql.parsing.parameters import Parameters
+from quiesce.sql.parsing.parser import is_script, parse_statement
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.sql.scripts import build_plan_row, build_result_rows
 from quiesce.sql.syntax import (

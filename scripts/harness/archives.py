@@ -14,10 +14,10 @@ from nodes.levels import LEVEL
 from quiesce.records.changes import ChangePosition, derive_statement_id
 from quiesce.v1.change_pb2 import Change, ClusterChange
 from quiesce_core.repository import Repository
-from quiesce_core.repository.archive import Archive
-from quiesce_core.repository.archive_format import measure_header
-from quiesce_core.repository.storage import CHANGES, SNAPSHOTS, SUMMARIES, TABLES, DirectoryStore, ObjectInfo
-from quiesce_core.repository.window import Timeline, compute_window
+from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.archive.archive_format import measure_header
+from quiesce_core.repository.archive.window import Timeline, compute_window
+from quiesce_core.repository.storage.storage import CHANGES, SNAPSHOTS, SUMMARIES, TABLES, DirectoryStore, ObjectInfo
 from quiesce_core.snapshot.manifest import Manifest, ManifestPosition, SourceState, TableSummary, Totals
 from quiesce_core.snapshot.pages import PageTable, compute_table_content_id
 

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import IO, Any
 
 import quiesce_tools.cli.commands
-from quiesce.sql.parser import parse_statement
+from quiesce.sql.parsing.parser import parse_statement
 from quiesce_tools.__main__ import main
 from scripts.harness.paths import ROOT
 

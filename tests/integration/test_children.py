@@ -29,7 +29,7 @@ from quiesce.v1.orientdb_pb2 import ExportRequest, ImportHeader
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest
 from quiesce_core.daemon import children
 from quiesce_core.daemon.children import ChildFailed, ChildProgram, run_child
-from quiesce_core.repository.protection import Protection
+from quiesce_core.repository.storage.protection import Protection
 from scripts.harness.paths import ROOT
 from scripts.harness.waiting import async_until, until
 from tests.support.children import is_dead

@@ -35,7 +35,7 @@ from quiesce.limits import (
 )
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.v1.database_pb2 import GetDatabaseRequest
-from quiesce_core.repository.recovery_kit import MAX_RECEIPTS
+from quiesce_core.repository.upkeep.recovery_kit import MAX_RECEIPTS
 from quiesce_core.server.access import ROLE_RIGHTS
 from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot.manifest import MAX_ANCESTORS

@@ -24,8 +24,8 @@ from nodes.config import NodeConfig, parse_node_config
 from quiesce.client.connections import split_addresses
 from quiesce.errors import ExitCode, Scope, list_error_classes
 from quiesce_core.daemon.configuration import read_toml
-from quiesce_tools.cli.commands.coordinator import start_coordinator
-from quiesce_tools.cli.commands.node import start_node
+from quiesce_tools.cli.commands.cluster.coordinator import start_coordinator
+from quiesce_tools.cli.commands.cluster.node import start_node
 from quiesce_tools.cli.main import cli
 from quiesce_tools.cli.options import TIMEOUT_S
 from scripts.harness.paths import program

@@ -23,10 +23,10 @@ from nodes.config import parse_node_config
 from nodes.data_directory import IDENTITY_FILE
 from quiesce.errors import NoAnswer
 from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, Member, MemberList, NodeStatus
-from quiesce_tools.cli.commands.coordinator import start_coordinator
-from quiesce_tools.cli.commands.node import start_node
-from quiesce_tools.cli.commands.restore import restore_snapshot
-from quiesce_tools.cli.commands.web import run_web_server
+from quiesce_tools.cli.commands.backups.restore import restore_snapshot
+from quiesce_tools.cli.commands.cluster.coordinator import start_coordinator
+from quiesce_tools.cli.commands.cluster.node import start_node
+from quiesce_tools.cli.commands.cluster.web import run_web_server
 from quiesce_tools.cli.main import cli
 from tests.support.deploy_files import list_known_variables, parse_arguments
 from tests.support.kubernetes import (

@@ -18,12 +18,12 @@ from quiesce_core.base.paths import resolve_shared_repository
 from quiesce_core.daemon.child_protocol import Parent
 from quiesce_core.daemon.children import ChildProgram
 from quiesce_core.repository import Repository, open_repository
-from quiesce_core.repository.archive import Archive
-from quiesce_core.repository.protection import Protection
-from quiesce_core.repository.recovery_point import RecoveryPoint, read_checked_table
+from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.archive.window import compute_window, get_snapshot_position
 from quiesce_core.repository.removal import pin_while_reading
-from quiesce_core.repository.targets import resolve_target
-from quiesce_core.repository.window import compute_window, get_snapshot_position
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, read_checked_table
+from quiesce_core.repository.snapshots.targets import resolve_target
+from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.snapshot.lineage import build_exact_selector
 from quiesce_core.snapshot.manifest import Manifest
 

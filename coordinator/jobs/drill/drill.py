@@ -40,7 +40,7 @@ from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import RestoreProgress
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce_core.daemon.children import ChildFailed
-from quiesce_core.repository.summary import DrillError, DrillRecord
+from quiesce_core.repository.upkeep.summary import DrillError, DrillRecord
 from quiesce_core.snapshot.manifest import Manifest, decode_manifest
 
 log = structlog.get_logger("drill")

@@ -35,9 +35,9 @@ from quiesce_core.recovery.database import recover_database
 from quiesce_core.recovery.part import recover_part
 from quiesce_core.recovery.undo import undo_statement
 from quiesce_core.repository import open_repository
-from quiesce_core.repository.recovery_point import RecoveryPoint
-from quiesce_core.repository.snapshot_file import open_snapshot_file
-from quiesce_core.repository.targets import find_snapshot
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
+from quiesce_core.repository.snapshots.snapshot_file import open_snapshot_file
+from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.schema.bodies import validate_and_read_class
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.daemon_certificate import get_daemon_credentials

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from quiesce.v1.job_pb2 import Job
-from quiesce_core.repository.protection import Protection
+from quiesce_core.repository.storage.protection import Protection
 
 # The fields of an error about records, or of one that wraps it, that have no values.
 _NAME_FIELDS = frozenset(("class_name", "database", "index", "job_id", "other", "property", "rid", "where"))

@@ -23,7 +23,7 @@ from quiesce.text import format_duration
 from quiesce.v1.job_pb2 import JOB_STATE_UNSPECIFIED, Job, JobProgress
 from quiesce.v1.recovery_pb2 import RecoverRequest
 from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
-from quiesce_core.repository.protection import Protection
+from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.server.shares import AdmissionController
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import LATEST, Manifest

@@ -7,9 +7,9 @@ import re
 from quiesce.client import Client
 from quiesce.errors import QuiesceError
 from quiesce.sql.catalog import Catalog
-from quiesce.sql.console_statements import DropDatabase, UtilityStatement
-from quiesce.sql.parser import ScriptStatement, Statement, parse_statement
-from quiesce.sql.planner import plan_target
+from quiesce.sql.parsing.console_statements import DropDatabase, UtilityStatement
+from quiesce.sql.parsing.parser import ScriptStatement, Statement, parse_statement
+from quiesce.sql.reads.planner import plan_target
 from quiesce.sql.schema_statements import DropClass, DropCluster, DropIndex, DropProperty, plan_schema_changes
 from quiesce.sql.syntax import (
     ClassTarget,
@@ -23,7 +23,7 @@ from quiesce.sql.syntax import (
     Update,
 )
 from quiesce.text import escape_to_single_line, format_amount
-from quiesce_tools.cli.commands.databases import describe_database_loss
+from quiesce_tools.cli.commands.data.databases import describe_database_loss
 from quiesce_tools.cli.console.session import ConsoleSession
 from quiesce_tools.cli.options import LONG_TIMEOUT_S, find_credentials
 

@@ -13,8 +13,8 @@ from typing import Any
 from quiesce.errors import CheckFailed, InvalidDocument
 from quiesce.records import RID, Document, Record, RecordKind
 from quiesce.sql.catalog import Catalog
-from quiesce.sql.conversion import is_collection
-from quiesce.sql.link_cache import fetch_records
+from quiesce.sql.expressions.conversion import is_collection
+from quiesce.sql.expressions.link_cache import fetch_records
 from quiesce.text import format_amount
 from quiesce.v1.database_pb2 import IndexDefinition
 from quiesce_core.orientdb.record_ids import RidSet

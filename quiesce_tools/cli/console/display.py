@@ -17,7 +17,7 @@ import msgspec
 from quiesce.errors import InvalidRequest
 from quiesce.records import RID
 from quiesce.sql.catalog import Catalog
-from quiesce.sql.conversion import is_collection, list_items, to_text
+from quiesce.sql.expressions.conversion import is_collection, list_items, to_text
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.text import escape_to_single_line
 from quiesce.v1.database_pb2 import ClassDefinition, IndexDefinition, IndexField

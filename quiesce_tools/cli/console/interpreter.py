@@ -28,7 +28,8 @@ from quiesce.errors import (
     UnreadableScript,
 )
 from quiesce.sql.catalog import Catalog
-from quiesce.sql.console_statements import (
+from quiesce.sql.execution import CommandResult
+from quiesce.sql.parsing.console_statements import (
     Browse,
     Connect,
     ConsoleStatement,
@@ -46,8 +47,7 @@ from quiesce.sql.console_statements import (
     ShowSetting,
     UtilityStatement,
 )
-from quiesce.sql.execution import CommandResult
-from quiesce.sql.parser import Statement, parse_statement, split_script
+from quiesce.sql.parsing.parser import Statement, parse_statement, split_script
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.sql.schema_statements import (
     AlterClass,
@@ -521,7 +521,7 @@ def split_file_and_options(arguments: str) -> tuple[str, str]:
 
 def export_database(session: ConsoleSession, output: Output, arguments: str) -> None:
     """Execute EXPORT DATABASE [file] [-options]."""
-    from quiesce_tools.cli.commands.export import run_export
+    from quiesce_tools.cli.commands.data.export import run_export
 
     file, options = split_file_and_options(arguments)
     _run_click_command(
@@ -562,7 +562,7 @@ def import_database(session: ConsoleSession, output: Output, arguments: str) -> 
     Without -merge=true, the database must have no records. The import replaces it after the whole file is imported and
     checked. Until then, and if the import fails, the database stays as it is.
     """
-    from quiesce_tools.cli.commands.import_ import run_import
+    from quiesce_tools.cli.commands.data.import_ import run_import
 
     file, options = split_file_and_options(arguments)
     if not file:
@@ -585,8 +585,8 @@ def import_database(session: ConsoleSession, output: Output, arguments: str) -> 
 
 def backup_database(session: ConsoleSession, output: Output, arguments: str) -> None:
     """Execute BACKUP DATABASE [file] [-options]: take a snapshot of the database, and save it to the file."""
-    from quiesce_tools.cli.commands.backup import follow_backup
-    from quiesce_tools.cli.commands.snapshot_save import save_snapshot
+    from quiesce_tools.cli.commands.backups.backup import follow_backup
+    from quiesce_tools.cli.commands.backups.snapshot_save import save_snapshot
 
     file, options = split_file_and_options(arguments)
     plain, overwrite = (flag in options.lower().split() for flag in _SAVE_OPTIONS)
@@ -620,8 +620,8 @@ def backup_database(session: ConsoleSession, output: Output, arguments: str) -> 
 
 def restore_database(session: ConsoleSession, output: Output, arguments: str) -> None:
     """Execute RESTORE DATABASE file: replace the open database. It stays under another name."""
-    from quiesce_core.repository.snapshot_file import open_snapshot_file
-    from quiesce_tools.cli.commands.recover import run_recovery
+    from quiesce_core.repository.snapshots.snapshot_file import open_snapshot_file
+    from quiesce_tools.cli.commands.backups.recover import run_recovery
 
     file, options = split_file_and_options(arguments)
     if not file or options:

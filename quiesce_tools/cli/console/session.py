@@ -15,8 +15,8 @@ from quiesce.errors import NoDatabaseChosen, SnapshotReadOnly, StatementNotSuppo
 from quiesce.records.changes import ChangePosition
 from quiesce.records.point_database import PointDatabase
 from quiesce.sql.catalog import Catalog
-from quiesce.sql.console_statements import Connect, CreateDatabase, DropDatabase, UtilityStatement
-from quiesce.sql.parser import Statement
+from quiesce.sql.parsing.console_statements import Connect, CreateDatabase, DropDatabase, UtilityStatement
+from quiesce.sql.parsing.parser import Statement
 from quiesce.sql.point_queries import PointScriptSession, PointView, check_read_only
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.sql.scripts import ScriptSession

@@ -12,8 +12,9 @@ from typing import Any
 from quiesce.errors import QuiesceError
 from quiesce.records import Document
 from quiesce.sql.catalog import Catalog
-from quiesce.sql.conversion import SCALAR_TYPES, get_type, is_collection, is_number, to_hashable
-from quiesce.sql.graph import GRAPH_FUNCTIONS
+from quiesce.sql.expressions.conversion import SCALAR_TYPES, get_type, is_collection, is_number, to_hashable
+from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
+from quiesce.sql.expressions.values import is_multi_value
 from quiesce.sql.syntax import (
     CONDITIONS,
     Arithmetic,
@@ -38,7 +39,6 @@ from quiesce.sql.syntax import (
     get_returning,
     walk_expression,
 )
-from quiesce.sql.values import is_multi_value
 from quiesce.sql.variables import walk_syntax_tree
 from quiesce.v1.database_pb2 import PropertyDefinition
 from tests.compat.interop import sql_differences

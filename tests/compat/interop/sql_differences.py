@@ -17,9 +17,9 @@ from typing import Any, TypeAlias
 
 from quiesce.errors import QuiesceError
 from quiesce.records import RID, Document, Float, LinkBag
-from quiesce.sql.aggregates import is_aggregate
-from quiesce.sql.collection_functions import build_intersection
-from quiesce.sql.conversion import (
+from quiesce.sql.expressions.aggregates import is_aggregate
+from quiesce.sql.expressions.collection_functions import build_intersection
+from quiesce.sql.expressions.conversion import (
     ValueType,
     convert,
     get_type,
@@ -29,7 +29,8 @@ from quiesce.sql.conversion import (
     to_text,
     unwrap_column,
 )
-from quiesce.sql.graph import GRAPH_FUNCTIONS
+from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
+from quiesce.sql.expressions.values import is_multi_value, list_values
 from quiesce.sql.rows import Row
 from quiesce.sql.syntax import (
     CONDITIONS,
@@ -50,7 +51,6 @@ from quiesce.sql.syntax import (
     Subscript,
     replace_subexpressions,
 )
-from quiesce.sql.values import is_multi_value, list_values
 
 RunSelect: TypeAlias = Callable[[Select], Iterable[Row]]
 

@@ -10,7 +10,7 @@ from decimal import Decimal
 from typing import Any, get_args
 
 from quiesce.records import RID, Byte, Document, EmbeddedSet, Float, LinkBag, LinkSet, Long, Record, Short
-from quiesce.sql.conversion import (
+from quiesce.sql.expressions.conversion import (
     TIME_TYPES,
     ValueType,
     convert,
@@ -20,7 +20,7 @@ from quiesce.sql.conversion import (
     to_milliseconds,
     to_text,
 )
-from quiesce.sql.parser import Statement
+from quiesce.sql.parsing.parser import Statement
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.sql.schema_statements import SchemaStatement
 from quiesce.sql.syntax import Delete, DeleteEdgesBetween, Select, Truncate, Update

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from quiesce.client import AsyncClient
-from quiesce.sql.parser import parse_statement, split_script
+from quiesce.sql.parsing.parser import parse_statement, split_script
 from quiesce.sql.syntax import Select
 from quiesce_core.orientdb import import_database
 from quiesce_tools.cli.console.session import ConsoleSession

@@ -19,7 +19,7 @@ import pytest
 from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue, UnknownRecord
 from quiesce.records import RID, Record, RecordKind, encode_document
 from quiesce.sql.execution import run_command, run_query
-from quiesce.sql.parser import parse_statement
+from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.syntax import get_returning
 from quiesce.v1.database_pb2 import Database
 from quiesce_core.orientdb.survey import survey_export

@@ -21,7 +21,7 @@ import pytest
 from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.execution import run_query
-from quiesce.sql.parser import parse_statement
+from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.scripts import build_plan_row
 from quiesce.sql.syntax import Select
 from quiesce.sql.variables import walk_syntax_tree

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from quiesce.client import AsyncClient
-from quiesce.sql.parser import parse_statement
+from quiesce.sql.parsing.parser import parse_statement
 from quiesce.v1.database_pb2 import RecordCluster, SchemaChange
 from quiesce_core.orientdb import ExportOptions, ImportOptions, export_database, import_database
 from quiesce_tools.cli.console.session import ConsoleSession

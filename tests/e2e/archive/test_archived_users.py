@@ -18,7 +18,7 @@ from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_READER, ROLE_WRITER
 from quiesce_core.base import failpoints
 from quiesce_core.repository import open_repository
-from quiesce_core.repository.keys import create_repository, generate_key
+from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.server.access import hash_token
 from scripts.harness import archiving
 from scripts.harness.archives import read_plain_text

@@ -16,8 +16,9 @@ from pathlib import Path
 import pytest
 
 from quiesce import errors
-from quiesce_core.repository import archive_format, open_repository
-from quiesce_core.repository.window import compute_window
+from quiesce_core.repository import open_repository
+from quiesce_core.repository.archive import archive_format
+from quiesce_core.repository.archive.window import compute_window
 from scripts.harness.archiving import CONTINUOUS_POLICY, find_archiver, wait_until_restorable
 from scripts.harness.cli import refused
 from scripts.harness.cluster import Cluster

@@ -16,8 +16,9 @@ import pytest
 from quiesce.client import Policies
 from quiesce.errors import ConfirmationRequired, DamagedObject, LastSnapshot, QuiesceError, SnapshotPinned
 from quiesce.records import create
-from quiesce_core.repository import open_repository, storage, verify_snapshot
+from quiesce_core.repository import open_repository, verify_snapshot
 from quiesce_core.repository.removal import list_active_pins
+from quiesce_core.repository.storage import storage
 from scripts.harness.cli import Answer, quiesce
 from scripts.harness.cluster import STABLE_LEADER, Cluster
 from scripts.harness.paths import ROOT

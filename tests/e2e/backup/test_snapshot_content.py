@@ -12,7 +12,8 @@ from quiesce import Client, Retention
 from quiesce.errors import DamagedObject, InvalidRequest
 from quiesce.records import create, update
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
-from quiesce_core.repository import open_repository, storage
+from quiesce_core.repository import open_repository
+from quiesce_core.repository.storage import storage
 from scripts.harness.cli import quiesce
 from scripts.harness.cluster import STABLE_LEADER, Cluster
 from scripts.harness.waiting import until

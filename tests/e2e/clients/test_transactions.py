@@ -14,7 +14,7 @@ from quiesce import AsyncClient, Client
 from quiesce.client import WriteResult
 from quiesce.errors import DatabaseReplaced, InvalidTransaction, QuiesceError, StaleVersion, TransactionAborted
 from quiesce.records import RID
-from quiesce.sql.parser import parse_statement
+from quiesce.sql.parsing.parser import parse_statement
 from quiesce.v1.record_pb2 import Operation
 from quiesce_tools.cli.console.session import ConsoleSession
 from scripts.harness.cluster import Cluster

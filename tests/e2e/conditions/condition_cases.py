@@ -32,7 +32,7 @@ from quiesce.records import delete
 from quiesce.text import clock_ms
 from quiesce.v1.record_pb2 import OpenViewRequest, ScanRequest
 from quiesce.v1.record_pb2_grpc import RecordsStub
-from quiesce_core.repository import storage
+from quiesce_core.repository.storage import storage
 from scripts.harness.archiving import find_archiver
 from scripts.harness.daemon import Daemon
 from scripts.harness.waiting import until

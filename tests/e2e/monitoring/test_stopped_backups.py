@@ -20,7 +20,7 @@ import pytest
 
 from coordinator.health.conditions import ConditionKind
 from quiesce.text import clock_ms
-from quiesce_core.repository.keys import CLUSTER_LABEL, create_repository, generate_key
+from quiesce_core.repository.keys.keys import CLUSTER_LABEL, create_repository, generate_key
 from quiesce_core.server.certificates import issue_certificate
 from scripts.harness.waiting import PATIENCE, until
 from tests.e2e.conditions.condition_cases import add_startup_code, get_host, list_daemons

@@ -12,7 +12,7 @@ import pytest
 from quiesce import Recoveries, create
 from quiesce.errors import LineageConflict, PartOfOtherDatabase, SeveralClusters, WrongCluster
 from quiesce_core.repository import open_repository
-from quiesce_core.repository.targets import find_snapshot
+from quiesce_core.repository.snapshots.targets import find_snapshot
 from scripts.harness.cli import quiesce
 from scripts.harness.cluster import Cluster
 from scripts.harness.waiting import until

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from quiesce import create
-from quiesce_core.repository.protection import KEY_FILE_VARIABLE
+from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE
 from quiesce_tools.cli.main import run
 from scripts.harness.cluster import Cluster
 

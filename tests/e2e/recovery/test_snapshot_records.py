@@ -26,8 +26,8 @@ from quiesce.errors import (
 from quiesce.sql.point_queries import query_point_database
 from quiesce.sql.rows import Row
 from quiesce_core.repository import open_repository
-from quiesce_core.repository.recovery_point import RecoveryPoint
-from quiesce_core.repository.targets import find_snapshot
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
+from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from scripts.harness.cli import quiesce, refused
 from scripts.harness.cluster import Cluster

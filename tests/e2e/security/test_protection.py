@@ -13,9 +13,9 @@ import pytest
 from quiesce import create
 from quiesce.errors import NodeRefusesRepository, RepositoryChanged, RepositoryMissing, RepositoryNotEncrypted
 from quiesce_core.repository import open_repository
-from quiesce_core.repository.keys import create_repository, generate_key
-from quiesce_core.repository.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
-from quiesce_core.repository.targets import find_snapshot
+from quiesce_core.repository.keys.keys import create_repository, generate_key
+from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
 from quiesce_tools.cli.main import run
 from scripts.harness.cluster import Cluster
 from scripts.harness.waiting import until

@@ -19,7 +19,7 @@ from quiesce.addresses import INTERNAL_PORT_OFFSET
 from quiesce.errors import QuiesceError, WrongCertificate
 from quiesce.rpc import tls
 from quiesce_core.base.durable_files import write_durably
-from quiesce_core.repository.keys import create_repository, generate_key
+from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_tools.cli.main import run
 from scripts.harness.cluster import STABLE_LEADER, Cluster

@@ -30,7 +30,7 @@ from quiesce import errors
 from quiesce.v1 import policy_pb2
 from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JobState
 from quiesce_core.repository import open_repository
-from quiesce_core.repository.storage import format_manifest_name
+from quiesce_core.repository.storage.storage import format_manifest_name
 from scripts.harness.waiting import async_until
 from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.parts import LeadingJobs, make_context, new_repository

@@ -17,7 +17,7 @@ from quiesce.text import DAY_MS
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.policy_pb2 import PolicySpec, Schedule
 from quiesce_core.repository import RecoveryPoint, open_repository
-from quiesce_core.repository.archive import Archive
+from quiesce_core.repository.archive.archive import Archive
 from scripts.harness.archives import read_timeline
 from scripts.harness.archiving import CONTINUOUS_POLICY, find_archiver, read_report, wait_until_restorable
 from scripts.harness.cluster import Cluster

@@ -21,10 +21,11 @@ from quiesce.records.changes import ChangePosition
 from quiesce.records.recovery_target import parse_target
 from quiesce.text import format_exact_time
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
-from quiesce_core.repository import RecoveryPoint, archive_format
-from quiesce_core.repository.request_pool import RequestPool
-from quiesce_core.repository.targets import resolve_target
-from quiesce_core.repository.window import Timeline, compute_window
+from quiesce_core.repository import RecoveryPoint
+from quiesce_core.repository.archive import archive_format
+from quiesce_core.repository.archive.window import Timeline, compute_window
+from quiesce_core.repository.snapshots.targets import resolve_target
+from quiesce_core.repository.storage.request_pool import RequestPool
 from tests.robustness.histories.world import RECORD_IDS, WINDOW_MS, Cluster, Records, Site, World
 
 _ROUTINE = {"write": 10, "archive": 9, "back_up": 3, "prune": 2, "copy": 2}
@@ -194,7 +195,7 @@ class _Checker:
     def check_clusters(self, *, is_checked: bool) -> None:
         # Nothing changes meanwhile, so the targets can share a window. The status has its own.
         shared, own = compute_window(self.site.repository), compute_window(self.site.repository)
-        with patch("quiesce_core.repository.targets.compute_window", lambda _: shared):
+        with patch("quiesce_core.repository.snapshots.targets.compute_window", lambda _: shared):
             for cluster in self.world.clusters:
                 self.check_cluster(cluster, own.get_timeline(cluster.timeline_id), is_checked=is_checked)
 

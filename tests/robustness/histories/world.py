@@ -27,14 +27,14 @@ from quiesce.v1.change_pb2 import Change, WatchResponse
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
 from quiesce.v1.peer_pb2 import Command
 from quiesce_core.base.throttle import Throttle
-from quiesce_core.repository import storage
-from quiesce_core.repository.archive import Archive, ArchiveEnd
-from quiesce_core.repository.archive_outline import summarize_full_groups
-from quiesce_core.repository.archive_upkeep import copy_archive
-from quiesce_core.repository.check import scrub_repository
-from quiesce_core.repository.copying import copy_snapshot, heal_copy
+from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
+from quiesce_core.repository.archive.outline import summarize_full_groups
+from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.repository import list_snapshot_objects
-from quiesce_core.repository.window import compute_window
+from quiesce_core.repository.storage import storage
+from quiesce_core.repository.upkeep.archive_upkeep import copy_archive
+from quiesce_core.repository.upkeep.check import scrub_repository
+from quiesce_core.repository.upkeep.copying import copy_snapshot, heal_copy
 from quiesce_core.snapshot import ManifestPosition, build_snapshot_id
 from quiesce_core.snapshot.checksums import RecordTally
 from quiesce_core.snapshot.lineage import Lineage

@@ -246,7 +246,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "reads-are-not-planned",
         breaks="the restore of an incremental snapshot needs a request for each page",
         kill="pytest tests/unit/quiesce_core/repository/test_recovery_point.py -k follow_the_packs",
-        where="quiesce_core.repository.pack_reads:plan_reads",
+        where="quiesce_core.repository.snapshots.pack_reads:plan_reads",
         changes={"frame.offset - reads[-1].end <= MAX_GAP_BYTES": "False"},
     ),
     Mutant(
@@ -261,7 +261,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "readers-ignore-the-checksums",
         breaks="verify and restore accept records that do not match their checksum",
         kill="pytest tests/unit/nodes/worker/test_checksums.py -k compute_the_checksums_again",
-        where="quiesce_core.repository.recovery_point:RecoveryPoint._check_records",
+        where="quiesce_core.repository.snapshots.recovery_point:RecoveryPoint._check_records",
         changes={"checksum != row.checksum": "False"},
     ),
     Mutant(
@@ -283,7 +283,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "pruner-looks-before-it-announces",
         breaks="retention deletes change files under a running restore",
         kill="pytest tests/unit/quiesce_core/repository/test_archive_upkeep.py -k announcement",
-        where="quiesce_core.repository.archive_upkeep:prune_archive",
+        where="quiesce_core.repository.upkeep.archive_upkeep:prune_archive",
         changes={"_find_first_pinned_group(archive, now_ms, first_group) < first_group": "False"},
     ),
     # P10: OrientDB both ways.
@@ -344,7 +344,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "the-storage-switches-encryption-off",
         breaks="write access to the storage is enough to read the next backup, and to forge a snapshot",
         kill="pytest tests/integration/quiesce_core/repository/test_protection.py -k exemption",
-        where="quiesce_core.repository.protection:check_protection",
+        where="quiesce_core.repository.storage.protection:check_protection",
         changes={"not actual.encrypted and not allow_plain and needs_encryption(location)": "False"},
     ),
     Mutant(
@@ -373,7 +373,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "a-kit-trusts-replayed-slots",
         breaks="key objects from before a rotation hide the newer master keys of the recovery kit",
         kill="pytest tests/integration/quiesce_core/repository/test_recovery_kit.py -k before_its_rotation",
-        where="quiesce_core.repository.keys:unlock_keyring",
+        where="quiesce_core.repository.keys.keys:unlock_keyring",
         changes={"keyring.master_keys[: len(master_keys)] != master_keys": "False"},
     ),
     # P16: Any record.
@@ -396,14 +396,14 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "older-change-wins",
         breaks="a record that changed twice is restored with its first change",
         kill="pytest tests/integration/quiesce_core/repository/test_replay.py -k each_position",
-        where="quiesce_core.repository.changed_pages:ChangedPages.read_page",
+        where="quiesce_core.repository.snapshots.changed_pages:ChangedPages.read_page",
         changes={"older.update(changes)": "older = changes | older"},
     ),
     Mutant(
         "readers-cross-gaps",
         breaks="a restore after a gap silently lacks its changes",
         kill="pytest tests/integration/quiesce_core/repository/test_archive.py -k gap",
-        where="quiesce_core.repository.archive:Archive.read_changes",
+        where="quiesce_core.repository.archive.archive:Archive.read_changes",
         changes={"self.refuse_gap(file.header.span)": "pass"},
     ),
     Mutant(
@@ -425,14 +425,14 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "number-literal-loses-digits",
         breaks="1234567.89 is stored as 1234567.9",
         kill="pytest tests/unit/quiesce/sql/test_values.py -k stored_exactly",
-        where="quiesce.sql.syntax_builder:_parse_float",
+        where="quiesce.sql.parsing.syntax_builder:_parse_float",
         changes={"float(single.format_shortest()) == double": "True"},
     ),
     Mutant(
         "upsert-trusts-any-index",
         breaks="two clients both create the record of an UPSERT, because its index is not unique",
         kill="pytest tests/unit/quiesce/sql/test_upsert_and_return.py -k refused_statement",
-        where="quiesce.sql.upserts:plan_upsert",
+        where="quiesce.sql.writes.upserts:plan_upsert",
         changes={"index.type.upper().startswith('UNIQUE')": "True"},
     ),
     # P19: Green means safe.

@@ -25,13 +25,13 @@ from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.policy_pb2 import PolicySpec, Schedule
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.repository import RecoveryPoint, Repository, open_repository
-from quiesce_core.repository.archive import Archive, list_archived_timelines
-from quiesce_core.repository.archive_upkeep import copy_archive
-from quiesce_core.repository.check import check_repository
-from quiesce_core.repository.copying import copy_snapshot
-from quiesce_core.repository.keys import create_repository, generate_key
-from quiesce_core.repository.targets import resolve_target
-from quiesce_core.repository.window import RecoveryRange
+from quiesce_core.repository.archive.archive import Archive, list_archived_timelines
+from quiesce_core.repository.archive.window import RecoveryRange
+from quiesce_core.repository.keys.keys import create_repository, generate_key
+from quiesce_core.repository.snapshots.targets import resolve_target
+from quiesce_core.repository.upkeep.archive_upkeep import copy_archive
+from quiesce_core.repository.upkeep.check import check_repository
+from quiesce_core.repository.upkeep.copying import copy_snapshot
 from quiesce_core.schema.system import SYSTEM
 from scripts.harness.archives import read_timeline
 from scripts.harness.daemon import Daemon

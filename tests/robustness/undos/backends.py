@@ -21,16 +21,16 @@ from quiesce import Client, SnapshotRecords
 from quiesce.errors import QuiesceError, RecoveryUnfinished, build_error_from_reason
 from quiesce.records import RID, Record
 from quiesce.records.changes import ChangePosition, format_statement_id
-from quiesce.sql import changes as sql_changes
-from quiesce.sql.parser import parse_script
+from quiesce.sql.parsing.parser import parse_script
 from quiesce.sql.scripts import run_script
+from quiesce.sql.writes import changes as sql_changes
 from quiesce.v1.record_pb2 import Operation
 from quiesce.v1.recovery_pb2 import RecoveryReport
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.base import failpoints
 from quiesce_core.recovery import worksheet, writer
-from quiesce_core.repository.recovery_point import RecoveryPoint
-from quiesce_core.repository.targets import find_snapshot, resolve_target
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
+from quiesce_core.repository.snapshots.targets import find_snapshot, resolve_target
 from quiesce_tools.cli.part_recovery import part_to_json, planned_record_to_json
 from scripts.harness.archiving import turn_on
 from scripts.harness.cli import Answer, quiesce, user_environment

@@ -14,7 +14,7 @@ from quiesce.errors import QuiesceError
 from quiesce.records import RID, Record
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.execution import run_command, run_query
-from quiesce.sql.parser import parse_statement
+from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.sql.syntax import Select

@@ -25,7 +25,7 @@ from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.latency_pb2 import GetClientLatencyResponse
 from quiesce.v1.node_pb2 import CheckpointPosition, Member, NodeStatus, ReplicaLease, SnapshotProgress
 from quiesce.v1.verify_pb2 import ContentIdProgress
-from quiesce_core.repository.protection import Protection
+from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.server.shares import AdmissionController
 from tests.support.virtual_time import JumpingLoop
 

@@ -17,9 +17,9 @@ from quiesce.v1.recovery_pb2 import OnConflict, RecoverRequest, RecoveryReport
 from quiesce_core.recovery.history import read_history
 from quiesce_core.recovery.undo import undo_statement
 from quiesce_core.recovery.undo_selection import resolve_undo
-from quiesce_core.repository.archive import Archive
-from quiesce_core.repository.recovery_point import RecoveryPoint
-from quiesce_core.repository.targets import find_snapshot
+from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
+from quiesce_core.repository.snapshots.targets import find_snapshot
 from tests.support.core.site import ADA, BOB, CY, NAME, Site
 from tests.support.nodes.changes import read_changes, set_change_log
 

@@ -29,9 +29,10 @@ from quiesce.v1.node_pb2 import TakeSnapshotRequest
 from quiesce.v1.peer_pb2 import Account
 from quiesce_core._native import record_hash
 from quiesce_core.base.throttle import Throttle
-from quiesce_core.repository import Repository, open_repository, storage
-from quiesce_core.repository.garbage import WriterLease
-from quiesce_core.repository.storage import BALLAST_FILE
+from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.storage import storage
+from quiesce_core.repository.storage.storage import BALLAST_FILE
+from quiesce_core.repository.upkeep.garbage import WriterLease
 from quiesce_core.snapshot import Manifest, ManifestPosition
 from quiesce_core.snapshot.checksums import RecordTally, add_to_checksum
 from scripts.harness.reference_segments import PAGE_POSITIONS, decode_segment, encode_page, encode_segments

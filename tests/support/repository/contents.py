@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from quiesce_core.repository import Repository
-from quiesce_core.repository.recovery_point import RecoveryPoint
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from tests.support.nodes.snapshots import MemoryStore
 
 

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from quiesce_core.repository import archive_format, bucket, s3_connection
-from quiesce_core.repository.keys import create_repository, generate_key
+from quiesce_core.repository.archive import archive_format
+from quiesce_core.repository.keys.keys import create_repository, generate_key
+from quiesce_core.repository.storage import bucket, s3_connection
 from scripts.harness.s3_proxy import Proxy, running_proxy
 from scripts.harness.s3_server import S3Server, running_s3
 

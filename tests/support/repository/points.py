@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from quiesce_core.repository import Repository, open_repository
-from quiesce_core.repository.recovery_point import RecoveryPoint
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from tests.support.nodes.entries import Replica, alter, create, new_class, new_database, write
 from tests.support.nodes.restored import back_up, new_replica
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 
 from quiesce.errors import QuiesceError
 from quiesce_core.repository import ObjectInfo, ObjectStore, Repository
-from quiesce_core.repository.encrypted import EncryptedStore
+from quiesce_core.repository.keys.encrypted import EncryptedStore
 from quiesce_core.snapshot.containers import MAX_SEALED_BYTES
 
 _BOUND_S = 20.0

@@ -21,8 +21,7 @@ from quiesce.errors import (
 )
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
 from quiesce_core.base.throttle import Throttle
-from quiesce_core.repository import Repository, markers, open_repository, storage, verify_snapshot
-from quiesce_core.repository.garbage import ABANDONED_MS, WRITER_TTL_MS, WriterLease, collect_garbage
+from quiesce_core.repository import Repository, markers, open_repository, verify_snapshot
 from quiesce_core.repository.removal import (
     READER_PIN_TTL_MS,
     RemovalContext,
@@ -32,6 +31,8 @@ from quiesce_core.repository.removal import (
     unpin_snapshot,
 )
 from quiesce_core.repository.repository import find_missing_object, list_snapshot_objects, publish_snapshot
+from quiesce_core.repository.storage import storage
+from quiesce_core.repository.upkeep.garbage import ABANDONED_MS, WRITER_TTL_MS, WriterLease, collect_garbage
 from quiesce_core.snapshot import ManifestPosition
 from scripts.harness.reference_segments import PAGE_POSITIONS
 from tests.support.nodes.snapshots import MemoryStore

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from quiesce_core.repository.storage import DirectoryStore, ObjectStore
+from quiesce_core.repository.storage.storage import DirectoryStore, ObjectStore
 from tests.support.virtual_time import ThreadGate
 
 # The others do not touch the storage, or are called only when a process ends.

@@ -80,5 +80,5 @@ def run_json(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, 
 def install_probe_command(monkeypatch: pytest.MonkeyPatch, probe: click.Command) -> None:
     """Add `quiesce probe`. It is loaded in place of `health`, so it gets the options that all commands share."""
     get_command = cli.get_command
-    monkeypatch.setattr("quiesce_tools.cli.commands.health.check_health", probe)
+    monkeypatch.setattr("quiesce_tools.cli.commands.cluster.health.check_health", probe)
     monkeypatch.setattr(cli, "get_command", lambda ctx, name: get_command(ctx, "health" if name == "probe" else name))

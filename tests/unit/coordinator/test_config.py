@@ -12,7 +12,7 @@ from coordinator.config import KEYS, CoordinatorConfig, parse_coordinator_config
 from coordinator.repositories.access import resolve_repository
 from quiesce.errors import InvalidConfiguration
 from quiesce_core.daemon.configuration import read_toml
-from quiesce_tools.cli.commands.coordinator import start_coordinator
+from quiesce_tools.cli.commands.cluster.coordinator import start_coordinator
 
 
 @pytest.mark.parametrize(

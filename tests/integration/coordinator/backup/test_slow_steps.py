@@ -13,7 +13,8 @@ from msgspec.structs import replace
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.job_pb2 import JOB_STATE_FAILED, JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import NodeStatus
-from quiesce_core.repository import Repository, storage
+from quiesce_core.repository import Repository
+from quiesce_core.repository.storage import storage
 from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.parts import POLICY, LeadingJobs, new_repository
 from tests.support.virtual_time import ThreadGate

@@ -14,7 +14,7 @@ from quiesce_core.daemon.children import run_child
 from quiesce_core.orientdb import ImportOptions, OnError
 from quiesce_core.orientdb.options import list_declared_options
 from quiesce_core.server.shares import AdmissionController
-from quiesce_tools.cli.commands.import_ import import_options_from_message, import_options_to_message
+from quiesce_tools.cli.commands.data.import_ import import_options_from_message, import_options_to_message
 
 OTHERWISE = ImportOptions(
     merge=True,

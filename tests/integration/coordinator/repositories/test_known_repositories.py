@@ -13,9 +13,10 @@ from quiesce.errors import NoLeader, NotAllowed, RepositoryChanged, RepositoryMi
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR, User
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.snapshot_pb2 import AcceptRepositoryRequest
-from quiesce_core.repository import open_repository, storage
-from quiesce_core.repository.keys import create_repository, generate_key
-from quiesce_core.repository.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
+from quiesce_core.repository import open_repository
+from quiesce_core.repository.keys.keys import create_repository, generate_key
+from quiesce_core.repository.storage import storage
+from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
 from quiesce_core.server.access import Caller, get_required_right
 from quiesce_core.snapshot.containers import seal_json
 from scripts.harness.s3_server import LOCKED_BUCKET, S3Server

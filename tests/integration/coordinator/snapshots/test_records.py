@@ -40,8 +40,8 @@ from quiesce.v1.record_pb2 import RecordId
 from quiesce.v1.snapshot_pb2 import GetSnapshotRequest
 from quiesce.v1.snapshot_records_pb2_grpc import add_SnapshotRecordsServicer_to_server
 from quiesce_core.repository import Repository, open_repository
-from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.repository.removal import remove_snapshot
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, CallerClass, Principal

@@ -15,12 +15,14 @@ from nodes.offline.restore import restore_node
 from quiesce.errors import DamagedObject
 from quiesce.text import format_exact_time, format_time
 from quiesce.v1.peer_pb2 import Account
-from quiesce_core.repository import Repository, archive_format, open_repository, storage
-from quiesce_core.repository.archive import Archive
-from quiesce_core.repository.archive_history import StatementFilter, list_statements
-from quiesce_core.repository.archive_outline import summarize_full_groups
-from quiesce_core.repository.archive_upkeep import copy_archive
-from quiesce_core.repository.check import check_repository, repair_repository
+from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.archive import archive_format
+from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.archive.history import StatementFilter, list_statements
+from quiesce_core.repository.archive.outline import summarize_full_groups
+from quiesce_core.repository.storage import storage
+from quiesce_core.repository.upkeep.archive_upkeep import copy_archive
+from quiesce_core.repository.upkeep.check import check_repository, repair_repository
 from quiesce_core.snapshot import encode_manifest
 from quiesce_tools.cli.main import run
 from scripts.harness.archives import read_plain_text, read_timeline, write_archive

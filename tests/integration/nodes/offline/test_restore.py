@@ -34,9 +34,9 @@ from quiesce.errors import (
 )
 from quiesce.v1.node_pb2 import RestoreProgress, RestoreStep
 from quiesce_core.repository import Repository, open_repository, verify_snapshot
-from quiesce_core.repository.targets import find_snapshot
+from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.snapshot.manifest import PolicyDocument, ProtectionDocument
-from quiesce_tools.cli.commands.restore import restore_snapshot
+from quiesce_tools.cli.commands.backups.restore import restore_snapshot
 from quiesce_tools.cli.main import cli, run
 from quiesce_tools.cli.output import Output
 from tests.support.nodes.entries import scan_cluster
@@ -360,7 +360,7 @@ def test_restore_command_refuses_invalid_usage(
     arguments: list[str],
     error: type[Exception],
 ) -> None:
-    monkeypatch.setattr("quiesce_tools.cli.commands.restore.LONG_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("quiesce_tools.cli.commands.backups.restore.LONG_TIMEOUT_S", 0.2)
     given = [argument.format(r=repository.location, d=tmp_path / "new") for argument in arguments]
     with pytest.raises(error) as caught:
         cli.main(["restore", *given], obj=Output(), standalone_mode=False)
@@ -481,7 +481,7 @@ def test_restore_without_response_names_the_certificates(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A coordinator that has lost its cluster cannot check the token of a user."""
-    monkeypatch.setattr("quiesce_tools.cli.commands.restore.LONG_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("quiesce_tools.cli.commands.backups.restore.LONG_TIMEOUT_S", 0.2)
     assert (
         run(["restore", "s1", "--coordinator", "127.0.0.1:1", "--member", "1=127.0.0.1:2", "--wait", "1s"])
         == Unavailable.exit_code

@@ -17,7 +17,8 @@ from nodes.worker.walk import TallyMismatch
 from quiesce.errors import ExitCode, IndexNotRestored, InvalidRequest
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.node_pb2 import RestoreExclusions
-from quiesce_core.repository import Repository, open_repository, storage, verify_snapshot
+from quiesce_core.repository import Repository, open_repository, verify_snapshot
+from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot import DATABASE_PAGE, Manifest
 from quiesce_core.snapshot.omissions import NEVER_INCLUDED
 from quiesce_tools.cli.main import run

@@ -15,12 +15,13 @@ from nodes.offline.salvage import read_survivor, salvage_node
 from quiesce.errors import DamagedObject, DirectoryNotEmpty, ExitCode, StagingSharesAuthority
 from quiesce.v1.node_pb2 import NodeStatus, RestoreExclusions
 from quiesce.v1.snapshot_pb2 import RestoreSnapshotRequest
-from quiesce_core.repository import Repository, open_repository, storage, verify_snapshot
-from quiesce_core.repository.check import check_repository, repair_repository
-from quiesce_core.repository.garbage import collect_garbage, find_unreusable_objects
-from quiesce_core.repository.keys import generate_key, rotate_keys
+from quiesce_core.repository import Repository, open_repository, verify_snapshot
+from quiesce_core.repository.keys.keys import generate_key, rotate_keys
 from quiesce_core.repository.removal import remove_snapshot, select_intact_snapshots
-from quiesce_core.repository.users import put_user_table, read_user_table
+from quiesce_core.repository.snapshots.users import put_user_table, read_user_table
+from quiesce_core.repository.storage import storage
+from quiesce_core.repository.upkeep.check import check_repository, repair_repository
+from quiesce_core.repository.upkeep.garbage import collect_garbage, find_unreusable_objects
 from quiesce_core.snapshot import Manifest, encode_manifest
 from quiesce_tools.cli.main import run
 from tests.support.nodes.accounts import (

@@ -28,12 +28,12 @@ from quiesce.errors import (
 )
 from quiesce.indexing import KeyField, encode_key
 from quiesce.records import RID, Float, encode_document
-from quiesce.sql import index_reads
 from quiesce.sql.database_access import DatabaseAccess
 from quiesce.sql.execution import run_command, run_query
-from quiesce.sql.key_ranges import build_prefix_range
-from quiesce.sql.parameters import Parameters
-from quiesce.sql.parser import parse_statement
+from quiesce.sql.parsing.parameters import Parameters
+from quiesce.sql.parsing.parser import parse_statement
+from quiesce.sql.reads import index_reads
+from quiesce.sql.reads.key_ranges import build_prefix_range
 from quiesce.sql.scripts import build_plan_row
 from quiesce.sql.transactions import StagedTransaction
 from quiesce.v1.database_pb2 import IndexDefinition, IndexField, SchemaChange

@@ -11,11 +11,13 @@ import pytest
 from quiesce import RID
 from quiesce.errors import BatchTooLarge, CheckFailed
 from quiesce.limits import BATCH_BYTES, READ_RESPONSE_BYTES
-from quiesce.sql import changes, link_cache, queries
 from quiesce.sql.execution import run_command, run_query
-from quiesce.sql.parser import parse_statement
+from quiesce.sql.expressions import link_cache
+from quiesce.sql.expressions.values import make_sort_key
+from quiesce.sql.parsing.parser import parse_statement
+from quiesce.sql.reads import queries
 from quiesce.sql.transactions import StagedTransaction
-from quiesce.sql.values import make_sort_key
+from quiesce.sql.writes import changes
 from quiesce_tools.cli.console.database_check import check_database
 from quiesce_tools.web.statements import StatementExecution, SubmittedStatement
 from tests.support.cluster.database import NAME, SqlDatabase
@@ -32,7 +34,7 @@ def graph(monkeypatch: pytest.MonkeyPatch) -> SqlDatabase:
     monkeypatch.setattr(queries, "MemoryLimits", lambda: limits)
     monkeypatch.setattr("nodes.api.records.READ_RESPONSE_BYTES", READ_RESPONSE_BYTES // SCALE)
     monkeypatch.setattr(changes, "BATCH_BYTES", changes.BATCH_BYTES // SCALE)
-    for module in ("graph", "transactions"):
+    for module in ("expressions.graph", "transactions"):
         monkeypatch.setattr(f"quiesce.sql.{module}.BATCH_BYTES", BATCH_BYTES // SCALE, raising=False)
     monkeypatch.setitem(link_cache.LinkCache.__init__.__kwdefaults__, "cache_bytes", link_cache.CACHE_BYTES // SCALE)
     return database

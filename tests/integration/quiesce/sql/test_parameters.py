@@ -15,8 +15,8 @@ from quiesce.errors import UnfitValue, WrongParameters
 from quiesce.records import RID, Document, LinkList, Record, RecordKind, create
 from quiesce.records.decoding import decode_document
 from quiesce.sql.execution import CommandResult, run_command, run_query
-from quiesce.sql.parameters import Parameters
-from quiesce.sql.parser import parse_statement
+from quiesce.sql.parsing.parameters import Parameters
+from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.rows import Row
 from tests.support.client import strategies
 from tests.support.client.strategies import typed

@@ -25,11 +25,12 @@ from quiesce.errors import (
     UnfitValue,
 )
 from quiesce.records import RID
-from quiesce.sql import changes, scripts, transactions
+from quiesce.sql import scripts, transactions
 from quiesce.sql.execution import CommandResult, run_command
-from quiesce.sql.parser import is_script, parse_script, parse_statement, split_script
-from quiesce.sql.queries import MemoryLimits
+from quiesce.sql.parsing.parser import is_script, parse_script, parse_statement, split_script
+from quiesce.sql.reads.queries import MemoryLimits
 from quiesce.sql.scripts import ScriptSession, check_script, run_as_transaction, run_script
+from quiesce.sql.writes import changes
 from quiesce.v1.record_pb2 import GetResponse
 from tests.support.cluster.database import SqlDatabase, run_before_next_write
 from tests.support.sampling import sample

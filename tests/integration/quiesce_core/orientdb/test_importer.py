@@ -1,4 +1,4 @@
-"""quiesce_core.orientdb.importer: all of a file or nothing, on the cluster in one process."""
+"""quiesce_core.orientdb.imports.importer: all of a file or nothing, on the cluster in one process."""
 
 from __future__ import annotations
 
@@ -38,15 +38,9 @@ from quiesce.v1.database_pb2 import (
     PropertyDefinition,
 )
 from quiesce.v1.record_pb2 import Operation, RecordKind
-from quiesce_core.orientdb import (
-    ExportSurvey,
-    ImportOptions,
-    ImportProgress,
-    OnError,
-    import_database,
-    import_plan,
-    importer,
-)
+from quiesce_core.orientdb import ExportSurvey, ImportOptions, ImportProgress, OnError, import_database
+from quiesce_core.orientdb.imports import importer
+from quiesce_core.orientdb.imports import plan as import_plan
 from scripts.harness.paths import EXAMPLES, SMALL_EXPORTS, WORLD
 from tests.support.cluster import InProcessCluster
 from tests.support.comparison import compare_with_database

@@ -23,7 +23,7 @@ from quiesce.records.changes import format_statement_id
 from quiesce.v1.job_pb2 import Job
 from quiesce.v1.recovery_pb2 import PartReport, Recovery
 from quiesce_core.recovery import checks, undo_selection, worksheet, writer
-from quiesce_tools.cli.commands.recover import describe_result, recovery_to_json
+from quiesce_tools.cli.commands.backups.recover import describe_result, recovery_to_json
 from quiesce_tools.cli.part_recovery import format_planned_record
 from tests.support.core.archived_site import ArchivedSite, read_ages, read_documents, site
 from tests.support.core.site import ADA, ADA_KNOWS_BOB, BOB, CY, limit_writes

@@ -27,7 +27,7 @@ from quiesce.v1.recovery_pb2 import RecoverRequest, RecoveryReport
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.hidden import settle_attempts
 from quiesce_core.repository import open_repository
-from quiesce_core.repository.recovery_point import RecoveryPoint
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.schema import write_budget
 from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.lineage import Lineage

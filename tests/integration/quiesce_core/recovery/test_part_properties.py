@@ -19,7 +19,7 @@ from quiesce.v1.recovery_pb2 import (
     RECORD_ACTION_PUT_BACK,
     RECORD_ACTION_RELINK,
 )
-from quiesce_core.repository.recovery_point import RecoveryPoint
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_tools.cli.console import database_check
 from tests.support.core.site import Site, count_links, is_bag, limit_writes
 from tests.support.sampling import EXHAUSTIVE, examples

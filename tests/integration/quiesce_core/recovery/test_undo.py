@@ -21,7 +21,7 @@ from quiesce.errors import (
 )
 from quiesce.records import RID, LinkBag, create, create_blob, delete, update
 from quiesce.records.changes import format_statement_id
-from quiesce.sql import changes as sql_changes
+from quiesce.sql.writes import changes as sql_changes
 from quiesce.v1.database_pb2 import DropDatabaseRequest
 from quiesce.v1.history_pb2 import GetHistoryRequest, RecordVersion
 from quiesce.v1.job_pb2 import Job
@@ -29,7 +29,7 @@ from quiesce.v1.recovery_pb2 import RECORD_ACTION_WRITTEN_SINCE, RecoverRequest,
 from quiesce_core.recovery import undo, worksheet
 from quiesce_core.recovery.history import read_history
 from quiesce_core.recovery.part import recover_part
-from quiesce_tools.cli.commands.recover import describe_plan, recovery_to_json
+from quiesce_tools.cli.commands.backups.recover import describe_plan, recovery_to_json
 from quiesce_tools.cli.main import run
 from tests.support.core.archived_site import ArchivedSite, read_ages, read_documents, site
 from tests.support.core.site import (

@@ -12,15 +12,17 @@ from quiesce.errors import AmbiguousStatement, ArchiveAdvanced, ArchiveGap, Chan
 from quiesce.limits import CHANGE_BYTES
 from quiesce.records.changes import ChangePosition, derive_statement_id, generate_statement_id
 from quiesce.v1.change_pb2 import Change
-from quiesce_core.repository import Repository, archive_format, archive_outline, open_repository
-from quiesce_core.repository.archive import Archive, list_archived_timelines
-from quiesce_core.repository.archive_history import (
+from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.archive import archive_format
+from quiesce_core.repository.archive import outline as archive_outline
+from quiesce_core.repository.archive.archive import Archive, list_archived_timelines
+from quiesce_core.repository.archive.history import (
     StatementFilter,
     find_statements,
     list_statements,
     read_record_changes,
 )
-from quiesce_core.repository.archive_outline import describe_archive, summarize_full_groups
+from quiesce_core.repository.archive.outline import describe_archive, summarize_full_groups
 from scripts.harness.archives import START_MS, get_position, make_change, read_timeline, write_archive
 
 pytestmark = pytest.mark.usefixtures("no_power_is_lost", "small_groups")

@@ -13,22 +13,15 @@ import pytest
 from quiesce.errors import ObjectArchived, QuiesceError, RepositoryFull, RepositoryUnusable
 from quiesce.text import DAY_MS, clock_ms
 from quiesce_core.base.paths import parse_repository_address
-from quiesce_core.repository import (
-    ObjectStore,
-    Repository,
-    bucket,
-    open_repository,
-    s3_connection,
-    storage,
-    verify_snapshot,
-)
-from quiesce_core.repository.check import check_repository
-from quiesce_core.repository.copying import copy_snapshot
-from quiesce_core.repository.format_file import open_store
-from quiesce_core.repository.garbage import WriterLease, collect_garbage
-from quiesce_core.repository.keys import create_repository, generate_key
+from quiesce_core.repository import ObjectStore, Repository, open_repository, verify_snapshot
+from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.repository import list_snapshot_objects
+from quiesce_core.repository.storage import bucket, s3_connection, storage
+from quiesce_core.repository.storage.format_file import open_store
+from quiesce_core.repository.upkeep.check import check_repository
+from quiesce_core.repository.upkeep.copying import copy_snapshot
+from quiesce_core.repository.upkeep.garbage import WriterLease, collect_garbage
 from scripts.harness.s3_proxy import Fault, Proxy
 from scripts.harness.s3_server import S3Server
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot

@@ -23,8 +23,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from quiesce.errors import RepositoryUnusable
 from quiesce_core.base.paths import parse_repository_address
-from quiesce_core.repository import ObjectStore, open_repository, s3_connection, s3_settings
+from quiesce_core.repository import ObjectStore, open_repository
 from quiesce_core.repository.repository import open_store
+from quiesce_core.repository.storage import s3_connection, s3_settings
 from scripts.harness.s3_proxy import Proxy, running_proxy
 from scripts.harness.s3_server import KEY, SECRET, S3Server
 

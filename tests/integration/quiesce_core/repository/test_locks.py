@@ -17,20 +17,21 @@ from quiesce.errors import QuiesceError, RepositoryUnusable, SnapshotNotLocked, 
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
 from quiesce_core.base.paths import build_past_address
-from quiesce_core.repository import Repository, open_repository, storage, verify_snapshot
+from quiesce_core.repository import Repository, open_repository, verify_snapshot
 from quiesce_core.repository import repository as repository_module
-from quiesce_core.repository.archive import Archive
-from quiesce_core.repository.archive_outline import describe_archive, summarize_full_groups
-from quiesce_core.repository.archive_upkeep import copy_archive
-from quiesce_core.repository.copying import copy_snapshot
-from quiesce_core.repository.garbage import collect_garbage
-from quiesce_core.repository.keys import create_repository, generate_key, rotate_keys
-from quiesce_core.repository.lock_check import check_locks
+from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.archive.outline import describe_archive, summarize_full_groups
+from quiesce_core.repository.keys.keys import create_repository, generate_key, rotate_keys
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.repository import compute_lock_end_ms, list_snapshot_objects, publish_snapshot
-from quiesce_core.repository.s3_connection import S3Connection
-from quiesce_core.repository.targets import find_snapshot
-from quiesce_core.repository.versions import BucketVersions
+from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.storage import storage
+from quiesce_core.repository.storage.s3_connection import S3Connection
+from quiesce_core.repository.storage.versions import BucketVersions
+from quiesce_core.repository.upkeep.archive_upkeep import copy_archive
+from quiesce_core.repository.upkeep.copying import copy_snapshot
+from quiesce_core.repository.upkeep.garbage import collect_garbage
+from quiesce_core.repository.upkeep.lock_check import check_locks
 from quiesce_tools.cli.main import run
 from scripts.harness.archives import make_change, write_archive
 from scripts.harness.s3_server import LOCKED_BUCKET, S3Server

@@ -10,14 +10,15 @@ from quiesce.errors import DamagedObject, RepositoryFull, RepositoryUnusable, Un
 from quiesce.v1.record_pb2 import ScanResponse
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.orientdb.exporter import PointExportClient
-from quiesce_core.repository import Repository, open_repository, storage, verify_snapshot
-from quiesce_core.repository.check import check_repository
-from quiesce_core.repository.copying import copy_snapshot
-from quiesce_core.repository.garbage import collect_garbage
-from quiesce_core.repository.keys import create_repository, generate_key
-from quiesce_core.repository.recovery_point import RecoveryPoint
+from quiesce_core.repository import Repository, open_repository, verify_snapshot
+from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.removal import remove_snapshot
-from quiesce_core.repository.summary import read_statistics
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
+from quiesce_core.repository.storage import storage
+from quiesce_core.repository.upkeep.check import check_repository
+from quiesce_core.repository.upkeep.copying import copy_snapshot
+from quiesce_core.repository.upkeep.garbage import collect_garbage
+from quiesce_core.repository.upkeep.summary import read_statistics
 from quiesce_tools.cli.main import run
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.contents import list_object_names, overwrite_object

@@ -12,10 +12,11 @@ from pathlib import Path
 import pytest
 
 from quiesce.errors import DamagedObject, RepositoryChanged, RepositoryMissing, RepositoryNotEncrypted
-from quiesce_core.repository import open_repository, storage, verify_snapshot
-from quiesce_core.repository.keys import create_repository, generate_key
-from quiesce_core.repository.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE, Protection
-from quiesce_core.repository.targets import find_snapshot
+from quiesce_core.repository import open_repository, verify_snapshot
+from quiesce_core.repository.keys.keys import create_repository, generate_key
+from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.storage import storage
+from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE, Protection
 from quiesce_core.snapshot.containers import seal_json
 from quiesce_tools.cli.main import run
 from scripts.harness.s3_server import LOCKED_BUCKET, S3Server

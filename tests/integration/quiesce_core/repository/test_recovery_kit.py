@@ -16,10 +16,10 @@ from coordinator.health.state import HealthState
 from quiesce.errors import DamagedObject, ExitCode, FileUnusable, RepositoryKeyRequired, RepositoryUnusable
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
 from quiesce_core.repository import open_repository, verify_snapshot
-from quiesce_core.repository.key_files import read_key_file, read_kit
-from quiesce_core.repository.keys import create_repository
-from quiesce_core.repository.protection import KEY_FILE_VARIABLE
-from quiesce_core.repository.recovery_kit import (
+from quiesce_core.repository.keys.key_files import read_key_file, read_kit
+from quiesce_core.repository.keys.keys import create_repository
+from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE
+from quiesce_core.repository.upkeep.recovery_kit import (
     check_receipts,
     ensure_cluster_key,
     restore_key_objects,
@@ -320,7 +320,7 @@ def test_files_from_windows_and_keys_from_paper_work(encoding: str) -> None:
 @pytest.mark.parametrize(("stored_prefix", "encoding"), [("", "cp1252"), ("\ufeff", "utf-8-sig")])
 def test_passphrase_from_windows_works(stored_prefix: str, encoding: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Version 0.2.0 stored the byte order mark as a part of the passphrase."""
-    monkeypatch.setattr("quiesce_core.repository.keys.PASSPHRASE_MEMORY_KIB", 64)
+    monkeypatch.setattr("quiesce_core.repository.keys.keys.PASSPHRASE_MEMORY_KIB", 64)
     create_repository("words", {"ada": f"{stored_prefix}vier Wörter zum Merken"}, 1)
     Path("typed").write_text("vier Wörter zum Merken\n", encoding, newline="\r\n")
     run_ok("repository keys test words typed")
@@ -358,7 +358,7 @@ def test_key_test_needs_no_right_to_write(monkeypatch: pytest.MonkeyPatch, capsy
     def refuse(*_: object) -> bool:
         raise RepositoryUnusable(repository="main", detail="access denied")
 
-    monkeypatch.setattr("quiesce_core.repository.storage.DirectoryStore.put_if_absent", refuse)
+    monkeypatch.setattr("quiesce_core.repository.storage.storage.DirectoryStore.put_if_absent", refuse)
     run_ok(f"repository keys test main {KIT}")
     assert re.search(r"opens .*not recorded", " ".join(capsys.readouterr().out.split()))
 

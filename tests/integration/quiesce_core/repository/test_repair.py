@@ -10,13 +10,14 @@ import pytest
 from quiesce.errors import DamagedObject, SnapshotObjectGone
 from quiesce.text import clock_ms
 from quiesce_core.base.paths import build_past_address
-from quiesce_core.repository import Repository, markers, open_repository, storage, verify_snapshot
-from quiesce_core.repository.check import RepairReport, check_repository, repair_repository
-from quiesce_core.repository.copying import copy_snapshot
-from quiesce_core.repository.garbage import collect_garbage
-from quiesce_core.repository.keys import create_repository
-from quiesce_core.repository.lock_check import check_locks
+from quiesce_core.repository import Repository, markers, open_repository, verify_snapshot
+from quiesce_core.repository.keys.keys import create_repository
 from quiesce_core.repository.removal import remove_snapshot
+from quiesce_core.repository.storage import storage
+from quiesce_core.repository.upkeep.check import RepairReport, check_repository, repair_repository
+from quiesce_core.repository.upkeep.copying import copy_snapshot
+from quiesce_core.repository.upkeep.garbage import collect_garbage
+from quiesce_core.repository.upkeep.lock_check import check_locks
 from quiesce_core.snapshot.containers import COMPRESSIONS, Compression
 from quiesce_tools.cli.main import run
 from scripts.harness.s3_server import LOCKED_BUCKET, S3Server

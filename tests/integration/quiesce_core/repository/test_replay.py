@@ -34,10 +34,10 @@ from quiesce.v1.node_pb2 import RestoreExclusions
 from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce_core.daemon.ports import find_free_port
-from quiesce_core.repository import changed_pages
-from quiesce_core.repository.changed_pages import SpillFile
-from quiesce_core.repository.protection import Protection
-from quiesce_core.repository.recovery_point import RecoveryPoint
+from quiesce_core.repository.snapshots import changed_pages
+from quiesce_core.repository.snapshots.changed_pages import SpillFile
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
+from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.snapshot import Manifest
 from tests.support.cluster import InProcessCluster
 from tests.support.core.site import recover_whole

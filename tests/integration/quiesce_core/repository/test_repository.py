@@ -18,8 +18,8 @@ from quiesce.errors import (
     UnknownSnapshot,
 )
 from quiesce_core.repository import RecoveryPoint, Repository, VerifyProgress, open_repository, verify_snapshot
-from quiesce_core.repository.summary import DrillError, DrillRecord, put_drill_record, read_verified_times
-from quiesce_core.repository.targets import find_snapshot
+from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.upkeep.summary import DrillError, DrillRecord, put_drill_record, read_verified_times
 from quiesce_core.snapshot import MalformedObject, compute_digest
 from quiesce_core.snapshot.containers import seal_json, unseal_json_as
 from tests.support.nodes.snapshots import (

@@ -33,8 +33,13 @@ from quiesce.errors import (
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database
 from quiesce.v1.recovery_pb2 import RecoverRequest
 from quiesce_core.daemon.children import run_child
-from quiesce_core.repository import RecoveryPoint, keys, open_repository, verify_snapshot
-from quiesce_core.repository.snapshot_file import open_snapshot_file, save_snapshot_file, select_databases_to_save
+from quiesce_core.repository import RecoveryPoint, open_repository, verify_snapshot
+from quiesce_core.repository.keys import keys
+from quiesce_core.repository.snapshots.snapshot_file import (
+    open_snapshot_file,
+    save_snapshot_file,
+    select_databases_to_save,
+)
 from quiesce_core.snapshot import Manifest, SegmentRow
 from quiesce_core.snapshot.manifest import PolicyDocument, ProtectionDocument
 from tests.support.nodes.restored import restore_replica

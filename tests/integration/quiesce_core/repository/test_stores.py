@@ -14,9 +14,10 @@ from pathlib import Path
 import pytest
 
 from quiesce.errors import DamagedObject, RepositoryFull, RepositoryUnusable
-from quiesce_core.repository import DirectoryStore, ObjectStore, open_repository, storage
-from quiesce_core.repository.archive_upkeep import prune_archive
-from quiesce_core.repository.storage import TEMP_FILE_GRACE_S
+from quiesce_core.repository import DirectoryStore, ObjectStore, open_repository
+from quiesce_core.repository.storage import storage
+from quiesce_core.repository.storage.storage import TEMP_FILE_GRACE_S
+from quiesce_core.repository.upkeep.archive_upkeep import prune_archive
 from scripts.harness.archives import make_change, write_archive
 from tests.support.e2e.small_disks import use_all_space
 

@@ -8,13 +8,14 @@ from random import Random
 import pytest
 
 from quiesce.text import DAY_MS, clock_ms
-from quiesce_core.repository import open_repository, storage
-from quiesce_core.repository.check import check_repository, repair_repository
-from quiesce_core.repository.copying import copy_snapshot
-from quiesce_core.repository.garbage import collect_garbage
-from quiesce_core.repository.keys import create_repository, generate_key
+from quiesce_core.repository import open_repository
+from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.removal import remove_snapshot
-from quiesce_core.repository.summary import read_statistics
+from quiesce_core.repository.storage import storage
+from quiesce_core.repository.upkeep.check import check_repository, repair_repository
+from quiesce_core.repository.upkeep.copying import copy_snapshot
+from quiesce_core.repository.upkeep.garbage import collect_garbage
+from quiesce_core.repository.upkeep.summary import read_statistics
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
 from tests.support.repository.contents import Bodies, overwrite_object, read_live_records, read_snapshot_records
 from tests.support.sampling import EXHAUSTIVE

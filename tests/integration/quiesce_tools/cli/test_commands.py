@@ -22,7 +22,7 @@ from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
 from quiesce_core.server.server import RpcServer
 from quiesce_tools.cli import main
-from quiesce_tools.cli.commands import policies, snapshots
+from quiesce_tools.cli.commands.backups import policies, snapshots
 from quiesce_tools.cli.formatting import build_snapshot_properties
 from quiesce_tools.cli.main import run
 from quiesce_tools.cli.options import cluster_option

@@ -13,7 +13,8 @@ from quiesce.contexts import ClusterContext, Contexts, get_contexts_path, write_
 from quiesce.errors import ContextOutdated, FileUnusable, PlainTextRefused, Unavailable, UnknownContext
 from quiesce_core.server.certificates import create_authority
 from quiesce_tools.cli import main, options
-from quiesce_tools.cli.commands import context, databases
+from quiesce_tools.cli.commands.access import context
+from quiesce_tools.cli.commands.data import databases
 from quiesce_tools.cli.options import cluster_option, coordinator_option, find_credentials
 from tests.support.tools.output import install_probe_command
 

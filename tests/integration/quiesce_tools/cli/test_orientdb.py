@@ -1,4 +1,4 @@
-"""quiesce_tools.cli.commands.import_ and export: the lines that OrientDB's users know."""
+"""quiesce_tools.cli.commands.data.import_ and export: the lines that OrientDB's users know."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ import pytest
 from quiesce.errors import ExportsDiffer, FileUnusable, MalformedExport, NoLeader, TruncatedExport, UnfitRecordInExport
 from quiesce.v1.database_pb2 import SchemaChange
 from quiesce_core.orientdb import ExportOptions, export_database, import_database, parse_export_options
-from quiesce_tools.cli.commands import import_
-from quiesce_tools.cli.commands.export import ExportProgressPrinter, format_progress_dots
-from quiesce_tools.cli.commands.import_ import ImportProgressPrinter, import_report_to_json, print_import_report
+from quiesce_tools.cli.commands.data import import_
+from quiesce_tools.cli.commands.data.export import ExportProgressPrinter, format_progress_dots
+from quiesce_tools.cli.commands.data.import_ import ImportProgressPrinter, import_report_to_json, print_import_report
 from quiesce_tools.cli.main import run
 from quiesce_tools.cli.output import Output
 from scripts.harness.paths import EXAMPLES, ROOT

@@ -13,7 +13,7 @@ from nodes.data_directory import DataDirectory, read_identity
 from quiesce.errors import ClusterAlive, ConfirmationRequired, DirectoryInUse, FileUnusable, Unavailable
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.verify_pb2 import RecordVerificationRequest
-from quiesce_tools.cli.commands.salvage import salvage_data
+from quiesce_tools.cli.commands.cluster.salvage import salvage_data
 from quiesce_tools.cli.output import Output
 from tests.support.nodes.directories import make_survivor_node, read_tree
 from tests.support.nodes.entries import adopt, command, new_database

@@ -24,9 +24,9 @@ from quiesce.errors import (
     NodeRemoved,
 )
 from quiesce_tools.cli.child_command import ChildCommand
-from quiesce_tools.cli.commands import up
-from quiesce_tools.cli.commands.support_bundle import redact_secrets
-from quiesce_tools.cli.commands.up import build_daemon_commands, check_addresses_free
+from quiesce_tools.cli.commands.cluster import up
+from quiesce_tools.cli.commands.cluster.support_bundle import redact_secrets
+from quiesce_tools.cli.commands.cluster.up import build_daemon_commands, check_addresses_free
 from quiesce_tools.cli.main import run
 from quiesce_tools.cli.supervisor import COORDINATOR, HEALTHY_AFTER_S, Supervisor
 from scripts.harness.cluster import free_port_range

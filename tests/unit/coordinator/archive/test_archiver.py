@@ -24,10 +24,11 @@ from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS
 from quiesce.v1.change_pb2 import Change
 from quiesce.v1.peer_pb2 import Command, Outcome
-from quiesce_core.repository import archive_format, open_repository
-from quiesce_core.repository.archive import Archive, ArchiveEnd
-from quiesce_core.repository.archive_outline import describe_archive, summarize_full_groups
-from quiesce_core.repository.storage import DirectoryStore
+from quiesce_core.repository import open_repository
+from quiesce_core.repository.archive import archive_format
+from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
+from quiesce_core.repository.archive.outline import describe_archive, summarize_full_groups
+from quiesce_core.repository.storage.storage import DirectoryStore
 from quiesce_core.snapshot import ManifestPosition, build_snapshot_id, decode_manifest
 from scripts.harness.archives import read_timeline
 from scripts.harness.waiting import async_until

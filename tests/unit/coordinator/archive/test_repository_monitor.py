@@ -19,11 +19,12 @@ from coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce.errors import RepositoryMissing
 from quiesce.text import clock_ms
 from quiesce_core.base.throttle import Throttle
-from quiesce_core.repository import open_repository, storage
-from quiesce_core.repository.check import check_repository, repair_repository
-from quiesce_core.repository.copying import copy_snapshot
-from quiesce_core.repository.garbage import ABANDONED_MS, collect_garbage
+from quiesce_core.repository import open_repository
 from quiesce_core.repository.removal import remove_snapshot
+from quiesce_core.repository.storage import storage
+from quiesce_core.repository.upkeep.check import check_repository, repair_repository
+from quiesce_core.repository.upkeep.copying import copy_snapshot
+from quiesce_core.repository.upkeep.garbage import ABANDONED_MS, collect_garbage
 from quiesce_core.snapshot import decode_manifest
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.parts import make_context, make_draft, make_monitor

@@ -20,7 +20,7 @@ from coordinator.upkeep.queue import WorkQueue
 from quiesce.errors import ArchiverFailed
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS, clock_ms
-from quiesce_core.repository.archive import ArchiveEnd
+from quiesce_core.repository.archive.archive import ArchiveEnd
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.parts import make_context, new_repository
 from tests.support.coordinator.specs import make_rules

@@ -13,7 +13,7 @@ from coordinator.jobs.drill.assertions import DrillAssertion, assertions_from_me
 from quiesce.errors import InvalidDatabaseName, InvalidRequest
 from quiesce.limits import ASSERTIONS
 from quiesce.sql.execution import run_query
-from quiesce.sql.parser import parse_statement
+from quiesce.sql.parsing.parser import parse_statement
 from quiesce.v1.drill_pb2 import Assertion
 from tests.support.coordinator.specs import make_spec
 from tests.support.core.site import Site

@@ -28,10 +28,10 @@ from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED
 from quiesce.v1.policy_pb2 import GetPolicyRequest
 from quiesce_core.repository import open_repository
-from quiesce_core.repository.storage import format_manifest_name
-from quiesce_core.repository.summary import read_verified_times
+from quiesce_core.repository.storage.storage import format_manifest_name
+from quiesce_core.repository.upkeep.summary import read_verified_times
 from quiesce_core.server.access import CALLER, Caller
-from quiesce_tools.cli.commands.drills import get_outcome_name
+from quiesce_tools.cli.commands.backups.drills import get_outcome_name
 from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.network import MemoryServer

@@ -32,9 +32,9 @@ from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, JOB_STATE_
 from quiesce.v1.node_pb2 import RestoreProgress
 from quiesce_core.daemon.children import ChildFailed
 from quiesce_core.repository import open_repository
-from quiesce_core.repository.protection import Protection
-from quiesce_core.repository.summary import DrillRecord
-from quiesce_core.repository.targets import find_snapshot
+from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.storage.protection import Protection
+from quiesce_core.repository.upkeep.summary import DrillRecord
 from scripts.harness.waiting import async_until
 from tests.support.coordinator.drills import RECORDS, FakeTemporaryCluster, put_snapshot, release_file_locks
 from tests.support.coordinator.parts import new_repository

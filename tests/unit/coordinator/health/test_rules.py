@@ -22,8 +22,8 @@ from quiesce.text import DAY_MS
 from quiesce.v1.health_pb2 import ArchiveStatus, CoordinatorStatus
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED, SERVING_STATE_SERVING, Member, NodeStatus, ReplicaLease
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
-from quiesce_core.repository.archive import ArchiveEnd
-from quiesce_core.repository.window import Period
+from quiesce_core.repository.archive.archive import ArchiveEnd
+from quiesce_core.repository.archive.window import Period
 from quiesce_core.server.expiry import CertificateExpiry
 from tests.support.coordinator.health import NOW_MS, find_problems, make_policy
 from tests.support.coordinator.specs import make_spec

@@ -14,7 +14,7 @@ from coordinator.repositories.threads import MAX_THREADS
 from quiesce.errors import RepositoryBusy, RepositoryMissing, RepositoryStalled
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.removal import read_pin_reasons
-from quiesce_core.repository.storage import ObjectStore
+from quiesce_core.repository.storage.storage import ObjectStore
 from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.copies import CopierFixture

@@ -16,9 +16,10 @@ from quiesce.text import DAY_MS
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_BACKUP, ROLE_PURGER
 from quiesce.v1.retention_pb2 import ApplyRetentionRequest, CollectGarbageRequest
 from quiesce.v1.snapshot_pb2 import DeleteSnapshotRequest, PinSnapshotRequest, UnpinSnapshotRequest
-from quiesce_core.repository import markers, open_repository, storage
+from quiesce_core.repository import markers, open_repository
 from quiesce_core.repository.removal import list_active_pins, pin_snapshot
 from quiesce_core.repository.repository import list_snapshot_objects
+from quiesce_core.repository.storage import storage
 from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Caller, get_required_right
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.parts import make_snapshots_service, new_repository

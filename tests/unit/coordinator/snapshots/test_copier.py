@@ -15,7 +15,7 @@ from coordinator.policies.policies import RunKind
 from coordinator.upkeep import copier
 from quiesce.errors import DamagedObject
 from quiesce_core.repository import Repository, open_repository
-from quiesce_core.repository.keys import create_repository, generate_key
+from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.removal import pin_snapshot, read_pin_reasons, remove_snapshot
 from quiesce_core.snapshot import Manifest, decode_manifest
 from scripts.harness.waiting import async_until

@@ -12,7 +12,7 @@ import pytest
 from nodes.worker.repository_check import RepositoryWriteChecks
 from quiesce.errors import NodeCannotWrite
 from quiesce_core.repository import open_repository
-from quiesce_core.repository.keys import create_repository, generate_key
+from quiesce_core.repository.keys.keys import create_repository, generate_key
 
 
 async def test_repository_error_names_the_remedy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

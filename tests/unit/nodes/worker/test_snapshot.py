@@ -17,8 +17,8 @@ from quiesce.errors import DamagedStore, RepositoryFull, UnknownDatabase
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import RecoveryPoint, open_repository, verify_snapshot
-from quiesce_core.repository.garbage import StoredPack
 from quiesce_core.repository.removal import remove_snapshot
+from quiesce_core.repository.upkeep.garbage import StoredPack
 from quiesce_core.snapshot import ManifestPosition, PackBuilder, containers
 from quiesce_tools.cli.main import run
 from scripts.harness.reference_segments import PAGE_POSITIONS

@@ -5,12 +5,14 @@ from __future__ import annotations
 import pytest
 
 from quiesce.errors import InvalidStatement, StatementTooLarge
-from quiesce.sql import changes, link_cache, rows
-from quiesce.sql.link_cache import LinkCache
-from quiesce.sql.parser import parse_script, parse_statement
-from quiesce.sql.queries import MemoryLimits, QueryExecutor
+from quiesce.sql import rows
+from quiesce.sql.expressions import link_cache
+from quiesce.sql.expressions.link_cache import LinkCache
+from quiesce.sql.parsing.parser import parse_script, parse_statement
+from quiesce.sql.reads.queries import MemoryLimits, QueryExecutor
 from quiesce.sql.scripts import run_script
 from quiesce.sql.syntax import Select
+from quiesce.sql.writes import changes
 from tests.support.cluster.database import SqlDatabase, run_before_next_write
 
 TEXT = f"'{'x' * 1_000}'"

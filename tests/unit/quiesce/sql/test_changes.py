@@ -22,9 +22,9 @@ from quiesce.errors import (
     UnknownRecord,
 )
 from quiesce.records import RID, Document, LinkBag, LinkSet, Long, update
-from quiesce.sql import changes
 from quiesce.sql.execution import run_command
-from quiesce.sql.parser import parse_statement
+from quiesce.sql.parsing.parser import parse_statement
+from quiesce.sql.writes import changes
 from quiesce.v1.peer_pb2 import Command
 from tests.support.cluster.database import SqlDatabase, run_before_next_write
 

@@ -11,7 +11,7 @@ import pytest
 
 from quiesce.errors import StatementNotSupported, UnfitValue
 from quiesce.records import RID, Document, Long
-from quiesce.sql.conversion import to_text
+from quiesce.sql.expressions.conversion import to_text
 from tests.support.cluster import StoredDatabase
 from tests.support.cluster.database import NAME, SqlDatabase
 

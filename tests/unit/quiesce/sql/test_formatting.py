@@ -13,10 +13,10 @@ from quiesce.indexing import encode_key, plan_index
 from quiesce.records import RID, Float, Long
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.database_access import decode_index_key
-from quiesce.sql.evaluation import EvaluationContext, compile_expression
+from quiesce.sql.expressions.evaluation import EvaluationContext, compile_expression
+from quiesce.sql.expressions.link_cache import LinkCache
 from quiesce.sql.formatting import format_select
-from quiesce.sql.link_cache import LinkCache
-from quiesce.sql.parser import parse_statement
+from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.rows import ComputedRow, SizeMeter
 from quiesce.sql.syntax import (
     CONDITIONS,

@@ -8,8 +8,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from quiesce.errors import ServerDistributionMissing, UnfitValue
-from quiesce.sql.patterns import RegexMatcher
-from quiesce.sql.values import matches_like_pattern
+from quiesce.sql.expressions.patterns import RegexMatcher
+from quiesce.sql.expressions.values import matches_like_pattern
 from tests.support.sampling import examples
 
 
@@ -51,7 +51,7 @@ def test_matches_names_the_missing_distribution(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_regular_expressions_of_a_query_share_a_limit_of_work(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quiesce.sql.patterns.PATTERN_STEPS", 1_000_000)
+    monkeypatch.setattr("quiesce.sql.expressions.patterns.PATTERN_STEPS", 1_000_000)
     matcher = RegexMatcher()
     # An equal pattern is compiled once.
     assert all(matcher.matches("a", ".{1,1000}") for _ in range(100))

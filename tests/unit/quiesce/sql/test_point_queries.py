@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from quiesce.errors import DatabaseImporting, IndexNotInSnapshot, SnapshotReadOnly, UnknownRecordCluster
-from quiesce.sql.parser import parse_statement
+from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.point_queries import PointScriptSession, query_point_database
 from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING
 from tests.support.client.memory_point import MemoryPointDatabase

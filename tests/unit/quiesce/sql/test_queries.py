@@ -17,10 +17,10 @@ from quiesce.errors import (
     UnknownClass,
 )
 from quiesce.records import RID, Float, Long, create
-from quiesce.sql.link_cache import LinkCache
-from quiesce.sql.parser import parse_statement
-from quiesce.sql.planner import CountRecords, ReadRecords, plan_query
-from quiesce.sql.queries import MemoryLimits, QueryExecutor
+from quiesce.sql.expressions.link_cache import LinkCache
+from quiesce.sql.parsing.parser import parse_statement
+from quiesce.sql.reads.planner import CountRecords, ReadRecords, plan_query
+from quiesce.sql.reads.queries import MemoryLimits, QueryExecutor
 from quiesce.sql.rows import SizeMeter
 from tests.support.cluster.database import SqlDatabase
 

@@ -18,10 +18,10 @@ from quiesce.errors import (
     StatementTooLarge,
     UnfitValue,
 )
-from quiesce.sql import evaluation
+from quiesce.sql.expressions import evaluation
 from quiesce.sql.formatting import format_select
-from quiesce.sql.parser import parse_script, parse_statement, split_script
-from quiesce.sql.queries import MemoryLimits, QueryExecutor
+from quiesce.sql.parsing.parser import parse_script, parse_statement, split_script
+from quiesce.sql.reads.queries import MemoryLimits, QueryExecutor
 from quiesce.sql.scripts import build_plan_row, check_script, run_script
 from quiesce.sql.syntax import Select
 from tests.support.cluster.database import SqlDatabase

@@ -17,11 +17,11 @@ from quiesce.errors import (
     StatementTooLarge,
     UnfitValue,
 )
-from quiesce.sql import changes, returning
 from quiesce.sql.execution import run_command
-from quiesce.sql.parser import parse_script, parse_statement
-from quiesce.sql.queries import MemoryLimits
+from quiesce.sql.parsing.parser import parse_script, parse_statement
+from quiesce.sql.reads.queries import MemoryLimits
 from quiesce.sql.scripts import run_script
+from quiesce.sql.writes import changes, returning
 from tests.support.cluster.database import SqlDatabase, run_before_next_write
 
 COUNT_HIT = "update Page set hits = hits + 1 upsert return after hits where url = 'a'"

@@ -17,13 +17,13 @@ import pytest
 from quiesce.client.statements import ClientView
 from quiesce.errors import InvalidRequest, InvalidStatement, ReadTooLarge, StatementNotSupported, UnfitValue
 from quiesce.records import RID, Byte, Document, EmbeddedSet, Float, Instant, LinkBag, Long, Short
-from quiesce.sql.aggregates import Aggregate
-from quiesce.sql.conversion import ValueType, convert, get_type
-from quiesce.sql.functions import FUNCTIONS, METHODS
-from quiesce.sql.operators import COMPARISONS, apply_arithmetic, compile_membership_test, is_between
-from quiesce.sql.parser import get_parser, parse_statement
+from quiesce.sql.expressions.aggregates import Aggregate
+from quiesce.sql.expressions.conversion import ValueType, convert, get_type
+from quiesce.sql.expressions.functions import FUNCTIONS, METHODS
+from quiesce.sql.expressions.operators import COMPARISONS, apply_arithmetic, compile_membership_test, is_between
+from quiesce.sql.expressions.values import are_equal, compare_values, make_sort_key
+from quiesce.sql.parsing.parser import get_parser, parse_statement
 from quiesce.sql.syntax import Comparator
-from quiesce.sql.values import are_equal, compare_values, make_sort_key
 from scripts.harness.paths import ROOT
 from tests.compat.interop.change_differences import CHANGE_DIFFERENCES
 from tests.compat.interop.sql_differences import ALL_DIFFERENCES

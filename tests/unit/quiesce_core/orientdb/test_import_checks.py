@@ -30,11 +30,11 @@ from quiesce_core.orientdb import (
     OnError,
     SkippedRecord,
     export_database,
-    import_check,
     import_database,
-    importer,
 )
 from quiesce_core.orientdb.export_text import format_record
+from quiesce_core.orientdb.imports import check as import_check
+from quiesce_core.orientdb.imports import importer
 from quiesce_core.orientdb.json_text import mask_unsafe_byte_fields, unmask_unsafe_byte_fields
 from quiesce_core.orientdb.record_text import parse_record
 from quiesce_tools.cli.main import run

@@ -2,7 +2,7 @@
 
 import pytest
 
-from quiesce_core.repository.archive_clocks import ClockJump, find_wrong_times, merge_intervals
+from quiesce_core.repository.archive.clocks import ClockJump, find_wrong_times, merge_intervals
 
 DAY = 86_400
 

@@ -21,15 +21,17 @@ from quiesce.errors import (
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS, clock_ms, format_time
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
-from quiesce_core.repository import Repository, archive_format, archive_upkeep, open_repository
-from quiesce_core.repository.archive import Archive
-from quiesce_core.repository.archive_outline import describe_archive, summarize_full_groups
-from quiesce_core.repository.archive_upkeep import copy_archive, find_first_needed_group, prune_archive
-from quiesce_core.repository.check import check_repository, repair_repository
-from quiesce_core.repository.garbage import collect_garbage
-from quiesce_core.repository.keys import create_repository, generate_key, rotate_keys
+from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.archive import archive_format
+from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.archive.outline import describe_archive, summarize_full_groups
+from quiesce_core.repository.keys.keys import create_repository, generate_key, rotate_keys
 from quiesce_core.repository.removal import pin_snapshot, pin_while_reading
-from quiesce_core.repository.targets import resolve_target
+from quiesce_core.repository.snapshots.targets import resolve_target
+from quiesce_core.repository.upkeep import archive_upkeep
+from quiesce_core.repository.upkeep.archive_upkeep import copy_archive, find_first_needed_group, prune_archive
+from quiesce_core.repository.upkeep.check import check_repository, repair_repository
+from quiesce_core.repository.upkeep.garbage import collect_garbage
 from quiesce_tools.cli.main import run
 from scripts.harness.archives import START_MS, make_change, publish_empty_snapshot, read_timeline, write_archive
 

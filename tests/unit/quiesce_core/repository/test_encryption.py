@@ -22,11 +22,11 @@ from quiesce.errors import (
     UnknownSnapshot,
 )
 from quiesce_core.repository import DirectoryStore, Repository, open_repository, verify_snapshot
-from quiesce_core.repository import keys as repository_keys
-from quiesce_core.repository.check import check_repository
-from quiesce_core.repository.encrypted import EncryptedStore, Keyring, MasterKey
-from quiesce_core.repository.keys import create_repository, generate_key
-from quiesce_core.repository.recovery_point import RecoveryPoint
+from quiesce_core.repository.keys import keys as repository_keys
+from quiesce_core.repository.keys.encrypted import EncryptedStore, Keyring, MasterKey
+from quiesce_core.repository.keys.keys import create_repository, generate_key
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
+from quiesce_core.repository.upkeep.check import check_repository
 from quiesce_tools.cli.main import run
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
 from tests.support.sampling import sample

@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM, AESSIV
 from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
 from quiesce_core.repository import open_repository
-from quiesce_core.repository.keys import create_repository, generate_key
+from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.snapshot.containers import zstd
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.contents import Bodies, read_live_records

@@ -19,15 +19,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quiesce.errors import DamagedObject, RepositoryUnusable, UnknownDatabase
-from quiesce_core.repository import (
-    open_repository,
-    pack_reads,
-    recovery_point,
-    storage,
-    verify_snapshot,
-)
-from quiesce_core.repository.keys import create_repository, generate_key
-from quiesce_core.repository.recovery_point import RecoveryPoint, SnapshotDatabase
+from quiesce_core.repository import open_repository, verify_snapshot
+from quiesce_core.repository.keys.keys import create_repository, generate_key
+from quiesce_core.repository.snapshots import pack_reads, recovery_point
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase
+from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot import Manifest, SegmentRow
 from quiesce_core.snapshot.pages import PAGE_POSITIONS
 from scripts.harness.waiting import until

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator
 
-from quiesce_core.repository.storage import ObjectInfo, format_manifest_name
-from quiesce_core.repository.window import compute_window
+from quiesce_core.repository.archive.window import compute_window
+from quiesce_core.repository.storage.storage import ObjectInfo, format_manifest_name
 from scripts.harness.archives import publish_empty_snapshot
 from tests.robustness.histories.world import Site
 

@@ -20,8 +20,8 @@ from quiesce.records.changes import ChangePosition
 from quiesce.records.recovery_target import parse_statement_target, parse_target
 from quiesce.text import clock_ms, format_exact_time, format_rfc3339
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
-from quiesce_core.repository.archive import Archive
-from quiesce_core.repository.targets import resolve_target
+from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.snapshots.targets import resolve_target
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor
 from quiesce_tools.cli.main import run

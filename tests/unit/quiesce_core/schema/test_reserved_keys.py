@@ -22,7 +22,9 @@ from quiesce.sql.rows import RecordRow
 from quiesce.v1 import record_pb2
 from quiesce.v1.database_pb2 import PreserveSection, RecordCluster, SchemaChange
 from quiesce_core._native import remove_invalid_keys, reserved_key_error
-from quiesce_core.orientdb import ExportReport, ImportOptions, export_database, import_database, import_plan, importer
+from quiesce_core.orientdb import ExportReport, ImportOptions, export_database, import_database
+from quiesce_core.orientdb.imports import importer
+from quiesce_core.orientdb.imports import plan as import_plan
 from quiesce_core.orientdb.options import ExportOptions, parse_engine_version
 from quiesce_core.schema.bodies import MAX_NESTING, validate_and_read_class, validate_strictly_and_read_class
 from quiesce_tools.web.record_json import row_to_json

@@ -21,8 +21,8 @@ from quiesce.contexts import read_contexts
 from quiesce.errors import FileUnusable, InvalidConfiguration, RepositoryKeyRequired, RepositoryMissing
 from quiesce_core.daemon.configuration import read_toml
 from quiesce_core.repository import open_repository
-from quiesce_core.repository.key_files import KeyFile, read_key_file, read_kit
-from quiesce_core.repository.kit_file import format_kit
+from quiesce_core.repository.keys.key_files import KeyFile, read_key_file, read_kit
+from quiesce_core.repository.keys.kit_file import format_kit
 from quiesce_core.server.certificates import create_authority
 from quiesce_core.server.signed_tokens import compute_authority_fingerprints
 from quiesce_tools.cli.main import run
@@ -155,7 +155,7 @@ def test_kubernetes_needs_buckets_and_no_hosts(capsys: pytest.CaptureFixture[str
 
 def test_kubernetes_gets_secrets_without_the_recovery_key(monkeypatch: pytest.MonkeyPatch) -> None:
     # Directories stand for buckets here. tests/e2e/deployment/test_helm_site_loss.py has real ones.
-    monkeypatch.setattr("quiesce_tools.cli.commands.init.check_buckets", lambda _: None)
+    monkeypatch.setattr("quiesce_tools.cli.commands.cluster.init.check_buckets", lambda _: None)
     assert run(["init", "shop", "--kubernetes", *INIT[4:]]) == 0
     assert not read_contexts().contexts
     kit, secrets = read_kit(Path("shop/recovery-kit.toml")), Path("shop/secrets.yaml")

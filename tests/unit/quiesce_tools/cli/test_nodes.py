@@ -9,7 +9,7 @@ import pytest
 
 from quiesce.errors import MembershipChangeRefused
 from quiesce.v1.node_pb2 import MemberList
-from quiesce_tools.cli.commands import nodes
+from quiesce_tools.cli.commands.cluster import nodes
 from quiesce_tools.cli.main import run
 
 

@@ -11,7 +11,7 @@ import yaml
 from quiesce.v1.job_pb2 import JobEvent, JobProgress
 from quiesce.v1.snapshot_pb2 import SnapshotDetails
 from quiesce_tools.cli import main
-from quiesce_tools.cli.commands import backup, policies, snapshots
+from quiesce_tools.cli.commands.backups import backup, policies, snapshots
 from quiesce_tools.cli.output import Output
 from tests.support.tools.output import JOB, POLICY, StubClient, make_snapshot_summary
 

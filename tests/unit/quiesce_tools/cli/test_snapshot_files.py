@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce_core.repository import keys, open_repository
+from quiesce_core.repository import open_repository
+from quiesce_core.repository.keys import keys
 from quiesce_tools.cli import snapshot_files
 from quiesce_tools.cli.output import Output
 from tests.support.nodes.entries import alter, delete, new_index

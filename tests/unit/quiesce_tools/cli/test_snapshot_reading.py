@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from quiesce.errors import ExitCode, RepositoryUnusable, SnapshotDeleted, UnknownRepository
-from quiesce.sql.parser import parse_statement
+from quiesce.sql.parsing.parser import parse_statement
 from quiesce_core.repository import open_repository, removal
 from quiesce_core.repository.removal import read_pin_reasons
 from quiesce_tools.cli.console.session import SnapshotSession

@@ -14,7 +14,8 @@ from quiesce.v1.job_pb2 import JOB_STATE_FAILED, Job
 from quiesce.v1.node_pb2 import Member, MemberList, NodeRole, NodeStatus, ServingState
 from quiesce.v1.retention_pb2 import RetentionDecision
 from quiesce_tools.cli import main
-from quiesce_tools.cli.commands import backup, drills, nodes, policies, snapshots
+from quiesce_tools.cli.commands.backups import backup, drills, policies, snapshots
+from quiesce_tools.cli.commands.cluster import nodes
 from quiesce_tools.cli.console.display import format_table
 from quiesce_tools.cli.output import Output
 from tests.support.tools.output import (

@@ -9,7 +9,7 @@ import pytest
 
 from quiesce.errors import InvalidDocument
 from quiesce.records import RID, Document, Float, LinkBag, Long
-from quiesce.sql.conversion import ValueType, convert
+from quiesce.sql.expressions.conversion import ValueType, convert
 from quiesce.sql.rows import ComputedRow, RecordRow
 from quiesce_tools.web.record_json import SubmittedDocument, graph_element_to_json, row_to_json
 from quiesce_tools.web.requests import encode_json

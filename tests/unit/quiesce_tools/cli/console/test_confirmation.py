@@ -9,7 +9,7 @@ import pytest
 
 from quiesce import errors
 from quiesce.errors import ConfirmationRequired
-from quiesce.sql.parser import Statement, parse_statement
+from quiesce.sql.parsing.parser import Statement, parse_statement
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
 from quiesce_tools.cli.console import interpreter
 from quiesce_tools.cli.console.confirmation import describe_statement_loss

@@ -21,8 +21,8 @@ from quiesce.errors import (
     UnknownDatabase,
 )
 from quiesce.records import RID, Document, Float, LinkBag, Long
-from quiesce.sql.console_statements import Connect, CreateDatabase, DatabaseAddress, DropDatabase
-from quiesce.sql.parser import ScriptStatement, parse_statement, split_script
+from quiesce.sql.parsing.console_statements import Connect, CreateDatabase, DatabaseAddress, DropDatabase
+from quiesce.sql.parsing.parser import ScriptStatement, parse_statement, split_script
 from quiesce.sql.rows import ComputedRow, RecordRow
 from quiesce.v1.database_pb2 import Database
 from quiesce_tools.cli.console import session as sessions

@@ -1,0 +1,1 @@
+"""Expressions: types, operators, functions, and the links that they follow. Start with evaluation.py."""

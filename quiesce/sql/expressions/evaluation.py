@@ -1,0 +1,436 @@
+"""Evaluates expressions. The syntax tree is compiled to functions once; the functions then run for each row."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cache, partial
+from typing import Any, TypeAlias
+
+from quiesce.errors import StatementNotSupported, UnfitValue
+from quiesce.records import RID, Document, Long
+from quiesce.sql.catalog import Catalog
+from quiesce.sql.expressions.conversion import (
+    ValueType,
+    convert,
+    get_type,
+    is_collection,
+    is_number,
+    list_items,
+    to_text,
+    unwrap_column,
+)
+from quiesce.sql.expressions.functions import get_builtin_function
+from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
+from quiesce.sql.expressions.link_cache import LinkCache
+from quiesce.sql.expressions.operators import (
+    COMPARISONS,
+    SINGLE_VALUE_OPERATORS,
+    apply_arithmetic,
+    compile_membership_test,
+    is_between,
+    negate_number,
+)
+from quiesce.sql.expressions.patterns import RegexMatcher
+from quiesce.sql.rows import ComputedRow, RecordRow, Row, SizeMeter
+from quiesce.sql.syntax import (
+    CONDITIONS,
+    CURRENT,
+    And,
+    Arithmetic,
+    Between,
+    Comparator,
+    Comparison,
+    ContainsWhere,
+    Expression,
+    Field,
+    FunctionCall,
+    IsDefined,
+    IsNull,
+    ListLiteral,
+    Literal,
+    MapLiteral,
+    MemberAccess,
+    MethodCall,
+    Negative,
+    Not,
+    Or,
+    QueryVariable,
+    Select,
+    Star,
+    Subquery,
+    Subscript,
+)
+from quiesce.sql.times import localize_times
+from quiesce.unicode import to_lower_case
+
+Evaluator: TypeAlias = Callable[[Row], Any]
+# The smallest INTEGER and LONG. Without the sign, they need a wider type.
+_SMALLEST_INTEGERS = {1 << 31: -(1 << 31), 1 << 63: Long(-(1 << 63))}
+
+
+def read_clock_ms() -> int:
+    """Return the time in milliseconds since 1970. A statement reads it once, for all of its parts."""
+    return time.time_ns() // 1_000_000
+
+
+@dataclass(frozen=True, slots=True)
+class EvaluationContext:
+    """The inputs of expressions besides the row: linked records, the schema, and the rows of subqueries."""
+
+    links: LinkCache
+    meter: SizeMeter
+    catalog: Catalog
+    subqueries: Mapping[Select, list[Row]] = field(default_factory=dict)
+    regexes: RegexMatcher = field(default_factory=RegexMatcher)
+    # The time of the statement, in milliseconds since 1970.
+    now_ms: int = field(default_factory=read_clock_ms)
+    # The variables that each row has, with their definitions.
+    variables: Mapping[str, Expression] = field(default_factory=dict)
+
+    def add_variables(self, lets: Iterable[QueryVariable] = ()) -> EvaluationContext:
+        """Return a context whose rows have `$current`, and the variables of a LET."""
+        variables: dict[str, Expression] = {CURRENT: Field("@this")}
+        for let in lets:
+            variables[let.name] = _get_definition(let.expression, variables)
+        return replace(self, variables=variables)
+
+
+def _get_definition(expression: Expression, variables: Mapping[str, Expression]) -> Expression:
+    """Return the definition of `$name` or `$current.$name`. Return other expressions as they are."""
+    match expression:
+        case Field(name) | MemberAccess(Field("$current"), name):
+            return variables.get(name, expression)
+    return expression
+
+
+def compile_expression(expression: Expression, context: EvaluationContext) -> Evaluator:  # noqa: C901  one case for each form
+    """Return a function that evaluates an expression for a row.
+
+    Raises:
+        StatementNotSupported: the expression uses an unknown function, method or variable. The error names it.
+    """
+    count_value = context.meter.count_value
+    match expression:
+        case Literal(value):
+            constant = localize_times(value, context.catalog.time_zone)
+            return lambda _: constant
+        case ListLiteral(items):
+            evaluators = [compile_expression(item, context) for item in items]
+            return lambda row: [count_value(evaluate(row)) for evaluate in evaluators]
+        case MapLiteral(entries):
+            return _compile_map(entries, context)
+        case Field(name):
+            return _compile_field(name, context)
+        case MemberAccess(Field(base_name), name) if base_name == CURRENT and CURRENT in context.variables:
+            return _compile_field(name, context)
+        case MemberAccess(Field("@this"), name):
+            # Not through its id: a statement may have changed the record.
+            return lambda row: row.get(name)
+        case MemberAccess(base, name):
+            evaluate_operand = compile_expression(base, context)
+            return lambda row: get_member(evaluate_operand(row), name, context)
+        case Subscript(base, key):
+            return _compile_subscript(base, key, context)
+        case FunctionCall(name, arguments):
+            return _compile_call(name, [], arguments, context)
+        case MethodCall(base, name, arguments):
+            return _compile_call(name, [compile_expression(base, context)], arguments, context)
+        case Arithmetic(operator, left, right):
+            compile_operand = compile_expression if operator == "||" else compile_single_value
+            evaluate_left, evaluate_right = compile_operand(left, context), compile_operand(right, context)
+            return lambda row: count_value(apply_arithmetic(operator, evaluate_left(row), evaluate_right(row)))
+        case Negative(Literal(Long(magnitude))) if magnitude in _SMALLEST_INTEGERS:
+            return lambda _: _SMALLEST_INTEGERS[magnitude]
+        case Negative(operand):
+            evaluate_operand = compile_single_value(operand, context)
+            return lambda row: negate_number(evaluate_operand(row))
+        case Subquery(select):
+            rows = rows_to_value(context.subqueries[select])
+            return lambda _: rows
+        case Star():
+            raise StatementNotSupported(what="* as a value", instead="")
+        case _:
+            return _compile_predicate(expression, context)
+
+
+def compile_condition(condition: Expression | None, context: EvaluationContext) -> Callable[[Row], bool]:
+    """Return a function that tests whether a row matches a condition. Without a condition, every row matches."""
+    if condition is None:
+        return lambda _: True
+    evaluate = compile_expression(condition, context)
+    if isinstance(condition, CONDITIONS):
+        return evaluate
+
+    def test_value(row: Row) -> bool:
+        value = evaluate(row)
+        # Otherwise `NOT name` would match every row.
+        if not isinstance(value, bool | None):
+            raise UnfitValue(detail=f"a condition must be true or false, not `{to_text(value)[:100]}`: compare it")
+        return value is True
+
+    return test_value
+
+
+# --- values
+
+
+def rows_to_value(rows: Iterable[Row]) -> list[Any]:
+    """Return the rows of a query as a value: the id of each record, and a document for each row of columns."""
+    return [row.rid if isinstance(row, RecordRow) else Document(row.items()) for row in rows]
+
+
+def compile_single_value(expression: Expression, context: EvaluationContext) -> Evaluator:
+    """Compile an operand that is one value. A subquery with one row is its record or column; without a row, null."""
+    if isinstance(expression, Subquery):
+        value = _to_single_value(rows_to_value(context.subqueries[expression.select]))
+        return lambda _: value
+    evaluate = compile_expression(expression, context)
+    if isinstance(_get_definition(expression, context.variables), Subquery):
+        return lambda row: _to_single_value(evaluate(row) or ())
+    return evaluate
+
+
+def compile_sort_value(expression: Expression, context: EvaluationContext) -> Evaluator:
+    """Compile a key of ORDER BY. The function raises UnfitValue if the key is a subquery with several rows."""
+    evaluate = compile_single_value(expression, context)
+    if not isinstance(_get_definition(expression, context.variables), Subquery):
+        return evaluate
+    evaluate_rows = compile_expression(expression, context)
+
+    def evaluate_only_row(row: Row) -> Any:
+        if (count := len(evaluate_rows(row) or ())) > 1:
+            raise UnfitValue(detail=f"a subquery in ORDER BY has {count:,} rows: use LIMIT 1, or min() or max()")
+        return evaluate(row)
+
+    return evaluate_only_row
+
+
+def _to_single_value(rows: Iterable[Any]) -> Any:
+    values = list(map(unwrap_column, rows))
+    return values if len(values) > 1 else next(iter(values), None)
+
+
+def _compile_map(entries: tuple[tuple[str, Expression], ...], context: EvaluationContext) -> Evaluator:
+    map_type = Document if any(key in ("@type", "@class") for key, _ in entries) else dict
+    ignored_keys = ("@type", "@version", "@rid") if map_type is Document else ()
+    evaluators = [(key, compile_expression(value, context)) for key, value in entries if key not in ignored_keys]
+    return lambda row: map_type((key, context.meter.count_value(evaluate(row))) for key, evaluate in evaluators)
+
+
+def _compile_field(name: str, context: EvaluationContext) -> Evaluator:
+    if name[:1] == "$" and name not in context.variables:
+        raise StatementNotSupported(
+            what=f"The variable {name} in this place",
+            instead=": define it with LET first. A subquery reads the row of its query as $parent.$current",
+        )
+    if name in ("@this", CURRENT):
+        return lambda row: row.get("@this") or Document(row.items())
+    if name[:1] == "$":
+        return lambda row: (row.variables or {}).get(name)
+    return lambda row: row.get(name)
+
+
+def get_member(value: Any, name: str, context: EvaluationContext) -> Any:
+    """Return `value.name`. For a collection, return the list of `item.name`."""
+    if isinstance(value, RID):
+        record = context.links.get(value)
+        return None if record is None else record.get(name)
+    if isinstance(value, Mapping):
+        return value.get(name)
+    if is_collection(value):
+        items = context.links.prefetch(list_items(value))
+        return [context.meter.count_value(get_member(item, name, context)) for item in items]
+    return None
+
+
+def _compile_subscript(base: Expression, key: Expression, context: EvaluationContext) -> Evaluator:
+    evaluate_base = compile_expression(base, context)
+    if isinstance(key, CONDITIONS):
+        predicate = _compile_item_condition(key, context)
+
+        def filter_items(row: Row) -> Any:
+            value = evaluate_base(row)
+            if value is None:
+                return None
+            return [
+                item
+                for item in context.links.prefetch(list_items(value) if is_collection(value) else [value])
+                if item_matches(item, predicate, context)
+            ]
+
+        return filter_items
+    evaluate_key = compile_single_value(key, context)
+
+    def get_item(row: Row) -> Any:
+        value, subscript = evaluate_base(row), evaluate_key(row)
+        if isinstance(subscript, str):
+            member = get_member(value, subscript, context)
+            # As in OrientDB: a collection of one item gives its member, and not a list.
+            return member[0] if is_collection(value) and len(member) == 1 else member
+        if subscript is None or value is None:
+            return None
+        if not is_number(subscript) or get_type(value) in (ValueType.MAP, ValueType.BINARY):
+            raise UnfitValue(detail=f"a {get_type(value)} has no item `{to_text(subscript)[:100]}`")
+        items = list_items(value) if is_collection(value) else []
+        return items[int(subscript)] if -1 < subscript < len(items) else None
+
+    return get_item
+
+
+def _compile_item_condition(condition: Expression, context: EvaluationContext) -> Callable[[Row], bool]:
+    # The items of a collection do not have the variables of the row.
+    return compile_condition(condition, replace(context, variables={}))
+
+
+def item_matches(item: Any, predicate: Callable[[Row], bool], context: EvaluationContext) -> bool:
+    """Return whether a record, document or map matches a condition. Other values never match."""
+    if isinstance(item, RID):
+        record = context.links.get(item)
+        return record is not None and predicate(record)
+    return isinstance(item, Mapping) and predicate(ComputedRow(dict(item)))
+
+
+def _compile_call(
+    name: str, base: list[Evaluator], arguments: tuple[Expression, ...], context: EvaluationContext
+) -> Evaluator:
+    """Compile a function, or a method if there is a base: the value before the point."""
+    evaluators = [compile_expression(argument, context) for argument in arguments]
+    graph_function = GRAPH_FUNCTIONS.get(to_lower_case(name))
+    if graph_function is not None:
+        start = base[0] if base else _get_current_record
+
+        def follow_edges(row: Row) -> Any:
+            value = start(row)
+            labels = [to_text(label) for evaluate in evaluators if (label := evaluate(row)) is not None]
+            if isinstance(value, dict) and not isinstance(value, Document):
+                value = list(value.values())
+            has_records = isinstance(value, RecordRow | RID) or is_collection(value)
+            return graph_function(value, labels, context.links, context.catalog) if has_records else None
+
+        return follow_edges
+    function = get_builtin_function(name, len(arguments), is_method=bool(base))
+    call, count_value = function.call, context.meter.count_value
+    if function.takes_now:
+        call = partial(call, convert(context.now_ms, ValueType.DATETIME, context.catalog.time_zone))
+    return lambda row: count_value(
+        call(*[evaluate(row) for evaluate in base], *[count_value(evaluate(row)) for evaluate in evaluators])
+    )
+
+
+def _get_current_record(row: Row) -> Any:
+    """Return the record of a row, or its id. A row of `SELECT *, …` and a group of rows have one, too."""
+    return row if isinstance(row, RecordRow) else row.get("@rid")
+
+
+# --- conditions
+
+
+def _compile_predicate(expression: Expression, context: EvaluationContext) -> Evaluator:
+    match expression:
+        case And(operands):
+            predicates = [compile_condition(operand, context) for operand in operands]
+            return lambda row: all(operand_predicate(row) for operand_predicate in predicates)
+        case Or(operands):
+            predicates = [compile_condition(operand, context) for operand in operands]
+            return lambda row: any(operand_predicate(row) for operand_predicate in predicates)
+        case Not(operand):
+            operand_predicate = compile_condition(operand, context)
+            return lambda row: not operand_predicate(row)
+        case IsNull(operand, negated):
+            evaluate = compile_expression(operand, context)
+            return lambda row: (evaluate(row) is None) is not negated
+        case IsDefined(operand, negated):
+            return _compile_is_defined(operand, negated, context)
+        case Between(operand, low, high):
+            return _compile_between((operand, low, high), context)
+        case ContainsWhere(operand, condition):
+            evaluate, predicate = compile_expression(operand, context), _compile_item_condition(condition, context)
+            return lambda row: any_item_matches(evaluate(row), predicate, context)
+        case Comparison():
+            return _compile_comparison(expression, context)
+    raise AssertionError(expression)
+
+
+def _compile_is_defined(operand: Expression, negated: bool, context: EvaluationContext) -> Evaluator:
+    if isinstance(operand, Field) and operand.name[:1] != "$":
+        name = operand.name
+        return lambda row: (name in row) is not negated
+    evaluate = compile_expression(operand, context)
+    return lambda row: (evaluate(row) is not None) is not negated
+
+
+def any_item_matches(value: Any, predicate: Callable[[Row], bool], context: EvaluationContext) -> bool:
+    """Return whether any item of a collection matches a condition."""
+    if not is_collection(value):
+        return False
+    return any(item_matches(item, predicate, context) for item in context.links.prefetch(value))
+
+
+def _compile_comparison(expression: Comparison, context: EvaluationContext) -> Evaluator:
+    operator = expression.operator
+    compile_operand = compile_single_value if operator in SINGLE_VALUE_OPERATORS else compile_expression
+    left, right = compile_operand(expression.left, context), compile_operand(expression.right, context)
+    if operator is Comparator.INSTANCEOF:
+        return lambda row: _is_instance_of(left(row), right(row), context)
+    if operator in (Comparator.IN, Comparator.NOT_IN) and _is_constant_list(expression.right):
+        is_member = compile_membership_test(right(ComputedRow({})))
+        return lambda row: is_member(left(row)) is (operator is Comparator.IN)
+    test = context.regexes.matches if operator is Comparator.MATCHES else COMPARISONS[operator]
+    if operator not in SINGLE_VALUE_OPERATORS:
+        return lambda row: test(left(row), right(row))
+    ignores_case = _compile_collation((expression.left, expression.right), context.catalog)
+
+    def compare_with_collation(row: Row) -> bool:
+        left_value, right_value = left(row), right(row)
+        if ignores_case(row.class_name):
+            left_value, right_value = _lower_case_value(left_value), _lower_case_value(right_value)
+        return test(left_value, right_value)
+
+    return compare_with_collation
+
+
+def _compile_between(operands: Sequence[Expression], context: EvaluationContext) -> Evaluator:
+    evaluate, evaluate_low, evaluate_high = (compile_single_value(operand, context) for operand in operands)
+    ignores_case = _compile_collation(operands, context.catalog)
+
+    def compare_with_collation(row: Row) -> bool:
+        values = evaluate(row), evaluate_low(row), evaluate_high(row)
+        return is_between(*(map(_lower_case_value, values) if ignores_case(row.class_name) else values))
+
+    return compare_with_collation
+
+
+def _compile_collation(operands: Sequence[Expression], catalog: Catalog) -> Callable[[str | None], bool]:
+    """Return a function that says whether a comparison of these operands ignores case in the records of a class."""
+    field_names = [operand.name for operand in operands if isinstance(operand, Field)]
+
+    @cache
+    def ignores_case(class_name: str | None) -> bool:
+        # As in OrientDB: the first operand that is a property decides.
+        declared = [name for name in field_names if class_name and catalog.find_property(class_name, name)]
+        return bool(declared) and catalog.ignores_case(class_name, declared[0])
+
+    return ignores_case
+
+
+def _is_constant_list(expression: Expression) -> bool:
+    if isinstance(expression, ListLiteral):
+        return all(isinstance(item, Literal) for item in expression.items)
+    return isinstance(expression, Subquery)
+
+
+def _lower_case_value(value: Any) -> Any:
+    if isinstance(value, str):
+        return to_lower_case(value)
+    return type(value)(map(_lower_case_value, value)) if is_collection(value) else value
+
+
+def _is_instance_of(value: Any, class_name: Any, context: EvaluationContext) -> bool:
+    subclass_names = context.catalog.get_subclass_names(to_text(class_name))
+    if isinstance(value, RID):
+        value = context.links.get(value)
+    if isinstance(value, RecordRow | Document):
+        value = value.class_name
+    return isinstance(value, str) and to_lower_case(value) in subclass_names

@@ -1,0 +1,267 @@
+"""The graph: functions that follow edges, such as out() and inE(), and consistent changes of edges and vertices.
+
+A vertex lists its outgoing edges in `out_<class of the edge>`, and its incoming edges in `in_<class of the edge>`. An
+edge is a record with the links `out` and `in`. A lightweight edge has no record: the bag links directly to the other
+vertex. A field such as `in_stock` is an ordinary field if it holds no links, or if the record is not a vertex.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+from quiesce.errors import BatchTooLarge, UnfitValue, UnknownRecord
+from quiesce.limits import BATCH_BYTES
+from quiesce.records import RID, Document, LinkBag, LinkList, LinkSet
+from quiesce.sql.catalog import Catalog
+from quiesce.sql.expressions.conversion import is_collection
+from quiesce.sql.expressions.link_cache import Fetch, LinkCache, fetch_records
+from quiesce.sql.record_writes import RecordWrite
+from quiesce.sql.rows import ITEM_BYTES, RecordRow, check_computed_size
+from quiesce.unicode import to_lower_case
+
+GraphFunction = Callable[[Any, Sequence[str], LinkCache, Catalog], Any]
+
+
+def find_edge_fields(document: Document, direction: str, labels: Sequence[str], catalog: Catalog) -> list[str]:
+    """Return the fields of a record that hold its edges in one direction. Only vertices have such fields.
+
+    Without labels, edges of all classes count.
+    """
+    if to_lower_case(document.class_name or "") not in catalog.get_subclass_names("V"):
+        return []
+    prefix = f"{direction}_"
+    field_names = [name for name, value in document.items() if name.startswith(prefix) and can_hold_edges(value)]
+    if not labels:
+        return field_names
+    edge_classes = {to_lower_case(label) for label in labels}.union(
+        *(catalog.get_subclass_names(label) for label in labels)
+    )
+    return [name for name in field_names if (to_lower_case(name[len(prefix) :]) or "e") in edge_classes]
+
+
+def can_hold_edges(value: object) -> bool:
+    """Return whether a value is a link, or a collection that contains nothing but links."""
+    if isinstance(value, RID | LinkBag | LinkList | LinkSet):
+        return True
+    return is_collection(value) and all(isinstance(item, RID) for item in value)  # type: ignore[attr-defined]
+
+
+def _resolve_records(value: Any, links: LinkCache) -> Iterator[RecordRow]:
+    """Yield the record that a value is or links to, or the records that a collection links to."""
+    if isinstance(value, RecordRow):
+        yield value
+    elif isinstance(value, RID):
+        record = links.get(value)
+        if record is not None:
+            yield record
+    elif is_collection(value):
+        for rid in links.prefetch(_list_links(value)):
+            if (record := links.get(rid)) is not None:
+                yield record
+
+
+def _make_edges_function(directions: Sequence[str]) -> GraphFunction:
+    def find_edges(value: Any, labels: Sequence[str], links: LinkCache, catalog: Catalog) -> LinkList:
+        edge_rids = LinkList()
+        for vertex in _resolve_records(value, links):
+            for direction in directions:
+                for name in find_edge_fields(vertex.document, direction, labels, catalog):
+                    edge_rids.extend(link for link in _list_links(vertex.document[name]) if link is not None)
+            check_computed_size(ITEM_BYTES * len(edge_rids))
+        return edge_rids
+
+    return find_edges
+
+
+def _make_neighbors_function(directions: Sequence[str]) -> GraphFunction:
+    def find_neighbors(value: Any, labels: Sequence[str], links: LinkCache, catalog: Catalog) -> LinkList:
+        neighbor_rids = LinkList()
+        for vertex in _resolve_records(value, links):
+            for direction in directions:
+                opposite = "in" if direction == "out" else "out"
+                for name in find_edge_fields(vertex.document, direction, labels, catalog):
+                    neighbor_rids.extend(_find_opposite_vertices(_list_links(vertex.document[name]), opposite, links))
+            check_computed_size(ITEM_BYTES * len(neighbor_rids))
+        return neighbor_rids
+
+    return find_neighbors
+
+
+def _find_opposite_vertices(bag: Sequence[RID], direction: str, links: LinkCache) -> Iterator[RID]:
+    for rid in links.prefetch(bag):
+        if (edge := links.get(rid)) is None:
+            continue
+        end = edge.get(direction)
+        # A record without this link is not an edge. It is the other vertex of a lightweight edge.
+        yield end if isinstance(end, RID) else rid
+
+
+def _make_endpoints_function(directions: Sequence[str]) -> GraphFunction:
+    def find_endpoints(value: Any, _labels: Sequence[str], links: LinkCache, _catalog: Catalog) -> Any:
+        endpoints = [
+            end
+            for edge in _resolve_records(value, links)
+            for direction in directions
+            if isinstance(end := edge.get(direction), RID)
+        ]
+        if is_collection(value):
+            return LinkList(endpoints)
+        if not endpoints:
+            return None
+        return endpoints[0] if len(directions) == 1 else LinkList(endpoints)
+
+    return find_endpoints
+
+
+def _list_links(value: Any) -> list[RID]:
+    if isinstance(value, RID):
+        return [value]
+    return [item for item in value if isinstance(item, RID)] if is_collection(value) else []
+
+
+GRAPH_FUNCTIONS: dict[str, GraphFunction] = {
+    "out": _make_neighbors_function(["out"]),
+    "in": _make_neighbors_function(["in"]),
+    "both": _make_neighbors_function(["out", "in"]),
+    "oute": _make_edges_function(["out"]),
+    "ine": _make_edges_function(["in"]),
+    "bothe": _make_edges_function(["out", "in"]),
+    "outv": _make_endpoints_function(["out"]),
+    "inv": _make_endpoints_function(["in"]),
+    "bothv": _make_endpoints_function(["out", "in"]),
+}
+
+
+def list_edge_links(document: Document, catalog: Catalog) -> list[RID]:
+    """Return the edges of a vertex in both directions, and the other vertex of each lightweight edge."""
+    return [
+        link
+        for direction in ("out", "in")
+        for name in find_edge_fields(document, direction, (), catalog)
+        for link in _list_links(document[name])
+    ]
+
+
+class GraphChange:
+    """The changes of edges and vertices for one write. Each vertex is read once and written once."""
+
+    def __init__(self, fetch: Fetch, catalog: Catalog) -> None:
+        self._fetch = fetch
+        self._catalog = catalog
+        self._read_set: dict[RID, RecordRow | None] = {}
+        self._vertex_bytes = 0
+        # The links that each vertex gets, by the name of the field, and those that it loses, by direction.
+        self._added_links: defaultdict[RID, dict[str, list[RID]]] = defaultdict(dict)
+        self._removed_links: defaultdict[RID, dict[str, set[RID]]] = defaultdict(dict)
+        self._deleted: dict[RID, RecordRow] = {}
+        self._created: list[RecordRow] = []
+
+    def read_records(self, rids: Iterable[RID]) -> list[RecordRow]:
+        """Return the records that exist. Ids without a record are skipped.
+
+        Raises:
+            BatchTooLarge: the vertices that were read do not fit into one write. The others are not read.
+        """
+        unique_rids = list(dict.fromkeys(rids))
+        missing = [rid for rid in unique_rids if rid not in self._read_set]
+        self._read_set.update(dict.fromkeys(missing))
+        for stored in fetch_records(self._fetch, missing):
+            row = self._read_set[stored.rid] = RecordRow.from_record(stored, self._catalog.time_zone)
+            self._vertex_bytes += row.size if self._is_instance_of(row, "V") else 0
+            if self._vertex_bytes > BATCH_BYTES:
+                raise BatchTooLarge(size=self._vertex_bytes, limit=BATCH_BYTES, unit="bytes of vertices")
+        return [record for rid in unique_rids if (record := self._read_set[rid]) is not None]
+
+    def build_writes(self) -> list[RecordWrite]:
+        """Return the writes: first the new edges, in order. They are refused if a record has changed since its read."""
+        changed_vertices = self.read_records(
+            rid for rid in (*self._added_links, *self._removed_links) if rid not in self._deleted
+        )
+        return [
+            *(RecordWrite.store(edge, edge.document) for edge in self._created),
+            *(RecordWrite.store(vertex, self._build_vertex_document(vertex)) for vertex in changed_vertices),
+            *map(RecordWrite.delete, self._deleted.values()),
+        ]
+
+    def _build_vertex_document(self, vertex: RecordRow) -> Document:
+        # The document of the row must not change, so each changed field gets a new collection.
+        document = Document(vertex.document)
+        for name, links in self._added_links.get(vertex.rid, {}).items():
+            bag = document.get(name)
+            # OrientDB before 1.7 stored edges in sets.
+            bag_type = type(bag) if isinstance(bag, list | set) else LinkBag
+            document[name] = bag_type([*(bag if isinstance(bag, list | set) else _list_links(bag)), *links])
+        for direction, removed_links in self._removed_links.get(vertex.rid, {}).items():
+            for name in find_edge_fields(document, direction, (), self._catalog):
+                bag = document[name]
+                if not isinstance(bag, RID):
+                    document[name] = type(bag)(link for link in bag if link not in removed_links)
+                elif bag in removed_links:
+                    document[name] = LinkBag()
+        return document
+
+    def create_edge(self, edge: RecordRow) -> None:
+        """Add an edge with a temporary id, and list it in the vertices that its fields `out` and `in` name.
+
+        Raises:
+            UnknownRecord: one of the vertices does not exist.
+            UnfitValue: one of the records is not a vertex.
+        """
+        label = "" if edge.class_name == "E" else edge.class_name
+        for direction in ("out", "in"):
+            vertex, name = self._get_vertex(edge.get(direction)), f"{direction}_{label}"
+            added_links = self._added_links[vertex.rid]
+            if name not in added_links and vertex.get(name) is not None and not can_hold_edges(vertex.get(name)):
+                raise UnfitValue(
+                    detail=f"an edge of class `{edge.class_name}` needs the field `{name}` of {vertex.rid}, which "
+                    "holds another value"
+                )
+            added_links.setdefault(name, []).append(edge.rid)
+        self._created.append(edge)
+
+    def _get_vertex(self, rid: RID) -> RecordRow:
+        records = self.read_records([rid])
+        if not records:
+            raise UnknownRecord(rid=rid, database=self._catalog.name)
+        if not self._is_instance_of(records[0], "V"):
+            raise UnfitValue(
+                detail=f"{rid} is of class `{records[0].class_name or 'none'}`, which is not a vertex class"
+            )
+        return records[0]
+
+    def delete_edges(self, edges: Sequence[RecordRow]) -> None:
+        """Delete edges, and remove them from the lists of both of their vertices."""
+        for edge in edges:
+            self._deleted[edge.rid] = edge
+            for direction in ("out", "in"):
+                if isinstance(end := edge.get(direction), RID):
+                    self._remove_link(end, direction, edge.rid)
+
+    def _remove_link(self, vertex: RID, direction: str, link: RID) -> None:
+        self._removed_links[vertex].setdefault(direction, set()).add(link)
+
+    def detach_vertex(self, vertex: RecordRow, links: Sequence[RID]) -> None:
+        """Delete those edges of a vertex that are among `links`, a part of its `list_edge_links`."""
+        self._read_set[vertex.rid] = vertex
+        records = self.read_records(links)
+        self.delete_edges([record for record in records if self._is_instance_of(record, "E")])
+        # A linked vertex is the other vertex of a lightweight edge. It also links to this vertex.
+        neighbor_rids = [record.rid for record in records if self._is_instance_of(record, "V")]
+        for direction in ("out", "in"):
+            for neighbor_rid in neighbor_rids:
+                self._remove_link(neighbor_rid, direction, vertex.rid)
+            for link in links:
+                self._remove_link(vertex.rid, direction, link)
+
+    def delete_vertices(self, vertices: Sequence[RecordRow]) -> None:
+        """Delete vertices and all of their edges."""
+        links = {vertex.rid: list_edge_links(vertex.document, self._catalog) for vertex in vertices}
+        self.read_records(link for vertex_links in links.values() for link in vertex_links)
+        for vertex in vertices:
+            self.detach_vertex(vertex, links[vertex.rid])
+            self._deleted[vertex.rid] = vertex
+
+    def _is_instance_of(self, record: RecordRow, parent: str) -> bool:
+        return record.class_name is not None and self._catalog.is_subclass(record.class_name, parent)

@@ -1,0 +1,172 @@
+"""Follows links in batches: linked records that expressions need are fetched for many rows at once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from itertools import chain
+from typing import TypeVar
+
+from quiesce.errors import ReadTooLarge
+from quiesce.limits import GET_IDS, READ_RESPONSE_BYTES
+from quiesce.records import RID, Record
+from quiesce.sql.catalog import Catalog
+from quiesce.sql.expressions.stored_values import RowDecoder
+from quiesce.sql.rows import COMPUTED_BYTES, RecordRow, SizeMeter
+from quiesce.v1.database_pb2 import Database
+
+Item = TypeVar("Item")
+Result = TypeVar("Result")
+# Reads records by their ids. Ids without a record are left out.
+Fetch = Callable[[Sequence[RID]], Iterable[Record]]
+
+# Maximum size of the bodies of cached linked records. A record needs several times the size of its body in memory.
+CACHE_BYTES = 32 << 20
+# Maximum number of ids in one request. A query with a LIMIT may need only the first records.
+_FETCH_IDS = 1_000
+
+
+class LinkCacheMiss(Exception):
+    """A linked record is not cached yet. It has been added to the records to fetch."""
+
+
+class LinkCache:
+    """A cache of linked records. It runs the computation of each row again until all of its links are cached.
+
+    If the links of a batch overflow the cache, its remaining rows read through: each fetches its records while it is
+    computed. So a row can follow any number of links in bounded memory.
+
+    `meter` starts at 0 for each run. The results that wait for an earlier row have the limit of one row.
+    """
+
+    def __init__(
+        self, fetch: Fetch, meter: SizeMeter, catalog: Catalog | None = None, *, cache_bytes: int = CACHE_BYTES
+    ) -> None:
+        self._fetch = fetch
+        self._meter = meter
+        self._decoder = RowDecoder(catalog or Catalog(Database()))
+        self._cache_bytes = cache_bytes
+        self._records: dict[RID, RecordRow | None] = {}
+        self._missing_rids: dict[RID, None] = {}
+        self._size_bytes = 0
+        self._reads_through = False
+
+    def get(self, rid: RID) -> RecordRow | None:
+        """Return a record, or None if the record does not exist.
+
+        Raises:
+            LinkCacheMiss: the record must be fetched first.
+        """
+        if rid not in self._records:
+            next(self.prefetch([rid]))
+        return self._records[rid]
+
+    def prefetch(self, items: Collection[Item]) -> Iterator[Item]:
+        """Yield the items. The record of each link is cached when the link is yielded, but may be evicted later.
+
+        Raises:
+            LinkCacheMiss: some records must be fetched first.
+        """
+        missing = [item for item in items if isinstance(item, RID) and item not in self._records]
+        if missing and not self._reads_through:
+            self._missing_rids.update(dict.fromkeys(missing))
+            raise LinkCacheMiss
+        return self._read_through(items) if missing else iter(items)
+
+    def _read_through(self, items: Collection[Item]) -> Iterator[Item]:
+        records = chain.from_iterable(fetch_batches(self._fetch, [item for item in items if isinstance(item, RID)]))
+        for item in items:
+            if isinstance(item, RID):
+                if self._is_full:
+                    self._records.clear()
+                    self._size_bytes = 0
+                self._add_record(item, next(records))
+            yield item
+
+    @property
+    def _is_full(self) -> bool:
+        return self._size_bytes > self._cache_bytes
+
+    def _add_record(self, rid: RID, record: Record | None) -> None:
+        if rid not in self._records:
+            self._records[rid] = None if record is None else self._decoder.decode_row(record)
+            self._size_bytes += 0 if record is None else len(record.body)
+
+    def compute_for_each(
+        self, batches: Iterable[Sequence[Item]], compute: Callable[[Item], Result]
+    ) -> Iterator[tuple[Item, Result]]:
+        """Yield each item with its result, in order. Linked records are fetched as needed.
+
+        After each result, the meter has the size of its values.
+
+        Args:
+            batches: the items, in batches that fit into memory.
+            compute: computes the result of one item. It is called again each time that a linked record was missing.
+        """
+        for batch in batches:
+            yield from self._compute_batch(batch, compute)
+
+    def compute_with_links(self, compute: Callable[[], Result]) -> Result:
+        """Compute one result. Linked records are fetched as needed."""
+        return next(self._compute_batch([None], lambda _: compute()))[1]
+
+    def _compute_batch(self, batch: Sequence[Item], compute: Callable[[Item], Result]) -> Iterator[tuple[Item, Result]]:
+        done = 0
+        # Each result that waits for an earlier one, with its size.
+        results: dict[int, tuple[Result, int]] = {}
+        results_bytes = 0
+        has_overflowed = False
+        while done < len(batch):
+            # While this generator waited, another step of the query may have used the cache.
+            self._reads_through = has_overflowed
+            for index in range(done, done + 1 if has_overflowed else len(batch)):
+                if index in results:
+                    continue
+                if index > done and results_bytes > COMPUTED_BYTES:
+                    break
+                self._meter.computed_bytes = 0
+                try:
+                    results[index] = compute(batch[index]), self._meter.computed_bytes
+                    results_bytes += self._meter.computed_bytes
+                except LinkCacheMiss:
+                    if len(self._missing_rids) >= GET_IDS:
+                        break
+            missing_rids, self._missing_rids = list(self._missing_rids), {}
+            while done in results:
+                result, self._meter.computed_bytes = results.pop(done)
+                results_bytes -= self._meter.computed_bytes
+                yield batch[done], result
+                done += 1
+            if missing_rids and not self._try_cache_records(missing_rids):
+                has_overflowed = True
+
+    def _try_cache_records(self, rids: Sequence[RID]) -> bool:
+        """Fetch records until the cache is full. Return whether all of them fit."""
+        records = chain.from_iterable(fetch_batches(self._fetch, rids))
+        for rid in rids:
+            if self._is_full:
+                return False
+            self._add_record(rid, next(records))
+        return True
+
+
+def fetch_batches(fetch: Fetch, rids: Sequence[RID]) -> Iterator[list[Record | None]]:
+    """Yield the record of each id or None, in order. Each batch is one answer, whose size follows the records."""
+    start, count = 0, _FETCH_IDS
+    while batch := rids[start : start + count]:
+        try:
+            records = {record.rid: record for record in fetch(list(dict.fromkeys(batch)))}
+        except ReadTooLarge:
+            if len(batch) == 1:
+                raise
+            count = max(1, len(batch) // 4)
+            continue
+        start += len(batch)
+        # Aim at half the limit, because the node has read a whole answer in vain when it refuses a request.
+        record_bytes = 1 + sum(len(record.body) for record in records.values()) // len(batch)
+        count = max(1, min(2 * count, _FETCH_IDS, READ_RESPONSE_BYTES // 2 // record_bytes))
+        yield list(map(records.get, batch))
+
+
+def fetch_records(fetch: Fetch, rids: Sequence[RID]) -> Iterator[Record]:
+    """Yield the records of any number of ids, in order. Ids without a record are left out."""
+    return filter(None, chain.from_iterable(fetch_batches(fetch, rids)))

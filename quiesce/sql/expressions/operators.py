@@ -1,0 +1,313 @@
+"""The operators of expressions: +, -, *, /, % and ||, and comparisons such as =, <, LIKE, IN and CONTAINS.
+
+Arithmetic follows OrientDB 3.2 (OMathExpression, OSQLFunctionAverage): the result has the wider type of the two
+operands. An integer combined with a FLOAT becomes a FLOAT.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import tzinfo
+from decimal import ROUND_HALF_UP, Context, Decimal
+from typing import Any
+
+from quiesce.errors import UnfitValue
+from quiesce.records import Float, Long
+from quiesce.sql.expressions.conversion import (
+    INTEGER_TYPES,
+    TIME_TYPES,
+    ValueType,
+    convert,
+    get_type,
+    is_collection,
+    is_number,
+    to_hashable,
+    to_java_text,
+    to_text,
+    unwrap_column,
+)
+from quiesce.sql.expressions.values import (
+    ORDER_KEYS,
+    are_equal,
+    are_same,
+    compare_values,
+    compile_equality_test,
+    get_time_zone,
+    get_wider_type,
+    is_multi_value,
+    list_values,
+    matches_like_pattern,
+    to_float32,
+)
+from quiesce.sql.syntax import Comparator
+
+# Java's BigDecimal is exact for all operations except division.
+_EXACT = Context(prec=1_000)
+
+
+def apply_arithmetic(operator: str, left: Any, right: Any) -> Any:
+    """Return `left operator right`. An INTEGER overflows as in Java.
+
+    Raises:
+        UnfitValue: a division of integers or decimals by zero, or a time with a value that is no number and no time.
+    """
+    if operator == "||":
+        return _concatenate(left, right)
+    if is_number(left) and is_number(right):
+        return _apply_to_numbers(operator, left, right)
+    if operator not in "+-":
+        return None
+    if left is None or right is None:
+        operand = right if left is None else left
+        if operator == "+":
+            return operand
+        if not is_number(operand):
+            return None
+        return left if right is None else _apply_to_numbers("-", 0, right)
+    if get_type(left) in TIME_TYPES or get_type(right) in TIME_TYPES:
+        return _apply_to_times(operator, left, right)
+    return to_java_text(left) + to_java_text(right) if operator == "+" else None
+
+
+def negate_number(value: Any) -> Any:
+    """Return the value with the opposite sign, or null if it is not a number."""
+    if isinstance(value, float):
+        return Float(-value) if isinstance(value, Float) else -value
+    return _apply_to_numbers("-", 0, value) if is_number(value) else None
+
+
+def _concatenate(left: Any, right: Any) -> Any:
+    if left is None or right is None:
+        operand = right if left is None else left
+        return operand if operand is None or is_multi_value(operand) else [operand]
+    return list_values(left) + list_values(right)
+
+
+def _apply_to_times(operator: str, left: Any, right: Any) -> Any:
+    """Return the sum or the difference as a time. A number counts milliseconds."""
+    if all(is_number(operand) or get_type(operand) in TIME_TYPES for operand in (left, right)):
+        with suppress(ValueError):
+            zone = get_time_zone(left, right)
+            left_ms, right_ms = (int(convert(operand, ValueType.LONG, zone)) for operand in (left, right))
+            return convert(_apply_to_integers(operator, left_ms, right_ms), ValueType.DATETIME, zone)
+    raise UnfitValue(detail=f"{to_text(left)[:100]} {operator} {to_text(right)[:100]} is not a time")
+
+
+def _apply_to_numbers(operator: str, left: Any, right: Any) -> Any:
+    try:
+        match get_wider_type(left, right):
+            case ValueType.LONG:
+                result = _apply_to_integers(operator, int(left), int(right))
+                return Long(_wrap_overflow(result, 64)) if isinstance(result, int) else result
+            case ValueType.FLOAT:
+                return to_float32(_apply_to_floats(operator, to_float32(left), to_float32(right)))
+            case ValueType.DOUBLE:
+                return _apply_to_floats(operator, float(left), float(right))
+            case ValueType.DECIMAL:
+                decimal = _apply_to_decimals(operator, Decimal(left), Decimal(right))
+                # Java has no negative zero.
+                return decimal or decimal.copy_abs()
+        return _apply_to_int32(operator, int(left), int(right))
+    except ArithmeticError as error:
+        raise UnfitValue(
+            detail=f"{to_text(left)} {operator} {to_text(right)} cannot be computed: {type(error).__name__}"
+        ) from None
+
+
+def _apply_to_int32(operator: str, left: int, right: int) -> Any:
+    result = _apply_to_integers(operator, left, right)
+    if not isinstance(result, int):
+        return result
+    wrapped = _wrap_overflow(result, 32)
+    # OrientDB detects only these two overflows, and then returns a LONG.
+    if operator == "+" and wrapped < 0 < min(left, right):
+        return Long(result)
+    if operator == "-" and wrapped > 0 > left and right > 0:
+        return Long(result)
+    return wrapped
+
+
+def _apply_to_integers(operator: str, left: int, right: int) -> int | float:
+    match operator:
+        case "+":
+            return left + right
+        case "-":
+            return left - right
+        case "*":
+            return left * right
+        case _:
+            remainder = int(math.copysign(1, left)) * (abs(left) % abs(right))
+            if operator == "%":
+                return remainder
+            return float(left) / float(right) if remainder else left // right
+
+
+def _wrap_overflow(value: int, bits: int) -> int:
+    half = 1 << bits - 1
+    return (value + half) % (half << 1) - half
+
+
+def _apply_to_floats(operator: str, left: float, right: float) -> float:
+    """Compute as in IEEE 754. Python would raise an error for a result that is infinite or NaN."""
+    match operator:
+        case "+":
+            return left + right
+        case "-":
+            return left - right
+        case "*":
+            return left * right
+        case "/":
+            return left / right if right else left * math.copysign(math.inf, right)
+        case _:
+            return math.fmod(left, right) if right and not math.isinf(left) else math.nan
+
+
+def _apply_to_decimals(operator: str, left: Decimal, right: Decimal) -> Decimal:
+    if not left.is_finite() or not right.is_finite():
+        raise OverflowError
+    match operator:
+        case "+":
+            return _EXACT.add(left, right)
+        case "-":
+            return _EXACT.subtract(left, right)
+        case "*":
+            return _EXACT.multiply(left, right)
+        case "%":
+            # As BigDecimal.remainder, whose quotient has the scale of the left operand minus that of the right one.
+            exponent = int(left.as_tuple().exponent) - int(right.as_tuple().exponent)
+            quotient = _EXACT.normalize(_EXACT.divide_int(left, right))
+            if quotient:
+                exponent = min(exponent, int(quotient.as_tuple().exponent))
+            quotient = _EXACT.quantize(quotient, Decimal((0, (1,), exponent)))
+            return _EXACT.subtract(left, _EXACT.multiply(quotient, right))
+        case _:
+            # Keep the scale of the left operand, as BigDecimal.divide does.
+            scale = Decimal((0, (1,), int(left.as_tuple().exponent)))
+            return _EXACT.divide(left, right).quantize(scale, ROUND_HALF_UP, _EXACT)
+
+
+def compute_average(total: Any, count: int) -> Any:
+    """Return a sum divided by a count, in the type of the sum. For integers, the fraction is dropped.
+
+    Raises:
+        UnfitValue: the result has too many digits.
+    """
+    total_type = get_type(total)
+    if total_type in INTEGER_TYPES:
+        quotient = int(math.copysign(1, total)) * (abs(total) // count)
+        return Long(quotient) if total_type is ValueType.LONG else quotient
+    return Float(total / count) if total_type is ValueType.FLOAT else _apply_to_numbers("/", total, count)
+
+
+def is_between(value: Any, low: Any, high: Any) -> bool:
+    """Return whether `value BETWEEN low AND high`."""
+    if type(value) is type(low) is type(high) is int:
+        return bool(low <= value <= high)
+    above, below = (compare_values(value, _convert_bound(bound, value)) for bound in (low, high))
+    return above is not None and below is not None and above >= 0 >= below
+
+
+def _convert_bound(bound: Any, value: Any) -> Any:
+    """Convert a bound to the type of a number, as OrientDB does: `1 BETWEEN 1.5 AND 2` is true."""
+    try:
+        return convert(bound, get_type(value)) if is_number(value) else bound
+    except ValueError:
+        return bound
+
+
+def _make_order_test(accept: Callable[[int], bool]) -> Callable[[Any, Any], bool]:
+    def test_order(left: Any, right: Any) -> bool:
+        # As in OrientDB: `null <= null` is true, although `null = null` is not.
+        order = 0 if left is None and right is None else compare_values(left, right)
+        return order is not None and accept(order)
+
+    return test_order
+
+
+def _contains_item(value: Any, operand: Any) -> bool:
+    if not is_collection(value):
+        return False
+    if is_collection(operand):
+        # A list of one item also matches the item itself. A longer list matches only an item that is an equal list.
+        candidates = [operand, *operand, *map(unwrap_column, operand)] if len(operand) == 1 else [operand]
+        return any(are_same(item, candidate) for item in value for candidate in candidates)
+    return any(item is operand or are_equal(item, operand) for item in value)
+
+
+def _is_in_collection(value: Any, collection: Any) -> bool:
+    if value is None:
+        # As in OrientDB: only a set finds null.
+        return get_type(collection) is ValueType.SET and None in collection
+    # A collection matches as a whole, or by any of its items.
+    candidates = [value, *list_values(value)] if is_multi_value(value) else [value]
+    return any(
+        are_equal(unwrap_column(candidate), item) for item in list_values(collection) for candidate in candidates
+    )
+
+
+def compile_membership_test(collection: list[Any]) -> Callable[[Any], bool]:
+    """Return a function for `value IN collection`. It needs no loop over items whose type has an order."""
+    groups: dict[tuple[ValueType, tzinfo | None], list[Any]] = {}
+    for item in collection:
+        column = unwrap_column(item)
+        if column is not None:
+            member = column if get_type(column) in ORDER_KEYS else item
+            groups.setdefault((get_type(member), getattr(member, "tzinfo", None)), []).append(member)
+    tests = list(map(compile_equality_test, groups.values()))
+
+    def is_member(value: Any) -> bool:
+        if value is None:
+            return False
+        if get_type(value) in ORDER_KEYS:
+            return any(test(value) for test in tests)
+        return _is_in_collection(value, collection)
+
+    return is_member
+
+
+def _make_items_test(quantifier: Callable[[Any], bool]) -> Callable[[Any, Any], bool]:
+    def test_items(value: Any, operand: Any) -> bool:
+        if not is_collection(value):
+            return False
+        keys = {to_hashable(item) for item in value}
+        items = operand if is_collection(operand) else [operand]
+        return quantifier(to_hashable(item) in keys or to_hashable(unwrap_column(item)) in keys for item in items)
+
+    return test_items
+
+
+COMPARISONS: dict[Comparator, Callable[[Any, Any], bool]] = {
+    Comparator.EQUAL: are_equal,
+    Comparator.NOT_EQUAL: lambda left, right: not are_equal(left, right),
+    Comparator.LESS: _make_order_test(lambda order: order < 0),
+    Comparator.LESS_OR_EQUAL: _make_order_test(lambda order: order <= 0),
+    Comparator.GREATER: _make_order_test(lambda order: order > 0),
+    Comparator.GREATER_OR_EQUAL: _make_order_test(lambda order: order >= 0),
+    Comparator.LIKE: matches_like_pattern,
+    Comparator.CONTAINS: _contains_item,
+    Comparator.CONTAINS_ALL: _make_items_test(all),
+    Comparator.CONTAINS_ANY: _make_items_test(any),
+    Comparator.CONTAINS_KEY: lambda value, key: (
+        get_type(value) is ValueType.MAP and isinstance(key, str) and key in value
+    ),
+    Comparator.CONTAINS_VALUE: lambda value, operand: (
+        get_type(value) is ValueType.MAP and any(are_same(item, operand) for item in value.values())
+    ),
+    Comparator.CONTAINS_TEXT: lambda value, text: isinstance(value, str) and isinstance(text, str) and text in value,
+    Comparator.IN: _is_in_collection,
+    Comparator.NOT_IN: lambda value, collection: not _is_in_collection(value, collection),
+}
+# Operators that compare one value with another. They respect the collate of a property.
+SINGLE_VALUE_OPERATORS = frozenset(
+    (
+        Comparator.EQUAL,
+        Comparator.NOT_EQUAL,
+        Comparator.LESS,
+        Comparator.LESS_OR_EQUAL,
+        Comparator.GREATER,
+        Comparator.GREATER_OR_EQUAL,
+        Comparator.LIKE,
+    )
+)

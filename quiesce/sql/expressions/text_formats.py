@@ -1,0 +1,96 @@
+"""`format(pattern, …)` and `.format(pattern)`: the common part of Java's String.format. Other patterns are refused."""
+
+from __future__ import annotations
+
+import math
+import re
+from datetime import UTC, datetime
+from decimal import ROUND_HALF_UP, Context, Decimal
+from typing import Any
+
+from quiesce.errors import StatementNotSupported, UnfitValue
+from quiesce.sql.expressions.conversion import (
+    INTEGER_TYPES,
+    TIME_TYPES,
+    ValueType,
+    convert,
+    get_type,
+    is_number,
+    to_java_text,
+    to_text,
+)
+from quiesce.sql.expressions.values import is_multi_value, list_values
+from quiesce.sql.rows import check_computed_size
+from quiesce.sql.times import format_time_pattern, load_time_zone
+
+_SPECIFIER = re.compile(r"%(?:([1-9]\d?)\$)?([-0,]*)([1-9]\d{0,2})?(?:\.(\d\d?))?(.?)", re.DOTALL | re.ASCII)
+_CONSTANTS = {"%%": "%", "%n": "\n"}
+_EXACT = Context(prec=1_000, rounding=ROUND_HALF_UP)
+
+
+def format_values(pattern: Any, *values: Any) -> str:
+    """Return a pattern with a value in the place of each `%s`, `%d` and `%f`.
+
+    Raises:
+        StatementNotSupported: the pattern has another specifier.
+        UnfitValue: a value is missing, or does not fit its specifier.
+    """
+    if not isinstance(pattern, str):
+        raise UnfitValue(detail=f"the pattern of format() must be a text, not `{to_text(pattern)[:100]}`")
+    next_position = size_bytes = 0
+
+    def format_specifier(specifier: re.Match[str]) -> str:
+        nonlocal next_position, size_bytes
+        if specifier[0] in _CONSTANTS:
+            return _CONSTANTS[specifier[0]]
+        position = int(specifier[1]) - 1 if specifier[1] else next_position
+        next_position += not specifier[1]
+        if position >= len(values):
+            raise UnfitValue(detail=f"format() has no value for `{specifier[0]}`")
+        text = _format_value(values[position], specifier)
+        size_bytes += len(text)
+        check_computed_size(size_bytes)
+        return text
+
+    return _SPECIFIER.sub(format_specifier, pattern)
+
+
+def _format_value(value: Any, specifier: re.Match[str]) -> str:
+    _, flags, width, precision, conversion = specifier.groups("")
+    is_known = {"s": flags in ("", "-"), "d": not precision, "f": True}.get(conversion)
+    if not is_known or (set(flags) & {"-", "0"} and not width) or set(flags) >= {"-", "0"}:
+        raise StatementNotSupported(what=f"`{specifier[0]}` in format()", instead=": use %s, %d or %f")
+    if conversion == "s" or value is None:
+        text = to_java_text(value)[: int(precision) if precision else None]
+    elif not is_number(value) or (get_type(value) in INTEGER_TYPES) is not (conversion == "d"):
+        raise UnfitValue(detail=f"`{specifier[0]}` cannot format the {get_type(value)} `{to_text(value)[:100]}`")
+    elif isinstance(value, float) and not math.isfinite(value):
+        text = to_java_text(value)
+    else:
+        # Java rounds the printed digits of a DOUBLE, and widens a FLOAT first.
+        number = Decimal(repr(float(value)) if isinstance(value, float) else value)
+        if number.adjusted() > _EXACT.prec // 2:
+            raise UnfitValue(detail=f"`{to_text(value)[:100]}` has too many digits for format()")
+        rounded = _EXACT.quantize(number, Decimal(1).scaleb(-int(precision or 6) if conversion == "f" else 0))
+        text = format(rounded, ",f" if "," in flags else "f")
+        text = text.zfill(int(width)) if "0" in flags else text
+    return text.ljust(int(width)) if "-" in flags else text.rjust(int(width or 0))
+
+
+def format_value(now: datetime, value: Any, pattern: Any, *zone_names: Any) -> Any:
+    """Return `value.format(pattern[, zone])`. Times take the pattern of a time, other values that of `format`."""
+    zone = load_time_zone(to_text(zone_names[0])) if zone_names else now.tzinfo or UTC
+
+    def format_time(time: Any) -> str:
+        instant = convert(time, ValueType.DATETIME, now.tzinfo or UTC)
+        try:
+            return format_time_pattern(instant.astimezone(zone), to_text(pattern))
+        except (AttributeError, OverflowError):
+            raise UnfitValue(detail=f"`{to_text(time)[:100]}` is not a time of the years 1 to 9999") from None
+
+    if get_type(value) in TIME_TYPES:
+        return format_time(value)
+    if is_multi_value(value) and all(get_type(item) in TIME_TYPES for item in list_values(value)):
+        check_computed_size(len(value) * len(to_text(pattern)))
+        return list(map(format_time, list_values(value)))
+    return None if value is None else format_values(pattern, value)

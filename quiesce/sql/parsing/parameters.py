@@ -1,0 +1,92 @@
+"""The parameters of a statement: `:name` and `?`, as in OrientDB. Their values become literals, never text to parse."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import date, datetime
+from decimal import Decimal
+from typing import Any
+
+from quiesce.errors import WrongParameters
+from quiesce.records import RID, Document, EmbeddedSet, LinkBag, LinkList, LinkMap, LinkSet
+from quiesce.sql.expressions.conversion import is_collection
+from quiesce.sql.syntax import Expression, ListLiteral, Literal
+
+_SCALAR_TYPES = (bool, int, float, bytes, Decimal, date, RID)
+_INTEGER_BOUND = 10**4_000
+# Collections whose class is the type of a field.
+_COLLECTIONS = (Document, EmbeddedSet, LinkBag, LinkList, LinkMap, LinkSet)
+
+
+class Parameters:
+    """The values for the parameters of one statement."""
+
+    def __init__(self, values: Sequence[Any] = (), named: Mapping[str, Any] | None = None) -> None:
+        self._values = values
+        self._named = named or {}
+        self._positional_count = 0
+        self._used: set[str] = set()
+
+    def bind_named(self, name: str) -> Expression:
+        """Return the value of `:name`.
+
+        Raises:
+            WrongParameters: there is no such value, or it has no type of OrientDB.
+        """
+        if name not in self._named:
+            raise WrongParameters(detail=f"`:{name}` has no value")
+        self._used.add(name)
+        return _to_literal(f":{name}", self._named[name])
+
+    def bind_next_positional(self) -> Expression:
+        """Return the value of the next `?`.
+
+        Raises:
+            WrongParameters: there are more `?` than values, or the value has no type of OrientDB.
+        """
+        self._positional_count += 1
+        if self._positional_count > len(self._values):
+            raise WrongParameters(detail=f"`?` number {self._positional_count} has no value")
+        return _to_literal("?", self._values[self._positional_count - 1])
+
+    def check_all_used(self) -> None:
+        """Check that the statement has used all values.
+
+        Raises:
+            WrongParameters: it has not. This is most likely a misspelt name, or a parameter in quotes.
+        """
+        unused = [f"`:{name}`" for name in self._named if name not in self._used]
+        if unused:
+            raise WrongParameters(detail=f"the statement does not contain {', '.join(unused)}")
+        if self._positional_count < len(self._values):
+            raise WrongParameters(detail=f"{len(self._values)} values were given for {self._positional_count} `?`")
+
+
+def _to_literal(parameter: str, value: Any) -> Expression:
+    if type(value) in (list, tuple):
+        # An index can look up the items of a list.
+        return ListLiteral(tuple(Literal(_normalize_value(parameter, item), parameter) for item in value))
+    return Literal(_normalize_value(parameter, value), parameter)
+
+
+def _normalize_value(parameter: str, value: Any) -> Any:
+    """Return a copy of a value in which records are replaced by their ids."""
+    if isinstance(value, datetime) and value.tzinfo is None:
+        raise WrongParameters(detail=f"`{parameter}` is a datetime without a time zone")
+    if isinstance(value, int) and abs(value) >= _INTEGER_BOUND:
+        raise WrongParameters(detail=f"`{parameter}` has more than 4,000 digits, which a record cannot hold")
+    if isinstance(value, str):
+        # Without its own class, such as that of an enumeration.
+        return str.__str__(value)
+    if value is None or isinstance(value, _SCALAR_TYPES):
+        return value
+    field_type: Any = type(value) if isinstance(value, _COLLECTIONS) else None
+    if isinstance(value, dict):
+        return (field_type or dict)((key, _normalize_value(parameter, item)) for key, item in value.items())
+    if is_collection(value):
+        builtin_type = set if isinstance(value, set | frozenset) else list
+        return (field_type or builtin_type)(_normalize_value(parameter, item) for item in value)
+    rid = getattr(value, "rid", None)
+    if isinstance(rid, RID):
+        return rid
+    raise WrongParameters(detail=f"`{parameter}` is of type {type(value).__name__}, which a record cannot hold")

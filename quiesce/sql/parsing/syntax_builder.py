@@ -1,0 +1,702 @@
+"""Converts lark's parse tree to the syntax tree. Each rule of grammar.lark has a method of the same name."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import reduce
+from typing import Any, TypeVar, cast
+
+from lark import ParseTree, Token
+
+from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue, WrongParameters
+from quiesce.records import RID, Long
+from quiesce.records.types import MAX_CLUSTER_ID
+from quiesce.sql.expressions.conversion import RoundedDouble, parse_double
+from quiesce.sql.expressions.values import to_float32
+from quiesce.sql.parsing.console_statements import (
+    Browse,
+    Connect,
+    CreateDatabase,
+    DatabaseAddress,
+    Disconnect,
+    DisplayRecord,
+    DropDatabase,
+    Exit,
+    Help,
+    ListStatement,
+    LoadRecord,
+    SetSetting,
+    ShowInfo,
+    ShowSetting,
+    UtilityStatement,
+    parse_database_address,
+)
+from quiesce.sql.parsing.parameters import Parameters
+from quiesce.sql.schema_statements import (
+    AlterClass,
+    AlterCluster,
+    AlterProperty,
+    CreateClass,
+    CreateCluster,
+    CreateIndex,
+    CreateProperty,
+    DropClass,
+    DropCluster,
+    DropIndex,
+    DropProperty,
+    IndexedField,
+)
+from quiesce.sql.syntax import (
+    BUILTIN_VARIABLES,
+    CONDITIONS,
+    And,
+    Arithmetic,
+    Assignment,
+    Begin,
+    Between,
+    ClassTarget,
+    ClusterTarget,
+    Commit,
+    Comparator,
+    Comparison,
+    ContainsWhere,
+    CreateEdge,
+    CreateVertex,
+    Delete,
+    DeleteEdgesBetween,
+    Explain,
+    Expression,
+    Field,
+    FunctionCall,
+    Increment,
+    IndexTarget,
+    Insert,
+    IsDefined,
+    IsNull,
+    Let,
+    ListLiteral,
+    Literal,
+    MapLiteral,
+    MemberAccess,
+    MergeContent,
+    MetadataTarget,
+    MethodCall,
+    Negative,
+    Not,
+    Or,
+    Ordering,
+    Projection,
+    QueryTarget,
+    QueryVariable,
+    RecordTarget,
+    RemoveFields,
+    ReplaceContent,
+    Return,
+    Returning,
+    Rollback,
+    Select,
+    SetFields,
+    Star,
+    Subquery,
+    Subscript,
+    TraverseTarget,
+    Truncate,
+    Update,
+    ValueTarget,
+)
+from quiesce.unicode import to_lower_case
+
+Node = TypeVar("Node")
+_ESCAPED = re.compile(r"\\(u[0-9a-fA-F]{4}|.)", re.DOTALL)
+_ESCAPES = {"n": "\n", "r": "\r", "t": "\t", "b": "\b", "f": "\f"} | {sign: sign for sign in "\\/'\"`"}
+_OPERATOR_ALIASES = {"==": "=", "!=": "<>"}
+# More rows than any query has. SKIP and LIMIT together must fit into 63 bits.
+_MAX_ROW_COUNT = 1 << 61
+# All later steps walk the tree by recursion, and must stay below Python's limit.
+_MAX_SYNTAX_DEPTH = 150
+_ATTRIBUTES = ("@rid", "@class", "@version", "@this")
+
+
+@dataclass(frozen=True, slots=True)
+class Clause:
+    """An optional part of a statement: the name and the value of a field of the statement."""
+
+    field: str
+    value: Any
+
+
+def _make_flag_clause_rule(field: str, value: Any = True) -> Callable[..., Clause]:
+    """Return a method for a clause. The clause has a fixed value, because it consists of keywords only."""
+    return lambda _: Clause(field, value)
+
+
+def _make_value_clause_rule(field: str) -> Callable[..., Clause]:
+    """Return a method for a clause with one value."""
+    return lambda _, value: Clause(field, value)
+
+
+def _make_list_clause_rule(field: str) -> Callable[..., Clause]:
+    """Return a method for a clause with a list of values."""
+    return lambda _, *values: Clause(field, values)
+
+
+def _build_node(node_type: Callable[..., Node], *children: Any) -> Node:
+    """Build a statement from its parts. Clauses are identified by their names, other parts by their positions."""
+    named: dict[str, Any] = {}
+    for child in children:
+        if isinstance(child, Clause):
+            if child.field in named:
+                keyword = child.field.upper()
+                raise InvalidStatement(line=1, column=1, found=keyword, expected=f"{keyword} only once")
+            named[child.field] = child.value
+    return node_type(*(child for child in children if not isinstance(child, Clause)), **named)
+
+
+def _make_statement_rule(node_type: Callable[..., Node], *leading_fields: Any) -> Callable[..., Node]:
+    """Return a method that builds a statement. `leading_fields` are first fields that do not come from the text."""
+    return lambda _, *children: _build_node(node_type, *leading_fields, *children)
+
+
+def _make_sequence_rule(node_type: Callable[..., Node]) -> Callable[..., Node]:
+    """Return a method that builds a node from a tuple of all children."""
+    return lambda _, *children: node_type(children)
+
+
+def _collect_children(_: Any, *children: Any) -> tuple[Any, ...]:
+    return children
+
+
+def _make_named_target_rule(target_type: Callable[..., Node]) -> Callable[..., Node]:
+    """Return a method for a target such as `cluster:NAME`."""
+    return lambda _, token: target_type(token.partition(":")[2])
+
+
+def _make_utility_rule(verb: str) -> Callable[..., UtilityStatement]:
+    return lambda _, subject, arguments="": UtilityStatement(verb, subject.upper(), str(arguments))
+
+
+def _make_info_rule(subject: str) -> Callable[..., ShowInfo]:
+    return lambda _, *names: ShowInfo(subject, ".".join(names))
+
+
+def _unquote_string(text: str) -> str:
+    """Return the value of a quoted text, without quotes and escapes."""
+
+    def decode_escape(match: re.Match[str]) -> str:
+        escape = match[1]
+        if len(escape) == 5:
+            return chr(int(escape[1:], 16))
+        if escape not in _ESCAPES:
+            # Without the backslash, a regular expression would silently match other texts.
+            raise InvalidStatement(line=1, column=1, found=match[0], expected="two backslashes for one in a text")
+        return _ESCAPES[escape]
+
+    unescaped = _ESCAPED.sub(decode_escape, text[1:-1])
+    # JSON writes a character above U+FFFF as two escapes.
+    try:
+        return unescaped if unescaped.isascii() else unescaped.encode("utf-16", "surrogatepass").decode("utf-16")
+    except UnicodeDecodeError:
+        raise UnfitValue(detail="a text holds half of a surrogate pair, which is no character") from None
+
+
+def _parse_integer(text: str) -> int:
+    """Parse an integer. It is a LONG if it ends in `L` or is too large for an INTEGER.
+
+    As in Java, it is octal if it begins with 0.
+    """
+    try:
+        value = int(text.rstrip("lL"), 8 if text[0] == "0" else 10)
+    except ValueError:
+        raise UnfitValue(detail=f"`{text[:100]}` is too long for a number, or begins with 0 and is not octal") from None
+    return Long(value) if text[-1] in "lL" or value >= 1 << 31 else value
+
+
+def _parse_row_count(number: Token | Expression) -> int:
+    """Return the number of SKIP or LIMIT."""
+    if isinstance(number, Token):
+        return min(int(_parse_integer(number)), _MAX_ROW_COUNT)
+    if not isinstance(number, Literal) or type(number.value) is not int:
+        raise WrongParameters(detail="SKIP and LIMIT take a whole number")
+    return min(number.value, _MAX_ROW_COUNT)
+
+
+def _parse_cluster_id(number: Token) -> int:
+    if (cluster_id := int(_parse_integer(number))) > MAX_CLUSTER_ID:
+        raise UnfitValue(detail=f"`{number[:100]}` is not the id of a record cluster: the largest is {MAX_CLUSTER_ID}")
+    return cluster_id
+
+
+def _parse_float(text: str) -> float:
+    """Parse a number with a fraction.
+
+    As in OrientDB it is a FLOAT if that prints the same digits, and otherwise a DOUBLE. A suffix `f` or `d` decides.
+    """
+    double = parse_double(text.rstrip("fFdD"))
+    single = to_float32(double)
+    if text[-1] in "fFdD":
+        return single if text[-1] in "fF" else float(double)
+    if isinstance(double, RoundedDouble):
+        return double
+    return single if math.isfinite(single) and float(single.format_shortest()) == double else double
+
+
+def _check_attribute(token: Token) -> str:
+    name = to_lower_case(token)
+    if name not in _ATTRIBUTES:
+        raise StatementNotSupported(what=f"The attribute {name}", instead=f": there are {', '.join(_ATTRIBUTES)}")
+    return name
+
+
+def _build_subscript(_: Any, base: Expression, key: Expression) -> Subscript:
+    if isinstance(key, Arithmetic) and key.operator == "-" and isinstance(key.left, Literal):
+        raise StatementNotSupported(what="A range of items, such as [0-2],", instead="")
+    return Subscript(base, key)
+
+
+def build_syntax_tree(node: ParseTree | Token, builder: SyntaxBuilder, depth: int = 0) -> Any:
+    """Return the syntax tree for a part of the parse tree. Children come first, from left to right.
+
+    This does the same as lark's Transformer, in half the time.
+    """
+    # Each expression is an OR of ANDs, mostly with one operand.
+    while not isinstance(node, Token) and len(node.children) == 1 and node.data in ("or_", "and_"):
+        node = node.children[0]
+    if isinstance(node, Token):
+        return node
+    if depth > _MAX_SYNTAX_DEPTH:
+        raise InvalidStatement(line=1, column=1, found="an expression", expected="one that is nested less deeply")
+    return getattr(builder, node.data)(*[build_syntax_tree(child, builder, depth + 1) for child in node.children])
+
+
+class SyntaxBuilder:
+    """The methods that `build_syntax_tree` calls: each takes the children of its rule."""
+
+    def __init__(self, parameters: Parameters) -> None:
+        self._parameters = parameters
+
+    def start(self, statement: Any) -> Any:
+        return statement
+
+    def name(self, token: Token) -> str:
+        return token[1:-1] if token.type == "QUOTED" else str(token)
+
+    def keyword(self, token: Token) -> str:
+        return self.name(token).upper()
+
+    def cluster_name(self, name: str) -> str:
+        return str(name)
+
+    def index_name(self, *names: str) -> str:
+        return ".".join(names)
+
+    # --- queries
+
+    explain = Explain
+    distinct = _make_flag_clause_rule("distinct")
+    projection = Projection
+    from_clause = _make_value_clause_rule("target")
+    where = _make_value_clause_rule("where")
+    group_by = _make_list_clause_rule("group_by")
+    order_by = _make_list_clause_rule("order_by")
+    unwind = _make_list_clause_rule("unwind")
+    lets = _make_list_clause_rule("lets")
+    query_target = QueryTarget
+    cluster_target = _make_named_target_rule(ClusterTarget)
+    index_target = _make_named_target_rule(IndexTarget)
+
+    def select(self, *children: Any) -> Select:
+        return _build_node(Select, *children)
+
+    def query_variable(self, name: str, expression: Expression) -> QueryVariable:
+        if not name.startswith("$") or to_lower_case(name) in BUILTIN_VARIABLES:
+            raise InvalidStatement(line=1, column=1, found=name, expected="a new name that begins with $ after LET")
+        return QueryVariable(name, expression)
+
+    steps = _collect_children
+    while_ = _make_value_clause_rule("condition")
+
+    def max_depth(self, number: Token) -> Clause:
+        return Clause("max_depth", _parse_row_count(number))
+
+    def traverse(self, *children: Any) -> Select:
+        """Return a query of all columns. Its target follows the links."""
+        query_clauses = [child for child in children if isinstance(child, Clause) and child.field == "limit"]
+        parts = [child for child in children if child not in query_clauses]
+        return _build_node(Select, *query_clauses, Clause("target", _build_node(TraverseTarget, *parts)))
+
+    def projections(self, *columns: Projection) -> Clause:
+        return Clause("projections", () if columns == (Projection(Star()),) else columns)
+
+    def ordering(self, expression: Expression, direction: Token | None = None) -> Ordering:
+        return Ordering(expression, descending=direction is not None and direction.type == "DESCENDING")
+
+    def skip(self, number: Token | Expression) -> Clause:
+        return Clause("skip", max(0, _parse_row_count(number)))
+
+    def limit(self, *number: Token | Expression) -> Clause:
+        # In OrientDB, LIMIT -1 means no limit.
+        count = -1 if number[0] == "-" else _parse_row_count(number[-1])
+        return Clause("limit", None if count < 0 else count)
+
+    def page(self, limit: Clause) -> Clause:
+        return limit
+
+    def class_target(self, name: str) -> ClassTarget:
+        return ClassTarget(name.partition(":")[2] if isinstance(name, Token) else name)
+
+    def value_target(self, variable: str, *names: str) -> ValueTarget:
+        if not variable.startswith("$"):
+            raise InvalidStatement(line=1, column=1, found=f"{variable}.{names[0]}", expected="a class or a variable")
+        return ValueTarget(reduce(MemberAccess, names, cast("Expression", Field(variable))))
+
+    def metadata_target(self, token: Token) -> MetadataTarget:
+        return MetadataTarget(to_lower_case(token.partition(":")[2]))
+
+    def record_target(self, *rids: Token) -> RecordTarget:
+        return RecordTarget(tuple(RID.parse(str(rid)) for rid in rids))
+
+    def parameter_target(self, value: Expression) -> RecordTarget | ClassTarget:
+        items = value.items if isinstance(value, ListLiteral) else (value,)
+        values = [item.value for item in items if isinstance(item, Literal)]
+        if len(values) == 1 and isinstance(values[0], str):
+            return ClassTarget(values[0])
+        if not all(isinstance(rid, RID) for rid in values):
+            raise WrongParameters(
+                detail="the target of a statement is a record, a list of records, or the name of a class"
+            )
+        return RecordTarget(tuple(values))
+
+    # --- statements on records
+
+    field_path = Field
+    member_path = MemberAccess
+    item_path = _build_subscript
+    assignments = _collect_children
+    set_fields = SetFields
+    remove_fields = _make_sequence_rule(RemoveFields)
+    merge = MergeContent
+    content = ReplaceContent
+    insert_cluster = _make_value_clause_rule("cluster")
+    value_row = _collect_children
+    create_set = _make_value_clause_rule("assignments")
+    create_content = _make_value_clause_rule("content")
+    record_class = _make_value_clause_rule("class_name")
+    edge_from = _make_value_clause_rule("source")
+    edge_to = _make_value_clause_rule("destination")
+    unsafe = _make_flag_clause_rule("unsafe")
+    polymorphic = _make_flag_clause_rule("polymorphic")
+    delete = _make_statement_rule(Delete, "")
+    delete_vertex = _make_statement_rule(Delete, "VERTEX")
+    delete_edge = _make_statement_rule(Delete, "EDGE")
+    delete_any_edge = _make_statement_rule(Delete, "EDGE", ClassTarget("E"))
+    delete_between = _make_statement_rule(DeleteEdgesBetween)
+    create_vertex = _make_statement_rule(CreateVertex)
+    create_edge = _make_statement_rule(CreateEdge)
+    truncate_record = Truncate
+    upsert = _make_flag_clause_rule("upsert")
+    return_count = _make_flag_clause_rule("returning", None)
+    return_deleted = _make_flag_clause_rule("returning", Returning(before=True))
+
+    def return_after(self, *projections: Clause) -> Clause:
+        return Clause("returning", _build_node(Returning, *projections))
+
+    def return_before(self, *projections: Clause) -> Clause:
+        return Clause("returning", _build_node(Returning, *projections, Clause("before", value=True)))
+
+    return_new = return_after
+
+    def assignment(self, path: Expression, *operator_and_value: Any) -> Assignment:
+        *operator, value = operator_and_value
+        return Assignment(path, value, str(operator[0]) if operator else "=")
+
+    def increment(self, assignments: tuple[Assignment, ...]) -> Increment:
+        for assignment in assignments:
+            if assignment.operator != "=":
+                raise InvalidStatement(line=1, column=1, found=assignment.operator, expected="= after INCREMENT")
+        return Increment(assignments)
+
+    def removal(self, path: Expression, value: Expression | None = None) -> tuple[Expression, Expression | None]:
+        return path, value
+
+    def insert_set(self, assignments: tuple[Assignment, ...]) -> Clause:
+        return Clause("rows", (assignments,))
+
+    def insert_values(self, *children: Any) -> Clause:
+        names = [child for child in children if isinstance(child, str)]
+        rows = [child for child in children if isinstance(child, tuple)]
+        for row in rows:
+            if len(row) != len(names):
+                raise InvalidStatement(
+                    line=1, column=1, found=f"{len(row)} values", expected=f"{len(names)}, one for each field"
+                )
+        return Clause("rows", tuple(tuple(map(Assignment, map(Field, names), row)) for row in rows))
+
+    def insert_content(self, content: ListLiteral | MapLiteral) -> Clause:
+        return Clause("content", content.items if isinstance(content, ListLiteral) else (content,))
+
+    def insert(self, target: ClassTarget | ClusterTarget, *clauses: Clause) -> Insert:
+        if isinstance(target, ClassTarget):
+            return _build_node(Insert, Clause("class_name", target.name), *clauses)
+        return _build_node(Insert, Clause("cluster", target.name), *clauses)
+
+    def update(self, target: Any, *children: Any) -> Update:
+        changes = tuple(child for child in children if not isinstance(child, Clause))
+        return _build_node(Update, target, changes, *(child for child in children if isinstance(child, Clause)))
+
+    def truncate_class(self, name: str, *clauses: Clause) -> Truncate:
+        return _build_node(Truncate, ClassTarget(name), *clauses)
+
+    def truncate_cluster(self, name: str, *clauses: Clause) -> Truncate:
+        return _build_node(Truncate, ClusterTarget(name), *clauses)
+
+    # --- transactions and variables
+
+    begin = Begin
+    rollback = Rollback
+    return_ = Return
+
+    def commit(self, retries: Token | None = None) -> Commit:
+        return Commit(0 if retries is None else _parse_row_count(retries))
+
+    def let(self, name: str, source: Any) -> Let:
+        return Let("$" + name.removeprefix("$"), source)
+
+    def variable(self, token: Token) -> Field:
+        return Field(str(token))
+
+    # --- statements on the schema
+
+    extends = _make_list_clause_rule("super_classes")
+    abstract = _make_flag_clause_rule("abstract")
+    not_exists = _make_flag_clause_rule("if_not_exists")
+    exists = _make_flag_clause_rule("if_exists")
+    force = _make_flag_clause_rule("force")
+    linked = _make_value_clause_rule("linked")
+    attributes = _make_list_clause_rule("attributes")
+    create_class = _make_statement_rule(CreateClass)
+    alter_class = AlterClass
+    drop_class = _make_statement_rule(DropClass)
+    create_property = _make_statement_rule(CreateProperty)
+    alter_property = AlterProperty
+    drop_property = _make_statement_rule(DropProperty)
+    alter_cluster = AlterCluster
+    drop_cluster = _make_statement_rule(DropCluster)
+    drop_index = _make_statement_rule(DropIndex)
+
+    def class_clusters(self, *numbers: Token) -> Clause:
+        return Clause("clusters", tuple(map(_parse_cluster_id, numbers)))
+
+    def attribute(self, name: str, value: str | None = "true") -> tuple[str, str | None]:
+        # MANDATORY without a value means MANDATORY TRUE.
+        return name, value
+
+    def attribute_value(self, *parts: str | None) -> str | None:
+        return parts[0] if len(parts) == 1 else "=".join(part or "" for part in parts)
+
+    def word_value(self, name: str) -> str:
+        return name
+
+    def signed_word(self, sign: Token, name: str) -> str:
+        return sign + name
+
+    def null_value(self) -> None:
+        return None
+
+    def true_value(self) -> str:
+        return "true"
+
+    def false_value(self) -> str:
+        return "false"
+
+    def number_value(self, *sign_and_digits: Token) -> str:
+        return "".join(sign_and_digits).rstrip("lLfFdD")
+
+    def text_value(self, token: Token) -> str:
+        return _unquote_string(token)
+
+    def cluster_id(self, number: Token) -> Clause:
+        return Clause("id", _parse_cluster_id(number))
+
+    create_cluster = _make_statement_rule(CreateCluster)
+
+    def index_field(self, name: str, *rest: str) -> IndexedField:
+        by = [part.upper() for part in rest if isinstance(part, Token)]
+        collate = [to_lower_case(part) for part in rest if not isinstance(part, Token)]
+        return IndexedField(name, "".join(by), "".join(collate))
+
+    def index_on(self, class_name: str, *fields: IndexedField) -> tuple[Clause, Clause]:
+        return Clause("class_name", class_name), Clause("fields", fields)
+
+    def key_types(self, *_: str) -> None:
+        raise StatementNotSupported(
+            what="CREATE INDEX with key types", instead=": keys have the types of their properties"
+        )
+
+    def metadata(self, metadata: MapLiteral) -> Clause:
+        ignore_nulls = False
+        for key, value in metadata.entries:
+            if (
+                to_lower_case(key) != "ignorenullvalues"
+                or not isinstance(value, Literal)
+                or not isinstance(value.value, bool)
+            ):
+                raise InvalidStatement(line=1, column=1, found=key, expected="ignoreNullValues: true or false")
+            ignore_nulls = value.value
+        return Clause("ignore_nulls", ignore_nulls)
+
+    def create_index(self, *children: Any) -> CreateIndex:
+        return _build_node(
+            CreateIndex, *(part for child in children for part in (child if type(child) is tuple else (child,)))
+        )
+
+    # --- the console
+
+    disconnect = Disconnect
+    info = ShowInfo
+    info_class = _make_info_rule("CLASS")
+    info_property = _make_info_rule("PROPERTY")
+    info_cluster = _make_info_rule("CLUSTER")
+    info_index = _make_info_rule("INDEX")
+    export = _make_utility_rule("EXPORT")
+    import_ = _make_utility_rule("IMPORT")
+    backup = _make_utility_rule("BACKUP")
+    restore = _make_utility_rule("RESTORE")
+    check = _make_utility_rule("CHECK")
+    exit = Exit
+
+    def connect(self, arguments: Token) -> Connect:
+        return Connect(parse_database_address("CONNECT", arguments))
+
+    def use(self, name: str) -> Connect:
+        return Connect(DatabaseAddress(name))
+
+    def create_database(self, arguments: Token) -> CreateDatabase:
+        return CreateDatabase(parse_database_address("CREATE DATABASE", arguments))
+
+    def drop_database(self, arguments: Token | None = None) -> DropDatabase:
+        return DropDatabase(parse_database_address("DROP DATABASE", arguments) if arguments else None)
+
+    def listing(self, subject: Token) -> ListStatement:
+        return ListStatement("CLUSTERS" if subject.upper() == "COLLECTIONS" else subject.upper())
+
+    def browse_class(self, name: str, limit: Token | None = None) -> Browse:
+        return Browse(ClassTarget(name), None if limit is None else _parse_row_count(limit))
+
+    def browse_cluster(self, name: str, limit: Token | None = None) -> Browse:
+        return Browse(ClusterTarget(name), None if limit is None else _parse_row_count(limit))
+
+    def load_record(self, rid: Token) -> LoadRecord:
+        return LoadRecord(RID.parse(rid))
+
+    def display_record(self, number: Token) -> DisplayRecord:
+        return DisplayRecord(_parse_row_count(number))
+
+    def setting(self, name: str, value: str | None) -> SetSetting:
+        return SetSetting(to_lower_case(name), value or "")
+
+    def show_setting(self, name: str) -> ShowSetting:
+        return ShowSetting(to_lower_case(name))
+
+    def help(self, topic: str = "") -> Help:
+        return Help(" ".join(topic.upper().split()))
+
+    # --- expressions
+
+    star = Star
+    not_ = Not
+    between = Between
+    is_null = IsNull
+    is_defined = IsDefined
+    member = MemberAccess
+    item = _build_subscript
+    field = Field
+    subquery = Subquery
+    arguments = _collect_children
+
+    def or_(self, *operands: Expression) -> Expression:
+        return Or(operands)
+
+    def and_(self, *operands: Expression) -> Expression:
+        return And(operands)
+
+    def is_not_null(self, operand: Expression) -> IsNull:
+        return IsNull(operand, negated=True)
+
+    def is_not_defined(self, operand: Expression) -> IsDefined:
+        return IsDefined(operand, negated=True)
+
+    def compare(self, left: Expression, operator: Token, right: Expression) -> Comparison:
+        return Comparison(Comparator(_OPERATOR_ALIASES.get(operator, str(operator))), left, right)
+
+    def compare_word(self, left: Expression, operator: Token, right: Expression) -> Comparison | ContainsWhere:
+        comparator = Comparator(operator.upper())
+        if comparator is Comparator.CONTAINS and isinstance(right, CONDITIONS):
+            return ContainsWhere(left, right)
+        if isinstance(right, CONDITIONS):
+            raise StatementNotSupported(what=f"{comparator} with a condition", instead="")
+        if comparator is Comparator.INSTANCEOF and isinstance(right, Field):
+            right = Literal(right.name)
+        return Comparison(comparator, left, right)
+
+    def equal(self, left: Expression, right: Expression) -> Comparison:
+        return Comparison(Comparator.EQUAL, left, right)
+
+    def in_(self, left: Expression, right: Expression) -> Comparison:
+        return Comparison(Comparator.IN, left, right)
+
+    def not_in(self, left: Expression, right: Expression) -> Comparison:
+        return Comparison(Comparator.NOT_IN, left, right)
+
+    def arithmetic(self, left: Expression, operator: Token, right: Expression) -> Arithmetic:
+        return Arithmetic(str(operator), left, right)
+
+    def unary_sign(self, sign: Token, operand: Expression) -> Expression:
+        return Negative(operand) if sign == "-" else operand
+
+    def attribute_member(self, base: Expression, name: Token) -> MemberAccess:
+        return MemberAccess(base, _check_attribute(name))
+
+    def attribute_field(self, name: Token) -> Field:
+        return Field(_check_attribute(name))
+
+    def method(self, base: Expression, name: str, arguments: tuple[Expression, ...] = ()) -> MethodCall:
+        return MethodCall(base, name, arguments)
+
+    def call(self, name: str, arguments: tuple[Expression, ...] = ()) -> FunctionCall:
+        return FunctionCall(name, arguments)
+
+    def text(self, token: Token) -> Literal:
+        return Literal(_unquote_string(token))
+
+    def null(self) -> Literal:
+        return Literal(None)
+
+    def true(self) -> Literal:
+        return Literal(True)
+
+    def false(self) -> Literal:
+        return Literal(False)
+
+    def integer(self, token: Token) -> Literal:
+        return Literal(_parse_integer(token))
+
+    def decimal(self, token: Token) -> Literal:
+        return Literal(_parse_float(token))
+
+    def rid(self, token: Token) -> Literal:
+        return Literal(RID.parse(str(token)))
+
+    def named_parameter(self, token: Token) -> Expression:
+        return self._parameters.bind_named(token[1:])
+
+    def next_parameter(self) -> Expression:
+        return self._parameters.bind_next_positional()
+
+    def entry(self, key: Token, value: Expression) -> tuple[str, Expression]:
+        return _unquote_string(key) if key.type in ("STRING", "QUOTED") else str(key), value
+
+    list = _make_sequence_rule(ListLiteral)
+    map = _make_sequence_rule(MapLiteral)

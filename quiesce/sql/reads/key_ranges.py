@@ -1,0 +1,413 @@
+"""Turns a condition into ranges of the keys of one index field.
+
+The ranges contain the key of every record that can match, and may contain more: the condition is always tested on the
+records. So each rule here only has to err on the wide side. See docs/decisions/0148-an-index-only-narrows-a-scan.md.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from datetime import UTC
+from typing import Any, NamedTuple
+
+from quiesce.errors import StatementNotSupported, UnfitValue
+from quiesce.indexing import (
+    AFTER_PREFIX,
+    FLOATS,
+    INTEGERS,
+    NULL,
+    VALUE,
+    InvalidKeyValue,
+    KeyField,
+    KeyInterval,
+    encode_key,
+)
+from quiesce.sql.catalog import Catalog
+from quiesce.sql.expressions.conversion import (
+    INTEGER_TYPES,
+    NUMBER_TYPES,
+    SCALAR_TYPES,
+    TIME_TYPES,
+    ValueType,
+    convert,
+    get_type,
+    to_milliseconds,
+    to_text,
+    unwrap_column,
+)
+from quiesce.sql.expressions.evaluation import EvaluationContext, compile_expression
+from quiesce.sql.expressions.link_cache import LinkCache
+from quiesce.sql.expressions.values import list_values
+from quiesce.sql.rows import ComputedRow, SizeMeter
+from quiesce.sql.syntax import (
+    And,
+    Between,
+    Comparator,
+    Comparison,
+    Expression,
+    Field,
+    FunctionCall,
+    IsNull,
+    Literal,
+    MemberAccess,
+    Or,
+    Subquery,
+    Subscript,
+    walk_expression,
+)
+from quiesce.unicode import to_lower_case
+from quiesce.v1.database_pb2 import IndexField
+
+FRACTION_KEY_TYPES = frozenset((*FLOATS, "DECIMAL"))
+ALL_VALUES = KeyInterval(VALUE, b"\x03")
+# A value of each group of types has the same order and equality under each key type of its group.
+_TYPE_GROUPS: dict[str, Sequence[ValueType]] = {
+    value_type: group
+    for group in (
+        INTEGER_TYPES,
+        (ValueType.FLOAT, ValueType.DOUBLE),
+        (ValueType.DECIMAL,),
+        TIME_TYPES,
+        (ValueType.STRING,),
+        (ValueType.BOOLEAN,),
+        (ValueType.LINK,),
+    )
+    for value_type in group
+}
+# The operator with exchanged sides.
+_MIRRORED = {
+    Comparator.EQUAL: Comparator.EQUAL,
+    Comparator.LESS: Comparator.GREATER,
+    Comparator.LESS_OR_EQUAL: Comparator.GREATER_OR_EQUAL,
+    Comparator.GREATER: Comparator.LESS,
+    Comparator.GREATER_OR_EQUAL: Comparator.LESS_OR_EQUAL,
+}
+# How an index must contain a field for each operator.
+_INDEXED_BY = {
+    **dict.fromkeys((*_MIRRORED, Comparator.IN), IndexField.BY_VALUE),
+    Comparator.CONTAINS: IndexField.BY_ITEM,
+    Comparator.CONTAINS_VALUE: IndexField.BY_ITEM,
+    Comparator.CONTAINS_KEY: IndexField.BY_MAP_KEY,
+}
+# Functions that give the same result for each row of a statement, if their arguments do.
+_STABLE_FUNCTIONS = frozenset(("abs", "coalesce", "date", "if", "ifnull", "sysdate"))
+_DAY_MS = 86_400_000
+# The value of a constant that EXPLAIN cannot compute, because it would have to read records.
+_UNKNOWN = object()
+
+
+class _UnusableCondition(Exception):
+    """An index could miss records that match a condition. The message says why, for EXPLAIN."""
+
+
+class _Bounds(NamedTuple):
+    """Where a constant is among the keys.
+
+    Values that equal it have keys in `equal`. Smaller values have keys before `below_end`, and greater values have keys
+    from `above_begin`. Values with one of the `exceptions` as their key may compare in any way.
+    """
+
+    equal: KeyInterval
+    below_end: bytes
+    above_begin: bytes
+    exceptions: Sequence[KeyInterval] = ()
+
+
+def build_prefix_range(prefix: bytes) -> KeyInterval:
+    """Return the range of all keys that begin with some complete fields."""
+    return KeyInterval(prefix, prefix + AFTER_PREFIX)
+
+
+def is_single_value(key_range: KeyInterval) -> bool:
+    """Return whether all keys of a range have the same value."""
+    return key_range.end == key_range.begin + AFTER_PREFIX
+
+
+def merge_ranges(ranges: Iterable[KeyInterval]) -> list[KeyInterval]:
+    """Return the union of ranges: ascending, without overlaps and empty ranges."""
+    merged: list[KeyInterval] = []
+    for key_range in sorted(ranges):
+        if merged and key_range.begin < merged[-1].end:
+            merged[-1] = KeyInterval(merged[-1].begin, max(merged[-1].end, key_range.end))
+        elif key_range.begin < key_range.end:
+            merged.append(key_range)
+    return merged
+
+
+def _intersect_ranges(left: Sequence[KeyInterval], right: Sequence[KeyInterval]) -> list[KeyInterval]:
+    common, i, j = [], 0, 0
+    while i < len(left) and j < len(right):
+        common.append(KeyInterval(max(left[i].begin, right[j].begin), min(left[i].end, right[j].end)))
+        i, j = (i + 1, j) if left[i].end < right[j].end else (i, j + 1)
+    return merge_ranges(common)
+
+
+def widen_number(number: Any) -> tuple[float, float]:
+    """Return bounds for all numbers that can equal this one after either was rounded to a FLOAT.
+
+    Raises:
+        OverflowError: the number or a bound is not finite.
+    """
+    center = float(number)
+    margin = abs(center) * 2**-22 + 1e-44
+    if not math.isfinite(abs(center) + margin):
+        raise OverflowError
+    return center - margin, center + margin
+
+
+def find_type_problem(index_field: IndexField, class_name: str, catalog: Catalog) -> str | None:
+    """Return why the keys of a field may compare in another way than its values in a class, or None."""
+    if index_field.key_type not in _TYPE_GROUPS:
+        return f"keys of type {index_field.key_type} do not compare as their values do"
+    for name in catalog.get_subclass_names(class_name):
+        declared = catalog.find_property(name, index_field.name)
+        if declared is None:
+            return f"{index_field.name} has no property, so its values may have any type"
+        if index_field.by == IndexField.BY_VALUE and declared.type.upper() not in _TYPE_GROUPS[index_field.key_type]:
+            return f"{index_field.name} is a {declared.type}, but its keys are of type {index_field.key_type}"
+        item_type = "LINK" if declared.type.upper().startswith("LINK") else declared.linked_type.upper()
+        if index_field.by == IndexField.BY_ITEM and item_type not in _TYPE_GROUPS[index_field.key_type]:
+            return f"the items of {index_field.name} may have any type"
+    return None
+
+
+class KeyRangeBuilder:
+    """Computes key ranges for the conditions of one query on a class.
+
+    Args:
+        class_name: the target of the query.
+        catalog: the definition of the database.
+        context: that of the running statement. None for EXPLAIN, which reads no records.
+    """
+
+    def __init__(self, class_name: str, catalog: Catalog, context: EvaluationContext | None) -> None:
+        self._class_name = class_name
+        self._catalog = catalog
+        self._context = context
+        # By the identity of the expression. Several indexes may have the same field.
+        self._constants: dict[int, Any] = {}
+        # Why conditions gave no ranges.
+        self.problems: list[str] = []
+
+    def build_ranges(self, condition: Expression | None, index_field: IndexField) -> list[KeyInterval] | None:
+        """Return ascending ranges with a key of each record that matches. None: the condition allows any key."""
+        match condition:
+            case And(operands):
+                parts = [part for operand in operands if (part := self.build_ranges(operand, index_field)) is not None]
+                common = parts[0] if parts else None
+                # Different items of one collection may satisfy the conditions.
+                for part in parts[1:] if index_field.by == IndexField.BY_VALUE else ():
+                    common = _intersect_ranges(common or (), part)
+                return common
+            case Or(operands):
+                union: list[KeyInterval] = []
+                for operand in operands:
+                    if (alternative := self.build_ranges(operand, index_field)) is None:
+                        return None
+                    union += alternative
+                return merge_ranges(union)
+        try:
+            ranges = self._build_predicate_ranges(condition, index_field)
+        except _UnusableCondition as problem:
+            self.problems.append(str(problem))
+            return None
+        return None if ranges is None else merge_ranges(ranges)
+
+    def _build_predicate_ranges(
+        self, condition: Expression | None, index_field: IndexField
+    ) -> list[KeyInterval] | None:
+        name, by_value = index_field.name, index_field.by == IndexField.BY_VALUE
+        match condition:
+            case IsNull(Field(field), negated) if field == name and by_value:
+                return [ALL_VALUES if negated else build_prefix_range(NULL)]
+            case Between(Field(field), low, high) if field == name and by_value:
+                return self._build_between_ranges(index_field, self._evaluate(low), self._evaluate(high))
+            case Comparison(operator, Field(field), operand) if field == name:
+                if _INDEXED_BY.get(operator) != index_field.by:
+                    return None
+                if operator is Comparator.CONTAINS_VALUE:
+                    raise _UnusableCondition("it omits the values of names that begin with @")
+                if operator is not Comparator.IN:
+                    return self._build_comparison_ranges(index_field, operator, self._evaluate(operand))
+                values = self._evaluate(operand, is_list=True)
+                if values is not _UNKNOWN and get_type(values) is ValueType.SET and None in values:
+                    raise _UnusableCondition("a set with null finds null")
+                items = [values] if values is _UNKNOWN else map(unwrap_column, list_values(values))
+                self._check_field(index_field, needs_order=False)
+                return [part for item in items for part in self._build_equal_ranges(index_field, item)]
+            case Comparison(operator, operand, Field(field)) if field == name and by_value and operator in _MIRRORED:
+                value = self._evaluate(operand)
+                group = _TYPE_GROUPS.get(index_field.key_type, ())
+                kinds = NUMBER_TYPES if index_field.key_type in NUMBER_TYPES else group
+                if value is not _UNKNOWN and get_type(value) not in kinds:
+                    raise _UnusableCondition(f"{name} is converted to the type of the value on its left")
+                return self._build_comparison_ranges(index_field, _MIRRORED[operator], value)
+        return None
+
+    def _build_comparison_ranges(self, index_field: IndexField, operator: Comparator, value: Any) -> list[KeyInterval]:
+        needs_order = operator in _MIRRORED and operator is not Comparator.EQUAL
+        self._check_field(index_field, needs_order=needs_order)
+        if value is None and operator is not Comparator.EQUAL:
+            raise _UnusableCondition(f"{operator} null may find null")
+        if not needs_order:
+            return self._build_equal_ranges(index_field, value)
+        bounds = self._locate_constant(index_field, value, needs_order=True)
+        key_range = {
+            Comparator.LESS: KeyInterval(ALL_VALUES.begin, bounds.below_end),
+            Comparator.LESS_OR_EQUAL: KeyInterval(ALL_VALUES.begin, bounds.equal.end),
+            Comparator.GREATER: KeyInterval(bounds.above_begin, ALL_VALUES.end),
+            Comparator.GREATER_OR_EQUAL: KeyInterval(bounds.equal.begin, ALL_VALUES.end),
+        }[operator]
+        return [key_range, *bounds.exceptions]
+
+    def _build_equal_ranges(self, index_field: IndexField, value: Any) -> list[KeyInterval]:
+        if value is None:
+            return []
+        bounds = self._locate_constant(index_field, value, needs_order=False)
+        return [bounds.equal, *bounds.exceptions]
+
+    def _build_between_ranges(self, index_field: IndexField, low: Any, high: Any) -> list[KeyInterval]:
+        self._check_field(index_field, needs_order=True)
+        first, last = (self._locate_constant(index_field, bound, needs_order=True) for bound in (low, high))
+        ranges = [KeyInterval(first.equal.begin, last.equal.end), *first.exceptions, *last.exceptions]
+        for bound in (low, high) if index_field.key_type in NUMBER_TYPES else ():
+            # For a value that is an integer, BETWEEN drops the fraction of its bounds.
+            if bound is not _UNKNOWN and get_type(bound) in FRACTION_KEY_TYPES:
+                ranges += self._build_equal_ranges(index_field, int(bound))
+        return ranges
+
+    def _check_field(self, index_field: IndexField, *, needs_order: bool) -> None:
+        name, catalog = index_field.name, self._catalog
+        if problem := find_type_problem(index_field, self._class_name, catalog):
+            raise _UnusableCondition(problem)
+        if index_field.key_type == "LINK" and needs_order:
+            raise _UnusableCondition("a link that is stored without its type compares as a text")
+        if index_field.key_type != "STRING":
+            return
+        if to_lower_case(index_field.collate) == "ci":
+            if needs_order:
+                raise _UnusableCondition("its keys are case-folded, which changes their order")
+        elif any(catalog.ignores_case(subclass, name) for subclass in catalog.get_subclass_names(self._class_name)):
+            raise _UnusableCondition(f"{name} ignores case, but its keys do not")
+
+    def _locate_constant(self, index_field: IndexField, value: Any, *, needs_order: bool) -> _Bounds:
+        if value is _UNKNOWN:
+            return _build_exact_bounds(VALUE + b"?")
+        key_field = KeyField(index_field.key_type, to_lower_case(index_field.collate) == "ci")
+        try:
+            if get_type(value) not in SCALAR_TYPES:
+                raise ValueError  # noqa: TRY301  as a conversion reports it
+            if key_field.key_type in NUMBER_TYPES:
+                return _locate_number(key_field, value)
+            if key_field.key_type in TIME_TYPES:
+                return _locate_time(key_field, value, self._catalog)
+            return _locate_other_value(key_field, index_field.by, value, needs_order=needs_order)
+        except (ValueError, ArithmeticError):
+            raise _UnusableCondition(f"`{to_text(value)[:50]}` is not a key of type {key_field.key_type}") from None
+
+    def _evaluate(self, expression: Expression, *, is_list: bool = False) -> Any:
+        """Return the value of an operand that is the same for all rows."""
+        if id(expression) not in self._constants:
+            self._constants[id(expression)] = self._compute_constant(expression)
+        value = self._constants[id(expression)]
+        if isinstance(expression, Subquery) and not is_list and value is not _UNKNOWN and len(value) <= 1:
+            return unwrap_column(value[0]) if value else None
+        return value
+
+    def _compute_constant(self, expression: Expression) -> Any:
+        if isinstance(expression, Literal) and type(expression.value) in (int, str):
+            return expression.value
+        parts = list(walk_expression(expression))
+        if any(
+            isinstance(part, Field)
+            or (isinstance(part, FunctionCall) and to_lower_case(part.name) not in _STABLE_FUNCTIONS)
+            for part in parts
+        ):
+            raise _UnusableCondition("the value may differ from record to record")
+        context = self._context
+        if context is None:
+            if any(isinstance(part, Subquery | MemberAccess | Subscript) for part in parts):
+                return _UNKNOWN
+            meter = SizeMeter()
+            context = EvaluationContext(LinkCache(lambda _: [], meter), meter, self._catalog)
+        try:
+            evaluate = compile_expression(expression, context)
+            return context.links.compute_with_links(lambda: evaluate(ComputedRow({})))
+        except (UnfitValue, StatementNotSupported):
+            # The scan fails only if a record gets this far in the condition.
+            raise _UnusableCondition("the value cannot be computed") from None
+
+
+# --- constants among the keys. These functions raise ValueError or ArithmeticError if they cannot tell.
+
+
+def _build_exact_bounds(key: bytes) -> _Bounds:
+    return _Bounds(build_prefix_range(key), key, key + AFTER_PREFIX)
+
+
+def _build_wide_bounds(begin: bytes, end: bytes) -> _Bounds:
+    return _Bounds(KeyInterval(begin, end), end, begin)
+
+
+def _encode_integer_bound(key_field: KeyField, number: int) -> bytes:
+    """Return the lowest key for integers from `number`, which need not fit the type."""
+    limit = 1 << INTEGERS[key_field.key_type] - 1
+    return ALL_VALUES.end if number >= limit else encode_key([key_field], [max(number, -limit)])
+
+
+def _locate_integers(key_field: KeyField, low: int, high: int, *, is_exact: bool) -> _Bounds:
+    limit = 1 << INTEGERS[key_field.key_type] - 1
+    begin = _encode_integer_bound(key_field, low)
+    if is_exact and -limit <= low < limit:
+        return _build_exact_bounds(begin)
+    end = ALL_VALUES.begin if high < -limit else _encode_integer_bound(key_field, min(high, limit - 1)) + AFTER_PREFIX
+    return _build_wide_bounds(begin, end)
+
+
+def _locate_number(key_field: KeyField, value: Any) -> _Bounds:
+    has_integer_keys = key_field.key_type in INTEGER_TYPES
+    if isinstance(value, str):
+        value = convert(value, ValueType.LONG if has_integer_keys else ValueType.DECIMAL)
+    if get_type(value) not in NUMBER_TYPES:
+        raise ValueError
+    if has_integer_keys and isinstance(value, int):
+        return _locate_integers(key_field, int(value), int(value), is_exact=True)
+    low, high = widen_number(value)
+    if has_integer_keys:
+        return _locate_integers(key_field, math.ceil(low), math.floor(high), is_exact=False)
+    return _build_wide_bounds(encode_key([key_field], [low]), encode_key([key_field], [high]) + AFTER_PREFIX)
+
+
+def _locate_time(key_field: KeyField, value: Any, catalog: Catalog) -> _Bounds:
+    if get_type(value) not in (*TIME_TYPES, *INTEGER_TYPES, ValueType.STRING):
+        raise ValueError
+    zone = catalog.time_zone
+    time_ms = to_milliseconds(convert(value, ValueType.DATETIME, zone))
+    if zone is UTC:
+        return _locate_integers(key_field, time_ms, time_ms, is_exact=True)
+    # A day without a time zone is the midnight of UTC or of the database, depending on the other operand.
+    low, high = sorted((time_ms, to_milliseconds(value) if get_type(value) is ValueType.DATE else time_ms))
+    midnights = [(time_ms // _DAY_MS + days) * _DAY_MS for days in (0, 1)]
+    return _locate_integers(key_field, low, high, is_exact=low == high)._replace(
+        exceptions=[_locate_integers(key_field, midnight, midnight, is_exact=True).equal for midnight in midnights]
+    )
+
+
+def _locate_other_value(key_field: KeyField, by: int, value: Any, *, needs_order: bool) -> _Bounds:
+    key_type = ValueType(key_field.key_type)
+    # The nodes do not check the types of items, so an item may not convert the constant as its key type does.
+    if by != IndexField.BY_VALUE and get_type(value) is not key_type:
+        raise ValueError
+    key = convert(value, key_type)
+    if key_type is ValueType.LINK:
+        try:
+            return _build_exact_bounds(encode_key([key_field], [str(key)]))
+        except InvalidKeyValue:
+            # No stored record has this link. It may be the temporary id of a record in a transaction.
+            return _build_wide_bounds(VALUE, VALUE)
+    if by == IndexField.BY_MAP_KEY and str(key).startswith("@"):
+        raise _UnusableCondition("it omits names that begin with @")
+    if needs_order and isinstance(key, str) and max(key, default="") >= "\ud800":
+        raise _UnusableCondition("its keys sort by code point, but the comparison with this text by UTF-16 units")
+    return _build_exact_bounds(encode_key([key_field], [key]))

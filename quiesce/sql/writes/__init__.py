@@ -1,0 +1,1 @@
+"""The statements that change records, such as INSERT, UPDATE and DELETE. Start with changes.py."""

@@ -1,0 +1,583 @@
+"""Executes statements that change records, in batches of bounded size.
+
+Each batch is one write, which checks that the records that it has read are unchanged. After a conflict with another
+writer, the batch is computed again. Inside a transaction the writes are only staged, so there are no conflicts.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import cached_property, partial
+from itertools import islice
+from typing import NamedTuple, Self
+
+from quiesce.errors import (
+    BatchTooLarge,
+    DuplicateKey,
+    InvalidRequest,
+    PartlyApplied,
+    QuiesceError,
+    StaleVersion,
+    UnfitValue,
+)
+from quiesce.records import RID, Document, RecordKind
+from quiesce.records.changes import generate_statement_id
+from quiesce.records.temporary_ids import allocate_temporary_id
+from quiesce.sql.catalog import Catalog
+from quiesce.sql.database_access import DatabaseAccess, DatabaseView
+from quiesce.sql.expressions.conversion import is_collection, to_rid
+from quiesce.sql.expressions.evaluation import EvaluationContext, compile_condition, compile_expression, read_clock_ms
+from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS, GraphChange, list_edge_links
+from quiesce.sql.expressions.link_cache import fetch_records
+from quiesce.sql.expressions.stored_values import RowDecoder
+from quiesce.sql.reads.planner import plan_target
+from quiesce.sql.reads.queries import MemoryLimits, QueryExecutor
+from quiesce.sql.record_writes import CONFLICTS, MAX_CONFLICT_RETRIES, RecordWrite, back_off_after_conflict
+from quiesce.sql.rows import ComputedRow, RecordRow, Row
+from quiesce.sql.syntax import (
+    ClassTarget,
+    ClusterTarget,
+    CreateEdge,
+    CreateVertex,
+    Delete,
+    DeleteEdgesBetween,
+    Expression,
+    Field,
+    Insert,
+    RecordTarget,
+    Truncate,
+    Update,
+    get_returning,
+)
+from quiesce.sql.writes.documents import build_new_document, build_updated_document
+from quiesce.sql.writes.returning import ReturnedRows
+from quiesce.sql.writes.upserts import KeyConflicts, plan_upsert
+from quiesce.unicode import to_lower_case
+
+# Records in one batch. Other writers wait for it, so the size is far below the limit of a write.
+BATCH_RECORDS = 500
+BATCH_BYTES = 4 << 20
+# Edges of one vertex that one write deletes. With the vertices at their other ends, they must fit into the write.
+MAX_DETACHED_EDGES = 4_000
+
+
+class StatementProgress:
+    """Counts what a statement has written. As a context manager, it reports a failure after the first write.
+
+    Raises:
+        PartlyApplied: the block failed after records were changed.
+    """
+
+    def __init__(self) -> None:
+        self.applied = 0
+        self.batches = 0
+        self.statement_id = generate_statement_id()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        if self.batches and isinstance(error, QuiesceError):
+            raise PartlyApplied(applied=self.applied, cause=error.message().removesuffix(".")) from error
+        if self.batches and isinstance(error, KeyboardInterrupt):
+            cause = "it was interrupted, and the batch under way may be applied or not"
+            raise PartlyApplied(applied=self.applied, cause=cause) from None
+
+
+class _StatementReader:
+    """A statement on one view."""
+
+    def __init__(self, view: DatabaseView, statement: Update | Delete, now_ms: int) -> None:
+        self.view = view
+        self.queries = QueryExecutor(view, now_ms=now_ms)
+        self._statement = statement
+
+    @cached_property
+    def context(self) -> EvaluationContext:
+        """The results of the subqueries. They run on first use, because most batches of a graph do not need them."""
+        return self.queries.build_context(self._statement)
+
+    def find_matching_records(self) -> Iterator[RecordRow]:
+        """Yield each record of the target that matches the condition once. LIMIT is not applied."""
+        target = self._statement.target
+        plan = plan_target(target, self._statement.where, self.view.catalog)
+        may_repeat = not isinstance(target, ClassTarget | ClusterTarget)
+        yielded_rids: set[RID] = set()
+        for batch in self.queries.read_matching_batches(plan, self.context):
+            for record in map(_require_record, batch):
+                if record.rid not in yielded_rids:
+                    yield record
+                if may_repeat:
+                    yielded_rids.add(record.rid)
+
+    def select_matching_rids(self, records: list[RecordRow]) -> set[RID]:
+        """Return the ids of those records that belong to the target and match the condition."""
+        if not records:
+            return set()
+        if not isinstance(self._statement.target, ClassTarget | ClusterTarget | RecordTarget):
+            # The target is a query, with conditions of its own.
+            return {record.rid for record in records}.intersection(row.rid for row in self.find_matching_records())
+        predicate = compile_condition(self._statement.where, self.context)
+        return {record.rid for record, matches in self.queries.links.compute_for_each([records], predicate) if matches}
+
+
+class _BatchPlan(NamedTuple):
+    """The writes for a batch of records."""
+
+    writes: list[RecordWrite]
+    # If it is not 0, the batch is one vertex. The writes delete so many of its edges, and it needs more writes.
+    detached_edges: int = 0
+    # Records of the batch that wait for the next write, because the new documents of the others have filled this one.
+    deferred_rids: frozenset[RID] = frozenset()
+
+
+@dataclass(frozen=True, slots=True)
+class _BatchedStatement:
+    """An UPDATE or a DELETE, and how it changes a batch of records."""
+
+    statement: Update | Delete
+    plan_batch: Callable[[list[RecordRow], _StatementReader], _BatchPlan]
+    # A further condition, which counts before LIMIT.
+    is_selected: Callable[[RecordRow], bool] = lambda _: True
+
+    @property
+    def changes_neighbors(self) -> bool:
+        return isinstance(self.statement, Delete) and self.statement.kind != ""
+
+    @property
+    def deletes_vertices(self) -> bool:
+        return isinstance(self.statement, Delete) and self.statement.kind == "VERTEX"
+
+
+def _split_into_batches(
+    records: Iterable[RecordRow], count_writes: Callable[[RecordRow], int]
+) -> Iterator[list[RecordRow]]:
+    """Yield records in batches, one for each write. A record that needs many writes is alone in its batch."""
+    batch: list[RecordRow] = []
+    write_count = size_bytes = 0
+    for record in records:
+        record_writes = count_writes(record)
+        if batch and (write_count + record_writes > BATCH_RECORDS or size_bytes >= BATCH_BYTES):
+            yield batch
+            batch, write_count, size_bytes = [], 0, 0
+        batch.append(record)
+        write_count += record_writes
+        size_bytes += record.size
+    if batch:
+        yield batch
+
+
+class WriteExecutor:
+    """Runs one statement that changes records.
+
+    The statement reads one view. If a record has changed since, its batch reads a new one.
+    """
+
+    def __init__(self, database: DatabaseAccess, progress: StatementProgress) -> None:
+        self._database = database
+        self._progress = progress
+        self._now_ms = read_clock_ms()
+        # The versions that this statement has added to vertices, by deleting their edges.
+        self._own_versions: Counter[RID] = Counter()
+        # Only the cluster knows the work of a write, so these shrink after it has refused one.
+        self._max_records, self._max_edges = BATCH_RECORDS, MAX_DETACHED_EDGES
+        self._returned: ReturnedRows | None = None
+
+    def compute_returned_rows(self) -> list[Row]:
+        """Return the rows of RETURN, after the statement has run. Without RETURN there are none."""
+        return [] if self._returned is None else self._returned.compute_rows()
+
+    @contextmanager
+    def _open_statement_view(self, statement: object) -> Iterator[DatabaseView]:
+        """Open the view of a statement that may have RETURN."""
+        with self._database.open_view() as view:
+            if (returning := get_returning(statement)) is not None:
+                self._returned = ReturnedRows(returning, view.catalog, self._database, self._now_ms)
+            yield view
+
+    def _send_writes(self, records: list[RecordRow], writes: list[RecordWrite]) -> Sequence[tuple[RID, int]]:
+        """Apply writes as one. `records` are those that RETURN shows."""
+        if self._returned is None:
+            return self._database.write_records(writes, self._progress.statement_id)
+        self._returned.check_memory(records, writes)
+        written = self._database.write_records(writes, self._progress.statement_id)
+        self._returned.add_written(records, writes, written)
+        return written
+
+    # --- new records
+
+    def insert(self, statement: Insert) -> list[RecordRow]:
+        """Insert the rows of a statement in one write."""
+        with self._open_statement_view(statement) as view:
+            catalog = view.catalog
+            context = QueryExecutor(view, now_ms=self._now_ms).build_context(statement)
+            class_name, cluster = _resolve_class_and_cluster(statement.class_name, statement.cluster, catalog)
+            documents = context.links.compute_with_links(
+                lambda: [
+                    *(build_new_document(class_name, row, None, context) for row in statement.rows),
+                    *(build_new_document(class_name, (), content, context) for content in statement.content),
+                ]
+            )
+        return self._create_records(documents, cluster, by_class=statement.cluster is None)
+
+    def create_vertex(self, statement: CreateVertex) -> list[RecordRow]:
+        """Create a vertex."""
+        with self._open_statement_view(statement) as view:
+            catalog = view.catalog
+            _resolve_graph_class(statement.class_name, "V", "vertex", catalog)
+            context = QueryExecutor(view, now_ms=self._now_ms).build_context(statement)
+            class_name, cluster = _resolve_class_and_cluster(statement.class_name, statement.cluster, catalog)
+            document = context.links.compute_with_links(
+                lambda: build_new_document(class_name, statement.assignments, statement.content, context)
+            )
+        return self._create_records([document], cluster, by_class=statement.cluster is None)
+
+    def _create_records(self, documents: Sequence[Document], cluster: int, *, by_class: bool) -> list[RecordRow]:
+        records = [RecordRow(allocate_temporary_id(cluster), 0, document) for document in documents]
+        writes = [
+            RecordWrite.store(record, record.document)._replace(class_name=record.class_name if by_class else None)
+            for record in records
+        ]
+        return self._write_new_records(records, writes)
+
+    def _write_new_records(self, records: list[RecordRow], writes: list[RecordWrite]) -> list[RecordRow]:
+        """Apply writes that begin with those of the new records. Return these records with their ids."""
+        if not records:
+            return []
+        written = self._send_writes(records, writes)
+        self._progress.applied, self._progress.batches = len(records), 1
+        return [
+            RecordRow(rid, version, record.document, size=len(write.body or b""))
+            for record, write, (rid, version) in zip(records, writes, written, strict=False)
+        ]
+
+    def create_edge(self, statement: CreateEdge) -> list[RecordRow]:
+        """Create an edge from each source to each destination, in one write of at most BATCH_RECORDS edges."""
+        with self._database.open_view() as view:
+            edges = _build_edges(statement, view, self._now_ms)
+            writes = _plan_edge_writes(edges, view)
+        for retry in range(MAX_CONFLICT_RETRIES):
+            try:
+                return self._write_new_records(edges, writes)
+            except CONFLICTS:
+                back_off_after_conflict(retry)
+            with self._database.open_view() as view:
+                writes = _plan_edge_writes(edges, view)
+        return self._write_new_records(edges, writes)
+
+    # --- changes
+
+    def update(self, statement: Update) -> int:
+        """Change the records that match, and return their number."""
+        return self._write_in_batches(_BatchedStatement(statement, partial(_plan_update, statement)))
+
+    def upsert(self, statement: Update) -> tuple[int, list[RecordRow]]:
+        """Change the record that matches, or create it. Return the number of records, and the new one."""
+        conflicts = KeyConflicts()
+        for _ in range(MAX_CONFLICT_RETRIES):
+            try:
+                return self._upsert_once(statement)
+            except DuplicateKey as error:
+                if not conflicts.note_race(error):
+                    raise
+        return self._upsert_once(statement)
+
+    def _upsert_once(self, statement: Update) -> tuple[int, list[RecordRow]]:
+        with self._open_statement_view(statement) as view:
+            plan, reader = plan_upsert(statement, view.catalog), _StatementReader(view, statement, self._now_ms)
+            count = self._write_matching(_BatchedStatement(statement, partial(_plan_update, statement)), reader)
+            if count or statement.limit == 0:
+                return count, []
+            _, cluster = _resolve_class_and_cluster(plan.class_name, None, view.catalog)
+            context = reader.context
+            document = context.links.compute_with_links(lambda: plan.build_document(context))
+        return 1, self._create_records([document], cluster, by_class=True)
+
+    def delete(self, statement: Delete) -> int:
+        """Delete the records that match, and return their number.
+
+        With a vertex, its edges are deleted. With an edge, the references in both of its vertices are removed.
+        """
+
+        def plan_batch(records: list[RecordRow], reader: _StatementReader) -> _BatchPlan:
+            if not statement.unsafe:
+                _check_no_vertices_or_edges(records, reader.view.catalog)
+            return _BatchPlan(list(map(RecordWrite.delete, records)))
+
+        def plan_vertex_batch(records: list[RecordRow], reader: _StatementReader) -> _BatchPlan:
+            return _plan_vertex_deletion(records, reader, self._max_edges)
+
+        graph_planners = {"VERTEX": plan_vertex_batch, "EDGE": _plan_edge_deletion}
+        return self._write_in_batches(_BatchedStatement(statement, graph_planners.get(statement.kind, plan_batch)))
+
+    def truncate(self, statement: Truncate) -> int:
+        """Delete all records of a class or record cluster, or some records by their ids."""
+        target = statement.target
+        if isinstance(target, ClassTarget) and not statement.polymorphic:
+            with self._database.open_view() as view:
+                _check_subclasses_empty(target.name, view.catalog)
+        return self.delete(Delete("", target, unsafe=statement.unsafe))
+
+    def delete_edges_between(self, statement: DeleteEdgesBetween) -> int:
+        """Delete the edges between given vertices."""
+        with self._database.open_view() as view:
+            catalog = view.catalog
+            class_name = _resolve_graph_class(statement.class_name, "E", "edge", catalog)
+            queries = QueryExecutor(view, now_ms=self._now_ms)
+            context = queries.build_context(statement)
+            sources, destinations = (
+                None if endpoint is None else _evaluate_edge_endpoints(endpoint, context, queries)
+                for endpoint in (statement.source, statement.destination)
+            )
+            edge_rids = _find_edge_rids(sources, destinations, class_name, queries, catalog)
+        allowed_ends = {name: set(rids) for name, rids in (("out", sources), ("in", destinations)) if rids is not None}
+
+        def is_selected_edge(edge: RecordRow) -> bool:
+            return catalog.is_subclass(edge.class_name or "", class_name) and all(
+                isinstance(end := edge.get(name), RID) and end in rids for name, rids in allowed_ends.items()
+            )
+
+        edges = Delete("EDGE", RecordTarget(tuple(edge_rids)), statement.where, statement.limit)
+        return self._write_in_batches(_BatchedStatement(edges, _plan_edge_deletion, is_selected_edge))
+
+    def _write_in_batches(self, batched: _BatchedStatement) -> int:
+        """Change the records that match, batch by batch, and return their number."""
+        with self._open_statement_view(batched.statement) as view:
+            return self._write_matching(batched, _StatementReader(view, batched.statement, self._now_ms))
+
+    def _write_matching(self, batched: _BatchedStatement, reader: _StatementReader) -> int:
+        def count_writes(record: RecordRow) -> int:
+            links = list_edge_links(record.document, reader.view.catalog) if batched.deletes_vertices else ()
+            return 1 + 2 * len(links)
+
+        records = islice(filter(batched.is_selected, reader.find_matching_records()), batched.statement.limit)
+        return sum(self._write_batch(batched, batch, reader) for batch in _split_into_batches(records, count_writes))
+
+    def _write_batch(self, batched: _BatchedStatement, batch: list[RecordRow], reader: _StatementReader) -> int:
+        """Change the records of a batch that still match, and return their number."""
+        count, retry, is_vertex_detached = 0, 0, False
+        while step := batch[: self._max_records]:
+            plan = None
+            try:
+                # Earlier writes of the statement may have changed the vertices of this batch.
+                if retry or (batched.changes_neighbors and self._progress.batches):
+                    with self._database.open_view() as current_view:
+                        current_reader = _StatementReader(current_view, batched.statement, self._now_ms)
+                        records = self._recheck_batch(batched, step, current_reader, must_match=is_vertex_detached)
+                        plan = batched.plan_batch(records, current_reader)
+                else:
+                    records, plan = step, batched.plan_batch(step, reader)
+                count += self._write_plan(batched, plan, records)
+            except CONFLICTS:
+                # Without a plan, the conflict is a vertex that no longer matches. A retry cannot change that.
+                if plan is None or retry == MAX_CONFLICT_RETRIES:
+                    raise
+                back_off_after_conflict(retry)
+                retry += 1
+                continue
+            except BatchTooLarge:
+                if not self._try_shrink_writes(batched, plan, len(step)):
+                    raise
+                continue
+            is_vertex_detached = bool(plan.detached_edges)
+            if not is_vertex_detached:
+                batch, retry = [record for record in step if record.rid in plan.deferred_rids] + batch[len(step) :], 0
+        return count
+
+    def _write_plan(self, batched: _BatchedStatement, plan: _BatchPlan, records: list[RecordRow]) -> int:
+        """Send the writes for some records, and return how many of these records are done."""
+        if not plan.writes:
+            return 0
+        done = [] if plan.detached_edges else [record for record in records if record.rid not in plan.deferred_rids]
+        written = self._send_writes(done, plan.writes)
+        self._progress.applied += plan.detached_edges or len(done)
+        self._progress.batches += 1
+        if batched.changes_neighbors:
+            for write, (rid, version) in zip(plan.writes, written, strict=True):
+                if write.body is not None:
+                    self._own_versions[rid] += version - write.version
+        return len(done)
+
+    def _try_shrink_writes(self, batched: _BatchedStatement, refused: _BatchPlan | None, record_count: int) -> bool:
+        """Halve the next writes of the statement, because one was too large. Return False if that is not possible."""
+        if record_count > 1:
+            self._max_records = record_count // 2
+            return True
+        self._max_edges = min(self._max_edges, len(refused.writes) if refused else MAX_DETACHED_EDGES) // 2
+        return batched.deletes_vertices and self._max_edges > 0
+
+    def _recheck_batch(
+        self, batched: _BatchedStatement, batch: list[RecordRow], reader: _StatementReader, *, must_match: bool
+    ) -> list[RecordRow]:
+        """Read the records of a batch again. Those that another writer has changed stay only if they still match.
+
+        Raises:
+            StaleVersion: with `must_match`, a record no longer matches.
+        """
+        decoder = RowDecoder(reader.view.catalog)
+        matched_versions = {record.rid: record.version + self._own_versions[record.rid] for record in batch}
+        records = [decoder.decode_row(record) for record in fetch_records(reader.view.get, list(matched_versions))]
+        changed = [record for record in records if record.version != matched_versions[record.rid]]
+        matching_rids = reader.select_matching_rids(list(filter(batched.is_selected, changed)))
+        rejected = {record.rid: record.version for record in changed if record.rid not in matching_rids}
+        if must_match and rejected:
+            rid, version = rejected.popitem()
+            raise StaleVersion(rid=rid, actual=version, expected=matched_versions[rid])
+        return [record for record in records if record.rid not in rejected]
+
+
+def _plan_update(statement: Update, records: list[RecordRow], reader: _StatementReader) -> _BatchPlan:
+    def build_write(record: RecordRow) -> RecordWrite:
+        if record.kind is RecordKind.BLOB:
+            raise UnfitValue(detail=f"{record.rid} is a blob, and has no fields that UPDATE could change")
+        return RecordWrite.store(record, build_updated_document(record, statement.changes, reader.context))
+
+    writes: list[RecordWrite] = []
+    size_bytes = 0
+    for _, write in reader.queries.links.compute_for_each([records], build_write):
+        writes.append(write)
+        size_bytes += len(write.body or b"")
+        if size_bytes >= BATCH_BYTES:
+            break
+    return _BatchPlan(writes, deferred_rids=frozenset(record.rid for record in records[len(writes) :]))
+
+
+def _build_edges(statement: CreateEdge, view: DatabaseView, now_ms: int) -> list[RecordRow]:
+    """Return the edges of CREATE EDGE, with temporary ids."""
+    class_name = _resolve_graph_class(statement.class_name, "E", "edge", view.catalog)
+    _, cluster = _resolve_class_and_cluster(class_name, None, view.catalog)
+    if any(assignment.path in (Field("out"), Field("in")) for assignment in statement.assignments):
+        raise UnfitValue(detail="SET cannot assign `out` or `in` of a new edge: FROM and TO give them")
+    queries = QueryExecutor(view, now_ms=now_ms)
+    context = queries.build_context(statement)
+    sources = _evaluate_edge_endpoints(statement.source, context, queries)
+    destinations = _evaluate_edge_endpoints(statement.destination, context, queries)
+    if (edge_count := len(sources) * len(destinations)) > BATCH_RECORDS:
+        raise BatchTooLarge(size=edge_count, limit=BATCH_RECORDS, unit="edges in one statement")
+
+    def build_edge(ends: dict[str, RID]) -> RecordRow:
+        # Each edge gets its own default values, such as a uuid. The ends come first, and CONTENT cannot replace them.
+        fields = build_new_document(class_name, statement.assignments, statement.content, context)
+        return RecordRow(allocate_temporary_id(cluster), 0, Document({"@class": class_name, **ends} | fields | ends))
+
+    pairs = [{"out": source, "in": destination} for source in sources for destination in destinations]
+    return MemoryLimits().collect_rows(
+        queries.add_computed_size(edge) for _, edge in queries.links.compute_for_each([pairs], build_edge)
+    )
+
+
+def _plan_edge_writes(edges: list[RecordRow], view: DatabaseView) -> list[RecordWrite]:
+    change = GraphChange(view.get, view.catalog)
+    change.read_records(edge.get(direction) for edge in edges for direction in ("out", "in"))
+    for edge in edges:
+        change.create_edge(edge)
+    return change.build_writes()
+
+
+def _plan_edge_deletion(edges: list[RecordRow], reader: _StatementReader) -> _BatchPlan:
+    for edge in edges:
+        _check_record_class(edge, "E", "edge", reader.view.catalog)
+    change = GraphChange(reader.view.get, reader.view.catalog)
+    change.delete_edges(edges)
+    return _BatchPlan(change.build_writes())
+
+
+def _plan_vertex_deletion(vertices: list[RecordRow], reader: _StatementReader, max_edges: int) -> _BatchPlan:
+    catalog = reader.view.catalog
+    for vertex in vertices:
+        _check_record_class(vertex, "V", "vertex", catalog)
+    change = GraphChange(reader.view.get, catalog)
+    if len(vertices) == 1 and len(links := list_edge_links(vertices[0].document, catalog)) > max_edges:
+        change.detach_vertex(vertices[0], links[:max_edges])
+        return _BatchPlan(change.build_writes(), detached_edges=max_edges)
+    change.delete_vertices(vertices)
+    return _BatchPlan(change.build_writes())
+
+
+def _evaluate_edge_endpoints(expression: Expression, context: EvaluationContext, queries: QueryExecutor) -> list[RID]:
+    value = queries.links.compute_with_links(lambda: compile_expression(expression, context)(ComputedRow({})))
+    items = value if is_collection(value) else [value]
+    rids = [to_rid(item) for item in items]
+    if any(rid is None for rid in rids):
+        raise UnfitValue(
+            detail="an edge leads from records to records; FROM and TO take record ids or a query of records"
+        )
+    return [rid for rid in rids if rid is not None]
+
+
+def _find_edge_rids(
+    sources: list[RID] | None, destinations: list[RID] | None, class_name: str, queries: QueryExecutor, catalog: Catalog
+) -> list[RID]:
+    """Return the edges of the sources, or of the destinations if there are no sources."""
+    if sources is not None:
+        graph_function, vertices = GRAPH_FUNCTIONS["oute"], sources
+    else:
+        graph_function, vertices = GRAPH_FUNCTIONS["ine"], destinations or []
+    edge_rids: list[RID] = queries.links.compute_with_links(
+        lambda: list(graph_function(vertices, [class_name], queries.links, catalog))
+    )
+    return list(dict.fromkeys(edge_rids))
+
+
+def _require_record(row: Row) -> RecordRow:
+    if not isinstance(row, RecordRow):
+        raise InvalidRequest(detail="only records can be changed, not the rows of an index or a query")
+    return row
+
+
+def _resolve_class_and_cluster(class_name: str | None, cluster: str | None, catalog: Catalog) -> tuple[str | None, int]:
+    """Return the class and the record cluster of new records. The statement names at least one of them."""
+    if cluster is None:
+        definition = catalog.get_class(class_name or "")
+        if not definition.HasField("default_cluster_id"):
+            raise InvalidRequest(detail=f"class `{definition.name}` is abstract and holds no records")
+        return definition.name, definition.default_cluster_id
+    if class_name is not None:
+        class_name = catalog.get_class(class_name).name
+    cluster_id = catalog.get_cluster(cluster).id
+    owner = catalog.cluster_owners.get(cluster_id)
+    return class_name or (None if owner is None else owner.name), cluster_id
+
+
+def _check_subclasses_empty(class_name: str, catalog: Catalog) -> None:
+    """Check that the sub-classes of a class have no records.
+
+    Raises:
+        UnfitValue: they have some.
+    """
+    definition = catalog.get_class(class_name)
+    subclass_names = sorted(catalog.get_subclass_names(definition.name) - {to_lower_case(definition.name)})
+    if subclass_names and catalog.count_records(catalog.list_cluster_ids(class_name)) > catalog.count_records(
+        list(definition.cluster_ids)
+    ):
+        raise UnfitValue(
+            detail=f"class `{class_name}` has sub-classes with records ({', '.join(subclass_names)}): "
+            "TRUNCATE CLASS ... POLYMORPHIC removes theirs as well"
+        )
+
+
+def _resolve_graph_class(class_name: str, parent: str, element_kind: str, catalog: Catalog) -> str:
+    name = catalog.get_class(class_name).name
+    if not catalog.is_subclass(name, parent):
+        raise UnfitValue(detail=f"class `{name}` is not below {parent}, so its records are no {element_kind}s")
+    return name
+
+
+def _check_record_class(record: RecordRow, parent: str, element_kind: str, catalog: Catalog) -> None:
+    if record.class_name is None or not catalog.is_subclass(record.class_name, parent):
+        raise UnfitValue(detail=f"{record.rid} is of class `{record.class_name or 'none'}`, which is no {element_kind}")
+
+
+def _check_no_vertices_or_edges(records: list[RecordRow], catalog: Catalog) -> None:
+    for record in records:
+        if record.class_name is None:
+            continue
+        for parent, keyword in (("V", "VERTEX"), ("E", "EDGE")):
+            if catalog.is_subclass(record.class_name, parent):
+                description = f"{record.rid} is of class `{record.class_name}`"
+                raise UnfitValue(
+                    detail=f"{description}: use DELETE {keyword}, or UNSAFE, which breaks the links of the graph"
+                )

@@ -1,0 +1,339 @@
+"""Applies the clauses of INSERT and UPDATE to documents. A form that would have no effect here is refused."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from quiesce.errors import StatementNotSupported, UnfitValue
+from quiesce.records import RID, Document, LinkBag
+from quiesce.records.temporary_ids import NO_TARGET
+from quiesce.sql.catalog import Catalog
+from quiesce.sql.expressions.conversion import (
+    INTEGER_TYPES,
+    SCALAR_TYPES,
+    ValueType,
+    get_type,
+    is_collection,
+    list_items,
+    to_hashable,
+    to_text,
+    unwrap_column,
+)
+from quiesce.sql.expressions.evaluation import EvaluationContext, compile_condition, compile_expression, item_matches
+from quiesce.sql.expressions.graph import find_edge_fields
+from quiesce.sql.expressions.values import is_multi_value
+from quiesce.sql.formatting import format_expression
+from quiesce.sql.rows import ComputedRow, RecordRow, Row
+from quiesce.sql.syntax import (
+    CONDITIONS,
+    Arithmetic,
+    Assignment,
+    Expression,
+    Field,
+    Increment,
+    MemberAccess,
+    MergeContent,
+    RemoveFields,
+    ReplaceContent,
+    SetFields,
+    Subquery,
+    Subscript,
+    UpdateAction,
+)
+from quiesce.sql.writes.properties import PropertyConverter, build_empty_collection, find_declared_property
+from quiesce.v1.database_pb2 import PropertyDefinition
+
+# An assignment after the end of a list fills the gap with at most this many nulls.
+MAX_LIST_GAP = 1_000
+# CONTENT and MERGE ignore these keys, so that they accept a record as it was read.
+_RECORD_ATTRIBUTES = ("@class", "@rid", "@version", "@type")
+
+
+def build_new_document(
+    class_name: str | None, assignments: tuple[Assignment, ...], content: Expression | None, context: EvaluationContext
+) -> Document:
+    """Return a new document of a class, with the default values of its properties.
+
+    Raises:
+        UnfitValue: a value cannot be converted to the type of its property, or a path does not exist.
+        StatementNotSupported: a default that is needed cannot be computed.
+    """
+    with PropertyConverter(context).build_document(class_name) as document:
+        editor = _DocumentEditor(document, ComputedRow(document), context)
+        if content is not None:
+            document.update(editor.evaluate_content(content))
+        for assignment in assignments:
+            editor.assign(assignment)
+    return document
+
+
+def build_updated_document(
+    record: RecordRow, changes: tuple[UpdateAction, ...], context: EvaluationContext
+) -> Document:
+    """Return the document of a record after the changes of an UPDATE. Each change sees the result of the earlier ones.
+
+    Raises:
+        UnfitValue: a value cannot be converted to the type of its property, or a path does not exist.
+        StatementNotSupported: a path leads into another record.
+    """
+    document = copy.deepcopy(record.document)
+    _apply_changes(RecordRow(record.rid, record.version, document, record.kind), changes, context)
+    return document
+
+
+def build_upserted_document(
+    class_name: str, equalities: tuple[Assignment, ...], changes: tuple[UpdateAction, ...], context: EvaluationContext
+) -> Document:
+    """Return the document that UPSERT creates: the defaults, then the equalities of its WHERE, then its changes.
+
+    Raises:
+        UnfitValue, StatementNotSupported: as for a new document and for an updated one.
+    """
+    with PropertyConverter(context).build_document(class_name) as document:
+        _apply_changes(_UnsavedRecordRow(NO_TARGET, 0, document), (SetFields(equalities), *changes), context)
+    return document
+
+
+class _UnsavedRecordRow(RecordRow):
+    """A record that has no id yet. As in INSERT, `@rid` is null."""
+
+    def get(self, name: str, default: Any = None) -> Any:
+        return default if name in ("@rid", "@this") else super().get(name, default)
+
+
+def _apply_changes(record: RecordRow, changes: tuple[UpdateAction, ...], context: EvaluationContext) -> None:
+    document = record.document
+    editor = _DocumentEditor(document, record, context)
+    for change in changes:
+        match change:
+            case SetFields(assignments):
+                for assignment in assignments:
+                    editor.assign(assignment)
+            case Increment(assignments):
+                for assignment in assignments:
+                    editor.assign(Assignment(assignment.path, assignment.value, "+="))
+            case RemoveFields(removals):
+                for path, value in removals:
+                    editor.remove(path, value)
+            case MergeContent(content):
+                document.update(editor.evaluate_content(content))
+            case ReplaceContent(content):
+                fields = editor.evaluate_content(content)
+                fields |= _select_preserved_fields(document, fields, context.catalog)
+                for name in document.keys() - {"@class"}:
+                    del document[name]
+                document.update(fields)
+
+
+def _select_preserved_fields(document: Document, content: Mapping[str, Any], catalog: Catalog) -> dict[str, Any]:
+    """Return the fields that UPDATE ... CONTENT keeps, as in OrientDB.
+
+    These are the edges of a vertex, both vertices of an edge, the fields of ORestricted, and properties with a default
+    value that the new content does not mention.
+    """
+    class_name = document.class_name or ""
+    names = [
+        declared.name
+        for declared in catalog.list_properties(class_name)
+        if declared.HasField("default_value") and declared.name not in content
+    ]
+    if catalog.is_subclass(class_name, "ORestricted"):
+        names += [declared.name for declared in catalog.list_properties("ORestricted")]
+    if catalog.is_subclass(class_name, "E"):
+        names += ["out", "in"]
+    for direction in ("out", "in"):
+        # An empty list may be an ordinary field.
+        edge_fields = find_edge_fields(document, direction, (), catalog)
+        names += [name for name in edge_fields if document[name] or isinstance(document[name], LinkBag)]
+    return {name: document[name] for name in names if name in document}
+
+
+class _DocumentEditor:
+    """Changes a document in place. Expressions read it through `row`."""
+
+    def __init__(self, document: Document, row: Row, context: EvaluationContext) -> None:
+        self._document = document
+        self._row = row
+        self._context = context
+        self._converter = PropertyConverter(context)
+
+    def _evaluate(self, expression: Expression) -> Any:
+        return self._context.meter.count_value(compile_expression(expression, self._context)(self._row))
+
+    def evaluate_content(self, content: Expression) -> dict[str, Any]:
+        """Return the fields of CONTENT or MERGE, with the types of their properties."""
+        fields = self._evaluate(content)
+        if not isinstance(fields, Mapping):
+            raise UnfitValue(detail=f"CONTENT and MERGE take a map, not `{to_text(fields)[:100]}`")
+        return {
+            name: self._converter.convert_field(self._document, name, value)
+            for name, value in fields.items()
+            if name not in _RECORD_ATTRIBUTES
+        }
+
+    # --- paths
+
+    def _split_path(self, path: Expression) -> tuple[Expression | None, Any]:
+        """Return the path of the container, which is None for the document itself, and the name or the position."""
+        match path:
+            case Field(name):
+                return None, name
+            case MemberAccess(base, name):
+                return base, name
+            case Subscript(base, key) if not isinstance(key, CONDITIONS):
+                return base, self._evaluate(key)
+        raise StatementNotSupported(what=f"A change of `{format_expression(path)[:100]}`", instead="")
+
+    def _resolve_path(self, path: Expression | None) -> tuple[Any, PropertyDefinition | None]:
+        """Return the stored value that a path names, or None if there is none, and its property."""
+        if path is None:
+            return self._document, None
+        base, key = self._split_path(path)
+        container, _ = self._resolve_path(base)
+        if isinstance(container, dict):
+            return container.get(to_text(key)), find_declared_property(container, to_text(key), self._context.catalog)
+        if container is None:
+            return None, None
+        if not _is_list_position(container, key):
+            raise _build_path_error(path, container)
+        return container[key] if key < len(container) else None, None
+
+    # --- SET
+
+    def _evaluate_assigned_value(self, assignment: Assignment) -> Any:
+        path, expression = assignment.path, assignment.value
+        if assignment.operator != "=":
+            expression = Arithmetic(assignment.operator[0], path, expression)
+        is_compound = isinstance(expression, Arithmetic) and expression.operator != "||" and expression.left == path
+        if is_compound and is_multi_value(self._evaluate(path)):
+            # OrientDB would replace the collection by a text or by null.
+            raise UnfitValue(
+                detail=f"`{format_expression(path)[:100]}` is a collection: add items with `||`, and remove them with "
+                "REMOVE"
+            )
+        return self._evaluate(expression)
+
+    def assign(self, assignment: Assignment) -> None:
+        """Apply one assignment."""
+        path = assignment.path
+        base, key = self._split_path(path)
+        value = self._evaluate_assigned_value(assignment)
+        container, declared = self._resolve_path(base)
+        if container is None and isinstance(base, Field):
+            # As in OrientDB: the property says which collection to create. Without one, `name[key]` creates a map.
+            container = build_empty_collection(declared) if declared else {} if isinstance(path, Subscript) else None
+            self._document[base.name] = container
+        if isinstance(container, dict) and isinstance(key, str | int):
+            name = to_text(key)
+            if name == "@class":
+                raise StatementNotSupported(what="A change of @class", instead="")
+            if isinstance(container, Document):
+                if isinstance(assignment.value, Subquery) and assignment.operator == "=":
+                    value = _unwrap_subquery(value, find_declared_property(container, name, self._context.catalog))
+                container[name] = self._converter.convert_field(container, name, value)
+            else:
+                container[name] = self._converter.convert_item(declared, value)
+        elif _is_list_position(container, key) and key <= len(container) + MAX_LIST_GAP:
+            container.extend([None] * (key + 1 - len(container)))
+            container[key] = self._converter.convert_item(declared, value)
+        else:
+            raise _build_path_error(path, container)
+
+    # --- REMOVE
+
+    def remove(self, path: Expression, value: Expression | None) -> None:
+        """Apply `REMOVE path` or `REMOVE path = value`. What does not exist is not an error."""
+        if value is not None:
+            self._remove_value(path, self._evaluate(value))
+        elif isinstance(path, Subscript) and isinstance(path.key, CONDITIONS):
+            predicate = compile_condition(path.key, self._context)
+            container, _ = self._resolve_path(path.base)
+            if is_collection(container):
+                items = self._context.links.prefetch(container)
+                matching_ids = {id(item) for item in items if item_matches(item, predicate, self._context)}
+                _remove_items(container, lambda item: id(item) in matching_ids)
+            elif container is not None:
+                raise _build_path_error(path, container)
+        else:
+            self._remove_key(path)
+
+    def _remove_key(self, path: Expression) -> None:
+        base, key = self._split_path(path)
+        container, _ = self._resolve_path(base)
+        if key == "@class":
+            raise StatementNotSupported(what="A change of @class", instead="")
+        if isinstance(container, dict) and isinstance(key, str):
+            container.pop(key, None)
+        elif _is_list_position(container, key):
+            del container[key : key + 1]
+        elif is_collection(container) and isinstance(path, Subscript) and isinstance(key, str | RID):
+            _remove_first_item(container, key)
+        elif container is not None:
+            raise _build_path_error(path, container)
+
+    def _remove_value(self, path: Expression, value: Any) -> None:
+        container, _ = self._resolve_path(path)
+        # A row of a subquery stands for itself, and for its only column.
+        values = [*value, *map(unwrap_column, value)] if is_collection(value) else [value]
+        if get_type(container) is ValueType.MAP:
+            for key in values:
+                if isinstance(key, str):
+                    container.pop(key, None)
+        elif is_collection(container) and is_collection(value):
+            keys = set(map(to_hashable, values))
+            _remove_items(container, lambda item: to_hashable(item) in keys)
+        elif is_collection(container):
+            _remove_first_item(container, value)
+        elif container is not None:
+            raise UnfitValue(
+                detail=f"REMOVE with a value needs a list, a set or a map, but `{format_expression(path)[:100]}` is a "
+                f"{get_type(container)}"
+            )
+
+
+def _is_list_position(container: Any, key: Any) -> bool:
+    return get_type(container) is ValueType.LIST and get_type(key) in INTEGER_TYPES and key >= 0
+
+
+def _unwrap_subquery(rows: list[Any], declared: PropertyDefinition | None) -> Any:
+    """Return the value of a subquery for a property. For a property of one value, it is the only row, or null."""
+    if declared is not None and is_collection(build_empty_collection(declared)):
+        # A column of collections gives their items.
+        items: list[Any] = []
+        for row in rows:
+            column = unwrap_column(row)
+            items += list_items(column) if is_collection(column) else [row]
+        return items
+    if declared is None or declared.type.upper() not in (*SCALAR_TYPES, "EMBEDDED"):
+        return rows
+    if len(rows) > 1:
+        raise UnfitValue(detail=f"property {declared.name} takes one value, but the subquery has {len(rows)} rows")
+    row = next(iter(rows), None)
+    column = unwrap_column(row)
+    return row if declared.type.upper() == "EMBEDDED" and not isinstance(column, dict | None) else column
+
+
+def _remove_items(collection: Any, is_removed: Callable[[Any], bool]) -> None:
+    remaining_items = [item for item in collection if not is_removed(item)]
+    collection.clear()
+    (collection.update if isinstance(collection, set) else collection.extend)(remaining_items)
+
+
+def _remove_first_item(collection: Any, value: Any) -> None:
+    key = to_hashable(value)
+    for position, item in enumerate(collection):
+        if to_hashable(item) == key:
+            if isinstance(collection, set):
+                collection.remove(item)
+            else:
+                del collection[position]
+            return
+
+
+def _build_path_error(path: Expression, container: Any) -> StatementNotSupported | UnfitValue:
+    text = format_expression(path)[:100]
+    if isinstance(container, RID):
+        return StatementNotSupported(what=f"A change of `{text}`", instead=f": it is in another record, {container}")
+    return UnfitValue(detail=f"`{text}` cannot be changed, because `{to_text(container)[:100]}` has no such part")

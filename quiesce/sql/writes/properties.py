@@ -1,0 +1,243 @@
+"""What properties do to new values: each value gets the type of its property, and a new document gets the defaults."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from datetime import UTC, date
+from functools import lru_cache
+from typing import Any
+
+from quiesce.errors import QuiesceError, StatementNotSupported, UnfitValue
+from quiesce.records import RID, Document, EmbeddedSet, LinkBag, LinkList, LinkMap, LinkSet
+from quiesce.sql.catalog import Catalog
+from quiesce.sql.expressions.conversion import (
+    SCALAR_TYPES,
+    RoundedDouble,
+    ValueType,
+    convert,
+    is_collection,
+    list_items,
+    to_rid,
+    to_text,
+)
+from quiesce.sql.expressions.evaluation import EvaluationContext, compile_expression
+from quiesce.sql.expressions.link_cache import LinkCache
+from quiesce.sql.parsing.parser import parse_statement
+from quiesce.sql.rows import ComputedRow, SizeMeter
+from quiesce.sql.syntax import Expression, Field, Literal, Select, Subquery, walk_expression
+from quiesce.unicode import to_lower_case
+from quiesce.v1.database_pb2 import PropertyDefinition
+
+
+def _build_embedded_set(items: list[Any]) -> Any:
+    unique_items = convert(items, ValueType.SET)
+    try:
+        python_set = set(unique_items)
+    except TypeError:
+        return unique_items
+    # In Python, 1 and True are equal. In a record they are two values.
+    return python_set if len(python_set) == len(unique_items) else EmbeddedSet(unique_items)
+
+
+# Makes the value of a property from its items, by the type of the property.
+_COLLECTION_BUILDERS: dict[str, Callable[[list[Any]], Any]] = {
+    "EMBEDDEDLIST": list,
+    "EMBEDDEDSET": _build_embedded_set,
+    "LINKLIST": LinkList,
+    "LINKSET": lambda items: LinkSet(item for item in items if item is not None),
+    "LINKBAG": lambda items: LinkBag(item for item in items if item is not None),
+}
+_MAP_CLASSES: dict[str, type[dict[str, Any]]] = {"EMBEDDEDMAP": dict, "LINKMAP": LinkMap}
+# Documents in documents. A class whose default is a document of this class would have no end.
+_MAX_DEFAULT_DEPTH = 20
+_CONSTANT_DEFAULTS = {"null": None, "true": True, "false": False}
+_NUMBER_DEFAULT = re.compile(r"([+-]?[0-9]{1,19})[lL]?|([+-]?[0-9]*\.?[0-9]+(?:[eE][+-]?[0-9]+)?)[fFdD]?")
+_COMPUTED_DEFAULT = re.compile(r"[A-Za-z_]\w*\(.*\).*|\(\s*select\b.*\)", re.IGNORECASE | re.DOTALL)
+_COLLECTION_DEFAULT = re.compile(r"\[.*\]|\{.*\}", re.DOTALL)
+
+
+def find_declared_property(container: Any, name: str, catalog: Catalog) -> PropertyDefinition | None:
+    """Return the property of a field, if the container is a document of a class that has one."""
+    class_name = container.class_name if isinstance(container, Document) else None
+    return catalog.find_property(class_name, name) if isinstance(class_name, str) else None
+
+
+def build_empty_collection(declared: PropertyDefinition) -> Any:
+    """Return an empty list, set or map of the type of a property, or None if it has another type."""
+    build = _COLLECTION_BUILDERS.get(declared.type.upper()) or _MAP_CLASSES.get(declared.type.upper())
+    return None if build is None else build([])
+
+
+class PropertyConverter:
+    """Converts computed values to those that a record stores. A result shares no collection with its argument.
+
+    Its methods raise UnfitValue if a value cannot be converted, and StatementNotSupported for an unknown default.
+    """
+
+    def __init__(self, context: EvaluationContext) -> None:
+        self._context = context
+        self._catalog = context.catalog
+        self._default_depth = 0
+
+    def convert_field(self, document: Mapping[str, Any], name: str, value: Any) -> Any:
+        """Return the value to store in a field of a document or a map."""
+        declared = find_declared_property(document, name, self._catalog)
+        if declared is None or value is None:
+            return self._copy_value(value)
+        with _explain_unfit_value(value, f"{declared.type}, the type of property {document['@class']}.{name}"):
+            return self._convert_to_property(value, declared)
+
+    def convert_item(self, declared: PropertyDefinition | None, value: Any) -> Any:
+        """Return the value to store in the list, set or map of a property."""
+        if declared is None or build_empty_collection(declared) is None:
+            return self._copy_value(value)
+        with _explain_unfit_value(value, f"an item of the {declared.type} property {declared.name}"):
+            return self._convert_to_item(value, declared)
+
+    def _convert_to_property(self, value: Any, declared: PropertyDefinition) -> Any:
+        type_name = declared.type.upper()
+        if type_name in _COLLECTION_BUILDERS:
+            items = [self._convert_to_item(item, declared) for item in _split_into_items(value)]
+            return _COLLECTION_BUILDERS[type_name](items)
+        if type_name in _MAP_CLASSES:
+            fields = _require_map(value).items()
+            return _MAP_CLASSES[type_name](
+                (key, self._convert_to_item(item, declared)) for key, item in fields if key != "@class"
+            )
+        return self._convert_to_type(value, type_name, declared.linked_class)
+
+    def _convert_to_item(self, value: Any, declared: PropertyDefinition) -> Any:
+        if declared.type.upper().startswith("LINK"):
+            return self._convert_to_type(value, "LINK", "")
+        type_name = "EMBEDDED" if declared.linked_class else declared.linked_type.upper()
+        return self._convert_to_type(value, type_name, declared.linked_class)
+
+    def _convert_to_type(self, value: Any, type_name: str, linked_class: str) -> Any:
+        if value is None or (type_name == "LINK" and is_collection(value) and not value):
+            return None
+        if type_name == "EMBEDDED":
+            fields = _require_map(value)
+            return self._copy_document(fields, fields.get("@class") or linked_class or None)
+        if type_name not in SCALAR_TYPES or (type_name == "DOUBLE" and isinstance(value, RoundedDouble)):
+            return self._copy_value(value)
+        zone = self._catalog.time_zone
+        converted = convert(value, ValueType(type_name), zone)
+        # As in OrientDB, a DATE is the midnight of the database. Python's `date` is stored as that of UTC.
+        return (
+            convert(converted, ValueType.DATETIME, zone) if type(converted) is date and zone is not UTC else converted
+        )
+
+    def _copy_value(self, value: Any) -> Any:
+        if isinstance(value, RoundedDouble):
+            return float(value)
+        if isinstance(value, Document):
+            return self._copy_document(value, value.class_name)
+        if isinstance(value, dict):
+            return type(value)((key, self._copy_value(item)) for key, item in value.items())
+        return type(value)(map(self._copy_value, value)) if is_collection(value) else value
+
+    def _copy_document(self, fields: Mapping[str, Any], class_name: Any) -> Document:
+        with self.build_document(class_name) as document:
+            for name, value in fields.items():
+                if name != "@class":
+                    document[name] = self.convert_field(document, name, value)
+        return document
+
+    @contextmanager
+    def build_document(self, class_name: Any) -> Iterator[Document]:
+        """Give the block a new document with the defaults of a class.
+
+        A default that cannot be computed is an error only if the block does not set its field.
+        """
+        if not isinstance(class_name, str | None):
+            raise UnfitValue(detail=f"@class must be the name of a class, not `{to_text(class_name)[:100]}`")
+        document = Document() if class_name is None else Document({"@class": class_name})
+        errors: dict[str, QuiesceError] = {}
+        for declared in self._catalog.list_properties(class_name or ""):
+            if declared.HasField("default_value"):
+                try:
+                    document[declared.name] = self.compute_default(declared)
+                except QuiesceError as error:
+                    errors[declared.name] = StatementNotSupported(
+                        what=f"The default `{declared.default_value[:100]}` of property {class_name}.{declared.name}",
+                        instead=f": give the field a value, or change the default. {error.message().removesuffix('.')}",
+                    )
+        yield document
+        for name, default_error in errors.items():
+            if name not in document:
+                raise default_error
+
+    def compute_default(self, declared: PropertyDefinition) -> Any:
+        """Return the default of a property for a new document. Raises QuiesceError if it cannot be computed."""
+        if self._default_depth >= _MAX_DEFAULT_DEPTH:
+            raise UnfitValue(detail="the default contains itself")
+        expression = _parse_default(declared.default_value, declared.type.upper())
+        value = compile_expression(expression, self._context)(ComputedRow({}))
+        self._default_depth += 1
+        try:
+            with _explain_unfit_value(value, declared.type):
+                return None if value is None else self._convert_to_property(value, declared)
+        finally:
+            self._default_depth -= 1
+
+
+def check_default(declared: PropertyDefinition, catalog: Catalog) -> None:
+    """Check that the default of a property can be computed. Raises QuiesceError."""
+    meter = SizeMeter()
+    links = LinkCache(lambda _: [], meter)
+    links.compute_with_links(
+        lambda: PropertyConverter(EvaluationContext(links, meter, catalog)).compute_default(declared)
+    )
+
+
+@contextmanager
+def _explain_unfit_value(value: Any, target: str) -> Iterator[None]:
+    try:
+        yield
+    except ValueError:
+        raise UnfitValue(detail=f"`{to_text(value)[:100]}` cannot be converted to {target}") from None
+
+
+def _require_map(value: Any) -> Mapping[str, Any]:
+    """Return a map or a document, also if it is the only row of a subquery."""
+    fields = value[0] if type(value) is list and len(value) == 1 else value
+    if not isinstance(fields, Mapping):
+        raise ValueError("it is not a map")  # noqa: TRY004  as `convert` reports it
+    return fields
+
+
+def _split_into_items(value: Any) -> list[Any]:
+    """Return the items of a value. As in OrientDB, commas separate those of a text, and a map gives its values."""
+    if isinstance(value, str):
+        return value.rstrip(",").split(",") if value.rstrip(",") else []
+    if isinstance(value, dict) and not isinstance(value, Document):
+        return list(value.values())
+    return list_items(value) if is_collection(value) else [value]
+
+
+@lru_cache(maxsize=1_024)
+def _parse_default(default: str, type_name: str) -> Expression:
+    """Return a default as an expression. As in OrientDB's OSQLHelper, only a call and a collection are code."""
+    text = default.strip()
+    if len(text) > 1 and text[0] == text[-1] and text[0] in "'\"":
+        return Literal(text[1:-1])
+    if (keyword := to_lower_case(text)) in _CONSTANT_DEFAULTS:
+        return Literal(_CONSTANT_DEFAULTS[keyword])
+    is_text = type_name == "STRING"
+    if _COMPUTED_DEFAULT.fullmatch(text) or (_COLLECTION_DEFAULT.fullmatch(text) and not is_text):
+        return _parse_default_expression(text)
+    if not is_text and (number := _NUMBER_DEFAULT.fullmatch(text)):
+        return Literal(int(number[1]) if number[1] else number[2] if type_name == "DECIMAL" else float(number[2]))
+    rid: RID | None = to_rid(text) if text.startswith("#") and not is_text else None
+    return Literal(rid or default)
+
+
+def _parse_default_expression(text: str) -> Expression:
+    statement = parse_statement(f"SELECT {text}")
+    if isinstance(statement, Select) and len(statement.projections) == 1 and statement.target is None:
+        expression = statement.projections[0].expression
+        if not any(isinstance(part, Field | Subquery) for part in walk_expression(expression)):
+            return expression
+    raise UnfitValue(detail="a default cannot read fields or records")

@@ -1,0 +1,82 @@
+"""RETURN of a change: keeps the records that the statement writes, and computes the rows of its answer."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from functools import cache
+
+from quiesce.errors import StatementNotSupported
+from quiesce.records import RID, Record, RecordKind
+from quiesce.sql.catalog import Catalog
+from quiesce.sql.database_access import DatabaseAccess
+from quiesce.sql.expressions.aggregates import has_aggregate
+from quiesce.sql.expressions.evaluation import EvaluationContext
+from quiesce.sql.expressions.link_cache import LinkCache
+from quiesce.sql.reads.queries import MemoryLimits, compile_projections, split_into_batches
+from quiesce.sql.record_writes import RecordWrite
+from quiesce.sql.rows import ComputedRow, RecordRow, Row, SizeMeter
+from quiesce.sql.syntax import Returning, find_subqueries
+
+
+class ReturnedRows:
+    """The answer of one statement with RETURN. It is created before the first write, so that mistakes change nothing.
+
+    Raises:
+        StatementNotSupported: a column has a subquery, an aggregate or an unknown variable.
+    """
+
+    def __init__(self, returning: Returning, catalog: Catalog, database: DatabaseAccess, now_ms: int) -> None:
+        if find_subqueries(returning) or any(has_aggregate(column.expression) for column in returning.projections):
+            raise StatementNotSupported(what="A subquery or an aggregate in RETURN", instead=": use LET in a script")
+        self._before = returning.before
+        self._zone = catalog.time_zone
+        self._records: list[Row] = []
+        self._size_bytes = 0
+        self._cleanup = contextlib.ExitStack()
+        # Links show the state after the change. Most statements follow none, and need no second view.
+        open_view = cache(lambda: self._cleanup.enter_context(database.open_view()))
+        self._meter = SizeMeter()
+        self._links = LinkCache(lambda rids: open_view().get(rids), self._meter, catalog)
+        context = EvaluationContext(self._links, self._meter, catalog, now_ms=now_ms).add_variables()
+        self._project = compile_projections(returning.projections, context)
+
+    def check_memory(self, records: Sequence[RecordRow], writes: Sequence[RecordWrite]) -> None:
+        """Check before a write that its records fit into the answer. Raises StatementTooLarge."""
+        sizes = (record.size for record in records) if self._before else (len(write.body or b"") for write in writes)
+        _check_answer_size(len(self._records) + len(records), self._size_bytes + sum(sizes))
+
+    def add_written(
+        self, records: Sequence[RecordRow], writes: Sequence[RecordWrite], written: Sequence[tuple[RID, int]]
+    ) -> None:
+        """Keep the records of a write. `records` are as they were read; `written` has the answer for each write."""
+        results = {write.rid: (write.body, *result) for write, result in zip(writes, written, strict=True)}
+        for record in records:
+            body, rid, version = results[record.rid]
+            row: Row
+            if body is None:
+                row = record
+            elif self._before:
+                # As in OrientDB: the earlier state is no record any more. A record that UPSERT creates had no fields.
+                fields = record.items() if record.size else ()
+                attributes = {"@rid": rid, "@version": record.version, "@class": record.class_name}
+                row = ComputedRow(attributes | dict(fields), record.size)
+            else:
+                row = RecordRow.from_record(Record(rid, version, RecordKind.DOCUMENT, body), self._zone)
+            self._records.append(row)
+            self._size_bytes += row.size
+
+    def compute_rows(self) -> list[Row]:
+        """Return the answer, after the last write. Raises UnfitValue, StatementTooLarge."""
+        rows: list[Row] = []
+        size_bytes = 0
+        with self._cleanup:
+            for _, row in self._links.compute_for_each(split_into_batches(self._records), self._project):
+                rows.append(row)
+                size_bytes += max(row.size, self._meter.computed_bytes)
+                _check_answer_size(len(rows), size_bytes)
+        return rows
+
+
+def _check_answer_size(row_count: int, size_bytes: int) -> None:
+    MemoryLimits(purpose="the answer of RETURN").check(row_count, size_bytes)

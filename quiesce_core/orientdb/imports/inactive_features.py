@@ -1,0 +1,121 @@
+"""Names the parts of an imported schema that Quiesce keeps and exports again, but that have no effect here."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from quiesce.errors import QuiesceError
+from quiesce.sql.catalog import Catalog
+from quiesce.sql.times import TIME_ZONE_SECTION
+from quiesce.sql.writes.properties import check_default
+from quiesce.text import format_amount
+from quiesce.unicode import to_lower_case
+from quiesce.v1.database_pb2 import Database
+from quiesce_core.orientdb.imports.plan import ImportPlan
+from quiesce_core.schema.patterns import compile_pattern
+
+_MAX_LISTED_NAMES = 20
+# OrientDB's classes whose records do something there: what a record is, and what differs here.
+_ACTIVE_RECORDS = {
+    "OFunction": ("stored functions", "they cannot be called"),
+    "OSequence": ("sequences", "sequence() is refused"),
+    "OSchedule": ("scheduled events", "they never run"),
+}
+# The custom attributes of a class that name its triggers, as in OrientDB's OClassTrigger.
+_TRIGGER_ATTRIBUTES = frozenset(
+    f"on{moment}{event}" for moment in ("Before", "After") for event in ("Create", "Read", "Update", "Delete")
+)
+_TIME_TYPES = ("DATE", "DATETIME")
+
+
+def describe_inactive_features(plan: ImportPlan) -> list[str]:
+    """Return a note for each feature of the file that works in OrientDB, and not or differently in Quiesce."""
+    catalog = Catalog(Database(classes=plan.survey.schema.classes))
+    return [
+        *_describe_properties(catalog),
+        *_describe_classes(catalog),
+        *_describe_records(plan, catalog),
+        *_describe_indexes(plan),
+        *_describe_time_zone(plan, catalog),
+    ]
+
+
+def _join_names(names: Iterable[str]) -> str:
+    ordered = sorted(names)
+    hidden_count = len(ordered) - _MAX_LISTED_NAMES
+    return ", ".join(ordered[:_MAX_LISTED_NAMES]) + (f" and {hidden_count:,} more" if hidden_count > 0 else "")
+
+
+def _list_subclasses(catalog: Catalog, parent: str) -> set[str]:
+    names = catalog.get_subclass_names(parent)
+    return {catalog.get_class(name).name for name in names if name != to_lower_case(parent)}
+
+
+def _describe_properties(catalog: Catalog) -> Iterator[str]:
+    for owner in catalog.database.classes:
+        for declared in owner.properties:
+            name = f"{owner.name}.{declared.name}"
+            if declared.HasField("regexp"):
+                try:
+                    compile_pattern(declared.regexp)
+                except ValueError as error:
+                    yield f"the regexp of property {name} is kept and exported again, but not enforced: {error}"
+            if declared.HasField("default_value"):
+                try:
+                    check_default(declared, catalog)
+                except QuiesceError as error:
+                    yield (
+                        f"the default `{declared.default_value[:100]}` of property {name} cannot be computed, so SQL "
+                        f"refuses a new record without this field. {error.message().removesuffix('.')}"
+                    )
+
+
+def _describe_classes(catalog: Catalog) -> Iterator[str]:
+    classes = catalog.database.classes
+    if restricted := _list_subclasses(catalog, "ORestricted"):
+        yield (
+            f"ORestricted has no effect on {_join_names(restricted)}: each user of the database can read and change "
+            "all records, and new records get no `_allow`"
+        )
+    triggered = {
+        definition.name for definition in classes if _TRIGGER_ATTRIBUTES.intersection(definition.custom_fields)
+    }
+    if triggered := triggered | _list_subclasses(catalog, "OTriggered"):
+        yield f"the triggers (OTriggered) of {_join_names(triggered)} never run"
+    if aliases := [f"{definition.short_name} ({definition.name})" for definition in classes if definition.short_name]:
+        yield f"short names of classes are not known to SQL, so use the full names: {_join_names(aliases)}"
+
+
+def _describe_records(plan: ImportPlan, catalog: Catalog) -> Iterator[str]:
+    def count_records(class_name: str) -> int:
+        return sum(plan.survey.counts.get(cluster_id, 0) for cluster_id in catalog.list_cluster_ids(class_name))
+
+    for class_name, (kind, effect) in _ACTIVE_RECORDS.items():
+        if count := count_records(class_name):
+            yield f"{kind} are only records here ({format_amount(count, 'records')} of {class_name}): {effect}"
+    if catalog.find_class("OUser"):
+        yield "OUser, ORole and security policies give no rights here, and the password of a new OUser is not hashed"
+
+
+def _describe_indexes(plan: ImportPlan) -> Iterator[str]:
+    if names := [index.definition.name for index in plan.survey.indexes if index.definition.algorithm == "LUCENE"]:
+        yield f"Lucene indexes cannot be searched: {_join_names(names)}"
+
+
+def _describe_time_zone(plan: ImportPlan, catalog: Catalog) -> Iterator[str]:
+    # OrientDB's own class OSchedule is in each file.
+    time_properties = {
+        f"{owner.name}.{declared.name}": declared
+        for owner in catalog.database.classes
+        for declared in owner.properties
+        if declared.type.upper() in _TIME_TYPES and owner.name != "OSchedule"
+    }
+    has_zone = plan.options.time_zone != "UTC" or TIME_ZONE_SECTION in plan.survey.preserved
+    if plan.options.merge:
+        if has_zone:
+            yield "a merge does not change the time zone of the database"
+    elif has_zone:
+        if bounded := [name for name, declared in time_properties.items() if declared.min or declared.max]:
+            yield f"MIN and MAX of {_join_names(bounded)} are read in UTC, and not in the time zone of the database"
+    elif time_properties:
+        yield "SQL reads and shows times in UTC. If the database had another time zone, import it with --time-zone"

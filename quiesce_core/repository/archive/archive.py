@@ -1,0 +1,670 @@
+"""The archive: the committed changes of one cluster, as numbered change files in a repository. It needs no cluster.
+
+Each file begins at the position at which the file before it ends, and has the digest of that file. The name is the
+fence: only one writer can create the next number. Files are never changed or merged. See docs/formats/archive.md.
+
+archive_outline.py says what an archive covers, archive_history.py finds statements and records, and archive_upkeep.py
+repairs, copies and prunes it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import shlex
+from bisect import bisect_left
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import closing
+from operator import attrgetter
+from typing import TypeVar
+
+import msgspec
+
+from quiesce.errors import (
+    ArchiveAdvanced,
+    ArchiveDamaged,
+    ArchiveGap,
+    ChangesDoNotFit,
+    ChangesNotArchived,
+    DamagedObject,
+    ObjectArchived,
+)
+from quiesce.records.changes import ChangePosition
+from quiesce.text import clock_ms, format_time
+from quiesce.v1.change_pb2 import Change
+from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
+from quiesce_core.repository import markers
+from quiesce_core.repository.archive import archive_format
+from quiesce_core.repository.archive.archive_format import (
+    ArchivedCheckpoint,
+    ArchiveSpan,
+    ChangeFile,
+    ChangeFileHeader,
+    Header,
+)
+from quiesce_core.repository.archive.clocks import ClockJump
+from quiesce_core.repository.repository import Repository, list_format_and_key_objects
+from quiesce_core.repository.storage import storage
+from quiesce_core.repository.storage.request_pool import run_ahead
+from quiesce_core.snapshot.containers import MalformedObject
+from quiesce_core.snapshot.manifest import Count, Manifest, Time
+
+Result = TypeVar("Result")
+# Nearly all headers are shorter.
+_HEADER_GUESS_BYTES = 2 << 10
+# After a longer pause, a writer looks for the end again. Retention may have freed the next name in the meantime.
+_MAX_WRITER_PAUSE_MS = 600_000
+# Enough for the groups that have no summary yet.
+_MAX_CACHED_HEADERS = 5_000
+# The repositories whose keys this process has locked, each with its own slot at that time.
+_LOCKED_KEY_SLOTS: set[tuple[str, str]] = set()
+_get_position, _get_index_and_number = attrgetter("position"), attrgetter("index", "number")
+
+
+class ArchiveEnd(msgspec.Struct, frozen=True):
+    """The last file of an archive. The archive reaches `position`, and no later change has a time before `time_ms`.
+
+    `written_ms` is on the archiver's clock. Both times are Unix milliseconds. If the last file is damaged and its
+    end was not recorded, `digest` is empty, and position and times are those of the last undamaged file.
+    """
+
+    number: Count
+    position: ChangePosition
+    time_ms: Time
+    written_ms: Time
+    digest: str
+
+    @classmethod
+    def from_header(cls, header: ChangeFileHeader) -> ArchiveEnd:
+        """Return the end of an archive whose last file has this header."""
+        return cls(header.number, header.span.until, header.span.until_ms, header.written_ms, header.digest)
+
+
+def list_archived_timelines(repository: Repository) -> list[str]:
+    """Return the ids of the timelines that may have change files in a repository."""
+    folders = {name for top in (storage.CHANGES, storage.ARCHIVE_ENDS) for name in repository.objects.list_folders(top)}
+    return sorted(filter(None, map(archive_format.parse_archive_folder, folders)))
+
+
+class Archive:
+    """The change files of one timeline of a cluster in one repository. Several threads may use it at the same time.
+
+    Every method may raise RepositoryUnusable, and those that write also RepositoryFull. A reader first pins the
+    snapshot from which it starts, with `pin_while_reading`. Retention then keeps all later files. A long-lived object
+    remembers headers, and needs fewer requests. `clock` returns Unix milliseconds. `on_read` is called before each
+    file is read, in any thread, and may raise an error to stop a search.
+    """
+
+    def __init__(
+        self,
+        repository: Repository,
+        timeline_id: str,
+        clock: Callable[[], int] = clock_ms,
+        *,
+        on_read: Callable[[], object] = lambda: None,
+    ) -> None:
+        self.repository = repository
+        self.timeline_id = timeline_id
+        self.folder = archive_format.format_archive_folder(timeline_id)
+        self._clock = clock
+        self._on_read = on_read
+        self._locked_number = -1
+        self._end_marker = ""
+        # A writer sets this if the clocks of the nodes are behind its own. Late changes look the same in a file.
+        self.are_nodes_behind = False
+        # Gets the header of each file that this object has stored.
+        self.on_stored: Callable[[ChangeFileHeader], object] = lambda _: None
+        # By the name and the length of their objects.
+        self.headers: dict[tuple[str, int], archive_format.ObjectHeader] = {}
+
+    # --- writing
+
+    def start(self, position: ChangePosition, time_ms: int) -> ArchiveEnd:
+        """Write the first file. The archive will have the changes after `position`, whose time is `time_ms`.
+
+        Raises:
+            ArchiveAdvanced: the archive has files. Continue after `read_end`.
+        """
+        if self.read_end() is not None:
+            raise ArchiveAdvanced(repository=self.repository.location, number=0)
+        number = archive_format.list_group_numbers(self.read_first_group()).start
+        self._delete_summaries_from(number)
+        return self._write_file(ArchiveEnd(number - 1, position, time_ms, 0, ""), position, time_ms)
+
+    def append(self, end: ArchiveEnd, changes: Sequence[Change], until: ChangePosition, time_ms: int) -> ArchiveEnd:
+        """Write all changes after `end`, up to `until`, and return the new end. They are then durable and locked.
+
+        No later change may have a time before `time_ms`. Without changes, the file says that time has passed. After any
+        error, a part of the changes may be stored. The same call then raises ArchiveAdvanced.
+
+        Raises:
+            ArchiveAdvanced: another writer was first. Continue after `read_end`.
+        """
+        # Plain tuples, because the archiver shares its processors with the writes that it archives.
+        positions = list(map(_get_index_and_number, map(_get_position, changes)))
+        if positions != sorted(positions) or (positions and not end.position < positions[0] <= positions[-1] <= until):
+            raise ValueError(f"the changes are not in order after {end.position}, up to {until}")
+        self._prepare_append(end)
+        if changes:
+            self.prepare_keys()
+        messages, first, size = list(map(Change.SerializeToString, changes)), 0, 0
+        for index, change_bytes in enumerate(map(len, messages)):
+            if size and size + change_bytes > archive_format.FILE_BYTES and positions[index - 1] < positions[index]:
+                last, last_ms = ChangePosition(*positions[index - 1]), changes[index - 1].time_ms
+                end = self._write_file(end, last, last_ms, changes[first:index], messages[first:index])
+                first, size = index, 0
+            size += change_bytes
+        return self._write_file(end, until, time_ms, changes[first:], messages[first:])
+
+    def append_gap(self, end: ArchiveEnd, until: ChangePosition, time_ms: int, reason: str) -> ArchiveEnd:
+        """Record that the changes after `end`, up to `until`, are lost. `time_ms` is the time of `until`, or later.
+
+        Raises:
+            ArchiveAdvanced: another writer was first. Continue after `read_end`.
+        """
+        self._prepare_append(end)
+        return self._write_file(end, until, time_ms, gap=reason or "the reason is unknown")
+
+    def prepare_keys(self) -> None:
+        """Call this before changes are written. After a rotation, the old master key may be known to others."""
+        repository = self.repository
+        repository.reload_rotated_keys()
+        if repository.encrypted is None or repository.locking is None:
+            return
+        # The next snapshot locks the keys, too. But the files until then need them.
+        if (slot := (repository.location, repository.encrypted.keyring.slot)) not in _LOCKED_KEY_SLOTS:
+            for name in list_format_and_key_objects(repository):
+                repository.lock_object(name)
+            _LOCKED_KEY_SLOTS.add(slot)
+
+    def _prepare_append(self, end: ArchiveEnd) -> None:
+        if abs(self._clock() - end.written_ms) > _MAX_WRITER_PAUSE_MS and (self.find_last_number() or 0) > end.number:
+            raise ArchiveAdvanced(repository=self.repository.location, number=end.number + 1)
+        if self._locked_number != end.number:
+            # The writer of that file may have died before it locked the file.
+            if self.has_file(end.number):
+                self.lock_file(end.number)
+            self._delete_summaries_from(end.number + 1)
+
+    def _delete_summaries_from(self, number: int) -> None:
+        """If the last files were lost, new files get their numbers. The old summaries would hide the gap."""
+        for group in self.list_summarized_groups(archive_format.get_group(number)):
+            self.repository.objects.delete(archive_format.format_summary_name(self.timeline_id, group))
+
+    def _write_file(
+        self,
+        end: ArchiveEnd,
+        until: ChangePosition,
+        time_ms: int,
+        changes: Sequence[Change] = (),
+        messages: Sequence[bytes] = (),
+        gap: str = "",
+    ) -> ArchiveEnd:
+        """Write the next file. `messages` are the encoded `changes`."""
+        if until < end.position:
+            raise ValueError(f"the archive cannot go back from {end.position} to {until}")
+        until_ms = max(end.time_ms, time_ms, changes[-1].time_ms if changes else 0)
+        written_ms, events = self._clock(), [change for change in changes if change.HasField("event")]
+        if events:
+            messages = [data for change, data in zip(changes, messages, strict=True) if not change.HasField("event")]
+            changes = [change for change in changes if not change.HasField("event")]
+        is_skewed = self.are_nodes_behind or until_ms - written_ms > CLOCK_TOLERANCE_MS
+        span = ArchiveSpan(
+            after=end.position,
+            after_ms=end.time_ms,
+            until=until,
+            until_ms=until_ms,
+            gap=gap,
+            checkpoints=tuple(
+                ArchivedCheckpoint(change.position.index, change.event.checkpoint_log_time_ms, change.time_ms)
+                for change in events
+                if change.event.checkpoint_log_time_ms
+            ),
+            clock_jumps=tuple(
+                ClockJump(change.event.clock_before_ms, change.event.clock_after_ms, change.event.clock_jumped)
+                for change in events
+                if change.event.clock_before_ms
+            ),
+            skewed_ms=((end.time_ms, until_ms),) if is_skewed else (),
+        )
+        header, data = archive_format.encode_object(
+            ChangeFileHeader,
+            *archive_format.separate_secrets(changes, messages),
+            cluster_id=self.timeline_id,
+            number=end.number + 1,
+            previous=end.digest,
+            span=span,
+            written_ms=written_ms,
+            changes_by_minute=archive_format.count_changes_by_minute(changes),
+        )
+        if not self.put_file(ChangeFile(header, data)):
+            raise ArchiveAdvanced(repository=self.repository.location, number=header.number)
+        self.record_end(new_end := ArchiveEnd.from_header(header))
+        return new_end
+
+    def record_end(self, end: ArchiveEnd) -> None:
+        """Store the end apart from the files. Otherwise an archive that has lost its last files would look complete."""
+        ends, previous_name = self.open_end_markers(archive_format.get_group(end.number)), self._end_marker
+        self._end_marker = ends.add(f"{end.number:012}", end)
+        # In a bucket with locks, a deletion frees nothing. The other markers go with their group.
+        if previous_name and self.repository.locking is None:
+            ends.remove(previous_name)
+
+    def put_file(self, file: ChangeFile) -> bool:
+        """Store and lock a file. Return False, without any change, if its number is taken."""
+        name = self.format_name(file.header.number)
+        if not self.repository.objects.put_if_absent(name, self._adapt_file(file).data):
+            return False
+        self._remember_header(name, len(file.data), file.header)
+        self.lock_file(file.header.number)
+        self.on_stored(file.header)
+        return True
+
+    def replace_file(self, file: ChangeFile) -> None:
+        """Store and lock a file in place of a damaged or missing one."""
+        self.repository.objects.replace(self.format_name(file.header.number), self._adapt_file(file).data)
+        self.lock_file(file.header.number)
+
+    def _adapt_file(self, file: ChangeFile) -> ChangeFile:
+        """Return a file as it is valid in this repository: a plain one has no secrets. All writes and reads use this.
+
+        Reads need it because anyone who can write to a plain repository can forge its files. A copy or a repair must
+        not carry a forged administrator into an encrypted repository.
+        """
+        return file if self.repository.encrypted else file.erase_secrets()
+
+    def lock_file(self, number: int) -> None:
+        """Lock a file, if the repository has locks."""
+        self.repository.lock_object(self.format_name(number))
+        self._locked_number = number
+
+    # --- which files exist
+
+    def format_name(self, number: int) -> str:
+        """Return the name of a change file."""
+        return archive_format.format_change_file_name(self.timeline_id, number)
+
+    def has_file(self, number: int) -> bool:
+        """Return whether a change file exists, even if it is damaged."""
+        try:
+            self.repository.objects.get_size(self.format_name(number))
+        except FileNotFoundError:
+            return False
+        return True
+
+    def open_end_markers(self, group: int) -> markers.MarkerStore[ArchiveEnd]:
+        """Return what `record_end` has stored for the files of a group."""
+        return markers.MarkerStore(
+            self.repository.objects, ArchiveEnd, f"{storage.ARCHIVE_ENDS}/{self.folder}/{group:09}"
+        )
+
+    def read_recorded_end(self, first_group: int) -> ArchiveEnd | None:
+        """Return the latest end that a writer has recorded. Its file may be lost."""
+        for group in reversed(self.list_groups(first_group, storage.ARCHIVE_ENDS)):
+            ends = self.open_end_markers(group)
+            for name, _ in sorted(ends.list_names(), reverse=True):
+                with contextlib.suppress(DamagedObject):
+                    if (end := ends.read(name)) is not None:
+                        return end
+        return None
+
+    def read_first_group(self) -> int:
+        """Return the group with which the archive begins. Retention has deleted the groups before it, or is at work."""
+        starts, first_group = markers.open_archive_starts(self.repository.objects, self.folder), 0
+        for name, _ in starts.list_names():
+            # If the marker is damaged, the files that retention has deleted are reported as missing.
+            with contextlib.suppress(DamagedObject):
+                if (start := starts.read(name)) is not None:
+                    first_group = max(first_group, start.group)
+        return first_group
+
+    def list_groups(self, first_group: int = 0, top_folder: str = storage.CHANGES) -> list[int]:
+        """Return the groups that may have files, in order."""
+        folders = self.repository.objects.list_folders(f"{top_folder}/{self.folder}")
+        groups = map(archive_format.parse_group_name, folders)
+        return sorted(group for group in groups if group is not None and group >= first_group)
+
+    def list_summarized_groups(self, first_group: int) -> list[int]:
+        """Return the groups that have a summary, in order. If the last groups are lost, only this shows them."""
+        infos = self.repository.objects.list_objects(f"{storage.SUMMARIES}/{self.folder}")
+        groups = (archive_format.parse_summary_group(info.name) for info in infos)
+        return sorted(group for group in groups if group is not None and group >= first_group)
+
+    def list_files(self, group: int) -> dict[int, int]:
+        """Return the lengths in bytes of the files of a group, by ascending number."""
+        infos = self.repository.objects.list_objects(archive_format.format_group_name(self.timeline_id, group))
+        parsed = ((archive_format.parse_change_file_name(info.name), info.size) for info in infos)
+        return dict(sorted((name[1], size) for name, size in parsed if name is not None))
+
+    def list_range(self, numbers: range) -> Iterator[tuple[int, int]]:
+        """Yield the number and the length of each file in a range. A forged end may make the range huge."""
+        for group in self.list_groups(archive_format.get_group(numbers.start)):
+            if group <= archive_format.get_group(numbers.stop - 1):
+                yield from (entry for entry in self.list_files(group).items() if entry[0] in numbers)
+
+    def iter_numbers_backwards(self) -> Iterator[int]:
+        """Yield the numbers of the files that exist, the last one first."""
+        for group in reversed(self.list_groups(self.read_first_group())):
+            yield from reversed(self.list_files(group))
+
+    def find_last_number(self) -> int | None:
+        """Return the number of the last file, None if there is no file."""
+        return next(self.iter_numbers_backwards(), None)
+
+    def read_end(self) -> ArchiveEnd | None:
+        """Return the end of the archive, None if it never had files.
+
+        Lost files count, so that a writer never uses their numbers again: a copy may still have them.
+
+        Raises:
+            DamagedObject: no file can be read.
+        """
+        last_number, last_damage = 0, None
+        recorded = self.read_recorded_end(self.read_first_group())
+        for number in self.iter_numbers_backwards():
+            if recorded and recorded.number >= number and not last_damage:
+                return recorded
+            try:
+                end = ArchiveEnd.from_header(self.read_file(number).header)
+            except DamagedObject as damage:
+                if last_damage is None:
+                    last_number, last_damage = number, damage
+            else:
+                return msgspec.structs.replace(end, number=last_number, digest="") if last_damage else end
+        if last_damage:
+            raise last_damage
+        return recorded
+
+    # --- reading objects
+
+    def read_file(self, number: int) -> ChangeFile:
+        """Return a change file. Raises DamagedObject if it is missing, was changed, or belongs to another name."""
+        return self._adapt_file(ChangeFile(*self.read_object(self.format_name(number), number, ChangeFileHeader)))
+
+    def read_object(self, name: str, number: int, header_type: type[Header]) -> tuple[Header, bytes]:
+        """Return the header and all bytes of a change file or a summary. Raises DamagedObject, as `read_file` does."""
+        self._on_read()
+        with self.report_damage(name):
+            data = self._retry_after_rotation(lambda: self.repository.objects.get(name, archive_format.MAX_FILE_BYTES))
+            return self._check_identity(archive_format.decode_object(header_type, data), number), data
+
+    def read_header(self, name: str, number: int, header_type: type[Header], size: int | None = None) -> Header:
+        """Return only the header of an object. With the `size` of a listing, it notices a cut object, and is cached.
+
+        Raises:
+            DamagedObject: the object is missing, its header was changed, or it belongs to another name.
+        """
+        if isinstance(cached := self.headers.get((name, size or 0)), header_type):
+            return cached
+        with self.report_damage(name):
+            objects = self.repository.objects
+            start = self._retry_after_rotation(lambda: objects.get_range(name, 0, _HEADER_GUESS_BYTES))
+            if (length := archive_format.measure_header(start)) > len(start):
+                start = objects.get_range(name, 0, length)
+            header = self._check_identity(archive_format.decode_header(header_type, start, size), number)
+        if size:
+            self._remember_header(name, size, header)
+        return header
+
+    def _remember_header(self, name: str, size: int, header: archive_format.ObjectHeader) -> None:
+        if len(self.headers) >= _MAX_CACHED_HEADERS:
+            self.headers = dict(list(self.headers.items())[_MAX_CACHED_HEADERS // 2 :])
+        self.headers[name, size] = header
+
+    def _check_identity(self, header: Header, number: int) -> Header:
+        if (header.cluster_id, header.number) != (self.timeline_id, number):
+            raise MalformedObject(f"it is number {header.number} of cluster {header.cluster_id}")
+        return header
+
+    def _retry_after_rotation(self, read: Callable[[], Result]) -> Result:
+        try:
+            return read()
+        except DamagedObject:
+            # Another thread may have reloaded the keys already, so the read is repeated in any case.
+            self.repository.reload_rotated_keys()
+            return read()
+
+    @contextlib.contextmanager
+    def report_damage(self, name: str) -> Iterator[None]:
+        """Raise DamagedObject if the block finds that an object is missing or malformed."""
+        try:
+            yield
+        except FileNotFoundError:
+            raise self.repository.build_damage_error(name, "it is missing") from None
+        except MalformedObject as error:
+            raise self.repository.build_damage_error(name, error) from error
+
+    def run_for_files(self, read: Callable[[int], Result], numbers: Iterable[int]) -> Generator[Result]:
+        """Yield what `read` returns for each number. It runs ahead in threads, bounded by the lengths of the files."""
+        list_files = functools.lru_cache(1)(self.list_files)
+        requests = ((number, list_files(archive_format.get_group(number)).get(number, 0)) for number in numbers)
+        return run_ahead(read, requests, self.repository.location)
+
+    # --- reading changes
+
+    def read_changes(
+        self,
+        after: ChangePosition,
+        until: ChangePosition | None = None,
+        database_id: int | None = None,
+        *,
+        with_secrets: bool = False,
+    ) -> Generator[Change]:
+        """Yield all changes after a position, up to and including `until` (default: the end), in bounded memory.
+
+        Hidden changes are included. With `database_id`, only those of one database are returned. `with_secrets` adds
+        `AccountChange.secret`, unless the file has come through a plain repository.
+
+        Raises:
+            ChangesNotArchived: the archive begins after `after`, or ends before `until`. Raised before any change.
+            ArchiveGap: the archive has a gap between the positions.
+            DamagedObject: a file between the positions is missing, was changed, or does not follow the one before it.
+        """
+        with closing(self.read_files(self.find_files(after, until))) as files:
+            for file in files:
+                self.refuse_gap(file.header.span)
+                changes = self._decode_with_secrets(file) if with_secrets else self.decode_changes(file)
+                yield from select_changes(changes, file.header.span, after, until, database_id)
+
+    def _decode_with_secrets(self, file: ChangeFile) -> Iterator[Change]:
+        with self.report_damage(self.format_name(file.header.number)):
+            secrets = iter(file.decode_secrets())
+        for change in self.decode_changes(file):
+            if change.HasField("account"):
+                # This also overwrites a secret in the frame, which only a forged file has.
+                change.account.secret = next(secrets, b"")
+            yield change
+
+    def check_base(self, snapshot: Manifest) -> None:
+        """Raise ChangesDoNotFit if a snapshot is of another timeline than the changes at its position."""
+        if snapshot.checkpoint_log_time_ms:
+            index = snapshot.log_position.index
+            numbers = self.find_files(ChangePosition(index - 1), ChangePosition(index))
+            if not any(self.read_file_header(number).span.find_checkpoint(snapshot) for number in numbers):
+                detail = "the archive does not have its checkpoint, so it is of another timeline"
+                raise ChangesDoNotFit(snapshot_id=snapshot.snapshot_id, detail=detail)
+
+    def read_file_header(self, number: int, size: int | None = None) -> ChangeFileHeader:
+        """Return the header of a change file, as `read_header` does."""
+        return self.read_header(self.format_name(number), number, ChangeFileHeader, size)
+
+    @contextlib.contextmanager
+    def explain_damage(self, snapshot: Manifest) -> Iterator[None]:
+        """If the block meets a damaged file, raise ArchiveDamaged with the last position that a snapshot reaches."""
+        try:
+            yield
+        except ObjectArchived:
+            raise
+        except DamagedObject as damage:
+            position = ChangePosition(snapshot.log_position.index)
+            with contextlib.suppress(DamagedObject, ChangesNotArchived, ArchiveGap):
+                self.check_base(snapshot)
+                first = self.find_files(position, ChangePosition(position.log_index + 1, 0)).start
+                for file in self.read_files(range(first, (self.find_last_number() or 0) + 1)):
+                    self.refuse_gap(file.header.span)
+                    position = file.header.span.until
+            command = format_restore_command(self.repository, snapshot, position)
+            raise ArchiveDamaged(**damage.fields, position=position, command=command) from damage
+
+    def decode_changes(self, file: ChangeFile) -> Iterator[Change]:
+        """Yield all changes of a file. Raises DamagedObject."""
+        with self.report_damage(self.format_name(file.header.number)):
+            yield from archive_format.decode_changes(file.decode_messages())
+
+    def read_files(self, numbers: range) -> Generator[ChangeFile]:
+        """Yield successive files, forwards or backwards. Raises DamagedObject, also if they do not form a chain."""
+        neighbour: ChangeFileHeader | None = None
+        with closing(self.run_for_files(self.read_unpruned_file, numbers)) as files:
+            for file in files:
+                if neighbour is not None:
+                    self.check_chain(*sorted((neighbour, file.header), key=lambda header: header.number))
+                neighbour = file.header
+                yield file
+
+    def read_unpruned_file(self, number: int) -> ChangeFile:
+        """Like `read_file`, but raise ChangesNotArchived if retention has deleted the file."""
+        try:
+            return self.read_file(number)
+        except DamagedObject:
+            # A reader without a pin, such as a search in the history, does not hold back retention.
+            if archive_format.get_group(number) >= self.read_first_group():
+                raise
+        target, detail = f"change file {number}", "retention has just deleted it. Try again"
+        raise ChangesNotArchived(repository=self.repository.location, target=target, detail=detail)
+
+    def check_chain(self, earlier: ChangeFileHeader, later: ChangeFileHeader) -> None:
+        """Raise DamagedObject unless a file was written after the other one."""
+        if later.previous != earlier.digest or later.span.after != earlier.span.until:
+            detail = f"it was not written after file {earlier.number}: one of the two was replaced"
+            raise self.repository.build_damage_error(self.format_name(later.number), detail)
+
+    def refuse_gap(self, span: ArchiveSpan) -> None:
+        """Raise ArchiveGap if the span is a gap."""
+        if span.gap:
+            raise ArchiveGap(
+                repository=self.repository.location,
+                start=f"{format_time(span.after_ms)} (position {span.after})",
+                end=f"{format_time(span.until_ms)} (position {span.until})",
+                cause=span.gap,
+            )
+
+    def find_files(self, after: ChangePosition, until: ChangePosition | None = None) -> range:
+        """Return the numbers of the files with the changes after a position, up to `until` (default: the end).
+
+        Raises:
+            ChangesNotArchived: the archive begins after `after`, or ends before `until`.
+            DamagedObject: the first or the last of these files is damaged.
+        """
+        if until is not None and until <= after:
+            return range(0)
+        search = _FileSearch(self)
+        if until is None:
+            last = search.find_file(lambda span: span.until >= after, f"position {after}", last=True)
+            if last.span.until == after:
+                return range(0)
+        else:
+            last = search.find_file(lambda span: span.until >= until, f"position {until}")
+        first = search.find_file(lambda span: span.until > after, f"position {after}")
+        if first.span.after > after:
+            raise search.explain_absence(first, f"position {after}")
+        return range(first.number, last.number + 1)
+
+    def find_position(self, time_ms: int) -> ChangePosition:
+        """Return the last position before the first change that is later than a time, in Unix milliseconds.
+
+        So a snapshot that was taken up to that time is not after the result.
+
+        Raises:
+            ChangesNotArchived: the archive begins after the time, or has no later time.
+            ArchiveGap: the time is in a gap.
+            DamagedObject: the file with this time is damaged.
+        """
+        search = _FileSearch(self)
+        header = search.find_file(lambda span: span.until_ms > time_ms, format_time(time_ms))
+        if header.span.after_ms > time_ms:
+            raise search.explain_absence(header, format_time(time_ms))
+        self.refuse_gap(header.span)
+        for change in self.decode_changes(self.read_file(header.number)):
+            if change.time_ms > time_ms:
+                return ChangePosition.from_message(change.position).previous()
+        return header.span.until
+
+
+def format_restore_command(repository: Repository, snapshot: Manifest, position: ChangePosition) -> str:
+    """Return the command that restores a position, even if the repository has several timelines."""
+    options = ["--at", str(position), "--repository", repository.location, "--data", "restored"]
+    return shlex.join(["quiesce", "restore", snapshot.snapshot_id, *options])
+
+
+def select_changes(
+    changes: Iterator[Change],
+    span: ArchiveSpan,
+    after: ChangePosition,
+    until: ChangePosition | None,
+    database_id: int | None,
+) -> Iterator[Change]:
+    """Return those changes of a span that are after `after`, up to `until`, and of the database if one is given."""
+    last = span.until if until is None else until
+    if span.after < after or last < span.until:
+        changes = (change for change in changes if after < ChangePosition.from_message(change.position) <= last)
+    return changes if database_id is None else (change for change in changes if change.database_id == database_id)
+
+
+class _FileSearch:
+    """A binary search in the headers of change files. It uses no summaries, and passes over damaged files."""
+
+    def __init__(self, archive: Archive) -> None:
+        self._archive = archive
+        first_group = archive.read_first_group()
+        self._groups = archive.list_groups(first_group)
+        self._list_files = functools.cache(archive.list_files)
+        self._read_next_header = functools.cache(self._read_next_header_uncached)
+        last_files = next(filter(None, map(self._list_files, reversed(self._groups))), {})
+        self._numbers = range(archive_format.list_group_numbers(first_group).start, max(last_files, default=-1) + 1)
+
+    def find_file(
+        self, is_reached: Callable[[ArchiveSpan], bool], target: str, *, last: bool = False
+    ) -> ChangeFileHeader:
+        """Return the first undamaged file that reaches the target, or with `last` the last file if it does.
+
+        Raises:
+            ChangesNotArchived, DamagedObject: there is none.
+        """
+
+        def is_past(number: int) -> bool:
+            header = self._read_next_header(number)
+            return header is None or is_reached(header.span)
+
+        numbers = self._numbers[-1:] if last else self._numbers
+        index = bisect_left(numbers, True, key=is_past)
+        if index < len(numbers) and (header := self._read_next_header(numbers[index])):
+            return header
+        if not numbers:
+            raise self._build_error(target, "there are no change files of this cluster")
+        span = self._archive.read_file_header(numbers[-1]).span
+        raise self._build_error(target, f"it ends at {format_time(span.until_ms)} (position {span.until})")
+
+    def explain_absence(self, header: ChangeFileHeader, target: str) -> DamagedObject | ChangesNotArchived:
+        """Return the error for a target that should be in the file before this one."""
+        if header.number == self._numbers.start:
+            span = header.span
+            return self._build_error(target, f"it begins at {format_time(span.after_ms)} (position {span.after})")
+        try:
+            self._archive.check_chain(self._archive.read_file_header(header.number - 1), header)
+        except DamagedObject as damage:
+            return damage
+        return self._build_error(target, "its files were changed at this moment")
+
+    def _read_next_header_uncached(self, number: int) -> ChangeFileHeader | None:
+        """Return the header of this file, or of the next one that can be read."""
+        with contextlib.suppress(DamagedObject):
+            return self._archive.read_file_header(number)
+        for group in self._groups[bisect_left(self._groups, archive_format.get_group(number)) :]:
+            for later_number in self._list_files(group):
+                if number < later_number < self._numbers.stop:
+                    with contextlib.suppress(DamagedObject):
+                        return self._archive.read_file_header(later_number)
+        return None
+
+    def _build_error(self, target: str, detail: str) -> ChangesNotArchived:
+        return ChangesNotArchived(repository=self._archive.repository.location, target=target, detail=detail)

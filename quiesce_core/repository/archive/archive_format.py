@@ -1,0 +1,311 @@
+"""The names and the bytes of change files and of their summaries. Format: docs/formats/archive.md.
+
+Both are a header and one LZ4 frame. The header has the digest of the frame, and a digest of its own. So a header can be
+checked without the rest, and the digest of a header stands for the whole object.
+
+The hashes of users follow the frame, as the secrets. A plain repository has zeros in their place, so that each copy of
+a file has the same header and the same length.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Annotated, TypeVar
+
+import lz4.frame
+import msgspec
+from google.protobuf.message import DecodeError
+
+from quiesce.records.changes import ChangePosition, remove_secret
+from quiesce.v1.change_pb2 import Change
+from quiesce_core.repository.archive.clocks import ClockJump
+from quiesce_core.repository.storage import storage
+from quiesce_core.snapshot.containers import MalformedObject, compute_digest, decompress_frame
+from quiesce_core.snapshot.manifest import Count, Manifest, Time
+
+FORMAT_VERSION = 1
+# One request lists a group.
+GROUP_FILES = 1_000
+# A file is longer only if it has the changes of one command.
+FILE_BYTES = 16 << 20
+# Readers refuse longer objects, and frames with longer contents.
+MAX_FILE_BYTES = 128 << 20
+# The longest time between two files of an idle cluster.
+IDLE_FILE_INTERVAL_S = 120.0
+MINUTE_MS = 60_000
+_MAX_HEADER_BYTES = 16 << 20
+_MAGIC = b"QCF\x01"
+# Magic, length of the header, digest of the header.
+_PREFIX = struct.Struct(">4sI32s")
+_PLAIN_ID = re.compile(r"[A-Za-z0-9_-]+")
+_ENCODED_ID_PREFIX = "hex."
+_FILE_NAME = re.compile(r"([0-9]{12})\.changes")
+_GROUP_NAME = re.compile(r"[0-9]{9}")
+
+
+class ArchivedCheckpoint(msgspec.Struct, frozen=True):
+    """The checkpoint of a backup: its log index, its log time, and its time among the changes."""
+
+    index: Count
+    log_time_ms: Count
+    time_ms: Time
+
+
+class ArchiveSpan(msgspec.Struct, frozen=True, kw_only=True):
+    """The positions after `after`, up to and including `until`, with their times in Unix milliseconds.
+
+    No later change has a time before `until_ms`. If `gap` is not empty, it says why the changes are not in the archive.
+    """
+
+    after: ChangePosition
+    after_ms: Time
+    until: ChangePosition
+    until_ms: Time
+    gap: str = ""
+    checkpoints: tuple[ArchivedCheckpoint, ...] = ()
+    clock_jumps: tuple[ClockJump, ...] = ()
+    # From when to when the clocks of the nodes and of the archiver disagreed. None: an earlier version wrote the span.
+    skewed_ms: tuple[tuple[Time, Time], ...] | None = None
+
+    def find_checkpoint(self, snapshot: Manifest) -> ArchivedCheckpoint | None:
+        """Return the checkpoint of a snapshot. It proves that the snapshot and these changes come from the same log."""
+        key = snapshot.log_position.index, snapshot.checkpoint_log_time_ms
+        return next((entry for entry in self.checkpoints if (entry.index, entry.log_time_ms) == key), None)
+
+
+class ObjectHeader(msgspec.Struct, frozen=True, kw_only=True):
+    """What change files and summaries have in common. `digest` is not stored: it is that of the stored header."""
+
+    format: int
+    cluster_id: str
+    # The number of the file, or of the group.
+    number: Count
+    # The digest of the change file before this file or group. Empty: there is none, or it could not be read.
+    previous: str
+    # The number of changes in each minute that has any, by Unix minute.
+    changes_by_minute: dict[Count, Count]
+    frame_digest: str
+    frame_bytes: Annotated[int, msgspec.Meta(ge=0, le=MAX_FILE_BYTES)]
+    raw_bytes: Annotated[int, msgspec.Meta(ge=0, le=MAX_FILE_BYTES)]
+    secrets_digest: str = ""
+    secrets_bytes: Annotated[int, msgspec.Meta(ge=0, le=MAX_FILE_BYTES)] = 0
+    digest: str = ""
+
+
+class ChangeFileHeader(ObjectHeader, frozen=True, kw_only=True):
+    """The header of a change file. `written_ms` is on the archiver's clock, in Unix milliseconds."""
+
+    span: ArchiveSpan
+    written_ms: Time
+
+
+class SummaryHeader(ObjectHeader, frozen=True, kw_only=True):
+    """The header of the summary of a group."""
+
+    # The spans of its files, joined if no gap is between them.
+    spans: list[ArchiveSpan]
+    # The digest of its last file.
+    last: str
+    # The length of its files together.
+    group_bytes: Count
+
+
+Header = TypeVar("Header", bound=ObjectHeader)
+Content = TypeVar("Content")
+
+
+@dataclass(frozen=True, slots=True)
+class ChangeFile:
+    """A change file whose digests are checked. `data` is the whole object."""
+
+    header: ChangeFileHeader
+    data: bytes
+
+    def decode_messages(self) -> list[bytes]:
+        """Return the encoded changes. Raises MalformedObject."""
+        return decode_frame(self.header, self.data, list[bytes])
+
+    def decode_secrets(self) -> list[bytes]:
+        """Return the secret of each change of an account, or none if they were erased. Raises MalformedObject."""
+        _, secrets = _split_content(self.header, self.data)
+        return _decode_content(secrets, list[bytes]) if any(secrets) else []
+
+    def erase_secrets(self) -> ChangeFile:
+        """Return this file with zeros in place of its secrets."""
+        length = self.header.secrets_bytes
+        return ChangeFile(self.header, self.data[:-length] + bytes(length)) if length else self
+
+
+def format_archive_folder(cluster_id: str) -> str:
+    """Return the name of a cluster's folders. An id from a manifest may have any characters."""
+    return cluster_id if _PLAIN_ID.fullmatch(cluster_id) else _ENCODED_ID_PREFIX + cluster_id.encode().hex()
+
+
+def parse_archive_folder(folder: str) -> str | None:
+    """Return the cluster id in the name of a folder, None for any other name."""
+    if _PLAIN_ID.fullmatch(folder):
+        return folder
+    try:
+        cluster_id = bytes.fromhex(folder.removeprefix(_ENCODED_ID_PREFIX)).decode()
+    except ValueError:
+        return None
+    return cluster_id if format_archive_folder(cluster_id) == folder else None
+
+
+def get_group(number: int) -> int:
+    """Return the group of a change file."""
+    return number // GROUP_FILES
+
+
+def list_group_numbers(group: int) -> range:
+    """Return the numbers of the files of a full group."""
+    return range(group * GROUP_FILES, (group + 1) * GROUP_FILES)
+
+
+def format_group_name(cluster_id: str, group: int) -> str:
+    """Return the folder of a group of change files."""
+    return f"{storage.CHANGES}/{format_archive_folder(cluster_id)}/{group:09}"
+
+
+def parse_group_name(folder: str) -> int | None:
+    """Return the group in the last part of a folder's name, None for any other name."""
+    return int(folder) if _GROUP_NAME.fullmatch(folder) else None
+
+
+def format_change_file_name(cluster_id: str, number: int) -> str:
+    """Return the name of a change file."""
+    return f"{format_group_name(cluster_id, get_group(number))}/{number:012}.changes"
+
+
+def parse_change_file_name(name: str) -> tuple[str, int] | None:
+    """Return the cluster id and the number in the name of a change file, None for any other name."""
+    parts = name.split("/")
+    if len(parts) != 4 or not (match := _FILE_NAME.fullmatch(parts[3])):
+        return None
+    cluster_id, number = parse_archive_folder(parts[1]), int(match[1])
+    return (cluster_id, number) if cluster_id and name == format_change_file_name(cluster_id, number) else None
+
+
+def format_summary_name(cluster_id: str, group: int) -> str:
+    """Return the name of the summary of a group."""
+    return f"{storage.SUMMARIES}/{format_archive_folder(cluster_id)}/{group:09}.summary"
+
+
+def parse_summary_group(name: str) -> int | None:
+    """Return the group in the name of a summary, None for any other name."""
+    return parse_group_name(name.rpartition("/")[2].removesuffix(".summary")) if name.endswith(".summary") else None
+
+
+def count_changes_by_minute(changes: Sequence[Change]) -> dict[int, int]:
+    """Return the number of changes in each Unix minute that has any."""
+    return dict(Counter(change.time_ms // MINUTE_MS for change in changes))
+
+
+def separate_secrets(changes: Sequence[Change], messages: Sequence[bytes]) -> tuple[list[bytes], list[bytes]]:
+    """Return the content and the secrets of a change file. `messages` are the encoded `changes`."""
+    content, secrets = list(messages), []
+    for index, change in enumerate(changes):
+        if change.HasField("account"):
+            content[index] = remove_secret(content[index])
+            secrets.append(change.account.secret)
+    return content, secrets
+
+
+def encode_object(
+    header_type: type[Header], content: object, secrets: Sequence[bytes] = (), /, **fields: object
+) -> tuple[Header, bytes]:
+    """Return the header and the bytes of an object. `fields` are those of the header that do not describe the frame.
+
+    Raises:
+        MalformedObject: readers would refuse the object.
+    """
+    raw = msgspec.msgpack.encode(content)
+    frame: bytes = lz4.frame.compress(raw)
+    encoded_secrets = msgspec.msgpack.encode(secrets) if any(secrets) else b""
+    if encoded_secrets:
+        fields |= {"secrets_digest": compute_digest(encoded_secrets).hex(), "secrets_bytes": len(encoded_secrets)}
+    text = msgspec.json.encode(
+        {
+            "format": FORMAT_VERSION,
+            **fields,
+            "frame_digest": compute_digest(frame).hex(),
+            "frame_bytes": len(frame),
+            "raw_bytes": len(raw),
+        }
+    )
+    data = _PREFIX.pack(_MAGIC, len(text), compute_digest(text)) + text + frame + encoded_secrets
+    return decode_object(header_type, data), data
+
+
+def measure_header(start: bytes) -> int:
+    """Return how many bytes `decode_header` needs, given the first bytes of an object. Raises MalformedObject."""
+    if len(start) < _PREFIX.size:
+        raise MalformedObject(f"it is cut short after {len(start)} bytes")
+    magic, length, _ = _PREFIX.unpack_from(start)
+    if magic != _MAGIC or length > _MAX_HEADER_BYTES:
+        raise MalformedObject("it does not begin like a file of an archive")
+    return _PREFIX.size + int(length)
+
+
+def decode_header(header_type: type[Header], start: bytes, size: int | None = None) -> Header:
+    """Return the header in the first bytes of an object. `size` is the length of the whole object, if it is known.
+
+    Raises:
+        MalformedObject: the header was changed or has an unknown format, or the object has another length.
+    """
+    end = measure_header(start)
+    text, digest = start[_PREFIX.size : end], _PREFIX.unpack_from(start)[2]
+    if compute_digest(text) != digest:
+        raise MalformedObject("its header is cut short, or does not fit its digest")
+    try:
+        header = msgspec.json.decode(text, type=header_type)
+    except (ValueError, RecursionError, msgspec.DecodeError) as error:
+        raise MalformedObject(f"its header is not valid: {error}") from error
+    if header.format != FORMAT_VERSION:
+        raise MalformedObject(f"format {header.format} is not known; this software knows {FORMAT_VERSION}")
+    if size is not None and size != (expected_size := end + header.frame_bytes + header.secrets_bytes):
+        raise MalformedObject(f"it is {size} bytes long, not {expected_size}")
+    return msgspec.structs.replace(header, digest=digest.hex())
+
+
+def decode_object(header_type: type[Header], data: bytes) -> Header:
+    """Return the header of a whole object. Raises MalformedObject if any byte of the object was changed."""
+    header = decode_header(header_type, data, len(data))
+    frame, secrets = _split_content(header, data)
+    if compute_digest(frame).hex() != header.frame_digest:
+        raise MalformedObject("its changes do not fit their digest")
+    if any(secrets) and compute_digest(secrets).hex() != header.secrets_digest:
+        raise MalformedObject("its changes of users do not fit their digest")
+    return header
+
+
+def _split_content(header: ObjectHeader, data: bytes) -> tuple[bytes, bytes]:
+    """Return the frame and the secrets of a whole object."""
+    frame_end = len(data) - header.secrets_bytes
+    return data[frame_end - header.frame_bytes : frame_end], data[frame_end:]
+
+
+def decode_frame(header: ObjectHeader, data: bytes, content_type: type[Content]) -> Content:
+    """Return the content of an object that `decode_object` has checked. Raises MalformedObject."""
+    frame, _ = _split_content(header, data)
+    raw, _ = decompress_frame(frame, header.raw_bytes)
+    return _decode_content(raw, content_type)
+
+
+def _decode_content(raw: bytes, content_type: type[Content]) -> Content:
+    try:
+        return msgspec.msgpack.decode(raw, type=content_type)
+    except (ValueError, RecursionError, msgspec.DecodeError) as error:
+        raise MalformedObject(f"its content is not valid: {error}") from error
+
+
+def decode_changes(messages: Sequence[bytes]) -> Iterator[Change]:
+    """Yield the changes in encoded messages. Raises MalformedObject."""
+    try:
+        yield from map(Change.FromString, messages)
+    except DecodeError as error:
+        raise MalformedObject(f"a change is not valid: {error}") from error

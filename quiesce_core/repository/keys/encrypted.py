@@ -1,0 +1,290 @@
+"""Encrypts the objects of a repository, over any storage. Format: docs/formats/repository.md, "Encryption".
+
+The encryption is deterministic: equal content under equal names gives equal bytes. So packs are still stored once, and
+no nonce is ever used for two contents.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+
+import msgspec
+from blake3 import blake3
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM, AESSIV
+
+from quiesce.errors import DamagedObject, RepositoryUnusable
+from quiesce_core.repository.storage.protection import format_repair_command
+from quiesce_core.repository.storage.storage import PACKS, TABLES, ObjectInfo, ObjectStore
+from quiesce_core.snapshot.containers import MAX_SEALED_BYTES
+
+_MAGIC = b"QEN\x01"
+ID_BYTES = 8
+_SALT_BYTES = 32
+_HEADER_BYTES = len(_MAGIC) + ID_BYTES + _SALT_BYTES
+_CHUNK_BYTES, _TAG_BYTES = 64 << 10, 16
+_SEALED_CHUNK_BYTES = _CHUNK_BYTES + _TAG_BYTES
+_MAX_CACHED_HEADERS = 10_000
+
+
+class MasterKey(msgspec.Struct, frozen=True):
+    """A key for objects, and the id by which an object refers to it."""
+
+    id: bytes
+    key: bytes
+
+    def __repr__(self) -> str:
+        return f"MasterKey({self.id.hex()})"
+
+
+@dataclass(frozen=True, slots=True)
+class Keyring:
+    """The master keys, the oldest first, and the user's key and slot that gave access to them.
+
+    `slot` is empty if they come from a recovery kit. `read_only` is set if the repository lacks its format file or a
+    current slot. The kit may be old, and then new objects would get a master key that a rotation has replaced.
+    """
+
+    slot: str
+    master_keys: tuple[MasterKey, ...]
+    user_key: str = field(default="", repr=False)
+    read_only: bool = False
+
+
+class EncryptedStore:
+    """Encrypts and authenticates each object together with its name.
+
+    The names of packs and page tables are encrypted, too, because they are digests of their content. Other names,
+    lengths and times remain visible. `unlock` reads the keys again.
+    """
+
+    def __init__(self, inner: ObjectStore, keyring: Keyring, unlock: Callable[[], Keyring] | None = None) -> None:
+        self.inner = inner
+        self._unlock = unlock
+        self._set_keyring(keyring)
+        # The headers of objects from which ranges were read, by name.
+        self._headers: dict[str, bytes] = {}
+        self._name_cipher = AESSIV(_derive_subkey(keyring.master_keys[0].key, "names", 64))
+
+    def _set_keyring(self, keyring: Keyring) -> None:
+        self._keys = {master_key.id: master_key.key for master_key in keyring.master_keys}
+        self.keyring = keyring
+
+    def reload_rotated_keys(self) -> None:
+        """Read the keys again if the slot that gave them is gone: a rotation removes all slots.
+
+        Raises:
+            RepositoryKeyRequired: the key of this process no longer opens the repository.
+        """
+        if self._unlock is None or not self.keyring.slot:
+            return
+        try:
+            self.inner.get_size(self.keyring.slot)
+        except FileNotFoundError:
+            keyring = self._unlock()
+            if keyring.master_keys[: len(self.keyring.master_keys)] != self.keyring.master_keys:
+                detail = "its keys were replaced by older ones. Find out who changed the objects in `keys/`"
+                raise RepositoryUnusable(repository=self.location, detail=detail) from None
+            self._set_keyring(keyring)
+
+    @property
+    def location(self) -> str:
+        """The location of the storage, as messages show it to users."""
+        return self.inner.location
+
+    def to_stored_name(self, name: str) -> str:
+        """Return the name that an object has in the storage."""
+        folder, _, rest = name.partition("/")
+        if folder not in (PACKS, TABLES) or not rest:
+            return name
+        digest, _, extension = rest.rpartition("/")[2].partition(".")
+        encrypted_digest = self._name_cipher.encrypt(bytes.fromhex(digest), [folder.encode()]).hex()
+        return f"{folder}/{encrypted_digest[:2]}/{encrypted_digest}.{extension}"
+
+    def _decrypt_name(self, stored_name: str) -> str | None:
+        folder, _, rest = stored_name.partition("/")
+        if folder not in (PACKS, TABLES):
+            return stored_name
+        encrypted_digest, _, extension = rest.rpartition("/")[2].partition(".")
+        try:
+            digest = self._name_cipher.decrypt(bytes.fromhex(encrypted_digest), [folder.encode()]).hex()
+        except (ValueError, InvalidTag):
+            return None  # not an object of this repository, although its name may look like that of a pack
+        return f"{folder}/{digest[:2]}/{digest}.{extension}"
+
+    def put_if_absent(self, name: str, data: bytes) -> bool:
+        """Encrypt and store an object. Return False if the name is taken."""
+        self.refuse_if_read_only()
+        return self.inner.put_if_absent(self.to_stored_name(name), self._encrypt(name, data))
+
+    def replace(self, name: str, data: bytes) -> None:
+        """Encrypt and store an object in the place of a damaged one."""
+        self.refuse_if_read_only()
+        self.inner.replace(self.to_stored_name(name), self._encrypt(name, data))
+
+    def get(self, name: str, limit: int = MAX_SEALED_BYTES) -> bytes:
+        """Return a whole object of at most `limit` bytes."""
+        ciphertext = self.inner.get(self.to_stored_name(name), _to_ciphertext_length(limit))
+        return self._decrypt(name, ciphertext[:_HEADER_BYTES], memoryview(ciphertext)[_HEADER_BYTES:], 0, last=True)
+
+    def get_range(self, name: str, offset: int, length: int) -> bytes:
+        """Return a part of an object. It is shorter if the object ends earlier.
+
+        It takes one request. The first range of an object may take another one, for the header.
+        """
+        if length <= 0:
+            return b""
+        stored_name = self.to_stored_name(name)
+        first_chunk, end_chunk = offset // _CHUNK_BYTES, -(-(offset + length) // _CHUNK_BYTES)
+        start = _HEADER_BYTES + first_chunk * _SEALED_CHUNK_BYTES if first_chunk else 0
+        end = _HEADER_BYTES + end_chunk * _SEALED_CHUNK_BYTES
+        # One more byte shows whether the last chunk of the object is among these.
+        fetched = memoryview(self.inner.get_range(stored_name, start, end - start + 1))
+        if not fetched:
+            return b""
+        chunks = fetched[0 if first_chunk else _HEADER_BYTES : end - start]
+
+        def decrypt_range(header: bytes) -> bytes:
+            data = self._decrypt(name, header, chunks, first_chunk, last=len(fetched) <= end - start)
+            if len(self._headers) >= _MAX_CACHED_HEADERS:
+                self._headers.clear()
+            self._headers[name] = header
+            return data[offset % _CHUNK_BYTES : offset % _CHUNK_BYTES + length]
+
+        if not first_chunk:
+            return decrypt_range(bytes(fetched[:_HEADER_BYTES]))
+        if cached_header := self._headers.get(name):
+            # A repair may have replaced the object since, with a newer master key.
+            with contextlib.suppress(DamagedObject):
+                return decrypt_range(cached_header)
+        return decrypt_range(self.inner.get_range(stored_name, 0, _HEADER_BYTES))
+
+    def get_size(self, name: str) -> int:
+        """Return the length of an object in bytes, before its encryption."""
+        return _to_plaintext_length(self.inner.get_size(self.to_stored_name(name)))
+
+    def list_objects(self, prefix: str) -> Iterator[ObjectInfo]:
+        """Yield the objects below `prefix/` in any order."""
+        for info in self.inner.list_objects(prefix):
+            if (name := self._decrypt_name(info.name)) is not None:
+                yield info._replace(name=name, size=_to_plaintext_length(info.size))
+
+    def list_folders(self, prefix: str) -> list[str]:
+        """Return the names of the folders directly below `prefix/`."""
+        return self.inner.list_folders(prefix)
+
+    def list_archived_objects(self, prefix: str) -> set[str]:
+        """Return the names of the archived objects below `prefix/`."""
+        return set(filter(None, map(self._decrypt_name, self.inner.list_archived_objects(prefix))))
+
+    def delete(self, name: str) -> None:
+        """Remove an object durably. It is no error if it does not exist."""
+        self.refuse_if_read_only()
+        self.inner.delete(self.to_stored_name(name))
+
+    def check_empty(self) -> None:
+        """Check that a new repository can begin here."""
+        self.inner.check_empty()
+
+    def check_writable(self) -> None:
+        """Write something and remove it."""
+        self.refuse_if_read_only()
+        self.inner.check_writable()
+
+    def remove_stale_temp_files(self, now_s: float) -> None:
+        """Remove the files that dead writers have left."""
+        self.inner.remove_stale_temp_files(now_s)
+
+    def abort_writes(self) -> None:
+        """Remove what this process is writing."""
+        self.inner.abort_writes()
+
+    def has_unknown_master_key(self, name: str) -> bool:
+        """Return whether an object is encrypted with a master key that the keyring lacks. It reads only the header."""
+        header = self.inner.get_range(self.to_stored_name(name), 0, len(_MAGIC) + ID_BYTES)
+        return header.startswith(_MAGIC) and header[len(_MAGIC) :] not in self._keys
+
+    def refuse_if_read_only(self) -> None:
+        """Raise RepositoryUnusable if a recovery kit has opened the repository only for reading."""
+        if self.keyring.read_only:
+            detail = (
+                "it can only be read, because `format.json` or the key objects for this recovery kit are missing. "
+                f"`{format_repair_command(self.location)}` puts them back"
+            )
+            raise RepositoryUnusable(repository=self.location, detail=detail)
+
+    def _encrypt(self, name: str, data: bytes) -> bytes:
+        newest_key = self.keyring.master_keys[-1]
+        salt = blake3(name.encode() + b"\0", key=_derive_subkey(newest_key.key, "salt")).update(data).digest()
+        cipher, chunk_count = (
+            self._build_cipher(name, newest_key.key, salt),
+            max(1, -(-len(data) // _CHUNK_BYTES)),
+        )
+        ciphertext = bytearray(_HEADER_BYTES + len(data) + chunk_count * _TAG_BYTES)
+        ciphertext[:_HEADER_BYTES] = _MAGIC + newest_key.id + salt
+        plaintext, target, offset = memoryview(data), memoryview(ciphertext), _HEADER_BYTES
+        for chunk_index in range(chunk_count):
+            chunk = plaintext[chunk_index * _CHUNK_BYTES : (chunk_index + 1) * _CHUNK_BYTES]
+            end = offset + len(chunk) + _TAG_BYTES
+            cipher.encrypt_into(
+                _build_nonce(chunk_index, last=chunk_index == chunk_count - 1), chunk, None, target[offset:end]
+            )
+            offset = end
+        return bytes(ciphertext)
+
+    def _decrypt(self, name: str, header: bytes, chunks: memoryview, first_chunk: int, *, last: bool) -> bytes:
+        """Return the content of successive chunks. `first_chunk` is the number of the first one.
+
+        `last` is whether they include the last chunk of the object.
+        """
+        key = self._keys.get(header[len(_MAGIC) : len(_MAGIC) + ID_BYTES])
+        if key is None and header.startswith(_MAGIC) and not self.keyring.slot:
+            detail = (
+                "its master key is not in the recovery kit. If the keys were rotated after the kit was written, use a "
+                "newer kit, or restore an older snapshot by its id"
+            )
+            raise self._build_damage_error(name, detail)
+        if not header.startswith(_MAGIC) or len(header) < _HEADER_BYTES or key is None or len(chunks) < _TAG_BYTES:
+            raise self._build_damage_error(name, "it is not encrypted with a key of this repository")
+        cipher = self._build_cipher(name, key, header[-_SALT_BYTES:])
+        chunk_count = -(-len(chunks) // _SEALED_CHUNK_BYTES)
+        data = bytearray(len(chunks) - chunk_count * _TAG_BYTES)
+        target = memoryview(data)
+        try:
+            for chunk_index in range(chunk_count):
+                sealed_chunk = chunks[chunk_index * _SEALED_CHUNK_BYTES : (chunk_index + 1) * _SEALED_CHUNK_BYTES]
+                offset = chunk_index * _CHUNK_BYTES
+                nonce = _build_nonce(first_chunk + chunk_index, last=last and chunk_index == chunk_count - 1)
+                cipher.decrypt_into(nonce, sealed_chunk, None, target[offset : offset + len(sealed_chunk) - _TAG_BYTES])
+        except (InvalidTag, ValueError):
+            raise self._build_damage_error(
+                name, "its bytes were changed, or it was stored under another name"
+            ) from None
+        return bytes(data)
+
+    def _build_cipher(self, name: str, key: bytes, salt: bytes) -> AESGCM:
+        return AESGCM(blake3(salt + name.encode(), key=_derive_subkey(key, "content")).digest())
+
+    def _build_damage_error(self, name: str, detail: str) -> DamagedObject:
+        return DamagedObject(object=self.to_stored_name(name), repository=self.location, detail=detail)
+
+
+def _derive_subkey(key: bytes, purpose: str, length: int = 32) -> bytes:
+    return blake3(purpose.encode(), key=key).digest(length)
+
+
+def _build_nonce(chunk_index: int, *, last: bool) -> bytes:
+    # The flag detects an object that was cut at the end of a chunk.
+    return chunk_index.to_bytes(11, "big") + bytes((last,))
+
+
+def _to_plaintext_length(ciphertext_bytes: int) -> int:
+    body_bytes = ciphertext_bytes - _HEADER_BYTES
+    full_chunks, rest_bytes = divmod(body_bytes, _SEALED_CHUNK_BYTES)
+    return max(0, full_chunks * _CHUNK_BYTES + max(rest_bytes - _TAG_BYTES, 0))
+
+
+def _to_ciphertext_length(plaintext_bytes: int) -> int:
+    return _HEADER_BYTES + plaintext_bytes + max(1, -(-plaintext_bytes // _CHUNK_BYTES)) * _TAG_BYTES

@@ -1,0 +1,591 @@
+"""The one reader of snapshots. Restore, verify, export, queries, diff and recover all use it. It needs no cluster.
+
+`RecoveryPoint.open_database` returns a database, which lists its pages, reads many of them, or gets single records.
+Each segment is compared with its digest and its checksum before anything of it is returned.
+
+A point after its snapshot looks like a snapshot, too. Its changed pages are merged into a temporary file when a caller
+first needs them: docs/decisions/0124-changes-are-merged-into-pages.md.
+"""
+
+from __future__ import annotations
+
+import struct
+import threading
+from bisect import bisect_left, bisect_right
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing
+from functools import cached_property
+from itertools import chain, groupby, islice, tee
+from operator import attrgetter
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from quiesce.errors import (
+    ChangesDoNotFit,
+    DamagedObject,
+    DatabaseNotAtPoint,
+    DatabaseNotInSnapshot,
+    InvalidRequest,
+    SnapshotDeleted,
+)
+from quiesce.records.changes import ChangePosition
+from quiesce.records.point_database import PageSummary
+from quiesce.v1.database_pb2 import Database
+from quiesce.v1.record_pb2 import Record
+from quiesce_core._native import segment_checksum, segment_rows
+from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.removal import has_snapshot
+from quiesce_core.repository.repository import Repository
+from quiesce_core.repository.snapshots.changed_pages import ChangedPages
+from quiesce_core.repository.snapshots.pack_reads import PackFetcher, Segment
+from quiesce_core.repository.snapshots.replay import ChangeReplay, ReplayedDatabase
+from quiesce_core.repository.storage import storage
+from quiesce_core.snapshot.checksums import RecordTally, describe_differences, digest_tallies, tally_table
+from quiesce_core.snapshot.containers import MalformedObject, compress, compute_digest, unpack_segment
+from quiesce_core.snapshot.manifest import Manifest
+from quiesce_core.snapshot.pages import (
+    DATABASE_PAGE,
+    MAX_PAGE_BYTES,
+    OWNER_PAGE_BITS,
+    PAGE_POSITIONS,
+    STORED_HEADER,
+    KeyOwner,
+    PageTable,
+    SegmentRow,
+    TableDatabase,
+    compute_table_content_id,
+    decode_database_page,
+    decode_key_owners,
+    encode_database_page,
+    encode_database_segments,
+    get_id_allocation,
+    parse_record_count,
+)
+
+# The memory for the segments that `get_records` has read, for each recovery point.
+CACHE_BYTES = 32 << 20
+# The memory for a cached record, besides its bytes.
+_CACHED_RECORD_BYTES = 128
+# Native code returns records as a node stores them: docs/formats/node-directory.md. A key ends with the position.
+_POSITION = struct.Struct(">Q")
+# In a row, in place of the number of a pack: the frame is in the temporary file.
+_MERGED = -1
+_CHANGES_PER_PROGRESS = 32
+_DEFINITION = DATABASE_PAGE, 0
+_get_page = attrgetter("cluster", "page")
+
+
+class RecoveryPoint:
+    """A state that can be restored: a snapshot, and the changes after it up to a position. Any thread may use it.
+
+    Args:
+        repository: has the snapshot and the changes.
+        manifest: the snapshot.
+        until: the position, from `resolve_target`. The constructor reads all changes up to it. None: no changes.
+        is_pinned: the caller pins the snapshot while it reads: see `pin_while_reading`. That also holds the changes.
+            Otherwise reads raise SnapshotDeleted instead of DamagedObject if the snapshot is gone.
+        on_progress: is called often while changes are read or merged. It may raise an error to stop that.
+        temporary_directory: for the changed records. None: the default directory for temporary files.
+        max_change_bytes: the limit for the changed records. None: no limit.
+
+    Attributes:
+        snapshot: the manifest of the snapshot. `table` is its page table.
+        manifest: describes the state at the position: see `ChangeReplay.finish`. Without changes it is `snapshot`.
+        position: the position of the state.
+        account_changes: the last change of each user after the snapshot. Only a restore may use them.
+
+    Raises:
+        DamagedObject: the page table or a change file is missing or was changed.
+        InvalidRequest: the changes up to `until` cannot follow this snapshot.
+        The errors of `Archive.read_changes` and of `ChangeReplay`.
+    """
+
+    def __init__(
+        self,
+        repository: Repository,
+        manifest: Manifest,
+        *,
+        until: ChangePosition | None = None,
+        is_pinned: bool = True,
+        on_progress: Callable[[], None] = lambda: None,
+        temporary_directory: Path | None = None,
+        max_change_bytes: int | None = None,
+    ) -> None:
+        self._is_pinned = is_pinned
+        self._on_progress = on_progress
+        self.repository = repository
+        self.snapshot = self.manifest = manifest
+        self.position = ChangePosition(manifest.log_position.index)
+        self.table = read_checked_table(repository, manifest)
+        self._fetcher = PackFetcher(repository, manifest, self.table)
+        self._cache = _SegmentCache()
+        self._replay = ChangeReplay(manifest, temporary_directory, max_change_bytes)
+        self.account_changes = self._replay.accounts.values()
+        # The databases that the changes have touched, and their rows after the merge, by name.
+        self._changed: dict[str, ReplayedDatabase] = {}
+        self._merged_rows: dict[str, list[SegmentRow]] = {}
+        self._merge_lock = threading.Lock()
+        if until is not None and until != self.position:
+            self._replay_changes(until)
+
+    def _replay_changes(self, until: ChangePosition) -> None:
+        snapshot, replay = self.snapshot, self._replay
+        if until < self.position or not snapshot.complete:
+            problem = "is from after it" if snapshot.complete else "has only some databases"
+            raise InvalidRequest(
+                detail=f"snapshot {snapshot.snapshot_id} cannot give log position {until}: it {problem}"
+            )
+        replay.begin(self.table)
+        archive = Archive(self.repository, snapshot.timeline_id)
+        with archive.explain_damage(snapshot):
+            archive.check_base(snapshot)
+            for count, change in enumerate(archive.read_changes(self.position, until, with_secrets=True)):
+                replay.apply(change)
+                if count % _CHANGES_PER_PROGRESS == 0:
+                    self._on_progress()
+        self.manifest, self.position = replay.finish(until), until
+        self._changed = {database.name: database for database in replay.databases.values() if database.is_changed}
+
+    @property
+    def has_changes(self) -> bool:
+        """Whether the position is after the snapshot."""
+        return self.manifest is not self.snapshot
+
+    def list_differing_databases(self, table: PageTable, own_rows: Callable[[str], list[SegmentRow]]) -> list[str]:
+        """Return the names of the databases in a table that have other pages than `own_rows` returns for them.
+
+        The owner pages of a changed database are not compared: only a store can put its owners into their pages.
+        """
+        rows_by_number = {number: list(rows) for number, rows in groupby(table.rows, attrgetter("database"))}
+
+        def list_digests(name: str, rows: Iterable[SegmentRow]) -> list[object]:
+            compared = (row for row in rows if not (row.has_key_owners and name in self._changed))
+            return [(row.cluster, row.page, row.segment, row.digest) for row in compared]
+
+        return [
+            entry.name
+            for number, entry in enumerate(table.databases)
+            if list_digests(entry.name, rows_by_number.get(number, ()))
+            != list_digests(entry.name, own_rows(entry.name))
+        ]
+
+    @property
+    def bytes_read(self) -> int:
+        """The number of bytes that were fetched from packs so far."""
+        return self._fetcher.bytes_read
+
+    def open_database(self, name: str) -> SnapshotDatabase:
+        """Read the definition of a database.
+
+        Raises:
+            DatabaseNotInSnapshot: the snapshot has no such database.
+            DamagedObject: the definition is missing or was changed.
+        """
+        [database] = self.open_databases([name])
+        return database
+
+    def open_databases(self, names: Iterable[str]) -> Iterator[SnapshotDatabase]:
+        """Yield databases as `open_database` returns them. Their definitions are read ahead."""
+        rows_by_name = {name: self._list_snapshot_rows(name) for name in names}
+        segments = self.read_segments(
+            row
+            for name, rows in rows_by_name.items()
+            if name not in self._changed or self._changed[name].definition is None
+            for row in _select_page(rows, _DEFINITION)
+        )
+        for name, rows in rows_by_name.items():
+            if (changed := self._changed.get(name)) is None:
+                yield SnapshotDatabase(self, self._read_definition(name, rows, segments), rows, self._cache)
+            else:
+                definition = self._complete_definition(
+                    changed, changed.definition or self._read_definition(name, rows, segments)
+                )
+                kept_rows = [row for row in rows if row.cluster not in changed.dropped_clusters]
+                yield _ChangedDatabase(self, definition, kept_rows, self._cache, changed)
+
+    def _complete_definition(self, changed: ReplayedDatabase, last_definition: Database) -> Database:
+        """Return a definition with the counters after all changes, as a snapshot at this position would have it."""
+        try:
+            definition = decode_database_page(encode_database_page(last_definition))
+        except MalformedObject as error:
+            raise ChangesDoNotFit(snapshot_id=self.snapshot.snapshot_id, detail=error) from error
+        definition.id = changed.id
+        definition.allocation.CopyFrom(get_id_allocation(last_definition))
+        for cluster in definition.clusters:
+            cluster.next_position = changed.next_positions.get(cluster.id, cluster.next_position)
+            cluster.records = changed.tallies.get(cluster.id, RecordTally()).records
+        return definition
+
+    def _read_definition(self, name: str, rows: list[SegmentRow], segments: Iterator[Segment]) -> Database:
+        """Return the definition of the database with these rows. Its page comes next in `segments`."""
+        page_rows = _select_page(rows, _DEFINITION)
+        if not page_rows:
+            raise self.build_table_error(f"it has no page for database {name}")
+        if (length := sum(row.raw_length for row in page_rows)) > MAX_PAGE_BYTES:
+            detail = f"the page of database {name} has {length} bytes, and the limit is {MAX_PAGE_BYTES}"
+            raise self.build_table_error(detail)
+        try:
+            definition = decode_database_page(b"".join(segment.raw for segment in islice(segments, len(page_rows))))
+        except MalformedObject as error:
+            raise self.build_segment_error(page_rows[0], error) from error
+        if definition.name != name:
+            raise self.build_table_error(f"the page of database {name} is that of {definition.name}")
+        definition.id = self.table.databases[rows[0].database].id
+        if not definition.HasField("allocation"):
+            definition.allocation.CopyFrom(get_id_allocation(definition))
+        clusters = {cluster.id: cluster for cluster in definition.clusters}
+        for row in rows:
+            if row.cluster in clusters:
+                clusters[row.cluster].records += row.records
+            elif row.cluster != DATABASE_PAGE:
+                detail = f"it has records in record cluster {row.cluster}, which database {name} lacks"
+                raise self.build_table_error(detail)
+        return definition
+
+    def list_rows(self, name: str) -> list[SegmentRow]:
+        """Return the rows of a database for `read_segments`. Their `database` has no meaning.
+
+        The first call merges the changes of the database, and compares the result with the checksums of the nodes.
+        A changed database has no rows for owner pages: use `read_key_owners`.
+
+        Raises:
+            DatabaseNotInSnapshot, DamagedObject: as in `open_database`.
+            ChangesDoNotFit: the checksums differ.
+        """
+        rows = self._list_snapshot_rows(name)
+        if name not in self._changed:
+            return rows
+        with self._merge_lock:
+            if name not in self._merged_rows:
+                self._merged_rows[name] = self._merge_changes(self._changed[name], rows)
+            return self._merged_rows[name]
+
+    def _list_snapshot_rows(self, name: str) -> list[SegmentRow]:
+        """Return the rows in the page table of the database that has this name at the position."""
+        if all(database.name != name for database in self.manifest.databases):
+            if self.has_changes:
+                raise DatabaseNotAtPoint(database=name, position=self.position)
+            raise DatabaseNotInSnapshot(database=name, snapshot_id=self.snapshot.snapshot_id)
+        name = self._changed[name].snapshot_name if name in self._changed else name
+        number = next((n for n, database in enumerate(self.table.databases) if database.name == name), None)
+        if number is None:
+            return []
+        start, end = (bisect_left(self.table.rows, n, key=lambda row: row.database) for n in (number, number + 1))
+        return self.table.rows[start:end]
+
+    def _merge_changes(self, changed: ReplayedDatabase, snapshot_rows: list[SegmentRow]) -> list[SegmentRow]:
+        """Return the rows of a database after its changes. Only the pages with changes are read."""
+        pages = [(cluster, page) for cluster in sorted(changed.pages) for page in changed.pages[cluster].list_pages()]
+        old_rows = [row for row in snapshot_rows if row.cluster not in (DATABASE_PAGE, *changed.dropped_clusters)]
+        replaced_rows = {page: _select_page(old_rows, page) for page in pages}
+        rows = [row for row in old_rows if _get_page(row) not in replaced_rows]
+        definition_page = encode_database_segments(self.open_database(changed.name).definition)
+        rows += (self._store_segment(_DEFINITION, number, raw) for number, (raw, _) in enumerate(definition_page))
+        segments = self.read_segments(row for page_rows in replaced_rows.values() for row in page_rows)
+        for (cluster, page), page_rows in replaced_rows.items():
+            old_segments = (segment.raw for segment in islice(segments, len(page_rows)))
+            rows += self._merge_page(changed.pages[cluster], (cluster, page), old_segments)
+            self._on_progress()
+        rows = sorted((replace(row, database=0) for row in rows), key=attrgetter("sort_key"))
+        computed = tally_table(PageTable([TableDatabase(changed.name, changed.id)], [], rows))
+        stated = {(changed.name, cluster): tally for cluster, tally in changed.tallies.items()}
+        for difference in describe_differences(computed, stated):
+            detail = f"at log position {self.position}, {difference}"
+            raise ChangesDoNotFit(snapshot_id=self.snapshot.snapshot_id, detail=detail)
+        return rows
+
+    def _merge_page(self, changes: ChangedPages, page: tuple[int, int], segments: Iterable[bytes]) -> list[SegmentRow]:
+        """Return the rows of a page after its changes, given its segments before them."""
+        rows: list[SegmentRow] = []
+        try:
+            changes.merge_page(page[1], segments, lambda raw: rows.append(self._store_segment(page, len(rows), raw)))
+        except ValueError as error:
+            raise ChangesDoNotFit(snapshot_id=self.snapshot.snapshot_id, detail=error) from error
+        return rows
+
+    def _store_segment(self, page: tuple[int, int], number: int, raw: bytes) -> SegmentRow:
+        """Write a segment to the temporary file, and return its row. Raises ValueError if it is malformed."""
+        records, checksum = 0, b""
+        if page != _DEFINITION:
+            records, checksum = parse_record_count(raw), segment_checksum(page[1], raw)
+        extent = self._replay.file.append(compress(raw))
+        return SegmentRow(0, *page, number, compute_digest(raw), records, len(raw), _MERGED, *extent, 0, checksum)
+
+    def read_segments(self, rows: Iterable[SegmentRow]) -> Iterator[Segment]:
+        """Yield the segments of rows of the page table, in the given order. It reads ahead, in bounded memory.
+
+        Raises:
+            DamagedObject: a pack is missing, or a segment does not match its row.
+        """
+        rows, rows_ahead = tee(rows)
+        try:
+            with closing(self._fetcher.fetch_segments(row for row in rows_ahead if row.pack != _MERGED)) as segments:
+                for row in rows:
+                    yield self._check_records(self._read_merged(row) if row.pack == _MERGED else next(segments))
+        except DamagedObject:
+            if not self._is_pinned:
+                self.check_not_deleted()
+            raise
+
+    def _read_merged(self, row: SegmentRow) -> Segment:
+        stored = self._replay.file.read((row.offset, row.stored_length))
+        try:
+            return Segment(row, stored, unpack_segment(stored, row.raw_length, row.digest))
+        except MalformedObject as error:
+            raise self.build_segment_error(row, error) from error
+
+    def check_not_deleted(self) -> None:
+        """Raise SnapshotDeleted if the repository no longer has the snapshot."""
+        if not has_snapshot(self.repository, self.manifest.snapshot_id):
+            raise SnapshotDeleted(snapshot_id=self.manifest.snapshot_id, repository=self.repository.location)
+
+    def read_records(self, rows: Iterable[SegmentRow]) -> Iterator[Record]:
+        """Yield the records in rows of the page table. Raises DamagedObject."""
+        for segment in self.read_segments(rows):
+            yield from (_build_record(segment.row.cluster, *stored) for stored in self.decode_records(segment))
+
+    def read_whole_packs(self) -> Iterator[Segment]:
+        """Yield all segments, pack by pack. Raises DamagedObject if any byte of a pack was changed, even if unused."""
+        with closing(self._fetcher.fetch_whole_packs()) as segments:
+            yield from map(self._check_records, segments)
+
+    def _check_records(self, segment: Segment) -> Segment:
+        row, _, raw = segment
+        try:
+            if row.cluster != DATABASE_PAGE and (record_count := parse_record_count(raw)) != row.records:
+                raise MalformedObject(f"the segment holds {record_count} records, not {row.records}")
+            # This also checks the structure of the segment.
+            checksum = b"" if row.cluster == DATABASE_PAGE else segment_checksum(row.page, raw)
+        except ValueError as error:
+            raise self.build_segment_error(row, error) from error
+        if row.checksum and checksum != row.checksum:
+            detail = f"the records of page {row.page} in record cluster {row.cluster} do not fit their checksum"
+            raise self.build_table_error(detail)
+        return segment
+
+    def decode_key_owners(self, segment: Segment) -> list[KeyOwner]:
+        """Return the content of an owner page. Raises DamagedObject."""
+        try:
+            return decode_key_owners(segment.raw)
+        except MalformedObject as error:
+            raise self.build_segment_error(segment.row, error) from error
+
+    def decode_records(self, segment: Segment) -> list[tuple[bytes, bytes]]:
+        """Return the records of a segment as a node stores them. Each key is the position.
+
+        Raises:
+            DamagedObject: the segment is malformed.
+        """
+        try:
+            return segment_rows(b"", segment.row.page, segment.raw)
+        except ValueError as error:
+            raise self.build_segment_error(segment.row, error) from error
+
+    def build_segment_error(self, row: SegmentRow, detail: object) -> DamagedObject:
+        """Return the error for a damaged segment. It names the pack."""
+        if row.pack == _MERGED:
+            return self.repository.build_damage_error("the temporary file of merged changes", detail)
+        return self._fetcher.build_frame_error(row, detail)
+
+    def build_table_error(self, detail: str) -> DamagedObject:
+        """Return the error for a page table that does not fit its segments."""
+        return self.repository.build_damage_error(storage.format_table_name(self.manifest.table.digest), detail)
+
+
+class SnapshotDatabase:
+    """The `PointDatabase` in a repository. It also offers the owners of DICTIONARY keys."""
+
+    def __init__(
+        self, point: RecoveryPoint, definition: Database, rows: list[SegmentRow], cache: _SegmentCache
+    ) -> None:
+        self.definition = definition
+        self._point = point
+        self._snapshot_rows = rows
+        self._cache = cache
+
+    @cached_property
+    def rows(self) -> list[SegmentRow]:
+        """The result of `RecoveryPoint.list_rows`."""
+        return self._point.list_rows(self.definition.name)
+
+    def find_rows(self, pages: Iterable[tuple[int, int]]) -> Iterator[SegmentRow]:
+        """Yield the rows of some pages, each given by its record cluster and its number."""
+        return (row for page in pages for row in _select_page(self.rows, page))
+
+    def estimate_page_bytes(self, page: tuple[int, int]) -> int:
+        """Return at most how many bytes `get_records` reads for a page. This reads nothing."""
+        return sum(row.raw_length for row in _select_page(self._snapshot_rows, page))
+
+    def list_pages(self) -> Sequence[PageSummary]:
+        """Return the pages that have records, in the order of their record ids."""
+        return self._pages
+
+    @cached_property
+    def _pages(self) -> list[PageSummary]:
+        pages = (list(rows) for (cluster, _), rows in groupby(self.rows, _get_page) if cluster != DATABASE_PAGE)
+        return [_summarise_page(rows) for rows in pages]
+
+    def read_pages(self, pages: Iterable[PageSummary]) -> Iterator[list[Record]]:
+        """Yield the records of pages, one list for each segment. `PointDatabase.read_pages` has the details."""
+        for segment in self._point.read_segments(self.find_rows(map(_get_page, pages))):
+            cluster = segment.row.cluster
+            yield [_build_record(cluster, key, value) for key, value in self._point.decode_records(segment)]
+
+    def get_records(self, ids: Iterable[tuple[int, int]]) -> list[Record]:
+        """Return the records that exist, in the given order. `PointDatabase.get_records` has the details."""
+        valid_ids = ((cluster, position) for cluster, position in ids if cluster >= 0 and 0 <= position < 1 << 64)
+        rids = [(cluster, _POSITION.pack(position)) for cluster, position in valid_ids]
+        keys_by_page: dict[tuple[int, int], list[bytes]] = {}
+        for cluster, key in rids:
+            keys_by_page.setdefault((cluster, int.from_bytes(key) // PAGE_POSITIONS), []).append(key)
+        values = self._read_values(keys_by_page)
+        return [_build_record(*rid, values[rid]) for rid in rids if values.get(rid)]
+
+    def _read_values(self, keys_by_page: dict[tuple[int, int], list[bytes]]) -> dict[tuple[int, bytes], bytes]:
+        """Return stored records by record cluster and key. A missing record has no value, or an empty one."""
+        rows = [row for page in sorted(keys_by_page) for row in _select_page(self._snapshot_rows, page)]
+        values: dict[tuple[int, bytes], bytes] = {}
+        for row, stored in self._read_through_cache(rows):
+            keys = keys_by_page[row.cluster, row.page]
+            values.update(((row.cluster, key), stored[key]) for key in keys if key in stored)
+        return values
+
+    def _read_through_cache(self, rows: Iterable[SegmentRow]) -> Iterator[tuple[SegmentRow, dict[bytes, bytes]]]:
+        """Yield each row with its stored records by key, in any order."""
+        missing_rows = []
+        for row in rows:
+            if (stored := self._cache.get(row)) is None:
+                missing_rows.append(row)
+            else:
+                yield row, stored
+        for segment in self._point.read_segments(missing_rows):
+            stored = dict(self._point.decode_records(segment))
+            self._cache.add(segment.row, stored)
+            yield segment.row, stored
+
+    def read_key_owners(self, index_id: int) -> Iterator[list[KeyOwner]]:
+        """Yield the owner pages of a DICTIONARY index: the keys that the highest record id with them does not own."""
+        first, last = max(index_id << OWNER_PAGE_BITS, 1), ((index_id + 1) << OWNER_PAGE_BITS) - 1
+        start = bisect_left(self._snapshot_rows, (DATABASE_PAGE, first), key=_get_page)
+        end = bisect_right(self._snapshot_rows, (DATABASE_PAGE, last), key=_get_page)
+        return map(self._point.decode_key_owners, self._point.read_segments(self._snapshot_rows[start:end]))
+
+
+class _ChangedDatabase(SnapshotDatabase):
+    """A database with changes after the snapshot. Reads of single records need no merge."""
+
+    def __init__(
+        self,
+        point: RecoveryPoint,
+        definition: Database,
+        rows: list[SegmentRow],
+        cache: _SegmentCache,
+        changed: ReplayedDatabase,
+    ) -> None:
+        super().__init__(point, definition, rows, cache)
+        self._changed = changed
+
+    def estimate_page_bytes(self, page: tuple[int, int]) -> int:
+        pages = self._changed.pages.get(page[0])
+        return super().estimate_page_bytes(page) + (pages.spilled_bytes[page[1]] if pages else 0)
+
+    def _read_values(self, keys_by_page: dict[tuple[int, int], list[bytes]]) -> dict[tuple[int, bytes], bytes]:
+        values: dict[tuple[int, bytes], bytes] = {}
+        unchanged_keys: dict[tuple[int, int], list[bytes]] = {}
+        for (cluster, page), keys in keys_by_page.items():
+            pages = self._changed.pages.get(cluster)
+            changes = pages.read_page(page) if pages else {}
+            for key in keys:
+                if pages and (value := changes.get(int.from_bytes(key))) is not None:
+                    values[cluster, key] = pages.load_value(value)
+                else:
+                    unchanged_keys.setdefault((cluster, page), []).append(key)
+        return values | super()._read_values(unchanged_keys)
+
+    def read_key_owners(self, index_id: int) -> Iterator[list[KeyOwner]]:
+        """Yield the owners in the snapshot, and then the changed ones. A later list overrides the earlier ones."""
+        definition = next(index for index in self.definition.indexes if index.id == index_id)
+        # The worker of a backup imports this module, and starts faster without the schema.
+        from quiesce_core.schema.database_schema import DatabaseSchema
+
+        clusters = set(DatabaseSchema(self.definition).list_class_clusters(definition.class_name))
+        for owners in chain(super().read_key_owners(index_id), self._changed.read_key_owners(index_id)):
+            # A change of the schema can take a record cluster from the index, and does not list its keys.
+            rids = {rid for _, rid in owners if rid and rid[0] in clusters}
+            doubtful = {rid for rid in rids if rid[0] in self._changed.dropped_clusters}
+            rids -= {rid for rid in doubtful if not self.get_records([rid])}
+            yield [(key, rid if rid in rids else None) for key, rid in owners]
+
+
+def _select_page(rows: list[SegmentRow], page: tuple[int, int]) -> list[SegmentRow]:
+    """Return the rows of one page, given its record cluster and number, among the rows of one database."""
+    return rows[bisect_left(rows, page, key=_get_page) : bisect_right(rows, page, key=_get_page)]
+
+
+def _summarise_page(rows: list[SegmentRow]) -> PageSummary:
+    digest = rows[0].digest if len(rows) == 1 else compute_digest(b"".join(row.digest for row in rows))
+    return PageSummary(rows[0].cluster, rows[0].page, digest, sum(row.records for row in rows))
+
+
+def _build_record(cluster: int, key: bytes, value: bytes) -> Record:
+    version, kind = STORED_HEADER.unpack_from(value)
+    return Record(
+        cluster=cluster, position=int.from_bytes(key), version=version, kind=kind, body=value[STORED_HEADER.size :]
+    )
+
+
+class _SegmentCache:
+    """The stored records of the segments that were used last, up to CACHE_BYTES."""
+
+    def __init__(self) -> None:
+        self._segments: OrderedDict[SegmentRow, dict[bytes, bytes]] = OrderedDict()
+        self._bytes = 0
+        self._lock = threading.Lock()
+
+    def get(self, row: SegmentRow) -> dict[bytes, bytes] | None:
+        with self._lock:
+            if row in self._segments:
+                self._segments.move_to_end(row)
+            return self._segments.get(row)
+
+    def add(self, row: SegmentRow, stored: dict[bytes, bytes]) -> None:
+        with self._lock:
+            if row not in self._segments:
+                self._segments[row] = stored
+                self._bytes += self._estimate_bytes(row)
+            while self._bytes > CACHE_BYTES:
+                self._bytes -= self._estimate_bytes(self._segments.popitem(last=False)[0])
+
+    @staticmethod
+    def _estimate_bytes(row: SegmentRow) -> int:
+        return row.raw_length + row.records * _CACHED_RECORD_BYTES
+
+
+def read_checked_table(repository: Repository, manifest: Manifest) -> PageTable:
+    """Return the page table of a snapshot, after comparing it with the manifest.
+
+    Raises:
+        DamagedObject: the table is missing or was changed, or does not match the manifest.
+    """
+    table = repository.read_table(manifest)
+    name = storage.format_table_name(manifest.table.digest)
+    if compute_table_content_id(table) != manifest.content_id:
+        raise repository.build_damage_error(name, f"its pages do not make the content id {manifest.content_id}")
+    if {pack.digest for pack in manifest.packs} != {pack.hex() for pack in table.packs}:
+        raise repository.build_damage_error(name, "it lists other packs than the manifest")
+    if [(database.name, database.id) for database in table.databases] != [
+        (database.name, database.id) for database in manifest.databases
+    ]:
+        raise repository.build_damage_error(name, "it lists other databases than the manifest")
+    record_counts: Counter[int] = Counter()
+    for row in table.rows:
+        record_counts[row.database] += row.records
+    if [record_counts[number] for number in range(len(table.databases))] != [
+        database.records for database in manifest.databases
+    ]:
+        raise repository.build_damage_error(name, "it counts other records than the manifest")
+    if manifest.records_checksum and digest_tallies(tally_table(table)) != manifest.records_checksum:
+        raise repository.build_damage_error(name, f"its pages do not make the checksum {manifest.records_checksum}")
+    return table

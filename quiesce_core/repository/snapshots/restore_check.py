@@ -1,0 +1,76 @@
+"""The checks before a restore, which are also its dry run. They change nothing, and read no pages."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from quiesce.errors import DamagedObject, InvalidRequest
+from quiesce.records.changes import ChangePosition
+from quiesce.v1.node_pb2 import RestoreExclusions
+from quiesce.v1.peer_pb2 import Account
+from quiesce_core.repository.repository import Repository, find_missing_object
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
+from quiesce_core.repository.snapshots.users import read_changed_accounts
+from quiesce_core.snapshot.manifest import Manifest
+
+
+def check_restorable(
+    repository: Repository, manifest: Manifest, exclusions: RestoreExclusions, until: ChangePosition | None = None
+) -> Manifest:
+    """Check the exclusions and the tables of a snapshot, that the packs which a restore needs exist, and the changes.
+
+    Return the manifest that describes the restored state.
+
+    Raises:
+        InvalidRequest: an exclusion is not in the snapshot.
+        DamagedObject: a table is damaged, or a pack is missing or has a wrong length.
+        The errors of `RecoveryPoint`.
+    """
+    point = RecoveryPoint(repository, manifest, until=until)
+    table = point.table
+    check_exclusions(point, exclusions)
+    _, restored_manifest = read_restored_accounts(point, exclusions)
+    rows = (row for row in table.rows if table.databases[row.database].name not in exclusions.databases)
+    needed_digests = {table.packs[frame.pack].hex() for row in rows for frame in row.frames}
+    needed = replace(
+        manifest, packs=[pack for pack in manifest.packs if pack.digest in needed_digests], user_table=None
+    )
+    if name := find_missing_object(repository, needed, repository.list_pack_sizes()):
+        raise repository.build_damage_error(name, "it is missing, or has a wrong length")
+    return restored_manifest
+
+
+def check_exclusions(point: RecoveryPoint, exclusions: RestoreExclusions) -> None:
+    """Raise InvalidRequest if an excluded database or index is not in the snapshot."""
+    manifest = point.manifest
+    names = [database.name for database in manifest.databases]
+    indexes = [index.partition("/") for index in exclusions.indexes]
+    for name in (*exclusions.databases, *(database_name for database_name, _, _ in indexes)):
+        if name not in names:
+            raise InvalidRequest(detail=f"snapshot {manifest.snapshot_id} has no database `{name}` to leave out")
+    for name, _, index_name in indexes:
+        try:
+            database = point.open_database(name).definition
+        except DamagedObject:
+            continue  # the load reports the damage with its remedy, unless the database is left out
+        if all(index.name != index_name for index in database.indexes):
+            detail = f"snapshot {manifest.snapshot_id} has no index `{name}/{index_name}` to leave out"
+            raise InvalidRequest(detail=detail)
+
+
+def read_restored_accounts(point: RecoveryPoint, exclusions: RestoreExclusions) -> tuple[list[Account], Manifest]:
+    """Return the accounts at a point, or none if they are excluded, and the point's manifest with their numbers.
+
+    Raises:
+        DamagedObject: the user table is damaged. The error has the remedy.
+    """
+    if exclusions.users:
+        return [], point.manifest
+    try:
+        return read_changed_accounts(point.repository, point.manifest, point.account_changes)
+    except DamagedObject as damage:
+        detail = (
+            f"{damage.fields['detail']}. So the users cannot be restored. "
+            "Add `--without-users` to restore the databases"
+        )
+        raise DamagedObject(**{**damage.fields, "detail": detail}) from damage

@@ -1,0 +1,246 @@
+"""A snapshot as one file: a repository with one snapshot of chosen databases. Format: docs/formats/snapshot-file.md.
+
+`save_snapshot_file` writes one, and `open_snapshot_file` returns it as a RecoveryPoint. The file has its own keys, and
+never has users, policies or addresses of repositories.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from quiesce.errors import FileUnusable, QuiesceError, SnapshotFileLocked
+from quiesce.text import clock_ms
+from quiesce_core.base.atomic_file import AtomicFile
+from quiesce_core.repository.keys.encrypted import EncryptedStore, Keyring
+from quiesce_core.repository.keys.keys import add_key, generate_master_key, open_key_slots, read_key_slots
+from quiesce_core.repository.repository import Repository, list_snapshot_objects
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
+from quiesce_core.repository.snapshots.verification import verify_snapshot
+from quiesce_core.repository.storage import storage
+from quiesce_core.repository.storage.file_store import FileStore
+from quiesce_core.repository.storage.format_file import FormatFile, encode_format_file, parse_format_file
+from quiesce_core.repository.storage.protection import Protection
+from quiesce_core.snapshot.checksums import digest_tallies, tally_table
+from quiesce_core.snapshot.containers import PackBuilder
+from quiesce_core.snapshot.manifest import (
+    Manifest,
+    PackSummary,
+    TableSummary,
+    encode_manifest,
+    reduce_manifest,
+    summarise_databases,
+)
+from quiesce_core.snapshot.pages import PageTable, SegmentRow, TableDatabase, compute_table_content_id
+
+_KEY_LABEL = "file"
+
+
+class DatabaseToSave(NamedTuple):
+    """One database of a snapshot. `manifest` is the result of `reduce_manifest` for it.
+
+    `segments` has its rows in the order of the page table, each with a full frame. Their places in packs and their
+    bases are ignored.
+    """
+
+    manifest: Manifest
+    segments: Iterable[tuple[SegmentRow, bytes]]
+
+
+def select_databases_to_save(point: RecoveryPoint, names: Iterable[str]) -> list[DatabaseToSave]:
+    """Return databases of a recovery point for `save_snapshot_file`. Raises DatabaseNotInSnapshot."""
+
+    def read_frames(rows: list[SegmentRow]) -> Iterator[tuple[SegmentRow, bytes]]:
+        for segment in point.read_segments(rows):
+            yield segment.row, segment.build_full_frame()
+
+    return [
+        DatabaseToSave(reduce_manifest(point.manifest, name), read_frames(point.list_rows(name)))
+        for name in dict.fromkeys(names)
+    ]
+
+
+def save_snapshot_file(
+    path: Path,
+    databases: Sequence[DatabaseToSave],
+    passphrase: str = "",
+    *,
+    overwrite: bool = False,
+    progress: Callable[[int, int], None] = lambda _done, _total: None,
+) -> Manifest:
+    """Write one or more databases of the same snapshot to a file, and return the manifest in it.
+
+    The file gets its name after it was read back and checked. Only its owner can read it.
+
+    Args:
+        path: the file.
+        databases: see `select_databases_to_save`.
+        passphrase: encrypts the file. Empty: the file is plain.
+        overwrite: replace an existing file.
+        progress: gets the number of segments that are written, and the number of all.
+
+    Raises:
+        FileExists, FileUnusable: the file exists, or cannot be written.
+        InvalidRequest: the passphrase is too short.
+        DamagedObject: a segment is damaged.
+    """
+    databases = sorted(databases, key=lambda database: database.manifest.databases[0].name)
+    output = AtomicFile(path, overwrite=overwrite, secret=True)
+    try:
+        store = FileStore(output.temporary_path, str(path), output.file)
+        repository = _create_repository(store, passphrase)
+        table, packs = _write_packs(repository, databases, progress)
+        summary = TableSummary(*repository.put_table(table), len(table.rows))
+        manifest = _build_manifest([database.manifest for database in databases], table, summary, packs)
+        repository.objects.put_if_absent(storage.format_manifest_name(manifest.snapshot_id), encode_manifest(manifest))
+        store.write_directory()
+        verify_snapshot(repository, manifest.snapshot_id)
+        output.publish()
+    finally:
+        output.discard()
+    return manifest
+
+
+def _create_repository(store: FileStore, passphrase: str) -> Repository:
+    protection = Protection(uuid.uuid4().hex, encrypted=bool(passphrase))
+    store.put_if_absent(storage.FORMAT, encode_format_file(FormatFile(protection)))
+    if not passphrase:
+        return Repository(store, protection.id)
+    master_keys = (generate_master_key(),)
+    slot = add_key(store, protection.id, master_keys, passphrase, _KEY_LABEL, clock_ms())
+    return Repository(store, protection.id, EncryptedStore(store, Keyring(slot, master_keys)))
+
+
+def _write_packs(
+    repository: Repository, databases: Sequence[DatabaseToSave], progress: Callable[[int, int], None]
+) -> tuple[PageTable, list[PackSummary]]:
+    """Store the segments in new packs, in their order. Return their page table and the packs."""
+    summaries = [database.manifest.databases[0] for database in databases]
+    segment_count = sum(summary.segments for summary in summaries)
+    rows: list[SegmentRow] = []
+    packs: list[PackSummary] = []
+    # Number of the pack, offset and length, by digest. Equal segments share a frame, so no two packs are equal.
+    places: dict[bytes, tuple[int, int, int]] = {}
+    builder = PackBuilder()
+    for number, database in enumerate(databases):
+        for row, frame in database.segments:
+            if row.digest not in places:
+                if not builder.has_space_for(frame):
+                    packs.append(_put_pack(repository, builder))
+                    builder = PackBuilder()
+                places[row.digest] = len(packs), builder.add(row.digest, frame, row.raw_length), len(frame)
+            pack, offset, stored_length = places[row.digest]
+            rows.append(replace(row, database=number, pack=pack, offset=offset, stored_length=stored_length, base=None))
+            progress(len(rows), segment_count)
+    packs.append(_put_pack(repository, builder))
+    table_databases = [TableDatabase(summary.name, summary.id) for summary in summaries]
+    table = PageTable(table_databases, [bytes.fromhex(pack.digest) for pack in packs], rows)
+    if summarise_databases(table) != summaries:
+        raise QuiesceError(detail="the segments that were read do not match the manifest of their snapshot")
+    return table, packs
+
+
+def _put_pack(repository: Repository, builder: PackBuilder) -> PackSummary:
+    data, digest = builder.finish()
+    repository.put_pack(data, digest)
+    return PackSummary(digest.hex(), len(data))
+
+
+def _build_manifest(
+    manifests: Sequence[Manifest], table: PageTable, summary: TableSummary, packs: list[PackSummary]
+) -> Manifest:
+    """Return the manifest of a file, given those of its single databases."""
+    first = manifests[0]
+    unbuilt = [index for manifest in manifests for index in manifest.source.unbuilt_indexes]
+    return replace(
+        first,
+        content_id=compute_table_content_id(table),
+        records_checksum=digest_tallies(tally_table(table)),
+        databases=summarise_databases(table),
+        table=summary,
+        packs=packs,
+        totals=replace(
+            first.totals,
+            records=sum(row.records for row in table.rows),
+            pages=len({row.sort_key[:3] for row in table.rows}),
+            bytes_raw=sum(row.raw_length for row in table.rows),
+            bytes_stored=sum(row.stored_length for row in table.rows),
+        ),
+        source=replace(first.source, unbuilt_indexes=unbuilt, unbuilt_index_count=len(unbuilt)),
+    )
+
+
+def is_snapshot_file_encrypted(path: Path) -> bool:
+    """Return whether a snapshot file needs a passphrase. Raises the errors of `open_snapshot_file`."""
+    return _read_protection(FileStore(path, str(path))).encrypted
+
+
+def open_snapshot_file(path: Path, passphrase: str = "", *, check_packs: bool = True, name: str = "") -> RecoveryPoint:
+    """Open the snapshot in a file. It needs no pin. The file is closed when the result is collected.
+
+    Args:
+        path: the file.
+        passphrase: that of the file. If it is given, a plain file is refused: it may have replaced the real one.
+        check_packs: read the whole file now, and check every byte. Without it, segments are checked when they are read.
+        name: the name of the file in errors, if it is not `path`.
+
+    Raises:
+        FileUnusable: the file cannot be read, is no snapshot file, or is plain although a passphrase is given.
+        OrientDbBackupFile: it is a zip archive. The message says how to convert it.
+        SnapshotFileLocked: the passphrase is missing or wrong.
+        DamagedSnapshotFile, DamagedObject: the file is cut, or was changed.
+    """
+    store = FileStore(path, name or str(path))
+    protection = _read_protection(store)
+    if passphrase and not protection.encrypted:
+        detail = "it is not encrypted, but a passphrase is given. If you expected a plain file, give no passphrase"
+        raise FileUnusable(file=store.location, detail=detail)
+    encrypted = EncryptedStore(store, _unlock(store, protection.id, passphrase)) if protection.encrypted else None
+    repository = Repository(store, protection.id, encrypted)
+    repository.needs_pins = False
+    manifest = _read_single_manifest(store, repository)
+    if check_packs:
+        for pack in manifest.packs:
+            repository.get_verified(storage.format_pack_name(pack.digest), pack.digest, pack.size)
+    return RecoveryPoint(repository, manifest)
+
+
+def _read_protection(store: FileStore) -> Protection:
+    try:
+        return parse_format_file(store, store.get(storage.FORMAT)).protection
+    except FileNotFoundError:
+        raise store.build_damage_error(f"it has no `{storage.FORMAT}`") from None
+
+
+def _unlock(store: FileStore, repository_id: str, passphrase: str) -> Keyring:
+    # Each key costs a slow hash, and the file may come from an attacker.
+    if sum(1 for _ in store.list_objects(storage.KEYS)) != 1:
+        raise store.build_damage_error("it does not have exactly one key")
+    if not (slots := read_key_slots(store)):
+        raise store.build_damage_error("its key was changed")
+    keyring = open_key_slots(store, repository_id, slots, [passphrase]) if passphrase else None
+    if keyring is None:
+        detail = "the passphrase is wrong" if passphrase else "no passphrase is given"
+        raise SnapshotFileLocked(file=store.location, detail=detail)
+    return keyring
+
+
+def _read_single_manifest(store: FileStore, repository: Repository) -> Manifest:
+    """Return the one manifest of a file, after checking that the file has exactly the objects of this snapshot."""
+    snapshot_ids = repository.list_snapshot_ids()
+    if len(snapshot_ids) != 1:
+        raise store.build_damage_error(f"it has {len(snapshot_ids)} snapshots instead of one")
+    manifest = repository.read_manifest(snapshot_ids.pop())
+    # A restore would create them. The author of a file chooses its passphrase, so encryption proves nothing.
+    if manifest.user_table or manifest.policies is not None or manifest.repositories:
+        raise store.build_damage_error("it has users, policies or repositories, which no snapshot file has")
+    names = [storage.FORMAT, storage.format_manifest_name(manifest.snapshot_id), *list_snapshot_objects(manifest)]
+    if repository.encrypted:
+        names.append(repository.encrypted.keyring.slot)
+    if set(map(repository.objects.to_stored_name, names)) != {info.name for info in store.list_objects("")}:
+        raise store.build_damage_error("it has other objects than its manifest lists")
+    return manifest

@@ -1,0 +1,99 @@
+"""The user table of a snapshot: users, roles, and the hashes of passwords and tokens.
+
+Only an encrypted repository gets one. It is an object of its own, so that no manifest, message or log contains a hash.
+Format: docs/formats/snapshot.md, "User table".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from google.protobuf.message import DecodeError
+from msgspec.structs import replace
+
+from quiesce.errors import SnapshotTooLarge
+from quiesce.v1.change_pb2 import AccountChange
+from quiesce.v1.peer_pb2 import Account, UserTable
+from quiesce_core.repository.repository import Repository
+from quiesce_core.repository.storage import storage
+from quiesce_core.snapshot.containers import compute_digest
+from quiesce_core.snapshot.manifest import Manifest, UserTableSummary
+from quiesce_core.snapshot.pages import MAX_TABLE_BYTES
+
+_MAGIC = b"QUT\x01"
+
+
+def put_user_table(
+    repository: Repository, accounts: Iterable[Account], excluded_names: Collection[str] = ()
+) -> UserTableSummary | None:
+    """Store the accounts, and return the entry for the manifest. A plain repository gets nothing: return None.
+
+    If the name of the object is in `excluded_names`, it gets another name.
+
+    Raises:
+        SnapshotTooLarge: readers would refuse the object.
+        RepositoryFull, RepositoryUnusable: it could not be written.
+    """
+    if not repository.encrypted:
+        return None
+    table = UserTable(accounts=sorted(accounts, key=lambda account: account.user.name))
+    while True:
+        data = _MAGIC + table.SerializeToString(deterministic=True)
+        digest = compute_digest(data).hex()
+        if storage.format_user_table_name(digest) not in excluded_names:
+            break
+        # Not random, so that the next snapshots find the same name.
+        table.nonce = bytes.fromhex(digest)
+    if len(data) > MAX_TABLE_BYTES:
+        raise SnapshotTooLarge(object="user table", size=len(data), limit=MAX_TABLE_BYTES)
+    repository.put_content_addressed(storage.format_user_table_name(digest), data)
+    return UserTableSummary(digest, len(data), len(table.accounts), _count_tokens(table.accounts), changes_logged=True)
+
+
+def _count_tokens(accounts: Iterable[Account]) -> int:
+    return sum(len(account.user.tokens) for account in accounts)
+
+
+def read_user_table(repository: Repository, manifest: Manifest) -> list[Account]:
+    """Return the accounts of a snapshot, sorted by name. The list is empty if the snapshot has no user table.
+
+    Raises:
+        DamagedObject: the user table is missing or was changed.
+    """
+    summary = manifest.user_table
+    if summary is None:
+        return []
+    name = storage.format_user_table_name(summary.digest)
+    data = repository.get_verified(name, summary.digest, summary.size)
+    if not data.startswith(_MAGIC):
+        raise repository.build_damage_error(name, "it is not a user table")
+    try:
+        return list(UserTable.FromString(data.removeprefix(_MAGIC)).accounts)
+    except DecodeError as error:
+        raise repository.build_damage_error(name, error) from error
+
+
+def read_changed_accounts(
+    repository: Repository, manifest: Manifest, last_changes: Collection[AccountChange]
+) -> tuple[list[Account], Manifest]:
+    """Return the accounts of a snapshot after the last change of each user, and a manifest that counts them.
+
+    A change that has come through a plain repository lacks its secret. That user is left out and named in the manifest,
+    because the change may have been a revocation. Without a user table, no user is returned.
+
+    Raises:
+        DamagedObject: the user table is missing or was changed.
+    """
+    accounts = read_user_table(repository, manifest)
+    if manifest.user_table is None or not last_changes:
+        return accounts, manifest
+    changed_names = {change.name for change in last_changes}
+    accounts = [account for account in accounts if account.user.name not in changed_names]
+    accounts += (Account.FromString(change.secret) for change in last_changes if change.secret)
+    summary = replace(
+        manifest.user_table,
+        user_count=len(accounts),
+        token_count=_count_tokens(accounts),
+        lost_users=tuple(sorted(change.name for change in last_changes if not (change.secret or change.deleted))),
+    )
+    return sorted(accounts, key=lambda account: account.user.name), replace(manifest, user_table=summary)

@@ -1,0 +1,5 @@
+"""Where the objects of a repository are kept: a directory, a bucket, or one file.
+
+`ObjectStore` in storage.py is the interface of all three. format_file.py opens a store by its address.
+Nothing here knows keys or snapshots.
+"""

@@ -1,0 +1,280 @@
+"""Keeps the objects of a repository in a bucket of Amazon's S3, or of a server with the same interface.
+
+An object is created by one request that fails if the name is taken (`If-None-Match: *`). Such servers answer a request
+only after the object is durable.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import itertools
+import os
+import secrets
+import shlex
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, TypeVar
+
+import obstore
+from obstore.exceptions import AlreadyExistsError, BaseError
+from obstore.store import S3Store
+
+from quiesce.errors import DamagedObject, ObjectArchived, RepositoryUnusable
+from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.base.paths import Bucket
+from quiesce_core.repository.storage.s3_connection import (
+    API_THREADS,
+    ARCHIVED_CODE,
+    S3Connection,
+    get_error_code,
+    is_cut_listing,
+)
+from quiesce_core.repository.storage.storage import (
+    ARCHIVE_ENDS,
+    CHANGES,
+    DRILLS,
+    FORMAT,
+    KEYS,
+    MAX_LISTED_OBJECTS,
+    NOT_A_REPOSITORY_HINT,
+    PACKS,
+    SNAPSHOTS,
+    SUMMARIES,
+    TABLES,
+    ObjectInfo,
+    is_object_name,
+)
+from quiesce_core.snapshot.containers import MAX_SEALED_BYTES
+
+if TYPE_CHECKING:
+    from obstore import GetOptions, GetResult
+
+Result = TypeVar("Result")
+# The library does not repeat the creation of an object whose transfer was interrupted.
+_PUT_ATTEMPTS = 6
+FIRST_PAUSE_S = 0.2
+_LIST_ATTEMPTS = 4
+# Holds the name of the writer of an object. After a lost answer, the writer recognises its own object by it.
+_WRITER_ATTRIBUTE = "writer"
+_PROBE_NAME = "probe"
+# Objects in these storage classes can be read only after they are thawed, and then only for some days.
+_ARCHIVE_CLASSES = frozenset(("GLACIER", "DEEP_ARCHIVE"))
+# Intelligent-Tiering can archive an object after 90 days without access. A listing does not show that.
+MIN_TIERING_ARCHIVE_AGE = timedelta(days=89)
+
+
+class BucketStore:
+    """The storage below a prefix of a bucket. Many processes and threads may use it at the same time."""
+
+    def __init__(self, bucket: Bucket) -> None:
+        self._connection = S3Connection(bucket)
+        self.location = self._connection.location
+
+    def to_stored_name(self, name: str) -> str:
+        """Return the name."""
+        return name
+
+    def put_if_absent(self, name: str, data: bytes) -> bool:
+        """Create an object durably. Return False if the name is taken."""
+        writer_id = secrets.token_hex(8)
+        kind = name.partition("/")[0]
+        failure = RepositoryUnusable(
+            repository=self.location, detail=f"writing {name}: other requests for this name were always in the way"
+        )
+
+        def create_object(store: S3Store) -> None:
+            obstore.put(
+                store, name, data, mode="create", use_multipart=False, attributes={_WRITER_ATTRIBUTE: writer_id}
+            )
+
+        hit_failpoint(f"repository.{kind}.written")
+        for attempt in range(_PUT_ATTEMPTS):
+            if attempt:
+                time.sleep(FIRST_PAUSE_S * 2**attempt)
+            try:
+                self._write(f"writing {name}", create_object)
+            except AlreadyExistsError:
+                # If an answer was lost, the library repeats the request, and finds the object of the first one.
+                stored_writer_id = self._read_writer_id(name)
+                if stored_writer_id is None:
+                    continue  # it was deleted meanwhile, and the server refused both requests
+                return stored_writer_id == writer_id
+            except RepositoryUnusable as error:
+                if not isinstance(error.__cause__, BaseError) or get_error_code(error):
+                    raise
+                failure = error
+            else:
+                hit_failpoint(f"repository.{kind}.named")
+                return True
+        raise failure
+
+    def replace(self, name: str, data: bytes) -> None:
+        """Store an object in the place of a damaged one."""
+        self._write(f"writing {name}", lambda store: obstore.put(store, name, data, use_multipart=False))
+
+    def _read_writer_id(self, name: str) -> str | None:
+        """Return the writer of an object, "" if it is unknown, or None if there is no object."""
+        try:
+            response = self._read(name, lambda store: obstore.get(store, name, options={"head": True}))
+        except FileNotFoundError:
+            return None
+        return str(response.attributes.get(_WRITER_ATTRIBUTE, ""))
+
+    def get(self, name: str, limit: int = MAX_SEALED_BYTES) -> bytes:
+        """Return a whole object of at most `limit` bytes."""
+
+        def download_object(store: S3Store) -> bytes:
+            response = self._get_object(store, name, {})
+            if (size := response.meta["size"]) > limit:
+                detail = f"it is {size} bytes long, more than {limit}"
+                raise DamagedObject(object=name, repository=self.location, detail=detail)
+            return bytes(response.bytes())
+
+        return self._read(name, download_object)
+
+    def get_range(self, name: str, offset: int, length: int) -> bytes:
+        """Return a part of an object. It is shorter if the object ends earlier."""
+        if length <= 0:
+            return b""
+        options: GetOptions = {"range": (offset, offset + length)}
+        try:
+            return self._read(name, lambda store: bytes(self._get_object(store, name, options).bytes()))
+        except RepositoryUnusable as error:
+            if get_error_code(error) == "InvalidRange":
+                return b""  # the object ends before `offset`
+            raise
+
+    def _get_object(self, store: S3Store, name: str, options: GetOptions) -> GetResult:
+        return obstore.get(store, name, options=options)
+
+    def get_size(self, name: str) -> int:
+        """Return the length of an object in bytes."""
+        try:
+            return self._read(name, lambda store: obstore.head(store, name)["size"])
+        except FileNotFoundError:
+            # This request has no text in its answer. If the whole bucket is missing, this one reports it.
+            self._list_prefix(_PROBE_NAME, 1)
+            raise
+
+    def list_objects(self, prefix: str) -> Iterator[ObjectInfo]:
+        """Yield the objects below `prefix/` in any order."""
+        infos = self._list_prefix(prefix, MAX_LISTED_OBJECTS + 1)
+        self._check_object_count(prefix, len(infos))
+        return iter(infos)
+
+    def _check_object_count(self, prefix: str, count: int) -> None:
+        if count > MAX_LISTED_OBJECTS:
+            detail = f"{prefix} contains more than {MAX_LISTED_OBJECTS} objects"
+            raise RepositoryUnusable(repository=self.location, detail=detail)
+
+    def _list_prefix(self, prefix: str, limit: int) -> list[ObjectInfo]:
+        def read_listing(store: S3Store) -> list[ObjectInfo]:
+            infos: list[ObjectInfo] = []
+            for page in obstore.list(store, prefix, chunk_size=1_000):
+                for metadata in page:
+                    if is_object_name(metadata["path"]):
+                        modified_ms = int(metadata["last_modified"].timestamp() * 1000)
+                        infos.append(
+                            ObjectInfo(metadata["path"], metadata["size"], modified_ms, metadata["e_tag"] or "")
+                        )
+                if len(infos) >= limit:
+                    break
+            return infos
+
+        return self._list(prefix, read_listing)
+
+    def _list(self, prefix: str, request: Callable[[S3Store], Result]) -> Result:
+        for _ in range(_LIST_ATTEMPTS - 1):
+            try:
+                return self._read(prefix, request)
+            except RepositoryUnusable as error:
+                if not is_cut_listing(error):
+                    raise
+        return self._read(prefix, request)
+
+    def list_folders(self, prefix: str) -> list[str]:
+        """Return the names of the folders directly below `prefix/`."""
+        listing = self._list(prefix, lambda store: obstore.list_with_delimiter(store, prefix))
+        return [folder.rpartition("/")[2] for folder in listing["common_prefixes"]]
+
+    def list_archived_objects(self, prefix: str) -> set[str]:
+        """Return the names of the objects below `prefix/` that are in an archive class, even if they are thawed."""
+        # obstore's listings lack the storage class.
+        key_prefix, count = self._connection.key_prefix, 0
+        archived_names, tiered_names, continuation = set[str](), list[str](), dict[str, str]()
+        while True:
+            page = self._connection.call_api("list_objects_v2", Prefix=f"{key_prefix}{prefix}/", **continuation)
+            for entry in page.get("Contents", ()):
+                name, storage_class = entry["Key"].removeprefix(key_prefix), entry.get("StorageClass")
+                is_old = datetime.now(UTC) - entry["LastModified"] >= MIN_TIERING_ARCHIVE_AGE
+                if storage_class in _ARCHIVE_CLASSES:
+                    archived_names.add(name)
+                elif storage_class == "INTELLIGENT_TIERING" and is_old:
+                    tiered_names.append(name)
+            if not page.get("IsTruncated"):
+                break
+            count += len(page.get("Contents", ())) or 1
+            self._check_object_count(prefix, count)
+            continuation = {"ContinuationToken": page["NextContinuationToken"]}
+        with ThreadPoolExecutor(API_THREADS, thread_name_prefix="tiers") as pool:
+            archived_names.update(itertools.compress(tiered_names, pool.map(self._is_in_archive_tier, tiered_names)))
+        return set(filter(is_object_name, archived_names))
+
+    def _is_in_archive_tier(self, name: str) -> bool:
+        key = base64.b64decode(os.environ.get("AWS_SSE_CUSTOMER_KEY_BASE64", ""))
+        encryption = {"SSECustomerAlgorithm": "AES256", "SSECustomerKey": key} if key else {}
+        try:
+            return "ArchiveStatus" in self._connection.call_api("head_object", name, **encryption)
+        except RepositoryUnusable as error:
+            if get_error_code(error) == "404":
+                return False  # deleted since it was listed
+            raise
+
+    def delete(self, name: str) -> None:
+        """Remove an object durably. It is no error if it does not exist."""
+        with contextlib.suppress(FileNotFoundError):
+            self._connection.call_store(f"removing {name}", lambda store: obstore.delete(store, name))
+        hit_failpoint(f"repository.{name.partition('/')[0]}.deleted")
+
+    def check_empty(self) -> None:
+        """Check that there are no other objects below the prefix. Raises RepositoryUnusable otherwise."""
+        infos = self._list_prefix("", 1_000)
+        if any(info.name not in (FORMAT, _PROBE_NAME) and not info.name.startswith(f"{KEYS}/") for info in infos):
+            raise RepositoryUnusable(repository=self.location, detail=f"it holds other objects {NOT_A_REPOSITORY_HINT}")
+
+    def check_writable(self) -> None:
+        """Write an object and remove it. Raises RepositoryUnusable or RepositoryFull if that fails."""
+        self._write("a trial write failed", lambda store: obstore.put(store, _PROBE_NAME, b"", use_multipart=False))
+        self.delete(_PROBE_NAME)
+
+    def remove_stale_temp_files(self, now_s: float) -> None:
+        """Do nothing: an interrupted upload leaves no object."""
+
+    def abort_writes(self) -> None:
+        """Do nothing: an interrupted upload leaves no object."""
+
+    def _write(self, operation: str, request: Callable[[S3Store], object]) -> None:
+        try:
+            self._connection.call_store(operation, request)
+        except FileNotFoundError:
+            detail = f"{operation}: the server answers 404. Check the endpoint and the bucket in the address"
+            raise RepositoryUnusable(repository=self.location, detail=detail) from None
+
+    def _read(self, name: str, request: Callable[[S3Store], Result]) -> Result:
+        try:
+            return self._connection.call_store(
+                f"reading {name or 'it'}", request, for_packs=name.startswith(f"{PACKS}/")
+            )
+        except RepositoryUnusable as error:
+            if get_error_code(error) != ARCHIVED_CODE:
+                raise
+            detail = f"it is in an archive class. Thaw it with `{self._connection.format_thaw_command(name)}`"
+            if name.partition("/")[0] not in (PACKS, TABLES, SNAPSHOTS, DRILLS, CHANGES, SUMMARIES, ARCHIVE_ENDS):
+                # Keys and markers must not count as damaged: they would be skipped or removed.
+                detail = f"reading {name}: {detail}, and remove the lifecycle rule that archives it"
+                raise RepositoryUnusable(repository=self.location, detail=detail) from None
+            detail += f". `quiesce repository check {shlex.quote(str(self._connection.bucket))}` lists all such objects"
+            raise ObjectArchived(object=name, repository=self.location, detail=detail) from None

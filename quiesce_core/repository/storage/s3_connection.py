@@ -1,0 +1,284 @@
+"""Sends the requests to a bucket with either library, and explains their failures.
+
+If the server refuses the credentials, they are read again, and the request is repeated once with the new ones.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+import shlex
+import threading
+from collections.abc import Callable
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, TypeVar
+from urllib.parse import urlsplit
+
+import botocore.session
+from botocore import exceptions
+from botocore.config import Config
+from obstore.exceptions import AlreadyExistsError, BaseError, PermissionDeniedError, UnauthenticatedError
+from obstore.store import S3Store
+
+from quiesce.errors import InvalidConfiguration, QuiesceError, RepositoryFull, RepositoryUnusable
+from quiesce_core.base.paths import Bucket, strip_profile
+from quiesce_core.repository.storage.s3_settings import S3Settings, create_trust_file, get_settings_cache
+
+if TYPE_CHECKING:
+    from obstore.store import ClientConfig, RetryConfig, S3Credential
+
+Result = TypeVar("Result")
+# The number of requests that one process sends through botocore at the same time.
+API_THREADS = 8
+_CONNECT_TIMEOUT_S, _READ_TIMEOUT_S, _MAX_RETRIES = 5, 30, 8
+# A pack has 32 MiB, and a slow line may need minutes for it. A connection that stands still ends much earlier.
+_TRANSFER_TIMEOUT = timedelta(minutes=10)
+# A user may be waiting for the answer, so these requests fail after some seconds.
+RETRY: RetryConfig = {"max_retries": _MAX_RETRIES, "retry_timeout": timedelta(seconds=60)}
+# A restore reads packs for hours. It continues after a restart of the server that takes some seconds.
+PACK_RETRY: RetryConfig = {**RETRY, "backoff": {"init_backoff": timedelta(seconds=1)}}
+# obstore has the details of a failure only in its text.
+_ERROR_CODE = re.compile(r"<Code>(\w+)</Code>")
+_CUT_LISTING = "ListResponseBody"
+_STATUS = re.compile(r"status code: (\d{3})")
+_CERTIFICATE_ERROR = re.compile(r"InvalidCertificate\(\s*(?:Other\(\s*OtherError\(\s*)?(\w+)|verify failed: ([^(]+)")
+# Why a request got no answer: `message: "Connection refused"`, `TunnelUnsuccessful`, `source: TimedOut`.
+_CONNECTION_ERROR = re.compile(
+    r'HttpError \{.*(?:(?:message|error): "([^"]+)"|(Tunnel\w+|ProxyAuthRequired|TimedOut|InvalidMessage))', re.DOTALL
+)
+# S3's error codes, and what a user can do.
+_REMEDIES = {
+    "NoSuchBucket": "{server} has no such bucket. Create it, or correct the address",
+    "InvalidAccessKeyId": "{server} does not know the access key from {source}. Correct it, or the endpoint",
+    "SignatureDoesNotMatch": "{server} says that the secret key is wrong. Correct it in {source}",
+    "AccessDenied": "{server} denies this to the credentials from {source}. "
+    "Give them the rights that docs/guide/repositories.md lists",
+    "ExpiredToken": "{server} says that the credentials from {source} have expired. Renew them",
+    "InvalidToken": "{server} refuses the session token from {source}. Renew it, or remove it",
+    "RequestTimeTooSkewed": "{server} says that the clock of this machine is wrong. Correct it",
+    "AuthorizationHeaderMalformed": "{server} refuses the region {region}. Add the bucket's `region=` to the address",
+    "NotImplemented": "{server} lacks a feature for this request. Check AWS_SERVER_SIDE_ENCRYPTION, and its version",
+    "ObjectLockConfigurationNotFoundError": "its bucket has no object lock. Create a new bucket with object lock",
+}
+_CODE_ALIASES = {
+    "InvalidTokenId": "InvalidToken",
+    "TokenRefreshRequired": "ExpiredToken",
+    "PermanentRedirect": "AuthorizationHeaderMalformed",
+}
+_CERTIFICATE_REMEDIES = {
+    "CaUsedAsEndEntity": "It is the certificate of an authority, and cannot also be that of a server. "
+    "Give the server a certificate with basicConstraints=CA:FALSE",
+    "NotValidForName": "Use a host name of that certificate in the endpoint",
+    "Expired": "Renew it, or correct the clock of this machine",
+    "NotValidYet": "Correct the clock of this machine, or the certificate",
+}
+_STORAGE_FULL_CODES = frozenset(("InsufficientStorage", "QuotaExceeded", "XMinioStorageFull"))
+ARCHIVED_CODE = "InvalidObjectState"
+_api_client_lock = threading.Lock()
+
+
+class S3Connection:
+    """The requests to the objects below the prefix of a bucket. Several threads may use it at the same time."""
+
+    def __init__(self, bucket: Bucket) -> None:
+        self.bucket = bucket
+        self.location = strip_profile(bucket)
+        self.key_prefix = f"{bucket.prefix}/" if bucket.prefix else ""
+        self._settings_cache = get_settings_cache(bucket)
+
+    def call_store(self, operation: str, request: Callable[[S3Store], Result], *, for_packs: bool = False) -> Result:
+        """Send a request with obstore. `operation` describes it in errors. `for_packs` allows longer pauses.
+
+        Raises:
+            FileNotFoundError, AlreadyExistsError: the object does not exist, or it does.
+            RepositoryUnusable, RepositoryFull: any other failure. `get_error_code` returns the server's code.
+        """
+        return self._send(operation, lambda settings: request(_create_store(self.bucket, settings, for_packs)))
+
+    def call_api(self, method: str, name: str = "", **arguments: Any) -> Any:
+        """Call a method of botocore's client for the bucket, or for the object `name`. Errors: as in `call_store`."""
+        if name:
+            arguments["Key"] = self.key_prefix + name
+
+        def call_method(settings: S3Settings) -> Any:
+            with _api_client_lock:
+                client = _create_api_client(settings)
+            return getattr(client, method)(Bucket=self.bucket.name, **arguments)
+
+        return self._send(f"{method} {name}".strip(), call_method)
+
+    def format_thaw_command(self, name: str) -> str:
+        """Return the command of Amazon's tool that makes an archived object readable for a week."""
+        arguments = ["aws", "s3api", "restore-object", "--bucket", self.bucket.name, "--key", self.key_prefix + name]
+        options = {"--endpoint-url": self.bucket.endpoint, "--profile": self.bucket.profile}
+        arguments += [text for option, value in options.items() if value for text in (option, value)]
+        return shlex.join([*arguments, "--restore-request", "Days=7"])
+
+    def _send(self, operation: str, request: Callable[[S3Settings], Result]) -> Result:
+        try:
+            settings = self._settings_cache.get()
+            try:
+                return request(settings)
+            except (BaseError, exceptions.ClientError) as error:
+                if not _may_be_refused_credentials(error):
+                    raise
+                refused_settings, settings = settings, self._settings_cache.renew(settings)
+                if settings == refused_settings:
+                    raise
+            return request(settings)
+        except InvalidConfiguration as error:
+            raise RepositoryUnusable(repository=self.location, detail=error.fields["detail"]) from None
+        except (BaseError, FileNotFoundError, exceptions.ClientError, exceptions.BotoCoreError) as error:
+            if isinstance(error, AlreadyExistsError | FileNotFoundError) and get_error_code(error) != "NoSuchBucket":
+                raise
+            error_type = RepositoryFull if get_error_code(error) in _STORAGE_FULL_CODES else RepositoryUnusable
+            detail = f"{operation}: {_describe_failure(error, settings)}"
+            raise error_type(repository=self.location, detail=detail) from error
+        except BaseException as error:
+            # A panic of Rust is no `Exception`, so it would end a daemon. Its class cannot be imported.
+            if type(error).__module__ != "pyo3_runtime":
+                raise
+            detail = f"{operation}: the S3 library refuses a value. Check the address and the variables AWS_*"
+            raise RepositoryUnusable(repository=self.location, detail=detail) from None
+
+
+def get_error_code(error: BaseException | None) -> str:
+    """Return the error code in the answer of the server, such as `AccessDenied`, or "" if there is none."""
+    if isinstance(error, QuiesceError):
+        return get_error_code(error.__cause__)
+    if isinstance(error, exceptions.ClientError):
+        return str(error.response.get("Error", {}).get("Code", ""))
+    match = _ERROR_CODE.search(str(error))
+    return match[1] if match else ""
+
+
+def is_cut_listing(error: QuiesceError) -> bool:
+    """Return whether the connection broke inside the answer to a listing. obstore repeats all other reads itself."""
+    return _CUT_LISTING in str(error.__cause__)
+
+
+def _get_status(error: Exception) -> int:
+    """Return the HTTP status of the answer, or 0 if it is unknown."""
+    if isinstance(error, exceptions.ClientError):
+        return int(error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
+    if match := _STATUS.search(str(error)):
+        return int(match[1])
+    return 403 if isinstance(error, PermissionDeniedError | UnauthenticatedError) else 0
+
+
+def _may_be_refused_credentials(error: Exception) -> bool:
+    # The status decides, because servers differ in their codes, and the answer to HEAD has none.
+    return _get_status(error) in (400, 401, 403) and get_error_code(error) != ARCHIVED_CODE
+
+
+def _describe_failure(error: Exception, settings: S3Settings) -> str:
+    """Return who failed, and the remedy."""
+    code, text, server = get_error_code(error), str(error), f"the server {settings.server}"
+    if remedy := _REMEDIES.get(_CODE_ALIASES.get(code, code)):
+        return remedy.format(server=server, source=settings.source, region=settings.region)
+    if not code and (match := _CERTIFICATE_ERROR.search(text)):
+        reason = (match[1] or match[2]).strip().removesuffix("Context")
+        remedy = _CERTIFICATE_REMEDIES.get(reason, "Set AWS_CA_BUNDLE to a file with the certificate of its authority")
+        return f"this machine refuses the certificate of {server} ({reason}). {remedy}"
+    if not code and (reason := _find_connection_problem(error)):
+        if settings.proxy:
+            return (
+                f"the proxy {settings.proxy_address} gives no connection to {server} ({reason}). "
+                f"Check the proxy, or add {urlsplit(settings.server).hostname} to no_proxy"
+            )
+        return f"{server} does not answer ({reason}). Check the endpoint in the address, and the network"
+    if not (status := _get_status(error)):
+        # obstore adds its own data structures after an empty line.
+        text = " ".join(text.partition("\n\n")[0].partition("<")[0].split())
+        customer_key = os.environ.get("AWS_SSE_CUSTOMER_KEY_BASE64")
+        for secret in filter(None, (settings.secret_key, settings.token, settings.proxy, customer_key)):
+            text = text.replace(secret, "…")
+        return f"the request to {server} failed: {text}. Check the address, its `region=`, and the variables AWS_*"
+    # The body of an answer may repeat the request with its token, so only the code is shown.
+    sender = f"{server} or the proxy {settings.proxy_address}" if settings.proxy else server
+    remedy = (
+        "Check its state"
+        if status >= 429
+        else f"Check its log, the variables AWS_*, and the credentials from {settings.source}"
+    )
+    return f"{sender} answers {status}{f' {code}' if code and code != str(status) else ''}. {remedy}"
+
+
+def _find_connection_problem(error: Exception) -> str:
+    """Return why a request got no answer, or "" if it got one."""
+    if isinstance(error, exceptions.ConnectionError | exceptions.HTTPClientError):
+        return type(error).__name__
+    match = _CONNECTION_ERROR.search(str(error))
+    return (match[1] or match[2]) if match else ""
+
+
+@functools.lru_cache(maxsize=16)
+def _create_store(bucket: Bucket, settings: S3Settings, for_packs: bool) -> S3Store:
+    """Return obstore's client for a bucket. It keeps its connections, so it is reused."""
+    client_options: ClientConfig = {
+        "connect_timeout": timedelta(seconds=_CONNECT_TIMEOUT_S),
+        "read_timeout": timedelta(seconds=_READ_TIMEOUT_S),
+        "timeout": _TRANSFER_TIMEOUT,
+        "allow_http": settings.endpoint.startswith("http:"),
+        # Without a proxy, obstore would use that of the environment. So it gets one that applies to no host.
+        "proxy_url": settings.proxy or "http://unused.invalid",
+        "proxy_excludes": "" if settings.proxy else "*,0.0.0.0/0,::/0",
+    }
+    if settings.authorities:
+        client_options["root_certificate"] = settings.authorities
+    # Keys in the options would be mixed with AWS_SESSION_TOKEN of the environment. Those of a provider are not.
+    credential: S3Credential = {
+        "access_key_id": settings.access_key,
+        "secret_access_key": settings.secret_key,
+        "token": settings.token or None,
+        "expires_at": None,
+    }
+    # This option wins over all variables.
+    endpoint_option: dict[str, Any] = {"aws_endpoint_url_s3": settings.endpoint} if settings.endpoint else {}
+    return S3Store(
+        bucket.name,
+        prefix=bucket.prefix or None,
+        region=settings.region,
+        credential_provider=lambda: credential,
+        client_options=client_options,
+        retry_config=PACK_RETRY if for_packs else RETRY,
+        # Some servers do not support the request that deletes many objects.
+        disable_bulk_delete=True,
+        # The environment must not change these for one of the two libraries.
+        virtual_hosted_style_request=False,
+        skip_signature=False,
+        conditional_put="etag",
+        **endpoint_option,
+    )
+
+
+@functools.cache
+def _create_api_session() -> Any:
+    """Return a session that reads no profile. It is shared, because it loads the description of S3 slowly."""
+    no_file = (None, None, os.devnull, None)
+    variables = {"profile": (None, None, None, None), "config_file": no_file, "credentials_file": no_file}
+    return botocore.session.Session(variables)
+
+
+@functools.lru_cache(maxsize=16)
+def _create_api_client(settings: S3Settings) -> Any:
+    """Return botocore's client. Only one thread at a time may call this."""
+    config = Config(
+        connect_timeout=_CONNECT_TIMEOUT_S,
+        read_timeout=_READ_TIMEOUT_S,
+        max_pool_connections=API_THREADS,
+        retries={"mode": "standard", "max_attempts": RETRY["max_retries"]},
+        proxies=dict.fromkeys(("http", "https"), settings.proxy) if settings.proxy else {},
+        s3={"addressing_style": "path"},
+    )
+    return _create_api_session().create_client(
+        "s3",
+        region_name=settings.region,
+        endpoint_url=settings.endpoint or None,
+        aws_access_key_id=settings.access_key,
+        aws_secret_access_key=settings.secret_key,
+        aws_session_token=settings.token or None,
+        verify=create_trust_file(settings.authorities) or True,
+        config=config,
+    )

@@ -1,0 +1,189 @@
+"""Uses the versions of objects that some buckets keep: locks them against deletion, and reads a repository as it was.
+
+In a bucket with object lock, a deletion only hides an object, and a new object with the same name hides the old one.
+A locked version cannot be removed before its lock ends, not even by an administrator. These requests use another
+library, because obstore supports neither locks nor lists of versions.
+
+A repository with `lock_days` locks the objects that a snapshot needs before it publishes the manifest, and then the
+manifest. Snapshots share packs. So a later snapshot extends the locks of the packs that it shares.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+from quiesce.errors import RepositoryUnusable
+from quiesce_core.base.paths import Bucket
+from quiesce_core.repository.storage.bucket import BucketStore
+from quiesce_core.repository.storage.s3_connection import API_THREADS, S3Connection, get_error_code
+from quiesce_core.repository.storage.storage import (
+    ARCHIVE_ENDS,
+    CHANGES,
+    MAX_LISTED_OBJECTS,
+    ObjectInfo,
+    is_object_name,
+)
+
+if TYPE_CHECKING:
+    from obstore import GetOptions, GetResult
+    from obstore.store import S3Store
+
+_MAX_CACHED_FOLDERS = 64
+
+
+class BucketVersions:
+    """The versions of the objects below the prefix of a bucket."""
+
+    def __init__(self, bucket: Bucket) -> None:
+        self._connection = S3Connection(bucket)
+
+    def check_lockable(self) -> None:
+        """Check that the bucket has object lock. Raises RepositoryUnusable otherwise."""
+        self._connection.call_api("get_object_lock_configuration")
+
+    def lock(self, names: Iterable[str], until_ms: int, on_locked: Callable[[], None] = lambda: None) -> None:
+        """Lock the newest versions of objects until a time in Unix milliseconds. A lock never becomes shorter.
+
+        Raises:
+            RepositoryUnusable: an object could not be locked.
+        """
+        # Not even the owner of the bucket can end a lock in this mode.
+        retention = {"Mode": "COMPLIANCE", "RetainUntilDate": datetime.fromtimestamp(until_ms / 1000, UTC)}
+
+        def put_retention(name: str) -> None:
+            try:
+                self._connection.call_api("put_object_retention", name, Retention=retention)
+            except RepositoryUnusable:
+                # Servers refuse to shorten a lock.
+                if self._read_lock_end_ms(name) < until_ms:
+                    raise
+
+        with ThreadPoolExecutor(API_THREADS, thread_name_prefix="locks") as pool:
+            for _ in pool.map(put_retention, names):
+                on_locked()
+
+    def iter_lock_ends(self, names: Sequence[str]) -> Generator[tuple[str, int]]:
+        """Yield each name with the end of the object's lock in Unix milliseconds; 0 if it has none."""
+        with ThreadPoolExecutor(API_THREADS, thread_name_prefix="locks") as pool:
+            yield from zip(names, pool.map(self._read_lock_end_ms, names), strict=True)
+
+    def _read_lock_end_ms(self, name: str) -> int:
+        try:
+            response = self._connection.call_api("get_object_retention", name)
+        except RepositoryUnusable as error:
+            if get_error_code(error) == "NoSuchObjectLockConfiguration":
+                return 0
+            raise
+        return int(response["Retention"]["RetainUntilDate"].timestamp() * 1000)
+
+    def list_past_objects(self, folder: str, bucket_time: datetime) -> dict[str, ObjectInfo]:
+        """Return the objects in a folder as they were at a time, by name. `version` is the id to read an object."""
+        key_prefix = self._connection.key_prefix
+        newest_versions: dict[str, tuple[datetime, ObjectInfo | None]] = {}
+        for page in self._iter_version_pages(key_prefix + folder):
+            # Of two versions with the same time, the first one in the list is newer.
+            for version in (*page.get("Versions", ()), *page.get("DeleteMarkers", ())):
+                name, modified = version["Key"].removeprefix(key_prefix), version["LastModified"]
+                is_in_folder = name == folder or name.startswith(f"{folder}/")
+                if (
+                    not is_in_folder
+                    or not is_object_name(name)
+                    or modified > bucket_time
+                    or (name in newest_versions and modified <= newest_versions[name][0])
+                ):
+                    continue
+                # A marker says that the object was deleted.
+                info = (
+                    ObjectInfo(name, version["Size"], int(modified.timestamp() * 1000), version["VersionId"])
+                    if "Size" in version
+                    else None
+                )
+                newest_versions[name] = modified, info
+                if len(newest_versions) > MAX_LISTED_OBJECTS:
+                    detail = f"{folder} contains more than {MAX_LISTED_OBJECTS} objects"
+                    raise RepositoryUnusable(repository=self._connection.location, detail=detail)
+        return {name: info for name, (_, info) in newest_versions.items() if info is not None}
+
+    def list_folders(self, folder: str) -> list[str]:
+        """Return the names of the folders directly below a folder that have had objects at any time."""
+        pages = self._iter_version_pages(f"{self._connection.key_prefix}{folder}/", Delimiter="/")
+        return [entry["Prefix"].split("/")[-2] for page in pages for entry in page.get("CommonPrefixes", ())]
+
+    def _iter_version_pages(self, prefix: str, **options: str) -> Iterator[dict[str, Any]]:
+        continuation: dict[str, str] = {}
+        while True:
+            page = self._connection.call_api("list_object_versions", Prefix=prefix, **options, **continuation)
+            yield page
+            if not page.get("IsTruncated"):
+                return
+            continuation = {"KeyMarker": page["NextKeyMarker"]}
+            # A page that ends with a folder has no version.
+            if version := page.get("NextVersionIdMarker"):
+                continuation["VersionIdMarker"] = version
+
+
+class PastBucketStore(BucketStore):
+    """The storage below a prefix of a bucket as it was at the time in the address. It cannot be changed."""
+
+    def __init__(self, bucket: Bucket) -> None:
+        super().__init__(bucket)
+        self._versions = BucketVersions(bucket)
+        self._bucket_time = datetime.fromisoformat(bucket.bucket_time)
+        self._list_folder_cached = functools.lru_cache(_MAX_CACHED_FOLDERS)(self._list_folder_uncached)
+
+    def _get_object_info(self, name: str) -> ObjectInfo:
+        try:
+            return self._list_folder(name)[name]
+        except KeyError:
+            raise FileNotFoundError(name) from None
+
+    def _list_folder_uncached(self, folder: str) -> dict[str, ObjectInfo]:
+        return self._versions.list_past_objects(folder, self._bucket_time)
+
+    def _list_folder(self, name: str) -> dict[str, ObjectInfo]:
+        """Return the objects in the top folder of a name. Change files are too many, so only their group is listed."""
+        parts = name.split("/")
+        return self._list_folder_cached("/".join(parts[: 3 if parts[0] in (CHANGES, ARCHIVE_ENDS) else 1]))
+
+    def _get_object(self, store: S3Store, name: str, options: GetOptions) -> GetResult:
+        return super()._get_object(store, name, {**options, "version": self._get_object_info(name).version})
+
+    def get_size(self, name: str) -> int:
+        """Return the length of an object in bytes."""
+        return self._get_object_info(name).size
+
+    def list_objects(self, prefix: str) -> Iterator[ObjectInfo]:
+        """Yield the objects below `prefix/` in any order."""
+        folder = self._list_folder(prefix)
+        return (info for name, info in folder.items() if name.startswith(f"{prefix}/"))
+
+    def list_folders(self, prefix: str) -> list[str]:
+        """Return the names of the folders directly below `prefix/`."""
+        return self._versions.list_folders(prefix)
+
+    def put_if_absent(self, name: str, data: bytes) -> bool:  # noqa: ARG002
+        """Raise RepositoryUnusable."""
+        raise self._build_read_only_error()
+
+    def replace(self, name: str, data: bytes) -> None:  # noqa: ARG002
+        """Raise RepositoryUnusable."""
+        raise self._build_read_only_error()
+
+    def delete(self, name: str) -> None:  # noqa: ARG002
+        """Raise RepositoryUnusable."""
+        raise self._build_read_only_error()
+
+    def check_empty(self) -> None:
+        """Raise RepositoryUnusable."""
+        raise self._build_read_only_error()
+
+    def check_writable(self) -> None:
+        """Raise RepositoryUnusable."""
+        raise self._build_read_only_error()
+
+    def _build_read_only_error(self) -> RepositoryUnusable:
+        return RepositoryUnusable(repository=self.location, detail="the past cannot be changed")

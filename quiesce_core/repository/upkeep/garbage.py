@@ -1,0 +1,305 @@
+"""Garbage collection: removes objects that no snapshot needs any more, and protects those of active writers.
+
+Such objects are first listed, and removed only after they have been listed for the whole grace period. A collector may
+die or stand still at any point, and several may run at the same time; see docs/formats/repository.md. `WriterLease`
+announces the writer of a new snapshot, and finds the objects that it must not reuse.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass
+
+import msgspec
+
+from quiesce.errors import DamagedObject, QuiesceError
+from quiesce_core.repository import markers
+from quiesce_core.repository.markers import Claim, DeletionMarker, MarkerStore, Sweep
+from quiesce_core.repository.repository import NONCE_BYTES, Repository, list_snapshot_objects
+from quiesce_core.repository.storage import storage
+from quiesce_core.repository.storage.storage import ObjectStore
+from quiesce_core.snapshot.containers import MalformedObject, PackBuilder, seal_json, unseal_json_as
+
+# Longer than the upload of one object, the difference between clocks, and a restore that could not write a pin.
+GRACE_MS = 24 * 3_600_000
+
+
+@dataclass(frozen=True, slots=True)
+class CollectionResult:
+    """The result of a collection: objects and bytes that were removed, and those still in their grace period."""
+
+    removed: tuple[str, ...] = ()
+    removed_bytes: int = 0
+    waiting: int = 0
+    waiting_bytes: int = 0
+    # Another collection was running, and this one left all work to it.
+    superseded: bool = False
+
+
+def collect_garbage(
+    repository: Repository, now_ms: int, *, grace_ms: int = GRACE_MS, dry_run: bool = False
+) -> CollectionResult:
+    """List the unreferenced objects, and remove those that have been listed for `grace_ms` milliseconds.
+
+    Raises:
+        DamagedObject: a manifest or a note cannot be read, so the needed objects are unknown. Nothing was removed.
+    """
+    objects = repository.objects
+    sizes = {
+        info.name: info.size
+        for prefix in (storage.PACKS, storage.TABLES)
+        for info in objects.list_objects(prefix)
+        if storage.parse_content_digest(info.name)
+    }
+    previous_list = read_newest_garbage_list(objects)
+    writers = [marker.value for marker in markers.open_writers(objects).read_all()]
+    unreferenced_names = find_unreferenced(sizes, _list_referenced_objects(repository))
+    new_list = build_next_garbage_list(previous_list, unreferenced_names, now_ms)
+    seen_list_numbers = [writer.seen for writer in writers if writer.until_ms > now_ms]
+    due_names = select_removable(new_list.objects, seen_list_numbers, now_ms=now_ms, grace_ms=grace_ms)
+    removed: list[str] = sorted(due_names)
+    if not dry_run:
+        if new_list.objects != previous_list.objects and not write_garbage_list(objects, new_list):
+            return CollectionResult(superseded=True)
+        removed = _sweep_objects(repository, due_names, now_ms)
+        _remove_stale_markers(repository, now_ms)
+    waiting = unreferenced_names - set(removed)
+    return CollectionResult(
+        tuple(removed), sum(sizes[name] for name in removed), len(waiting), sum(sizes[name] for name in waiting)
+    )
+
+
+def _list_referenced_objects(repository: Repository) -> list[Iterable[str]]:
+    # Read the claims first. If a claim is already gone, its manifest has been published, or never will be.
+    claimed: list[Iterable[str]] = [claim.value.objects for claim in markers.open_claims(repository.objects).read_all()]
+    return [*claimed, *map(list_snapshot_objects, repository.list_snapshots())]
+
+
+def _sweep_objects(repository: Repository, due_names: set[str], now_ms: int) -> list[str]:
+    if not due_names:
+        return []
+    objects, sweeps = repository.objects, markers.open_sweeps(repository.objects)
+    sweep_name = sweeps.add("sweep", markers.Sweep(markers.describe_process(), now_ms, sorted(due_names)))
+    try:
+        unreferenced_names = find_unreferenced(due_names, _list_referenced_objects(repository))
+    except QuiesceError:
+        sweeps.remove(sweep_name)
+        raise
+    removed: list[str] = []
+    for name in sorted(unreferenced_names):
+        if not sweeps.exists(sweep_name):
+            # Another process considered this sweep abandoned. Writers may use these names again.
+            return removed
+        objects.delete(name)
+        removed.append(name)
+    sweeps.remove(sweep_name)
+    return removed
+
+
+def _remove_stale_markers(repository: Repository, now_ms: int) -> None:
+    """Remove the notes of dead processes, and old ones about deleted snapshots."""
+    objects = repository.objects
+    for writer in markers.open_writers(objects).read_all():
+        if writer.value.until_ms <= now_ms:
+            markers.open_writers(objects).remove(writer.name)
+    for name_and_subject in markers.open_pins(objects).list_names():
+        try:
+            stored_pin = markers.open_pins(objects).read(name_and_subject[0])
+        except DamagedObject:
+            continue  # an unreadable pin protects its snapshot until a user removes it
+        if stored_pin is not None and stored_pin.until_ms is not None and stored_pin.until_ms <= now_ms:
+            markers.open_pins(objects).remove(name_and_subject[0])
+    _remove_markers_until(markers.open_claims(objects), now_ms - ABANDONED_MS)
+    _remove_markers_until(markers.open_sweeps(objects), now_ms - ABANDONED_MS)
+    _remove_markers_until(markers.open_delete_intents(objects), now_ms - DELETE_INTENT_TTL_MS)
+    _remove_markers_until(markers.open_tombstones(objects), now_ms - ABANDONED_MS)
+
+
+def _remove_markers_until(
+    marker_store: MarkerStore[Claim] | MarkerStore[Sweep] | MarkerStore[DeletionMarker], until_ms: int
+) -> None:
+    for marker in marker_store.read_all():
+        if marker.value.at_ms <= until_ms:
+            marker_store.remove(marker.name)
+
+
+_READ_ATTEMPTS = 100
+# This keeps a list below the length that readers accept. The remaining objects are listed later.
+_MAX_LISTED = 100_000
+
+
+class GarbageObject(msgspec.Struct, frozen=True):
+    """An unreferenced object, with the time and the number of the first list that contains it."""
+
+    since_ms: int
+    number: int
+
+
+class GarbageList(msgspec.Struct, frozen=True):
+    """The unreferenced objects. Only the list with the highest number counts. 0: there is no list yet."""
+
+    number: int
+    at_ms: int
+    objects: dict[str, GarbageObject]
+
+
+def find_unreferenced(stored_names: Iterable[str], references: Iterable[Iterable[str]]) -> set[str]:
+    """Return the objects in `stored_names` to which nothing in `references` refers."""
+    unreferenced_names = set(stored_names)
+    for names in references:
+        unreferenced_names.difference_update(names)
+    return unreferenced_names
+
+
+def build_next_garbage_list(
+    previous_list: GarbageList, unreferenced_names: Collection[str], now_ms: int
+) -> GarbageList:
+    """Return the list after `previous_list`. `unreferenced_names` are the objects that are unreferenced now."""
+    number = previous_list.number + 1
+    candidates = {}
+    for name in sorted(
+        unreferenced_names, key=lambda object_name: (object_name not in previous_list.objects, object_name)
+    )[:_MAX_LISTED]:
+        previous_entry = previous_list.objects.get(name)
+        # A time in the future was written by a clock that was wrong.
+        candidates[name] = (
+            GarbageObject(min(previous_entry.since_ms, now_ms), previous_entry.number)
+            if previous_entry
+            else GarbageObject(now_ms, number)
+        )
+    return GarbageList(number, now_ms, candidates)
+
+
+def select_removable(
+    candidates: Mapping[str, GarbageObject], seen_list_numbers: Iterable[int], *, now_ms: int, grace_ms: int
+) -> set[str]:
+    """Return the objects that may be removed.
+
+    Each active writer has read a list before it chose the objects that it reuses. `seen_list_numbers` contains the
+    numbers of these lists. An object that was listed later may have been chosen, so it must stay.
+    """
+    oldest_seen = min(seen_list_numbers, default=None)
+    return {
+        name
+        for name, candidate in candidates.items()
+        if candidate.since_ms <= now_ms - grace_ms and (oldest_seen is None or candidate.number <= oldest_seen)
+    }
+
+
+@dataclass(frozen=True, slots=True)
+class GarbageListRef:
+    """The name and the number of a stored garbage list."""
+
+    name: str
+    number: int
+
+
+def list_garbage_lists(objects: ObjectStore) -> list[GarbageListRef]:
+    """Return the stored lists, the newest last. Only the newest one counts."""
+    refs = []
+    for info in objects.list_objects(storage.GARBAGE):
+        number = info.name.removeprefix(f"{storage.GARBAGE}/").removesuffix(".json")
+        if number.isdigit():
+            refs.append(GarbageListRef(info.name, int(number)))
+    return sorted(refs, key=lambda ref: ref.number)
+
+
+def read_newest_garbage_list(objects: ObjectStore) -> GarbageList:
+    """Return the newest list.
+
+    Raises:
+        DamagedObject: the list cannot be read.
+    """
+    for _ in range(_READ_ATTEMPTS):
+        refs = list_garbage_lists(objects)
+        if not refs:
+            return GarbageList(0, 0, {})
+        try:
+            return unseal_json_as(GarbageList, objects.get(refs[-1].name))
+        except FileNotFoundError:
+            continue  # a newer list has replaced it
+        except MalformedObject as error:
+            raise DamagedObject(object=refs[-1].name, repository=objects.location, detail=error) from error
+    raise DamagedObject(
+        object=storage.GARBAGE, repository=objects.location, detail="its lists kept changing while they were read"
+    )
+
+
+def write_garbage_list(objects: ObjectStore, garbage_list: GarbageList) -> bool:
+    """Store a list and remove the older ones. Return False if another collector has stored a list with this number."""
+    name = f"{storage.GARBAGE}/{garbage_list.number:012}.json"
+    if not objects.put_if_absent(name, seal_json(garbage_list)):
+        return False
+    for ref in list_garbage_lists(objects):
+        if ref.number < garbage_list.number:
+            objects.delete(ref.name)
+    return True
+
+
+# A claim or a sweep of this age belongs to a dead process. A coordinator has seen a deletion long before.
+ABANDONED_MS = 30 * 24 * 3_600_000
+# Removing a snapshot takes seconds, so a removal of this age belongs to a dead process. Its note prevents pins.
+DELETE_INTENT_TTL_MS = 24 * 3_600_000
+# A writer counts as dead if it has not renewed its note for this long. This is longer than one page takes, and longer
+# than the difference between clocks.
+WRITER_TTL_MS = 24 * 3_600_000
+
+
+@dataclass(frozen=True, slots=True)
+class StoredPack:
+    """A pack in the repository: its digest, and the number of bytes that were uploaded for it."""
+
+    digest: bytes
+    uploaded_bytes: int
+
+
+class WriterLease:
+    """An active writer. It begins before the first look at the repository, and ends when the snapshot is published."""
+
+    def __init__(self, repository: Repository, snapshot_id: str, clock: Callable[[], int]) -> None:
+        """Announce the writer, and then read which objects are being removed. `clock` returns Unix milliseconds."""
+        self._markers = markers.open_writers(repository.objects)
+        self._snapshot_id = snapshot_id
+        self._clock = clock
+        self._seen_list_number = read_newest_garbage_list(repository.objects).number
+        self._marker_name, self._renew_at_ms = self._write_marker()
+        self.excluded_names = find_unreusable_objects(repository)
+
+    def renew_if_due(self) -> None:
+        """Renew the announcement if it is time. Call this often."""
+        if self._clock() >= self._renew_at_ms:
+            old_name = self._marker_name
+            self._marker_name, self._renew_at_ms = self._write_marker()
+            self._markers.remove(old_name)
+
+    def release(self) -> None:
+        """End the announcement, because there will be no snapshot. Publishing the snapshot also ends it."""
+        self._markers.remove(self._marker_name)
+
+    def _write_marker(self) -> tuple[str, int]:
+        now_ms = self._clock()
+        writer = markers.WriterMarker(
+            self._snapshot_id, markers.describe_process(), now_ms, now_ms + WRITER_TTL_MS, self._seen_list_number
+        )
+        return self._markers.add(self._snapshot_id, writer), now_ms + WRITER_TTL_MS // 8
+
+
+def find_unreusable_objects(repository: Repository) -> frozenset[str]:
+    """Return the objects that a new snapshot must not use: they are garbage, damaged, archived or being removed."""
+    return frozenset(
+        (
+            *read_newest_garbage_list(repository.objects).objects,
+            *markers.find_unusable_objects(repository.objects),
+            *repository.list_archived_objects(),
+        )
+    )
+
+
+def put_pack(repository: Repository, builder: PackBuilder, excluded_names: Collection[str]) -> StoredPack:
+    """Store a pack. If its name is in `excluded_names`, it gets another name. Raises the errors of `put_table`."""
+    data, data_digest = builder.finish()
+    while storage.format_pack_name(data_digest.hex()) in excluded_names:
+        builder.add_nonce(os.urandom(NONCE_BYTES))
+        data, data_digest = builder.finish()
+    return StoredPack(data_digest, len(data) if repository.put_pack(data, data_digest) else 0)

@@ -1,0 +1,262 @@
+"""Summaries of snapshots and of a whole repository, as commands show them, and the results of restore drills.
+
+The result of a drill is stored beside its snapshot. Format: docs/formats/repository.md.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+import msgspec
+
+from quiesce.errors import DamagedObject, RepositoryUnusable
+from quiesce.text import clock_ms
+from quiesce.v1 import node_pb2, snapshot_pb2
+from quiesce_core.repository.archive.window import compute_window
+from quiesce_core.repository.removal import read_pin_reasons
+from quiesce_core.repository.repository import Repository
+from quiesce_core.repository.storage import storage
+from quiesce_core.repository.storage.protection import Protection
+from quiesce_core.repository.upkeep.archive_upkeep import measure_archives
+from quiesce_core.snapshot.containers import MalformedObject, compute_pack_size, seal_json, unseal_json_as
+from quiesce_core.snapshot.manifest import Manifest, Time
+
+FORMAT_VERSION = 1
+
+
+class DrillError(msgspec.Struct, frozen=True):
+    """Why a snapshot did not pass a drill. docs/errors.md lists the reasons."""
+
+    reason: str
+    message: str
+
+
+class DrillRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """A restore drill of a snapshot. Times are Unix milliseconds on the coordinator's clock."""
+
+    drill_id: str
+    snapshot_id: str
+    content_id: str
+    # Whether the snapshot was restored and matched its manifest.
+    verified: bool
+    started_ms: Time
+    ended_ms: Time
+    # The duration of each step in milliseconds.
+    parts: dict[str, int]
+    records: int = 0
+    bytes_raw: int = 0
+    index_entries: int = 0
+    links: int = 0
+    dangling_links: int = 0
+    error: DrillError | None = None
+    software: str = ""
+    format: int = FORMAT_VERSION
+
+
+def put_drill_record(repository: Repository, record: DrillRecord) -> None:
+    """Store a drill record. It is no error to store it twice, because the answer to the first call may have been lost.
+
+    Raises:
+        RepositoryFull, RepositoryUnusable: the record was not stored.
+    """
+    name, data = (
+        storage.format_drill_name(record.snapshot_id, _format_timestamp(record.ended_ms), record.drill_id),
+        seal_json(record),
+    )
+    if not repository.objects.put_if_absent(name, data) and repository.objects.get(name) != data:
+        raise RepositoryUnusable(
+            repository=repository.location, detail=f"{name} already exists with a different content"
+        )
+    if record.verified:
+        repository.record_key_use(record.ended_ms)
+
+
+def read_verified_times(
+    repository: Repository, snapshot_ids: Iterable[str], on_damage: Callable[[DamagedObject], None] = lambda _: None
+) -> dict[str, int]:
+    """Return when each snapshot was verified, in Unix milliseconds, without snapshots whose latest drill failed.
+
+    `on_damage` is called for each record that cannot be read. The record before it is used instead.
+    """
+    names: defaultdict[str, list[str]] = defaultdict(list)
+    for info in repository.objects.list_objects(storage.DRILLS):
+        snapshot_id = storage.parse_drill_snapshot_id(info.name)
+        if snapshot_id is not None:
+            names[snapshot_id].append(info.name)
+    latest_records = (
+        (snapshot_id, _read_latest_drill(repository, names[snapshot_id], on_damage)) for snapshot_id in snapshot_ids
+    )
+    return {
+        snapshot_id: record.ended_ms for snapshot_id, record in latest_records if record is not None and record.verified
+    }
+
+
+def _read_latest_drill(
+    repository: Repository, names: list[str], on_damage: Callable[[DamagedObject], None]
+) -> DrillRecord | None:
+    # Each name begins with the time of its drill.
+    for name in sorted(names, reverse=True):
+        try:
+            record = unseal_json_as(DrillRecord, repository.objects.get(name), FORMAT_VERSION)
+        except FileNotFoundError:
+            continue
+        except DamagedObject as damage:
+            on_damage(damage)
+            continue
+        except MalformedObject as error:
+            on_damage(repository.build_damage_error(name, error))
+            continue
+        if name == storage.format_drill_name(record.snapshot_id, _format_timestamp(record.ended_ms), record.drill_id):
+            return record
+        on_damage(
+            repository.build_damage_error(name, f"it is the record of drill {record.drill_id} of {record.snapshot_id}")
+        )
+    return None
+
+
+def _format_timestamp(unix_ms: int) -> str:
+    timestamp = datetime.fromtimestamp(unix_ms / 1000, UTC)
+    return f"{timestamp:%Y%m%dT%H%M%S}.{unix_ms % 1000:03}Z"
+
+
+def _build_summary(
+    manifest: Manifest, verified_ms: int, pin_reason: str, protection: Protection
+) -> snapshot_pb2.SnapshotSummary:
+    position, totals = manifest.log_position, manifest.totals
+    return snapshot_pb2.SnapshotSummary(
+        id=manifest.snapshot_id,
+        content_id=manifest.content_id,
+        log_position=node_pb2.CheckpointPosition(
+            term=position.term, index=position.index, time_ms=position.time_ms, epoch=position.epoch
+        ),
+        cluster_id=manifest.cluster_id,
+        cluster_name=manifest.cluster_name,
+        node_id=manifest.node_id,
+        started_ms=manifest.started_ms,
+        ended_ms=manifest.ended_ms,
+        pages=totals.pages,
+        pages_uploaded=totals.pages_uploaded,
+        records=totals.records,
+        bytes_raw=totals.bytes_raw,
+        bytes_uploaded=totals.bytes_uploaded,
+        bytes_downloaded=totals.bytes_downloaded,
+        delta_pages=totals.delta_pages,
+        databases=[database.name for database in manifest.databases],
+        complete=manifest.complete,
+        verified_ms=verified_ms,
+        policy=manifest.policy,
+        pinned=pin_reason,
+        protection=protection.to_message(),
+    )
+
+
+def summarise_snapshots(
+    repository: Repository,
+    manifests: Sequence[Manifest],
+    on_damaged_drill: Callable[[DamagedObject], None] = lambda _: None,
+) -> list[snapshot_pb2.SnapshotSummary]:
+    """Return the summaries of some snapshots of a repository."""
+    verified_ms_by_id = read_verified_times(
+        repository, [manifest.snapshot_id for manifest in manifests], on_damaged_drill
+    )
+    pin_reasons_by_id = read_pin_reasons(repository, clock_ms())
+    return [
+        _build_summary(
+            manifest,
+            verified_ms_by_id.get(manifest.snapshot_id, 0),
+            pin_reasons_by_id.get(manifest.snapshot_id, ""),
+            repository.protection,
+        )
+        for manifest in manifests
+    ]
+
+
+def summarise_all_snapshots(
+    repository: Repository, on_damaged_drill: Callable[[DamagedObject], None] = lambda _: None
+) -> list[snapshot_pb2.SnapshotSummary]:
+    """Return the summaries of all snapshots: first those with a damaged manifest, then the others, the oldest first."""
+    window = compute_window(repository)
+    summaries = summarise_snapshots(repository, window.manifests, on_damaged_drill)
+    for summary in summaries:
+        if summary.id in window.damaged_ids:
+            summary.damage = "it needs an object that is missing or damaged: see `quiesce repository check --help`"
+    damages = window.damaged_manifests.items()
+    return [
+        *(snapshot_pb2.SnapshotSummary(id=key, damage=error.fields["detail"]) for key, error in damages),
+        *summaries,
+    ]
+
+
+@dataclass(frozen=True, slots=True)
+class RepositoryStatistics:
+    """What a repository stores, and what its snapshots save by shared data and compression. Sizes are in bytes."""
+
+    snapshots: int
+    # Packs, page tables, manifests and change files.
+    objects: int
+    stored_bytes: int
+    # The records of all snapshots, as if each was restored.
+    raw_bytes: int
+    # The records without repetitions: before compression, and after it. Deltas count as compression.
+    unique_bytes: int
+    compressed_bytes: int
+    # What no snapshot needs: whole packs, and parts of packs.
+    unused_bytes: int
+    # These are included in `objects` and `stored_bytes`.
+    change_files: int
+    change_bytes: int
+
+
+def measure_stored_bytes(repository: Repository) -> int:
+    """Return `stored_bytes` of `read_statistics`. This lists objects, and reads only the headers of summaries."""
+    other_objects = (
+        info for prefix in (storage.TABLES, storage.SNAPSHOTS) for info in repository.objects.list_objects(prefix)
+    )
+    return (
+        sum(info.size for info in (*repository.list_packs().values(), *other_objects)) + measure_archives(repository)[1]
+    )
+
+
+def read_statistics(
+    repository: Repository, progress: Callable[[int, int], None] = lambda _done, _total: None
+) -> RepositoryStatistics:
+    """Read the page tables of all snapshots, but no records.
+
+    `progress` gets the number of snapshots done, and their total.
+
+    Raises:
+        DamagedObject: a manifest or a page table is damaged.
+    """
+    packs = repository.list_packs()
+    other_objects = [
+        info for prefix in (storage.TABLES, storage.SNAPSHOTS) for info in repository.objects.list_objects(prefix)
+    ]
+    manifests = repository.list_snapshots()
+    # The raw and the stored length of each segment, by pack and offset.
+    used_segments: defaultdict[str, dict[int, tuple[int, int]]] = defaultdict(dict)
+    for done, manifest in enumerate(manifests, 1):
+        table = repository.read_table(manifest)
+        segments = [used_segments[pack.hex()] for pack in table.packs]
+        for frame in (frame for row in table.rows for frame in row.frames):
+            segments[frame.pack][frame.offset] = frame.raw_length, frame.stored_length
+        progress(done, len(manifests))
+    lengths = [length for pack_segments in used_segments.values() for length in pack_segments.values()]
+    needed_bytes = {
+        pack: compute_pack_size([stored for _, stored in pack_segments.values()])
+        for pack, pack_segments in used_segments.items()
+    }
+    change_files, change_bytes = measure_archives(repository)
+    return RepositoryStatistics(
+        snapshots=len(manifests),
+        objects=len(packs) + len(other_objects) + change_files,
+        stored_bytes=sum(info.size for info in (*packs.values(), *other_objects)) + change_bytes,
+        raw_bytes=sum(manifest.totals.bytes_raw for manifest in manifests),
+        unique_bytes=sum(raw for raw, _ in lengths),
+        compressed_bytes=sum(stored for _, stored in lengths),
+        unused_bytes=sum(max(info.size - needed_bytes.get(pack, 0), 0) for pack, info in packs.items()),
+        change_files=change_files,
+        change_bytes=change_bytes,
+    )

@@ -1,0 +1,1 @@
+"""The commands that make backups, look after them, and bring data back."""

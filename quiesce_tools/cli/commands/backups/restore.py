@@ -1,0 +1,512 @@
+"""The command `quiesce restore`: restores a snapshot into a new cluster, in local directories or in waiting nodes."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from operator import attrgetter
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from quiesce.addresses import format_members, parse_members, to_client_address
+from quiesce.errors import (
+    ArchiveDamaged,
+    ClusterAwaitsRestore,
+    DamagedObject,
+    DeadlineExceeded,
+    InvalidConfiguration,
+    LaterChangesExist,
+    NotAwaitingRestore,
+    OutsideRecoveryWindow,
+    QuiesceError,
+    RepositoryUnusable,
+    SeveralClusters,
+    Unavailable,
+    UnknownSnapshot,
+)
+from quiesce.records.changes import ChangePosition
+from quiesce.text import format_amount, format_protection
+from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, RestoreExclusions, RestorePlan, RestoreProgress
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
+from quiesce_core.base.advanced_option import AdvancedOption
+from quiesce_core.base.paths import DEFAULT_REPOSITORY, build_past_address
+from quiesce_core.snapshot import Manifest, decode_manifest
+from quiesce_core.snapshot.manifest import LATEST
+from quiesce_tools.cli.completion import complete_snapshots
+from quiesce_tools.cli.formatting import format_snapshot_protection, show_restore_progress
+from quiesce_tools.cli.options import (
+    DIRECTORY,
+    DURATION,
+    FIRST_PORT,
+    LONG_TIMEOUT_S,
+    NAMED_REPOSITORY,
+    TIMEOUT_S,
+    add_bucket_time_option,
+    add_source_cluster_option,
+    cluster_option,
+    coordinator_option,
+    find_credentials,
+    require_repository_address,
+    skip_address_resolution,
+)
+from quiesce_tools.cli.output import Output, StagedProgress, pass_output
+from quiesce_tools.cli.restore_summary import RestoreOptions, RestoreSummary
+from quiesce_tools.cli.snapshot_files import add_passphrase_option, is_snapshot_file, open_user_file
+from quiesce_tools.cli.target_options import add_target_options, choose_source, print_point
+from quiesce_tools.json_forms import protection_to_json
+
+if TYPE_CHECKING:
+    from quiesce_core.repository import Repository
+
+Result = TypeVar("Result")
+_CONNECT_PAUSE_S = 0.5
+_END = RecoveryTarget(end=True)
+_LOGIN_CHECK_HINT = (
+    "Nothing was restored. With TLS, a coordinator cannot check the token of a user while its cluster is down. Run "
+    "this command on the machine of a daemon, with QUIESCE_CERTIFICATES set to its certificate directory."
+)
+
+
+class DaemonStartWait:
+    """Repeats calls to daemons that do not listen yet. All calls share one time limit."""
+
+    def __init__(self, output: Output, wait_ms: int) -> None:
+        self._output = output
+        self._deadline_s = time.monotonic() + wait_ms / 1000
+
+    def call(self, request: Callable[[], Result]) -> Result:
+        """Return the result of a request. Raises its errors, but a failure to connect only after the time limit."""
+        is_reported = False
+        while True:
+            try:
+                return request()
+            except Unavailable as error:
+                if not error.never_sent or time.monotonic() >= self._deadline_s:
+                    raise
+                if not is_reported:
+                    self._output.print_message(f"Waiting for {error.fields['addresses']}: {error.fields['detail']}.")
+                is_reported = True
+            time.sleep(_CONNECT_PAUSE_S)
+
+
+@click.command("restore")
+@click.argument("snapshot", required=False, shell_complete=complete_snapshots)
+@add_target_options
+@click.option(
+    "--repository",
+    type=NAMED_REPOSITORY,
+    metavar="ADDRESS",
+    help="Repository of the snapshot: its name, or with --data its address.",
+)
+@click.option(
+    "--data",
+    type=DIRECTORY,
+    is_eager=True,
+    callback=skip_address_resolution,
+    help="New directory for the cluster. `quiesce up --data` starts it.",
+)
+@add_bucket_time_option
+@add_source_cluster_option
+@click.option(
+    "--nodes",
+    "count",
+    cls=AdvancedOption,
+    type=click.IntRange(1, 7),
+    metavar="COUNT",
+    default=3,
+    show_default=True,
+    help="With --data: number of nodes.",
+)
+@click.option(
+    "--host",
+    cls=AdvancedOption,
+    default="127.0.0.1",
+    show_default=True,
+    help="With --data: address on which the nodes will listen.",
+)
+@click.option(
+    "--first-port",
+    type=FIRST_PORT,
+    metavar="PORT",
+    default=7100,
+    show_default=True,
+    help="With --data: port of the coordinator. The nodes use the next ports, and 10,000 more for each other.",
+)
+@click.option(
+    "--workers",
+    cls=AdvancedOption,
+    type=click.IntRange(0, 64),
+    metavar="COUNT",
+    default=0,
+    help="With --data: processes that load the snapshot (default: one for each processor, at most 4).",
+)
+@click.option(
+    "--member",
+    "members",
+    multiple=True,
+    cls=AdvancedOption,
+    metavar="ID=HOST:PORT",
+    help="Node that waits for the restore (default: `members` in their configuration). Repeatable.",
+)
+@click.option(
+    "--without-database",
+    "excluded_databases",
+    multiple=True,
+    metavar="NAME",
+    help="Leave out this database. Repeatable.",
+)
+@click.option(
+    "--without-index",
+    "excluded_indexes",
+    multiple=True,
+    metavar="DB/INDEX",
+    help="Leave out this index of a database. Repeatable.",
+)
+@click.option("--without-users", is_flag=True, help="Leave out users, passwords and tokens.")
+@click.option("--staging", is_flag=True, help="Share no users and no certificate authority with the old cluster.")
+@click.option("--dry-run", is_flag=True, help="Check and list what would be restored. Write nothing.")
+@click.option(
+    "--wait",
+    "wait_ms",
+    cls=AdvancedOption,
+    type=DURATION,
+    default="1m",
+    show_default=True,
+    help="Maximum wait for daemons that are still starting.",
+)
+@add_passphrase_option
+@cluster_option
+@coordinator_option
+@pass_output
+def restore_snapshot(
+    output: Output,
+    snapshot: str | None,
+    targets: list[RecoveryTarget],
+    repository: str | None,
+    bucket_time: str | None,
+    source_cluster: str,
+    data: Path | None,
+    count: int,
+    host: str,
+    first_port: int,
+    workers: int,
+    cluster: str,
+    coordinator: str,
+    members: tuple[str, ...],
+    excluded_databases: tuple[str, ...],
+    excluded_indexes: tuple[str, ...],
+    without_users: bool,
+    staging: bool,
+    dry_run: bool,
+    wait_ms: int,
+    passphrase_file: Path | None,
+) -> None:
+    """Restore SNAPSHOT, the `latest` one of all databases, or a time, into a new cluster.
+
+    $ quiesce restore --at end
+
+    The command restores into nodes that have no data and wait for it. With --repository and --data, it restores into
+    directories on this machine, and `quiesce up` starts the cluster. With --data alone, SNAPSHOT is a file of
+    `quiesce snapshots save`.
+    """
+    snapshot_id, target = choose_source(snapshot, targets)
+    if data and members:
+        raise click.UsageError("--data and --member exclude each other.")
+    from_file = repository is None and is_snapshot_file(snapshot_id)
+    if from_file and (bucket_time is not None or source_cluster):
+        raise click.UsageError("--bucket-time and --source-cluster do not apply to a snapshot file.")
+    if data is not None and repository is None and not from_file:
+        raise click.UsageError("--data needs --repository with the address of the snapshots, or a snapshot file.")
+    if data is None and bucket_time is not None:
+        raise click.UsageError(
+            "--bucket-time needs --data. Otherwise put the time into the coordinator's configuration."
+        )
+    if repository is not None and bucket_time is not None:
+        repository = build_past_address(repository, bucket_time)
+    if any("/" not in index for index in excluded_indexes):
+        raise click.UsageError("--without-index needs the database, a slash and the index, such as shop/Person.name.")
+    exclusions = RestoreExclusions(databases=excluded_databases, indexes=excluded_indexes, users=without_users)
+    options = RestoreOptions(exclusions, staging=staging, dry_run=dry_run, target=target)
+    if from_file:
+        # Open it first: a zip of OrientDB must get its own error, and no hint about options.
+        point = open_user_file(Path(snapshot_id), passphrase_file, check_packs=data is not None)
+        if data is None:
+            raise click.UsageError(
+                "Waiting nodes cannot read a file of this machine. Add --data to create the cluster here. Or start "
+                "an empty cluster, and recover each database into it: see `quiesce recover --help`."
+            )
+        _restore_into_directories(
+            output, point.repository, point.manifest, None, data, count, host, first_port, workers, options
+        )
+    elif data is not None and repository is not None:
+        from quiesce_core.repository import open_repository
+        from quiesce_core.repository.snapshots.targets import find_snapshot, resolve_target
+
+        opened_repository = open_repository(require_repository_address(repository))
+        resolved = target and resolve_target(
+            opened_repository,
+            target,
+            snapshot_id=snapshot_id,
+            source_cluster=source_cluster,
+            on_wait=output.print_message,
+        )
+        manifest = find_snapshot(opened_repository, resolved.snapshot_id if resolved else snapshot_id, source_cluster)
+        if target is None:
+            _check_later_changes(
+                output,
+                snapshot_id,
+                manifest,
+                lambda: resolve_target(opened_repository, _END, snapshot_id=manifest.snapshot_id),
+            )
+        print_point(output, resolved)
+        with _suggest_earlier_snapshot(output, resolved):
+            _restore_into_directories(
+                output, opened_repository, manifest, resolved, data, count, host, first_port, workers, options
+            )
+    else:
+        wait = DaemonStartWait(output, wait_ms)
+        nodes = _parse_member_options(members) if members else _fetch_waiting_members(cluster, wait)
+        _restore_into_waiting_nodes(
+            output, snapshot_id, source_cluster, repository or "", coordinator, nodes, options, wait
+        )
+
+
+def _check_later_changes(
+    output: Output, name: str, manifest: Manifest, resolve_end: Callable[[], ResolvedTarget]
+) -> None:
+    """Refuse `latest` if it would leave out archived changes. An id asks for the snapshot alone, and gets a warning."""
+    from quiesce_core.repository.snapshots.targets import check_no_later_changes
+
+    try:
+        if manifest.complete:
+            check_no_later_changes(manifest, resolve_end())
+    except (LaterChangesExist, OutsideRecoveryWindow, SeveralClusters, DamagedObject):
+        if name == LATEST:
+            raise
+        output.print_message("Warning: this leaves out the archived changes after the snapshot. See `--at end`.")
+
+
+@contextmanager
+def _suggest_earlier_snapshot(output: Output, point: ResolvedTarget | None) -> Iterator[None]:
+    """If the block meets damage in the snapshot of a point, name another way to the same position."""
+    try:
+        yield
+    except DamagedObject as damage:
+        if point and point.fallback_snapshot_id and not isinstance(damage, ArchiveDamaged):
+            command = f"quiesce restore {point.fallback_snapshot_id} --at {ChangePosition.from_message(point.position)}"
+            output.print_message(
+                f"An earlier snapshot gives the same state, unless it needs this object too: `{command}`, with the "
+                "same other options."
+            )
+        raise
+
+
+def _parse_member_options(members: tuple[str, ...]) -> dict[int, str]:
+    try:
+        return parse_members("--member", ",".join(members))
+    except InvalidConfiguration as error:
+        raise click.UsageError(error.fields["detail"]) from error
+
+
+def _fetch_waiting_members(cluster: str, wait: DaemonStartWait) -> dict[int, str]:
+    """Return the members of the new cluster, as the first node at these addresses has them in its configuration.
+
+    Raises:
+        NotAwaitingRestore: the node has data.
+        Unavailable: it does not answer. A restore needs all nodes.
+    """
+    from quiesce.client import Client
+    from quiesce.client.connections import split_addresses
+
+    address = split_addresses(cluster)[0]
+    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
+        status = wait.call(partial(client.admin.status, address))
+    if status.serving != SERVING_STATE_AWAITING_RESTORE:
+        raise NotAwaitingRestore(node_id=status.node_id, address=address)
+    if not status.members:
+        raise click.UsageError(f"The node at {address} has no `members` setting. Give --member for each node.")
+    return parse_members(
+        "members", {member.node_id: f"{member.address}@{member.internal_port}" for member in status.members}
+    )
+
+
+def _wait_for_members(members: dict[int, str], coordinator: str, wait: DaemonStartWait) -> None:
+    """Wait until all members listen. The coordinator reports errors, because only it must be able to reach them."""
+    from quiesce.client import Client
+
+    addresses = list(map(to_client_address, members.values()))
+    with suppress(QuiesceError), Client(addresses, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as client:
+        for address in addresses:
+            wait.call(partial(client.admin.status, address))
+
+
+def _suggest_other_repositories(output: Output, coordinator: str, repository: str) -> None:
+    """Name the other repositories of the coordinator. None is chosen automatically, because a copy may be older."""
+    from quiesce.client import SnapshotRecords
+
+    credentials = find_credentials(coordinator)
+    with suppress(QuiesceError), SnapshotRecords(coordinator, timeout_s=TIMEOUT_S, **credentials) as records:
+        for name in records.list_repositories():
+            if name != (repository or DEFAULT_REPOSITORY):
+                output.print_message(f"Repository {name} may have a copy. To restore from it, use --repository {name}")
+
+
+def _restore_into_directories(
+    output: Output,
+    repository: Repository,
+    manifest: Manifest,
+    point: ResolvedTarget | None,
+    data: Path,
+    node_count: int,
+    host: str,
+    first_port: int,
+    workers: int,
+    options: RestoreOptions,
+) -> None:
+    from nodes.data_directory import require_identity
+    from nodes.offline.cluster_layout import build_layout
+    from nodes.offline.restore import check_restore_directory, restore_cluster
+    from quiesce_core.repository.snapshots.restore_check import check_restorable
+
+    # Other users of this machine must not read the records.
+    os.umask(0o077)
+    protection = repository.protection
+    # The new cluster gets its own repository, because the old one may hold the last good copy.
+    layout = build_layout(
+        data,
+        host=host,
+        first_port=first_port,
+        nodes=node_count,
+        repository="",
+        name=manifest.cluster_name,
+    )
+    # Staging needs nothing else: `quiesce up` creates a certificate authority for each directory.
+    exclusions = RestoreExclusions(users=options.staging, staging=options.staging)
+    exclusions.MergeFrom(options.exclusions)
+    plan = RestorePlan(with_users=manifest.user_table is not None and not exclusions.users, staging=options.staging)
+    until = point and ChangePosition.from_message(point.position)
+    result_json: dict[str, Any] = {
+        "cluster_name": layout.cluster_name,
+        "data": str(data),
+        "members": {str(node): address for node, address in layout.members.items()},
+        "coordinator": layout.coordinator,
+        **protection_to_json(protection.to_message()),
+    }
+    new_cluster = f"Cluster {layout.cluster_name} of {format_amount(node_count, 'nodes')}"
+    if options.dry_run:
+        check_restore_directory(data)
+        summary = RestoreSummary(
+            manifest, check_restorable(repository, manifest, exclusions, until), point, options, plan
+        )
+        lines = [f"{summary.format_headline()}.", f"{new_cluster} would be created in {data}."]
+    else:
+        with ExitStack() as stack:
+            bars = StagedProgress(output, stack)
+            report = restore_cluster(
+                data,
+                repository,
+                manifest.snapshot_id,
+                layout,
+                lambda progress: show_restore_progress(bars, progress, node_count=node_count),
+                exclusions=exclusions,
+                until=until,
+                workers=workers,
+            )
+        summary = RestoreSummary(manifest, report.manifest, point, options, plan)
+        new_id = require_identity(data / "node-1").cluster_id
+        result_json |= {"cluster_id": new_id, "index": report.index, "term": report.term}
+        lines = [
+            f"{summary.format_headline()}, read back and compared.",
+            f"{new_cluster} created in {data}.",
+            f"Start it: quiesce up --data {shlex.quote(str(data))}",
+        ]
+    lines += [
+        f"It gets a new certificate authority, and backs up to {layout.repository}.",
+        *summary.format_lines(),
+        f"Protection of the repository: {format_protection(protection.encrypted, protection.lock_days)}.",
+    ]
+    output.print_result(summary.to_json() | result_json, "\n".join(lines))
+
+
+def _restore_into_waiting_nodes(
+    output: Output,
+    snapshot_id: str,
+    source_cluster: str,
+    repository: str,
+    coordinator: str,
+    members: dict[int, str],
+    options: RestoreOptions,
+    wait: DaemonStartWait,
+) -> None:
+    from quiesce.client import Snapshots
+
+    # For `latest`, a new coordinator first reads every manifest in the bucket.
+    with Snapshots(coordinator, timeout_s=LONG_TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
+        try:
+            details = wait.call(
+                partial(
+                    snapshots.get, snapshot_id, repository=repository, source_cluster=source_cluster, at=options.target
+                )
+            )
+        except (ClusterAwaitsRestore, DeadlineExceeded, Unavailable):
+            output.print_message(_LOGIN_CHECK_HINT)
+            raise
+        except (UnknownSnapshot, RepositoryUnusable):
+            _suggest_other_repositories(output, coordinator, repository)
+            raise
+        _wait_for_members(members, coordinator, wait)
+        manifest = decode_manifest(details.manifest)
+        point = details.point if details.HasField("point") else None
+        if options.target is None:
+            _check_later_changes(
+                output,
+                snapshot_id,
+                manifest,
+                lambda: snapshots.get(manifest.snapshot_id, repository=repository, at=_END).point,
+            )
+        print_point(output, point)
+        until = point and ChangePosition.from_message(point.position)
+        has_changes = until is not None and until != ChangePosition(manifest.log_position.index)
+        arguments: dict[str, Any] = {
+            "until": until if has_changes else None,
+            "repository": repository,
+            "exclusions": options.exclusions,
+            "staging": options.staging,
+        }
+        if options.dry_run:
+            plan = snapshots.plan_restore(manifest.snapshot_id, members, **arguments)
+        else:
+            progresses = snapshots.restore(manifest.snapshot_id, members, **arguments)
+            with _suggest_earlier_snapshot(output, point):
+                plan = _follow_node_restore(output, progresses)
+    restored = decode_manifest(plan.point_manifest) if has_changes else manifest
+    summary = RestoreSummary(manifest, restored, point, options, plan)
+    result_json = {**summary.to_json(), "members": {str(node_id): address for node_id, address in members.items()}}
+    lines = [f"{summary.format_headline()} on each of {format_members(members)}.", *summary.format_lines()]
+    if plan.staging and not manifest.authority_fingerprints:
+        lines.append(
+            "The snapshot names no certificate authority. Check that staging does not trust the old cluster's."
+        )
+    if details.summary.HasField("protection"):
+        result_json |= protection_to_json(details.summary.protection)
+        lines.append(f"Protection of the repository: {format_snapshot_protection(details.summary)}.")
+    output.print_result(result_json, "\n".join(lines))
+
+
+def _follow_node_restore(output: Output, progresses: Iterable[RestoreProgress]) -> RestorePlan:
+    """Show the progress of the slowest node until all are done. Return the plan that the coordinator has followed."""
+    latest: dict[int, RestoreProgress] = {}
+    plan = RestorePlan()
+    with ExitStack() as stack:
+        bars = StagedProgress(output, stack)
+        for progress in progresses:
+            latest[progress.node_id], plan = progress, progress.plan
+            plan.point_manifest = progress.point_manifest
+            show_restore_progress(bars, min(latest.values(), key=attrgetter("step", "pages_done", "records_checked")))
+    return plan
