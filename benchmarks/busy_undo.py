@@ -78,10 +78,11 @@ async def measure_undo(cluster: Cluster, record_count: int, *, deletes_vertex: b
         for rid, count in counts.items():
             expected[rid]["seen"] = count
         assert _read_graph(client, database) == expected, "a write is lost, or the undo is incomplete"
+    report = json.loads(answer.output.splitlines()[-1])["recovery"]["report"]
     return {
         "undone": f"a vertex with {record_count:,} edges" if deletes_vertex else f"an UPDATE of {record_count} records",
         "seconds": seconds,
-        "way": "atomic" if json.loads(answer.output.splitlines()[-1])["atomic"] else "steps",
+        "way": "atomic" if report["part"]["atomic"] else "steps",
         "writes, none lost or failed": counts.total(),
         "writes/s": counts.total() / seconds,
     }

@@ -9,9 +9,10 @@ from typing import Any
 import msgspec
 from google.protobuf.message import Message
 
+from quiesce.records import RID
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.text import format_rfc3339
-from quiesce.v1 import change_pb2
+from quiesce.v1 import change_pb2, record_pb2
 from quiesce.v1.health_pb2 import ArchiveStatus, HealthReport
 from quiesce.v1.job_pb2 import Job
 from quiesce.v1.node_pb2 import RepositoryProtection
@@ -45,6 +46,8 @@ def convert_protobuf(value: object) -> object:
     match value:
         case change_pb2.ChangePosition():
             return str(ChangePosition.from_message(value))
+        case record_pb2.RecordId():
+            return str(RID.from_proto(value))
         case Message():
             return _convert_message(value)
         case Mapping():

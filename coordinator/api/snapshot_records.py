@@ -54,11 +54,12 @@ from quiesce.records.changes import ChangePosition
 from quiesce.v1 import snapshot_records_pb2 as messages
 from quiesce.v1.access_pb2 import RIGHT_MONITOR, RIGHT_RESTORE
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
-from quiesce.v1.node_pb2 import CheckpointPosition, MemberList
+from quiesce.v1.node_pb2 import MemberList
 from quiesce.v1.snapshot_records_pb2_grpc import SnapshotRecordsServicer
 from quiesce_core.repository import Repository
 from quiesce_core.repository.snapshots.pack_reads import Segment
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase
+from quiesce_core.repository.upkeep.summary import summarise_for_reader
 from quiesce_core.server.access import CALLER, Caller, format_roles_with_right
 from quiesce_core.server.admission import get_max_response_bytes, paginate
 from quiesce_core.server.calls import Context
@@ -163,21 +164,10 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
     ) -> messages.OpenSnapshotDatabaseResponse:
         """Find a snapshot, and return the definition of a database."""
         repository, lineage = self._repositories.get(request.repository, Lane.READERS), await self._fetch_lineage()
-        snapshot_id, point = require_snapshot_id(request.snapshot_id), None
-        if request.HasField("at"):
-            resolve = partial(
-                self._statements.resolve_target,
-                repository,
-                request.at,
-                snapshot_id=snapshot_id,
-                source_cluster=request.source_cluster,
-                lineage=lineage,
-                database=request.database,
-            )
-            point = await self._run_for_caller(repository, resolve)
-            snapshot_id = point.snapshot_id
-        find_manifest = partial(repository.find_manifest, snapshot_id, request.source_cluster, lineage)
-        request.snapshot_id, caller = (await self._run_for_caller(repository, find_manifest)).snapshot_id, CALLER.get()
+        require_snapshot_id(request.snapshot_id)
+        find_point = partial(self._statements.find_point, repository, request, lineage)
+        manifest, point = await self._run_for_caller(repository, find_point)
+        request.snapshot_id, caller = manifest.snapshot_id, CALLER.get()
         return await self._read(
             request,
             lambda opened: messages.OpenSnapshotDatabaseResponse(
@@ -407,15 +397,7 @@ def _authorize_snapshot(lineage: Lineage, manifest: Manifest, until: ChangePosit
 
 
 def _describe_snapshot(manifest: Manifest, caller: Caller | None) -> messages.ReadableSnapshot:
-    names = (database.name for database in manifest.databases)
-    return messages.ReadableSnapshot(
-        id=manifest.snapshot_id,
-        log_position=CheckpointPosition(**msgspec.structs.asdict(manifest.log_position)),
-        cluster_id=manifest.cluster_id,
-        cluster_name=manifest.cluster_name,
-        databases=[name for name in names if caller is None or caller.can_use_database(name)],
-        complete=manifest.complete,
-    )
+    return summarise_for_reader(manifest, caller.can_use_database if caller else None)
 
 
 def _segment_to_message(segment: Segment) -> messages.SnapshotSegment:

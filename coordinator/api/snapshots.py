@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence
+from functools import partial
 
 import msgspec
 
@@ -36,15 +37,15 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce.v1.retention_pb2_grpc import RetentionServicer
 from quiesce_core.repository import Repository, VerifyProgress, markers
 from quiesce_core.repository.removal import (
-    build_min_redundancy_check,
     pin_snapshot,
     read_pin_reasons,
-    remove_snapshot,
+    remove_for_operator,
     unpin_snapshot,
 )
 from quiesce_core.repository.snapshots.restore_check import check_restorable
-from quiesce_core.repository.snapshots.targets import check_no_later_changes, find_snapshot
+from quiesce_core.repository.snapshots.targets import check_no_later_changes, find_snapshot, resolve_target
 from quiesce_core.repository.storage.protection import Protection
+from quiesce_core.repository.upkeep.summary import read_snapshot_details
 from quiesce_core.server.access import CALLER, require_right
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context
@@ -98,16 +99,10 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
     async def Get(self, request: snapshot_pb2.GetSnapshotRequest, context: Context) -> snapshot_pb2.SnapshotDetails:
         """Return one snapshot, or the one from which a target is restored."""
         repository, snapshot_id = self._repositories.get(request.repository), require_snapshot_id(request.snapshot_id)
-        if not request.HasField("at"):
-            details = await repository.get_snapshot_details(
-                snapshot_id, request.source_cluster, with_window=request.with_window
-            )
-        else:
-            point = await repository.resolve_target(
-                request.at, snapshot_id=snapshot_id, source_cluster=request.source_cluster
-            )
-            details = await repository.get_snapshot_details(point.snapshot_id)
-            details.point.CopyFrom(point)
+        cluster, at = request.source_cluster, request.at if request.HasField("at") else None
+        details = await repository.run(
+            lambda opened: read_snapshot_details(opened, snapshot_id, cluster, at, with_window=request.with_window)
+        )
         details.manifest = _hide_policy_settings(details.manifest)
         return details
 
@@ -197,7 +192,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             raise InvalidRequest(detail="`until` needs the id of the snapshot that Get returns for the target")
         if request.snapshot_id == LATEST:
             target = RecoveryTarget(end=True)
-            end = await repository.resolve_target(target, snapshot_id=manifest.snapshot_id)
+            end = await repository.run(lambda opened: resolve_target(opened, target, snapshot_id=manifest.snapshot_id))
             check_no_later_changes(manifest, end)
         async with _connect_to_new_nodes(request) as nodes:
             statuses = await check_awaiting_restore(nodes, request.members)
@@ -268,26 +263,18 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
     ) -> snapshot_pb2.DeleteSnapshotResponse:
         """Remove one snapshot. With `force`, one that has disappeared is no longer reported.
 
-        `force` needs the right `delete_unchecked` only if the deletion would be refused without it.
+        `force` needs the right `purge` only if the deletion would be refused without it.
         """
         repository, now_ms = self._repositories.get(request.repository), self._clock()
-        snapshot_id = require_snapshot_id(request.snapshot_id)
-
-        def delete_checked(repository: Repository) -> bool:
-            repository.read_manifest(snapshot_id)
-            return remove_snapshot(repository, snapshot_id, build_min_redundancy_check(repository), now_ms=now_ms)
-
-        def delete_unchecked(repository: Repository) -> bool:
-            return remove_snapshot(repository, snapshot_id, lambda _: None, now_ms=now_ms)
-
+        remove = partial(remove_for_operator, snapshot_id=require_snapshot_id(request.snapshot_id), now_ms=now_ms)
         try:
-            existed = await repository.run(delete_checked)
+            existed = await repository.run(partial(remove, force=False))
         except (LastSnapshot, DamagedObject, UnknownSnapshot):
             # A snapshot that cannot be read, or has disappeared, may be the last one too.
             if not request.force:
                 raise
             require_right(RIGHT_PURGE)
-            existed = await repository.run(delete_unchecked)
+            existed = await repository.run(partial(remove, force=True))
         self._queue.request(WorkKind.CHECK)
         if not existed:
             if not any(
@@ -416,13 +403,7 @@ class RetentionService(RetentionServicer):
             # With a shorter grace period, callers could delete files that a running backup or restore still needs.
             require_right(RIGHT_PURGE)
         result = await self._pruner.collect_garbage(request.repository, grace_ms=grace_ms, dry_run=request.dry_run)
-        return retention_pb2.CollectGarbageResponse(
-            removed=len(result.removed),
-            removed_bytes=result.removed_bytes,
-            waiting=result.waiting,
-            waiting_bytes=result.waiting_bytes,
-            superseded=result.superseded,
-        )
+        return result.to_message()
 
 
 def _hide_policy_settings(encoded_manifest: bytes) -> bytes:

@@ -37,7 +37,6 @@ from quiesce.errors import (
 from quiesce.rpc.tls import read_file
 from quiesce.v1 import snapshot_pb2
 from quiesce.v1.node_pb2 import RepositoryProtection
-from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.base.paths import (
     DEFAULT_REPOSITORY,
     parse_repository_address,
@@ -46,9 +45,8 @@ from quiesce_core.base.paths import (
 )
 from quiesce_core.repository import Repository, VerifyProgress, open_repository, verify_snapshot
 from quiesce_core.repository.archive.archive import list_archived_timelines
-from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.removal import pin_while_reading
-from quiesce_core.repository.snapshots.targets import find_snapshot, resolve_target
+from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage.protection import (
     ANY_PROTECTION,
     Protection,
@@ -64,7 +62,6 @@ from quiesce_core.repository.upkeep.summary import (
     measure_stored_bytes,
     put_drill_record,
     summarise_all_snapshots,
-    summarise_snapshots,
 )
 from quiesce_core.server.daemon_certificate import get_process_certificate
 from quiesce_core.snapshot import Manifest, decode_manifest
@@ -506,20 +503,6 @@ class RepositoryHandle:
 
         return await self.run(lambda repository: summarise_all_snapshots(repository, warn_damaged_drill))
 
-    async def get_snapshot_details(
-        self, snapshot_id: str, source_cluster: str = "", *, with_window: bool = False
-    ) -> snapshot_pb2.SnapshotDetails:
-        """Return a snapshot with its manifest; see `find_snapshot`."""
-
-        def read_details(repository: Repository) -> snapshot_pb2.SnapshotDetails:
-            resolved_id = find_snapshot(repository, snapshot_id, source_cluster).snapshot_id
-            manifest, data = repository.read_manifest_bytes(resolved_id)
-            [summary] = summarise_snapshots(repository, [manifest])
-            end_ms = compute_window(repository).find_sole_base_end_ms(manifest) if with_window else 0
-            return snapshot_pb2.SnapshotDetails(summary=summary, manifest=data, sole_base_end_ms=end_ms)
-
-        return await self.run(read_details)
-
     async def find_manifest(
         self, snapshot_id: str, source_cluster: str = "", lineage: Lineage | None = None
     ) -> Manifest:
@@ -529,10 +512,6 @@ class RepositoryHandle:
     async def has_archive(self, cluster_id: str) -> bool:
         """Return whether a repository may have change files of a cluster."""
         return cluster_id in await self.run(list_archived_timelines)
-
-    async def resolve_target(self, target: RecoveryTarget, **options: Any) -> ResolvedTarget:
-        """Return what a target means. `repository.snapshots.targets.resolve_target` has the options and errors."""
-        return await self.run(lambda repository: resolve_target(repository, target, **options))
 
     async def read_protection(self) -> RepositoryProtection:
         """Check a repository, and return its protection. A node that restores from it must find the same."""

@@ -11,7 +11,7 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from coordinator.repositories.access import Lane, RepositoryHandle
 from coordinator.repositories.lineage import LineageChecker
@@ -34,13 +34,16 @@ from quiesce.text import clock_ms, format_duration, format_time
 from quiesce.v1.change_pb2 import ChangeLogStatus
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, StatementSummary
 from quiesce.v1.recovery_pb2 import RecoverRequest
-from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
+from quiesce.v1.recovery_target_pb2 import ResolvedTarget
+from quiesce.v1.snapshot_records_pb2 import OpenSnapshotDatabaseRequest
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.recovery.history import read_history
 from quiesce_core.recovery.undo_selection import resolve_undo
 from quiesce_core.repository.archive.archive import Archive
-from quiesce_core.repository.snapshots.targets import resolve_target
+from quiesce_core.repository.snapshots.targets import find_point
 from quiesce_core.server.access import CALLER
+from quiesce_core.snapshot.lineage import Lineage
+from quiesce_core.snapshot.manifest import LATEST, Manifest
 
 Result = TypeVar("Result")
 _POLL_S = 0.25
@@ -58,14 +61,18 @@ class StatementSearch:
         self._client = client
         self._lineage_checker = lineage_checker
 
-    async def resolve_target(
-        self, repository: RepositoryHandle, target: RecoveryTarget, **options: Any
-    ) -> ResolvedTarget:
-        """Return what `targets.resolve_target` does, also for a target that the archive has not reached yet."""
+    async def find_point(
+        self, repository: RepositoryHandle, request: RecoverRequest | OpenSnapshotDatabaseRequest, lineage: Lineage
+    ) -> tuple[Manifest, ResolvedTarget | None]:
+        """Return what `targets.find_point` does, also for a target that the archive has not reached yet."""
+        snapshot_id, target = request.snapshot_id or LATEST, request.at
+        if not request.HasField("at"):
+            return await repository.find_manifest(snapshot_id, request.source_cluster, lineage), None
 
-        async def resolve(live_log: tuple[str, ChangeLogStatus] | None) -> ResolvedTarget:
+        async def resolve(live_log: tuple[str, ChangeLogStatus] | None) -> tuple[Manifest, ResolvedTarget | None]:
+            options = {"lineage": lineage, "database": request.database, "live_log": live_log}
             return await repository.in_lane(Lane.SEARCHES).run(
-                lambda opened: resolve_target(opened, target, live_log=live_log, **options)
+                lambda opened: find_point(opened, snapshot_id, request.source_cluster, target, **options)
             )
 
         try:

@@ -276,5 +276,5 @@ def _describe_version(
         message.version = record.version
         add_field_changes(message, compare_fields(previous, record))
         if record.kind is RecordKind.DOCUMENT and len(record.body) <= _MAX_BODY_BYTES:
-            message.body = record.body
+            message.body = record.body.decode(errors="replace")
     return message

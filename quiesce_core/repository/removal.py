@@ -77,6 +77,14 @@ def remove_snapshot(
     return existed
 
 
+def remove_for_operator(repository: Repository, snapshot_id: str, *, force: bool, now_ms: int) -> bool:
+    """Call `remove_snapshot`. Without `force`, the snapshot must be readable, and another one must replace it."""
+    if force:
+        return remove_snapshot(repository, snapshot_id, lambda _: None, now_ms=now_ms)
+    repository.read_manifest(snapshot_id)
+    return remove_snapshot(repository, snapshot_id, build_min_redundancy_check(repository), now_ms=now_ms)
+
+
 def _check_removable(
     repository: Repository,
     snapshot_id: str,

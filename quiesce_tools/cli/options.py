@@ -61,17 +61,8 @@ DURATION = ParsedValue("duration", parse_duration_ms)
 SIZE = ParsedValue("size", parse_size_bytes)
 
 
-class _DirectoryType(click.ParamType[Path]):
-    """The address of a directory. The parsed value is its absolute path."""
-
-    name = "directory"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path:  # noqa: ARG002
-        """Parse the address. An empty address is an error, because it is usually an unset shell variable."""
-        # Imported here, because the errors take 100 ms to import and `quiesce --help` does not need them.
-        from quiesce_core.base.paths import resolve_local_path
-
-        return value if isinstance(value, Path) else resolve_local_path(value)
+class _Location(ParsedValue[Value]):
+    """A value that may be a directory."""
 
     def shell_complete(
         self,
@@ -83,49 +74,60 @@ class _DirectoryType(click.ParamType[Path]):
         return [CompletionItem(incomplete, type="dir")]
 
 
-DIRECTORY = _DirectoryType()
+def _parse_directory(text: str) -> Path:
+    """Return the absolute path. An empty address is an error, because it is usually an unset shell variable."""
+    # Imported here, because the errors take 100 ms to import and `quiesce --help` does not need them.
+    from quiesce_core.base.paths import resolve_local_path
+
+    return resolve_local_path(text)
+
+
+DIRECTORY = _Location("directory", _parse_directory)
 # The port of a coordinator. The nodes use the next ports, and the same ports + 10,000 for each other.
 FIRST_PORT = click.IntRange(1, 55_525)
 
 
-class _RepositoryType(_DirectoryType):
-    """The address of a repository: of a directory on this machine, or of a place in a bucket. The value is a text."""
-
-    name = "repository"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:  # type: ignore[override]  # noqa: ARG002
-        """Parse the address. The same repository always has the same address."""
-        from quiesce_core.base.paths import parse_repository_address
-
-        return str(parse_repository_address(str(value)))
+KEYS_STAY_IN_COORDINATOR = "the coordinator never hands out the keys and credentials of its repositories"
 
 
-REPOSITORY = _RepositoryType()
+def _parse_address(text: str) -> str:
+    """Return the address of a directory, or of a place in a bucket. The same repository always has the same address."""
+    from quiesce_core.base.paths import parse_repository_address
+
+    return str(parse_repository_address(text))
 
 
-class _NamedRepositoryType(_RepositoryType):
-    """The name of a repository of the coordinator, or the address of any repository, which needs no coordinator."""
+def _parse_name_or_address(text: str) -> str:
+    from quiesce_core.base.paths import is_repository_name
 
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:  # type: ignore[override]
-        """Parse the text. A name stays as it is."""
-        from quiesce_core.base.paths import is_repository_name
-
-        return str(value) if is_repository_name(str(value)) else super().convert(value, param, ctx)
-
-
-NAMED_REPOSITORY = _NamedRepositoryType()
+    return text if is_repository_name(text) else _parse_address(text)
 
 
 def require_repository_address(text: str) -> str:
-    """Return the address in a value of `NAMED_REPOSITORY`, for a command that reads the repository itself."""
-    from quiesce_core.base.paths import is_repository_name, parse_repository_address
+    """Return the address of a repository that the command opens itself. A name in the coordinator is refused."""
+    from quiesce_core.base.paths import is_repository_name
 
     if is_repository_name(text) and not Path(text).exists():
         raise click.UsageError(
-            f"There is no directory ./{text}. This command needs the address of the repository, not its name in the "
-            f"coordinator. To see the address: quiesce snapshots show latest --repository {text}"
+            f"There is no directory ./{text}. This command needs the address of the repository, not its name, because "
+            f"{KEYS_STAY_IN_COORDINATOR}. To see the address: quiesce snapshots show latest --repository {text}"
         )
-    return str(parse_repository_address(text))
+    return _parse_address(text)
+
+
+REPOSITORY = _Location("repository", require_repository_address)
+# For a repository that the command creates. A single word then is a new directory.
+NEW_REPOSITORY = _Location("repository", _parse_address)
+# The name of a repository of the coordinator stays as it is.
+NAMED_REPOSITORY = _Location("repository", _parse_name_or_address)
+# For work that only the coordinator can do. It is passed as `repository: str`, empty for the default repository.
+coordinator_repository_option = click.option(
+    "--repository",
+    type=NAMED_REPOSITORY,
+    callback=lambda _ctx, _param, value: value or "",
+    metavar="NAME",
+    help="Another repository of the coordinator.",
+)
 
 
 def _parse_utc_time(text: str) -> str:
@@ -267,35 +269,6 @@ def skip_address_resolution(ctx: click.Context, _param: click.Parameter, value: 
     if value is not None:
         ctx.meta[_NO_ADDRESS_KEY] = True
     return value
-
-
-def add_source_options(function: Decorated) -> Decorated:
-    """Add `--repository` and `--coordinator`, passed as `repository: str` and `coordinator: str`.
-
-    `repository` is the name of a repository of the coordinator, empty for its default, or an address: see
-    `is_repository_address`.
-    """
-    function = click.option(
-        "--repository",
-        type=NAMED_REPOSITORY,
-        is_eager=True,
-        callback=_skip_coordinator_for_repository_url,
-        metavar="NAME|ADDRESS",
-        help="Another repository of the coordinator, or the address of one to access directly.",
-    )(function)
-    return coordinator_option(function)
-
-
-def _skip_coordinator_for_repository_url(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
-    skip_address_resolution(ctx, param, value if value and is_repository_address(value) else None)
-    return value or ""
-
-
-def is_repository_address(repository: str) -> bool:
-    """Return whether the value of `--repository` is an address, so that the command accesses it directly."""
-    from quiesce_core.base.paths import is_repository_name
-
-    return bool(repository) and not is_repository_name(repository)
 
 
 class DaemonCommand(click.Command):

@@ -9,10 +9,10 @@ import click
 from quiesce.errors import InvalidRequest
 from quiesce.limits import UNDO_OTHER_RECORDS
 from quiesce.records import RID
-from quiesce.records.changes import ChangePosition, format_statement_id
+from quiesce.records.changes import format_statement_id
 from quiesce.records.recovery_target import format_point
-from quiesce.text import escape_to_single_line, format_amount, format_rfc3339, format_time
-from quiesce.v1.history_pb2 import RecordVersion, StatementSummary
+from quiesce.text import escape_to_single_line, format_amount, format_time
+from quiesce.v1.history_pb2 import RecordVersion
 from quiesce.v1.job_pb2 import Job
 from quiesce.v1.recovery_pb2 import (
     RECORD_ACTION_DELETE,
@@ -24,7 +24,7 @@ from quiesce.v1.recovery_pb2 import (
     RecoverySelection,
 )
 from quiesce_tools.cli.options import COUNT, Decorated, ParsedValue
-from quiesce_tools.json_forms import fields_to_json, parse_enum_value
+from quiesce_tools.json_forms import format_enum, parse_enum_value
 
 NOT_ATOMIC = "This takes several writes, so it is not atomic: clients will see the records change in steps."
 # A line of a plan shows so much of a record that appears or goes. JSON has more.
@@ -104,22 +104,6 @@ def parse_part_options(
     }
 
 
-def planned_record_to_json(record: PlannedRecord) -> dict[str, Any]:
-    """Return a change of a dry run in its JSON form."""
-    return {
-        "id": str(RID.from_proto(record.id)),
-        "class": record.class_name,
-        **fields_to_json(record, "action", "detail"),
-        **field_changes_to_json(record),
-    }
-
-
-def field_changes_to_json(record: PlannedRecord | RecordVersion) -> dict[str, Any]:
-    """Return the changed fields of a record in their JSON form."""
-    fields = [fields_to_json(field, "name", "before", "after") for field in record.fields]
-    return {"fields": fields, "more_fields": record.more_fields}
-
-
 def format_field_changes(record: PlannedRecord | RecordVersion, *, is_whole: bool) -> list[str]:
     """Return a text for each changed field. `is_whole`: the record appears or goes, so each has one value."""
     texts = [
@@ -138,7 +122,7 @@ def format_planned_record(record: PlannedRecord) -> str:
     if is_whole and len(fields) > _WHOLE_RECORD_CHARACTERS:
         fields = fields[:_WHOLE_RECORD_CHARACTERS] + "…"
     details = filter(None, (record.detail, fields))
-    action = fields_to_json(record, "action")["action"]
+    action = format_enum(record, "action")
     return escape_to_single_line(f"{action:9}  {RID.from_proto(record.id)} {record.class_name}  {', '.join(details)}")
 
 
@@ -247,42 +231,6 @@ def _describe_undo(job: Job) -> list[str]:
             "Values that were computed from wrong ones stay wrong."
         )
     return lines
-
-
-def statement_to_json(statement: StatementSummary) -> dict[str, Any]:
-    """Return a statement in its JSON form."""
-    return {
-        "id": format_statement_id(statement.id),
-        **fields_to_json(statement, "user", "database", "created", "updated", "deleted", "classes", "more_classes"),
-        "changes_schema": statement.changes_schema,
-        "drops_records": statement.drops_records,
-        **{
-            name: {
-                "position": str(ChangePosition.from_message(position)),
-                "time": format_rfc3339(time_ms),
-                "time_ms": time_ms,
-            }
-            for name, position, time_ms in (
-                ("first", statement.first, statement.first_ms),
-                ("last", statement.last, statement.last_ms),
-            )
-        },
-    }
-
-
-def part_to_json(part: PartReport) -> dict[str, Any]:
-    """Return the report of a part in its JSON form."""
-    counts = fields_to_json(part, *(field.name for field in part.DESCRIPTOR.fields if field.message_type is None))
-    return {**counts, "skipped_records": list(map(planned_record_to_json, part.skipped_records))}
-
-
-def selection_to_json(request: RecoverRequest) -> dict[str, Any]:
-    """Return the part that a request selects in its JSON form."""
-    return {
-        **fields_to_json(request.selection, "classes", "where", "with_links"),
-        "records": [str(RID.from_proto(rid)) for rid in request.selection.records],
-        "on_conflict": fields_to_json(request, "on_conflict")["on_conflict"] if request.on_conflict else "fail",
-    }
 
 
 def format_selection(selection: RecoverySelection) -> str:

@@ -6,7 +6,7 @@ import shlex
 from dataclasses import dataclass
 from typing import Any
 
-from quiesce.records.recovery_target import format_point, point_to_json
+from quiesce.records.recovery_target import format_point
 from quiesce.text import escape_to_single_line, format_amount, format_time
 from quiesce.v1.node_pb2 import RestoreExclusions, RestorePlan
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
@@ -44,7 +44,7 @@ class RestoreSummary:
             "snapshot_id": self.manifest.snapshot_id,
             # A dry run merges no changes, and so does not know it.
             "content_id": None if self.manifest.content_id == NO_DIGEST else self.manifest.content_id,
-            "point": self.point and point_to_json(self.point),
+            "point": self.point,
             "dry_run": self.options.dry_run,
             "staging": self.plan.staging,
             "records": self._count_records(),

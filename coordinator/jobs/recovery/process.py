@@ -92,23 +92,12 @@ class RecoveryProcesses:
         if request.HasField("undo"):
             await self._statements.resolve_undo(repository, request)
             return
-        if request.HasField("at"):
-            point = await self._statements.resolve_target(
-                repository,
-                request.at,
-                snapshot_id=snapshot_id,
-                source_cluster=request.source_cluster,
-                lineage=lineage,
-                database=request.database,
-            )
+        manifest, point = await self._statements.find_point(repository, request, lineage)
+        is_own_latest = snapshot_id == LATEST and not request.source_cluster
+        if point is not None:
             request.point.CopyFrom(point)
-            manifest = await repository.find_manifest(point.snapshot_id)
-        elif snapshot_id == LATEST and not request.source_cluster:
-            manifest = await repository.find_manifest(LATEST, lineage=lineage)
-            if manifest.cluster_id != lineage.cluster_id and not request.HasField("selection"):
-                manifest = await self._choose_latest_of_ancestor(repository, lineage, manifest)
-        else:
-            manifest = await repository.find_manifest(snapshot_id, request.source_cluster)
+        elif is_own_latest and manifest.cluster_id != lineage.cluster_id and not request.HasField("selection"):
+            manifest = await self._choose_latest_of_ancestor(repository, lineage, manifest)
         if request.HasField("selection") and await self._lineage_checker.is_abandoned(
             manifest, with_changes=request.HasField("at")
         ):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from typing import Any
 
 from quiesce.errors import (
     DamagedObject,
@@ -51,6 +52,19 @@ from quiesce_core.snapshot.manifest import LATEST, Manifest, build_snapshot_id
 _MAX_NAMED_STATEMENTS = 5
 # An archive whose last file is older has no running archiver.
 _MAX_IDLE_S = IDLE_FILE_INTERVAL_S + 5
+
+
+def find_point(
+    repository: Repository, snapshot_id: str, source_cluster: str, target: RecoveryTarget | None, **options: Any
+) -> tuple[Manifest, ResolvedTarget | None]:
+    """Return the snapshot of a recovery point, and what its target means, if it has one.
+
+    `resolve_target` describes the options and the errors.
+    """
+    if target is None:
+        return find_snapshot(repository, snapshot_id, source_cluster), None
+    point = resolve_target(repository, target, snapshot_id=snapshot_id, source_cluster=source_cluster, **options)
+    return repository.read_manifest(point.snapshot_id), point
 
 
 def find_snapshot(

@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 
 import msgspec
 
 from quiesce.errors import DamagedObject, QuiesceError
+from quiesce.v1.retention_pb2 import CollectGarbageResponse
 from quiesce_core.repository import markers
 from quiesce_core.repository.markers import Claim, DeletionMarker, MarkerStore, Sweep
 from quiesce_core.repository.repository import NONCE_BYTES, Repository, list_snapshot_objects
@@ -35,6 +36,10 @@ class CollectionResult:
     waiting_bytes: int = 0
     # Another collection was running, and this one left all work to it.
     superseded: bool = False
+
+    def to_message(self) -> CollectGarbageResponse:
+        """Return the result with the number of the removed objects in place of their names."""
+        return CollectGarbageResponse(**asdict(self) | {"removed": len(self.removed)})
 
 
 def collect_garbage(

@@ -15,9 +15,12 @@ import msgspec
 from quiesce.errors import DamagedObject, RepositoryUnusable
 from quiesce.text import clock_ms
 from quiesce.v1 import node_pb2, snapshot_pb2
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce.v1.snapshot_records_pb2 import ReadableSnapshot
 from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.removal import read_pin_reasons
 from quiesce_core.repository.repository import Repository
+from quiesce_core.repository.snapshots.targets import find_point
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.repository.upkeep.archive_upkeep import measure_archives
@@ -172,6 +175,36 @@ def summarise_snapshots(
         )
         for manifest in manifests
     ]
+
+
+def read_snapshot_details(
+    repository: Repository,
+    snapshot_id: str,
+    source_cluster: str,
+    at: RecoveryTarget | None = None,
+    *,
+    with_window: bool,
+) -> snapshot_pb2.SnapshotDetails:
+    """Return the answer to a `GetSnapshotRequest` with these fields. Raises the errors of `find_point`."""
+    manifest, point = find_point(repository, snapshot_id, source_cluster, at)
+    return snapshot_pb2.SnapshotDetails(
+        summary=summarise_snapshots(repository, [manifest])[0],
+        manifest=repository.read_manifest_bytes(manifest.snapshot_id)[1],
+        point=point,
+        sole_base_end_ms=compute_window(repository).find_sole_base_end_ms(manifest) if with_window else 0,
+    )
+
+
+def summarise_for_reader(manifest: Manifest, may_read: Callable[[str], bool] | None = None) -> ReadableSnapshot:
+    """Return what a user may know about a snapshot. `may_read` selects the names of databases (default: all)."""
+    return ReadableSnapshot(
+        id=manifest.snapshot_id,
+        log_position=node_pb2.CheckpointPosition(**msgspec.structs.asdict(manifest.log_position)),
+        cluster_id=manifest.cluster_id,
+        cluster_name=manifest.cluster_name,
+        databases=filter(may_read, (database.name for database in manifest.databases)),
+        complete=manifest.complete,
+    )
 
 
 def summarise_all_snapshots(

@@ -12,15 +12,13 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
 from quiesce_tools.cli.options import (
     LONG_TIMEOUT_S,
-    add_source_cluster_option,
-    add_source_options,
     add_yes_option,
     cluster_option,
     find_credentials,
 )
 from quiesce_tools.cli.output import Output, pass_output
-from quiesce_tools.cli.snapshot_files import add_passphrase_option
-from quiesce_tools.cli.target_options import add_target_options, choose_source, print_point
+from quiesce_tools.cli.source.options import add_point_options, add_source_options
+from quiesce_tools.cli.source.point import Source, print_point
 
 
 @click.command(name="console")
@@ -42,12 +40,10 @@ from quiesce_tools.cli.target_options import add_target_options, choose_source, 
     metavar="ID|FILE",
     help="Query this snapshot, or `latest`, instead of the cluster. Needs --database.",
 )
-@add_target_options
+@add_point_options
 @add_yes_option
 @cluster_option
 @add_source_options
-@add_source_cluster_option
-@add_passphrase_option
 @pass_output
 def run_console(
     output: Output,
@@ -57,10 +53,7 @@ def run_console(
     snapshot: str | None,
     targets: list[RecoveryTarget],
     cluster: str,
-    repository: str,
-    coordinator: str,
-    source_cluster: str,
-    passphrase_file: Path | None,
+    source: Source,
 ) -> None:
     """Run commands of OrientDB's console on a cluster, on a snapshot, or at an earlier time.
 
@@ -74,28 +67,24 @@ def run_console(
     """
     if file and statements:
         raise click.UsageError("Give a FILE or --command, not both.")
-    snapshot, target = choose_source(snapshot, targets) if targets else (snapshot, None)
-    if snapshot is None and (repository or source_cluster):
-        raise click.UsageError("--repository and --source-cluster need --snapshot, --at or --before.")
-    if snapshot is not None and not database:
-        raise click.UsageError(f"{'--at or --before' if target else '--snapshot'} needs --database.")
+    past = source.select_optional(snapshot, *targets)
+    if past and not database:
+        raise click.UsageError(f"{'--at or --before' if targets else '--snapshot'} needs --database.")
     from quiesce.client import Client
     from quiesce_tools.cli.console.interpreter import read_script, run_script
     from quiesce_tools.cli.console.session import ConsoleSession, SnapshotSession
-    from quiesce_tools.cli.snapshot_source import SnapshotLocation
 
     session: ConsoleSession
-    if snapshot is None:
+    if past is None:
         client = Client(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster))
-        session = ConsoleSession(client, cluster, coordinator, passphrase_file=passphrase_file)
+        session = ConsoleSession(client, cluster, source.coordinator, passphrase_file=source.passphrase_file)
     else:
-        source = SnapshotLocation(repository, coordinator, source_cluster, passphrase_file)
-        session = SnapshotSession(source, snapshot, database, target)
-        print_point(output, session.snapshot.point)
-        if target is None:
-            output.print_message(f"Reading {session.snapshot}.", **session.snapshot.to_json())
+        session = SnapshotSession(past, database)
+        print_point(output, session.opened.point)
+        if not targets:
+            output.print_message(f"Reading {session.opened}.", **session.opened.identify())
     with contextlib.closing(session):
-        if database and snapshot is None:
+        if database and past is None:
             session.database = session.client.database(database).name
         if statements:
             run_script(";\n".join(statements), session, output)

@@ -93,8 +93,8 @@ from quiesce_tools.cli.console.display import format_record, format_record_json,
 from quiesce_tools.cli.console.session import ConsoleSession, SnapshotSession
 from quiesce_tools.cli.options import LONG_TIMEOUT_S, find_credentials
 from quiesce_tools.cli.output import Output
-from quiesce_tools.cli.snapshot_files import find_passphrase
-from quiesce_tools.cli.snapshot_source import SnapshotLocation
+from quiesce_tools.cli.source.files import open_user_file
+from quiesce_tools.cli.source.point import Source
 
 
 class Interpreter:
@@ -608,10 +608,10 @@ def backup_database(session: ConsoleSession, output: Output, arguments: str) -> 
         responses = backups.create(databases=[session.database_name], cluster_id=session.client.cluster_id or "")
         snapshot_id = follow_backup(output, session.coordinator, responses)
     if file:
-        source = SnapshotLocation("", session.coordinator, "", session.passphrase_file)
+        source = Source(coordinator=session.coordinator, passphrase_file=session.passphrase_file, snapshot=snapshot_id)
         names = [session.database_name]
         try:
-            save_snapshot(output, source, snapshot_id, Path(file), names, plain=plain, overwrite=overwrite)
+            save_snapshot(output, source, Path(file), names, plain=plain, overwrite=overwrite)
         except QuiesceError:
             command = shlex.join(("quiesce", "snapshots", "save", snapshot_id, file, "--database", *names))
             output.print_message(f"The snapshot is in the repository, but the file is not written. Use: {command}")
@@ -620,20 +620,18 @@ def backup_database(session: ConsoleSession, output: Output, arguments: str) -> 
 
 def restore_database(session: ConsoleSession, output: Output, arguments: str) -> None:
     """Execute RESTORE DATABASE file: replace the open database. It stays under another name."""
-    from quiesce_core.repository.snapshots.snapshot_file import open_snapshot_file
     from quiesce_tools.cli.commands.backups.recover import run_recovery
 
     file, options = split_file_and_options(arguments)
     if not file or options:
         raise InvalidRequest(detail="RESTORE DATABASE takes the name of a file, and no options")
     path, target = Path(file), session.database_name
-    point = open_snapshot_file(path, find_passphrase(path, session.passphrase_file), check_packs=False)
+    point = open_user_file(path, session.passphrase_file, check_packs=False)
     names = [database.name for database in point.manifest.databases]
     run_recovery(
         output,
+        Source(coordinator=session.coordinator, passphrase_file=session.passphrase_file),
         path,
-        coordinator=session.coordinator,
-        passphrase_file=session.passphrase_file,
         # As in OrientDB, the name in a file of one database does not matter.
         database=names[0] if len(names) == 1 else target,
         target_database=target,

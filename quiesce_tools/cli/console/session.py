@@ -20,9 +20,8 @@ from quiesce.sql.parsing.parser import Statement
 from quiesce.sql.point_queries import PointScriptSession, PointView, check_read_only
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.sql.scripts import ScriptSession
-from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_tools.cli.options import LONG_TIMEOUT_S, find_credentials
-from quiesce_tools.cli.snapshot_source import SnapshotLocation, open_snapshot
+from quiesce_tools.cli.source.point import Source
 
 Result = TypeVar("Result")
 
@@ -142,16 +141,22 @@ class ConsoleSession:
 class SnapshotSession(ConsoleSession):
     """A session on one snapshot. It has no client, so no statement can reach a cluster by mistake.
 
-    It raises the errors of `open_snapshot`.
+    It raises the errors of `open_point`.
     """
 
-    def __init__(
-        self, source: SnapshotLocation, snapshot: str, database: str, target: RecoveryTarget | None = None
-    ) -> None:
+    def __init__(self, source: Source, database: str) -> None:
         super().__init__(None, "", "", database)
-        self._source = source
         self._cleanup = ExitStack()
-        self.snapshot = self._cleanup.enter_context(open_snapshot(source, snapshot, database, target))
+        self._open_point(source, database)
+
+    def _open_point(self, source: Source, database: str) -> None:
+        # Imported here, because a console on a cluster must start quickly.
+        from quiesce_tools.cli.source.routes import open_point
+
+        cleanup = ExitStack()
+        self.opened = cleanup.enter_context(open_point(source, database))
+        previous, self._cleanup = self._cleanup, cleanup
+        previous.close()
 
     def _open_script_session(self) -> ScriptSession:
         return PointScriptSession(self._get_point_database())
@@ -159,17 +164,17 @@ class SnapshotSession(ConsoleSession):
     def _get_point_database(self) -> PointDatabase:
         if self.database is None:
             raise NoDatabaseChosen
-        return self.snapshot.database
+        return self.opened.database
 
     @property
     def location(self) -> str:
         """The snapshot, as the prompt shows it."""
-        point = self.snapshot.point
-        return f"at={ChangePosition.from_message(point.position)}" if point else f"snapshot={self.snapshot.name}"
+        point = self.opened.point
+        return f"at={ChangePosition.from_message(point.position)}" if point else f"snapshot={self.opened.name}"
 
     def check_statement(self, statement: Statement) -> Statement:
         """Raise SnapshotReadOnly for a change, and StatementNotSupported for other statements that need a cluster."""
-        name = self.snapshot.database.definition.name
+        name = self.opened.database.definition.name
         check_read_only(statement, name)
         match statement:
             case CreateDatabase() | DropDatabase() | UtilityStatement(verb="IMPORT" | "RESTORE"):
@@ -182,17 +187,12 @@ class SnapshotSession(ConsoleSession):
 
     def list_database_names(self) -> list[str]:
         """Return the databases of the snapshot that the user may open."""
-        return list(self.snapshot.database_names)
+        return list(self.opened.snapshot.databases)
 
     def use_database(self, database: str | None) -> None:
         """Open another database of the same snapshot. If that fails, the session does not change."""
         if database is not None:
-            cleanup = ExitStack()
-            self.snapshot = cleanup.enter_context(
-                open_snapshot(self._source, self.snapshot.name, database, self.snapshot.target)
-            )
-            previous, self._cleanup = self._cleanup, cleanup
-            previous.close()
+            self._open_point(self.opened.exact_source, database)
         super().use_database(database)
 
     def close(self) -> None:

@@ -67,7 +67,8 @@ def test_commands_and_page_read_a_time_between_snapshots(site: Production, page:
 
     site.run("recover", "--at", good_time, "--database", DATABASE, "--as", "copy", "--yes")
     part = ("--class", "Person", "--on-conflict", "overwrite", "--yes")
-    assert site.run_json("recover", "--before", statement, "--database", DATABASE, *part)["records"] == 20
+    job = site.run_json("recover", "--before", statement, "--database", DATABASE, *part)
+    assert job["recovery"]["report"]["records"] == 20
     site.run("diff", "--at", good_time, "--database", DATABASE)
     with site.connect_application() as client:
         assert contents(client, "copy") == good

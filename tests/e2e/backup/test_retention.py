@@ -74,9 +74,9 @@ def test_retention_applies_rules_and_respects_pins(cluster: Cluster, tmp_path: P
     until(lambda: len(snapshots(cluster)) == 3, 30, "the rules were carried out")
     kept = snapshots(cluster)
     assert kept[0] == first
-    explained = json.loads(command(cluster, "snapshots", "why", first, "--output", "json").output)
-    assert any("before the change" in reason for reason in explained["reasons"])
-    assert "last 2 of 2" in command(cluster, "snapshots", "why", kept[1]).output
+    explained = json.loads(command(cluster, "snapshots", "show", first, "--output", "json").output)
+    assert any("before the change" in reason for reason in explained["retention"]["reasons"])
+    assert "last 2 of 2" in command(cluster, "snapshots", "show", kept[1]).output
     assert open_repository(cluster.repository).read_manifest(first).manual_run
     show = ("policies", "show", "nightly")
     until(lambda: command(cluster, *show).output.count("deleted: no rule keeps it") == 2, 10, "two deletions are shown")
@@ -85,7 +85,7 @@ def test_retention_applies_rules_and_respects_pins(cluster: Cluster, tmp_path: P
     command(cluster, "snapshots", "unpin", first)
     prune = ("snapshots", "prune", "--policy", "nightly")
     dry = json.loads(command(cluster, *prune, "--dry-run", "--output", "json").output)
-    assert [one["id"] for one in dry["snapshots"] if not one["keep"]] == [first]
+    assert [row["decision"]["snapshot_id"] for row in dry["snapshots"] if row["outcome"] != "keep"] == [first]
     assert first in snapshots(cluster)
     # Without a terminal, both commands only say what they would delete.
     refused = command(cluster, *prune, failure=ConfirmationRequired)

@@ -101,7 +101,8 @@ def check_deleted_vertex(site: Production, client: Client, hub: RID, cities: lis
     assert site.run(*RECOVER, "--record", str(hub), "--dry-run").count("\nrelink ") == EDGES
     with keep_adding_edges(client, cities[0], cities[1]) as newer_edges:
         result = site.run_json(*RECOVER, "--record", str(hub).removeprefix("#"), "--yes")
-    assert (result["put_back"], result["relinked"], result["atomic"]) == (EDGES + 1, EDGES, True)
+    part = result["recovery"]["report"]["part"]
+    assert (part["put_back"], part["relinked"], part["atomic"]) == (EDGES + 1, EDGES, True)
     assert client.get(DATABASE, [hub])[hub].body == old_hub.body
     newer_ids = [edge.rid for edge in newer_edges]
     assert read_documents(client, "Road").keys() == {*old_roads, *newer_ids}

@@ -63,13 +63,15 @@ def test_whole_database_comes_back_while_others_serve(production: Production) ->
         assert "20 records" in site.run("recover", "latest", "--database", "orders", "--dry-run")
         assert [database.name for database in client.list_databases()] == ["people"]
         first = site.run_json("recover", "latest", "--database", "orders", "--yes")
-        assert (first["state"], first["records"], first["snapshot_id"]) == ("succeeded", 20, snapshot_id)
+        assert (first["state"], first["recovery"]["report"]["records"]) == ("succeeded", 20)
+        assert first["recovery"]["request"]["snapshot_id"] == snapshot_id
         assert contents(client, "orders") == original
         [(following, _)] = client.write("orders", [create(person(100), class_name="Person")])
         assert following.position == newest.position + 1
         refused(site.try_run("recover", "latest", "--database", "orders", "--yes"), RecoveryTargetExists, "--replace")
 
-        replaced = site.run_json("recover", "latest", "--database", "orders", "--replace", "--yes")["replaced_database"]
+        second = site.run_json("recover", "latest", "--database", "orders", "--replace", "--yes")
+        replaced = second["recovery"]["report"]["whole_database"]["replaced_database"]
         assert len(contents(client, replaced)) == 21
         assert read_bodies(client, "orders") == {rid: body for rid, (_, body) in original.items()}
         with pytest.raises(StaleVersion):

@@ -59,8 +59,8 @@ def test_nodes_without_data_wait_for_restore_and_keep_users(production: Producti
     expected = write_and_back_up(production, 100)
     refused(production.try_run("restore", "latest"), NotAwaitingRestore)
     plan = production.run_json("snapshots", "prune", "--policy", POLICY, "--dry-run")["snapshots"]
-    assert [decision["repository"] for decision in plan] == ["default", "offsite"]
-    assert production.run_json("jobs", "show", "latest")["snapshot_id"] == plan[0]["id"]
+    assert [row["decision"]["repository"] for row in plan] == ["default", "offsite"]
+    assert production.run_json("jobs", "show", "latest")["snapshot_id"] == plan[0]["decision"]["snapshot_id"]
 
     first, *others = production.hosts.values()
     first.daemons["node"].kill()

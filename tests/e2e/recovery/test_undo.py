@@ -106,10 +106,10 @@ def check_script(site: Production, client: Client) -> None:
     """The application also writes to another database meanwhile."""
     old = read_documents(client, "Person")
     client.command(DATABASE, "UPDATE Person SET name = 'wrong' WHERE number < 5")
-    undo = ("undo", "--user", "application", "--since", find_last_statement(site)["first"]["time"], "--yes")
+    undo = ("undo", "--user", "application", "--since", f"@{find_last_statement(site)['first_ms'] / 1000:.3f}", "--yes")
     client.command(DATABASE, "DELETE FROM Person WHERE number < 3")
     refused(site.try_run(*undo), InvalidRequest, "--database")
-    assert len(site.run_json(*undo, "--database", DATABASE)["statements"]) == 2
+    assert len(site.run_json(*undo, "--database", DATABASE)["recovery"]["request"]["undo"]["resolved"]["ids"]) == 2
     assert read_documents(client, "Person") == old
 
 
@@ -136,9 +136,9 @@ def check_takeover(site: Production, client: Client) -> None:
     assert job["state"] == "succeeded"
     assert job["attempts"] >= 2
     assert read_documents(client, "Person") == old
-    redo = site.run_json("undo", job["statement"], "--yes")
+    redo = site.run_json("undo", job["recovery"]["report"]["statement_id"], "--yes")
     assert not read_documents(client, "Person")
-    site.run("undo", redo["statement"], "--yes")
+    site.run("undo", redo["recovery"]["report"]["statement_id"], "--yes")
     assert read_documents(client, "Person") == old
 
 

@@ -31,7 +31,7 @@ from quiesce_core.base import failpoints
 from quiesce_core.recovery import worksheet, writer
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.snapshots.targets import find_snapshot, resolve_target
-from quiesce_tools.cli.part_recovery import part_to_json, planned_record_to_json
+from quiesce_tools.json_forms import to_json
 from scripts.harness.archiving import turn_on
 from scripts.harness.cli import Answer, quiesce, user_environment
 from scripts.harness.cluster import Cluster
@@ -66,9 +66,11 @@ class Outcome:
 
     @classmethod
     def from_json(cls, result: dict[str, Any], changes: list[dict[str, Any]], error: QuiesceError | None) -> Outcome:
-        outcome = cls(error, atomic=result.get("atomic", False), attempts=result.get("attempts", 1))
-        outcome.statement_id = int(result.get("statement", "0"), 16)
-        for record in result.get("skipped_records", ()):
+        report = result["recovery"]["report"] if result else {}
+        part = report.get("part") or {}
+        outcome = cls(error, atomic=part.get("atomic", False), attempts=result.get("attempts", 1))
+        outcome.statement_id = int(report.get("statement_id") or "0", 16)
+        for record in part.get("skipped_records", ()):
             assert record["detail"], f"no reason is given: {record}"
             outcome.listed.add(RID.parse(record["id"]))
         for change in changes:
@@ -165,10 +167,10 @@ class InProcess:
                 report = site.undo([], user=user, since_ms=since_ms, until_ms=until_ms, flush=False, **options)
             else:
                 report = site.undo([statement.id for statement in command.statements], flush=False, **options)
-            result = {**part_to_json(report.part), "statement": format_statement_id(report.statement_id)}
+            result = {"recovery": {"report": to_json(report)}}
         except QuiesceError as raised:
             error = raised
-        return Outcome.from_json(result, list(map(planned_record_to_json, site.changes)), error)
+        return Outcome.from_json(result, list(map(to_json, site.changes)), error)
 
     def _recover(self, command: Recover, options: dict[str, Any]) -> RecoveryReport:
         site, start = self._site, self._site.position

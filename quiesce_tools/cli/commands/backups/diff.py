@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
-from dataclasses import asdict
-from pathlib import Path
 from typing import Any
 
 import click
@@ -19,16 +17,14 @@ from quiesce_core.recovery.diff import ChangeKind, DatabaseDiff, RecordDifferenc
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
 from quiesce_tools.cli.options import (
     LONG_TIMEOUT_S,
-    add_source_cluster_option,
-    add_source_options,
     cluster_option,
     find_credentials,
     resolve_addresses,
 )
-from quiesce_tools.cli.output import Output, pass_output, truncate_cell
-from quiesce_tools.cli.snapshot_files import add_passphrase_option
-from quiesce_tools.cli.snapshot_source import SnapshotLocation, open_snapshot
-from quiesce_tools.cli.target_options import add_target_options, choose_source, print_point
+from quiesce_tools.cli.output import Column, Output, pass_output, truncate_cell
+from quiesce_tools.cli.source.options import add_point_options, add_source_options
+from quiesce_tools.cli.source.point import Source, print_point
+from quiesce_tools.cli.source.routes import open_point
 
 _SIGNS: dict[ChangeKind, str] = {"added": "+", "removed": "-", "changed": "~"}
 _MAX_VALUE_WIDTH = 80
@@ -45,10 +41,8 @@ _MAX_VALUE_WIDTH = 80
 )
 @click.option("--records", is_flag=True, help="List each record that differs.")
 @click.option("--fields", is_flag=True, help="List each record that differs, with its fields.")
-@add_target_options
+@add_point_options
 @add_source_options
-@add_source_cluster_option
-@add_passphrase_option
 @cluster_option
 @pass_output
 def run_diff(
@@ -60,10 +54,7 @@ def run_diff(
     classes: tuple[str, ...],
     records: bool,
     fields: bool,
-    repository: str,
-    coordinator: str,
-    source_cluster: str,
-    passphrase_file: Path | None,
+    source: Source,
     cluster: str | None,
 ) -> None:
     """Show what has changed in a database since a snapshot or a time.
@@ -77,40 +68,37 @@ def run_diff(
 
     The exit code is 0 if nothing differs, and 11 otherwise.
     """
-    source = SnapshotLocation(repository, coordinator, source_cluster, passphrase_file)
-    sides = [choose_source(name, []) for name in (snapshot, other) if name is not None]
-    sides += (choose_source(None, [target]) for target in targets)
+    sides = [source.select(name) for name in (snapshot, other) if name is not None]
+    sides += (source.select(None, target) for target in targets)
     if not 1 <= len(sides) <= 2:
         raise click.UsageError("Give one or two states to compare: SNAPSHOT, --at or --before.")
     with ExitStack() as stack:
-        before = stack.enter_context(open_snapshot(source, sides[0][0], database, sides[0][1]))
+        before = stack.enter_context(open_point(sides[0], database))
         print_point(output, before.point)
         if len(sides) == 2:
-            # `latest` and `end` may mean something else by now.
-            name, target = (before.name, before.target) if sides[0] == sides[1] else sides[1]
-            after = stack.enter_context(open_snapshot(source, name, database, target))
+            after = stack.enter_context(open_point(before.exact_source if sides[0] == sides[1] else sides[1], database))
             print_point(output, after.point)
             diff = DatabaseDiff.between_points(before.database, after.database, classes)
-            after_text, after_json, after_cluster_id = str(after), after.to_json(), after.cluster_id
+            after_text, after_json = str(after), after.identify()
         else:
             # With the address of a repository, the option has not looked for a cluster.
             cluster = cluster or resolve_addresses(click.get_current_context(), "cluster")
             client = stack.enter_context(Client(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster)))
             view = _open_live_view(stack, client, database)
             diff = DatabaseDiff.with_live_database(before.database, view, classes)
-            after_text, after_cluster_id = "now", client.cluster_id or ""
-            after_json = {"snapshot": None, "cluster_id": after_cluster_id, "exists": view is not None}
+            after_text = "now"
+            after_json = {"snapshot": None, "cluster_id": client.cluster_id or "", "exists": view is not None}
         output.print_message(f"Database `{database}`, from {before} to {after_text}.")
         if not after_json.get("exists", True):
             output.print_message(f"The cluster has no database `{database}` now.")
-        elif not diff.is_same_database or before.cluster_id != after_cluster_id:
+        elif not diff.is_same_database or before.snapshot.cluster_id != after_json["cluster_id"]:
             output.print_message(
                 "Note: the database was replaced, or is in another cluster. Equal ids may name unrelated records."
             )
         for difference in diff.iter_records():
             if records or fields:
                 _print_record(output, difference, with_fields=fields)
-    _print_summary(output, diff, {"database": database, "before": before.to_json(), "after": after_json})
+    _print_summary(output, diff, {"database": database, "before": before.identify(), "after": after_json})
     if diff.total:
         raise DatabasesDiffer(database=database, count=diff.total)
 
@@ -152,7 +140,7 @@ def _print_summary(output: Output, diff: DatabaseDiff, sides: dict[str, Any]) ->
             escape_to_single_line(f"{line}: {_format_field(output, difference)}" if difference.path else line)
         )
     if rows := [row for row in diff.counts.values() if row.differences or output.output_format == "wide"]:
-        columns = ("class", ">before", ">after", ">added", ">removed", ">changed")
-        output.print_table(columns, (tuple(asdict(row).values()) for row in rows), {})
+        counts: list[Column[Any]] = [Column(name, right=True) for name in ("before", "after", *_SIGNS)]
+        output.print_rows(rows, [Column("class", "name"), *counts], {})
     summary = ", ".join(f"{json_form[name]:,} {name}" for name in (*_SIGNS, "unchanged"))
     output.print_text(f"Records: {summary}. Schema: {format_amount(len(diff.schema), 'changes')}.")

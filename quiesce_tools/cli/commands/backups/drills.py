@@ -14,7 +14,6 @@ from quiesce.v1.drill_pb2 import Assertion
 from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_SUCCEEDED, Job, JobProgress
 from quiesce_core.snapshot.manifest import LATEST
 from quiesce_tools.cli.commands.backups.policies import assert_option
-from quiesce_tools.cli.commands.backups.snapshots import resolve_snapshot_id
 from quiesce_tools.cli.completion import complete_policies, complete_snapshots
 from quiesce_tools.cli.formatting import format_properties, show_restore_progress
 from quiesce_tools.cli.options import (
@@ -26,6 +25,8 @@ from quiesce_tools.cli.options import (
     find_credentials,
 )
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
+from quiesce_tools.cli.source.point import Source
+from quiesce_tools.cli.source.routes import CoordinatorRoute
 from quiesce_tools.json_forms import fields_to_json, format_job_state
 
 
@@ -82,7 +83,8 @@ def run_drill(
     # Without --source-cluster, the coordinator chooses `latest` from the lineage of its cluster.
     resolved_id = snapshot_id
     if source_cluster:
-        resolved_id = resolve_snapshot_id(coordinator, snapshot_id or LATEST, source_cluster, repository or "")
+        route = CoordinatorRoute(Source(repository or "", coordinator, source_cluster))
+        resolved_id = route.resolve_id(snapshot_id or LATEST)
     report = Job()
     with Drills(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as drills, ExitStack() as stack:
         printer = _DrillProgressPrinter(output, stack)

@@ -7,29 +7,25 @@ from typing import Any
 
 import click
 
-from quiesce.client import SnapshotRecords
-from quiesce.records import RID
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.records.recovery_target import parse_time_ms
 from quiesce.text import clock_ms, format_time, parse_duration_ms
-from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, RecordVersion
+from quiesce.v1.history_pb2 import RecordVersion, StatementSummary
 from quiesce_tools.cli.completion import complete_databases
 from quiesce_tools.cli.options import (
     COUNT,
     ParsedValue,
     add_source_cluster_option,
-    add_source_options,
-    find_credentials,
-    is_repository_address,
 )
-from quiesce_tools.cli.output import Output, pass_output
+from quiesce_tools.cli.output import Column, Output, pass_output
 from quiesce_tools.cli.part_recovery import (
     RECORD_ID,
-    field_changes_to_json,
     format_field_changes,
-    statement_to_json,
 )
-from quiesce_tools.json_forms import fields_to_json
+from quiesce_tools.cli.source.options import add_source_options
+from quiesce_tools.cli.source.point import Source
+from quiesce_tools.cli.source.routes import open_route
+from quiesce_tools.json_forms import format_enum
 
 
 def _parse_past_time_ms(text: str) -> int:
@@ -54,7 +50,7 @@ PAST_TIME = ParsedValue("time", _parse_past_time_ms)
 @add_source_options
 @add_source_cluster_option
 @pass_output
-def show_history(output: Output, /, repository: str, coordinator: str, source_cluster: str, **options: Any) -> None:
+def show_history(output: Output, /, source: Source, **options: Any) -> None:
     """List the statements that have changed a database, the newest last.
 
     $ quiesce history --database shop --since 09:45 --min-records 100
@@ -62,87 +58,41 @@ def show_history(output: Output, /, repository: str, coordinator: str, source_cl
     It needs continuous backup. `quiesce undo` and `--before` take the id of a statement.
     """
     filters = {name: value for name, value in options.items() if value is not None}
-    if is_repository_address(repository):
-        history = _read_repository(repository, source_cluster, **filters)
-    elif source_cluster:
-        raise click.UsageError(
-            "--source-cluster needs --repository with an address. A coordinator shows its own cluster."
-        )
-    else:
-        with SnapshotRecords(coordinator, **find_credentials(coordinator)) as records:
-            history = records.get_history(repository=repository, **filters)
+    history = open_route(source).read_history(**filters)
     for warning in history.warnings:
         output.print_message(f"Warning: {warning}")
     if history.more:
         kind = "versions" if history.versions else "statements"
         output.print_message(f"There are earlier {kind}. Use --until, other filters, or --limit.")
-    (_print_versions if "record" in filters else _print_statements)(output, history)
-
-
-def _read_repository(
-    address: str, source_cluster: str, record: RID | None = None, **filters: Any
-) -> GetHistoryResponse:
-    # Imported here, because a call to the coordinator does not need them.
-    from quiesce_core.recovery.history import open_only_archive, read_history
-    from quiesce_core.repository import open_repository
-
-    request = GetHistoryRequest(record=None if record is None else record.to_proto(), **filters)
-    return read_history(open_only_archive(open_repository(address), source_cluster), request)
-
-
-def _print_statements(output: Output, history: GetHistoryResponse) -> None:
-    statements = history.statements[::-1]
-    rows = [
-        (
-            format_statement_id(statement.id),
-            format_time(statement.first_ms),
-            str(ChangePosition.from_message(statement.first)),
-            statement.user or "-",
-            statement.created,
-            statement.updated,
-            statement.deleted,
-            statement.description,
-        )
-        for statement in statements
-    ]
-    columns = ("statement", "time", "position", "user", ">created", ">updated", ">deleted", "change")
-    entries = [statement_to_json(entry) | fields_to_json(entry, "description", "fields") for entry in statements]
-    json_form = {"statements": entries, "more": history.more}
-    output.print_table(columns, rows, json_form, wide=("position", "created", "updated", "deleted"))
-
-
-def _print_versions(output: Output, history: GetHistoryResponse) -> None:
-    versions = history.versions[::-1]
-    rows = [
-        (
-            str(version.version or "-"),
-            format_time(version.time_ms),
-            str(ChangePosition.from_message(version.position)),
-            format_statement_id(version.statement_id) if version.statement_id else "-",
-            version.user or "-",
-            _describe_version(version),
-        )
-        for version in versions
-    ]
-    columns = (">version", "time", "position", "statement", "user", "change")
-    json_form = {"versions": list(map(_version_to_json, versions)), "more": history.more}
-    output.print_table(columns, rows, json_form, wide=("position",))
+    history.versions.reverse()
+    history.statements.reverse()
+    if "record" in filters:
+        output.print_rows(history.versions, _VERSION_COLUMNS, history)
+    else:
+        output.print_rows(history.statements, _STATEMENT_COLUMNS, history)
 
 
 def _describe_version(version: RecordVersion) -> str:
     fields = ", ".join(format_field_changes(version, is_whole=version.event != RecordVersion.EVENT_UPDATED))
     if version.event == RecordVersion.EVENT_UPDATED:
         return fields or "written with the same values"
-    event = "in snapshot" if version.event == RecordVersion.EVENT_FOUND else fields_to_json(version, "event")["event"]
+    event = "in snapshot" if version.event == RecordVersion.EVENT_FOUND else format_enum(version, "event")
     return f"{event} with {fields}" if fields else event
 
 
-def _version_to_json(version: RecordVersion) -> dict[str, Any]:
-    return {
-        **fields_to_json(version, "event", "version", "time_ms", "user"),
-        "position": str(ChangePosition.from_message(version.position)),
-        "statement": format_statement_id(version.statement_id) if version.statement_id else None,
-        **field_changes_to_json(version),
-        # As text, because a number may have more digits than a JSON parser keeps.
-        "body": version.body.decode() or None,
-    }
+_STATEMENT_COLUMNS: list[Column[StatementSummary]] = [
+    Column("statement", "id", format_statement_id),
+    Column("time", "first_ms", format_time),
+    Column("position", "first", ChangePosition.from_message, wide=True),
+    Column("user"),
+    *(Column(name, right=True, wide=True) for name in ("created", "updated", "deleted")),
+    Column("change", "description"),
+]
+_VERSION_COLUMNS: list[Column[RecordVersion]] = [
+    Column("version", lambda version: version.version or None, str, right=True),
+    Column("time", "time_ms", format_time),
+    Column("position", format=ChangePosition.from_message, wide=True),
+    Column("statement", lambda version: version.statement_id or None, format_statement_id),
+    Column("user"),
+    Column("change", _describe_version),
+]

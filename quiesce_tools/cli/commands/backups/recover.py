@@ -4,29 +4,28 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from shlex import quote
 from typing import Any
 
 import click
 
-from quiesce.client import Recoveries
 from quiesce.errors import RecordsConflict, Unavailable
-from quiesce.records.changes import format_statement_id, format_statement_ids
-from quiesce.records.recovery_target import format_point, point_to_json
+from quiesce.records.changes import format_statement_ids
+from quiesce.records.recovery_target import format_point
 from quiesce.text import format_amount, format_time
 from quiesce.v1.job_pb2 import JOB_STATE_RUNNING, Job, JobProgress
 from quiesce.v1.recovery_pb2 import PlannedRecord, RecoveryReport, UploadResponse
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
 from quiesce_tools.cli.formatting import format_properties
 from quiesce_tools.cli.options import (
-    NAMED_REPOSITORY,
     MutatingCommand,
-    add_source_cluster_option,
     add_yes_option,
     coordinator_option,
-    find_credentials,
+    coordinator_repository_option,
 )
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
 from quiesce_tools.cli.part_recovery import (
@@ -38,14 +37,11 @@ from quiesce_tools.cli.part_recovery import (
     format_selection,
     format_source,
     parse_part_options,
-    part_to_json,
-    planned_record_to_json,
-    selection_to_json,
-    statement_to_json,
 )
-from quiesce_tools.cli.snapshot_files import add_passphrase_option, find_passphrase, is_snapshot_file
-from quiesce_tools.cli.target_options import add_target_options, choose_source, print_point
-from quiesce_tools.json_forms import fields_to_json
+from quiesce_tools.cli.source.files import find_passphrase
+from quiesce_tools.cli.source.options import add_point_options, pass_source
+from quiesce_tools.cli.source.point import Source, print_point
+from quiesce_tools.json_forms import format_enum, to_json
 
 # The changes of a part that are shown before the question.
 _PREVIEWED_CHANGES = 10
@@ -59,18 +55,17 @@ _NOT_SHOWN = "The records are not shown, because that needs the right `read`."
 )
 @click.option("--as", "target_database", metavar="NAME", help="Its name in the cluster (default: the same).")
 @click.option("--replace", is_flag=True, help="Take the name of a database, which is kept.")
-@add_target_options
+@add_point_options
 @add_part_options
-@click.option("--repository", type=NAMED_REPOSITORY, metavar="NAME", help="A repository of the coordinator.")
-@add_source_cluster_option
-@add_passphrase_option
+@coordinator_repository_option
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
 @click.option("--detach", is_flag=True, help="Do not wait for the end.")
 @add_yes_option
 @coordinator_option
+@pass_source
 @pass_output
 def recover_snapshot(
-    output: Output, /, snapshot: str | None, targets: list[RecoveryTarget], repository: str | None, **options: Any
+    output: Output, /, snapshot: str | None, targets: list[RecoveryTarget], source: Source, **options: Any
 ) -> None:
     """Bring a database of a snapshot, or a part of one, into the running cluster.
 
@@ -83,42 +78,34 @@ def recover_snapshot(
     if "" in (snapshot, options["target_database"]):
         raise click.UsageError("SNAPSHOT and the name after --as must not be empty.")
     options["target_database"] = options["target_database"] or ""
-    snapshot, at = choose_source(snapshot, targets)
-    source = Path(snapshot) if is_snapshot_file(snapshot) else snapshot
-    run_recovery(output, source, repository=repository or "", at=at, **parse_part_options(**options))
+    source = source.select(snapshot, *targets)
+    run_recovery(output, source, source.file, **parse_part_options(**options))
 
 
 def run_recovery(
-    output: Output,
-    source: str | Path,
-    *,
-    coordinator: str,
-    passphrase_file: Path | None = None,
-    dry_run: bool = False,
-    detach: bool = False,
-    **options: Any,
+    output: Output, source: Source, file: Path | None, *, dry_run: bool = False, detach: bool = False, **options: Any
 ) -> None:
-    """Make a dry run, ask the user, and recover from a snapshot or a file. `options` are those of `Recoveries.run`."""
-    with Recoveries(coordinator, **find_credentials(coordinator)) as recoveries:
-        if isinstance(source, Path):
+    """Make a dry run, ask the user, and recover from `file`, or else from the snapshot of `source`.
+
+    `options` are those of `recoveries.run`.
+    """
+    options |= {"repository": source.repository, "source_cluster": source.source_cluster}
+    with connect_coordinator(source.coordinator) as coordinator:
+        if file is not None:
             # The coordinator keeps the file while this stream is open: until the client is closed.
-            responses = recoveries.upload(source, passphrase=_check_file(source, passphrase_file))
-            options["upload_id"] = _follow_upload(output, responses, source.stat().st_size)
-        snapshot_id = "" if isinstance(source, Path) else source
+            responses = coordinator.recoveries.upload(file, passphrase=_check_file(file, source.passphrase_file))
+            options["upload_id"] = _follow_upload(output, responses, file.stat().st_size)
+        run = partial(coordinator.recoveries.run, **options)
+
+        def start_dry_run(change_limit: int) -> Iterator[JobProgress]:
+            return run("" if file else source.snapshot, at=source.target, dry_run=True, change_limit=change_limit)
 
         def start_recovery(plan: Job) -> Iterator[JobProgress]:
             # `latest` and a time may mean another state by now.
-            if plan.recovery.request.HasField("point"):
-                options["at"] = RecoveryTarget(position=plan.recovery.request.point.position)
-            return recoveries.run(plan.recovery.request.snapshot_id, **options)
+            request = plan.recovery.request
+            return run(request.snapshot_id, at=source.target and RecoveryTarget(position=request.point.position))
 
-        confirm_and_run(
-            output,
-            lambda change_limit: recoveries.run(snapshot_id, dry_run=True, change_limit=change_limit, **options),
-            start_recovery,
-            dry_run=dry_run,
-            detach=detach,
-        )
+        confirm_and_run(output, start_dry_run, start_recovery, dry_run=dry_run, detach=detach)
 
 
 def confirm_and_run(
@@ -144,10 +131,10 @@ def confirm_and_run(
     if plan.recovery.report.records and plan.recovery.report.HasField("part") and not preview.count:
         output.print_message(_NOT_SHOWN)
     if dry_run:
-        output.print_result(recovery_to_json(plan), f"{describe_plan(plan)}\nDry run: nothing was changed.")
+        output.print_result(plan, f"{describe_plan(plan)}\nDry run: nothing was changed.")
         return
     if plan.recovery.report.HasField("part") and not changes_anything(plan.recovery.report.part):
-        output.print_result(recovery_to_json(plan), describe_result(plan))
+        output.print_result(plan, describe_result(plan))
         return
     output.confirm_change(lambda: describe_plan(plan))
     if output.confirmed and plan.recovery.report.HasField("part") and not plan.recovery.report.part.atomic:
@@ -155,9 +142,7 @@ def confirm_and_run(
     events = start_job(plan)
     if detach:
         job = next(events).job
-        output.print_result(
-            recovery_to_json(job), f"Recovery {job.id} is running. Follow it with: quiesce jobs watch {job.id}"
-        )
+        output.print_result(job, f"Recovery {job.id} is running. Follow it with: quiesce jobs watch {job.id}")
         return
     follow_recovery(output, events)
 
@@ -191,7 +176,7 @@ class _ChangePreview:
         for record in records:
             self.count += 1
             if not self._limit:
-                self._output.print_item("change", planned_record_to_json(record), format_planned_record(record))
+                self._output.print_item("change", to_json(record), format_planned_record(record))
             elif self.count <= self._limit and not self._output.structured:
                 self._output.print_message(format_planned_record(record))
             elif self.count == self._limit + 1 and not self._output.structured:
@@ -201,7 +186,7 @@ class _ChangePreview:
 def follow_recovery(output: Output, events: Iterator[JobProgress]) -> None:
     """Show a recovery until it ends, and then its result."""
     job = _follow_events(output, events)
-    output.print_result(recovery_to_json(job), describe_result(job))
+    output.print_result(job, describe_result(job))
 
 
 def _follow_events(
@@ -272,7 +257,7 @@ def _describe_missing_indexes(report: RecoveryReport) -> list[str]:
 
 def format_recovery_state(job: Job) -> str:
     """Return the state of a recovery as a word, with its step while it runs."""
-    state = str(fields_to_json(job, "state")["state"])
+    state = format_enum(job, "state")
     return f"{state}: {job.recovery.progress.step}" if job.recovery.progress.step else state
 
 
@@ -298,35 +283,3 @@ def format_recovery(job: Job) -> str:
             "Error": job.error.message,
         }
     )
-
-
-def recovery_to_json(job: Job) -> dict[str, Any]:
-    """Return a recovery or a dry run in its JSON form."""
-    request, report = job.recovery.request, job.recovery.report
-    json_form = {
-        **fields_to_json(job, "id", "state", "user", "attempts", "started_ms", "ended_ms"),
-        **fields_to_json(request, "repository", "snapshot_id", "database", "replace", "dry_run"),
-        # `target` is the cluster, in the results of all commands that change one.
-        "as": request.target_database or request.database,
-    }
-    if request.HasField("point"):
-        json_form["point"] = point_to_json(request.point)
-    if job.recovery.HasField("progress"):
-        json_form["progress"] = fields_to_json(job.recovery.progress, "step", "done", "total")
-    if job.recovery.HasField("report"):
-        json_form["records"] = report.records
-    if report.statement_id:
-        json_form["statement"] = format_statement_id(report.statement_id)
-    if report.HasField("whole_database"):
-        json_form |= fields_to_json(report.whole_database, "replaced_database", "replaced_records", "missing_indexes")
-    if request.HasField("undo"):
-        json_form["undo"] = statement_to_json(request.undo.resolved.total)
-        json_form["statements"] = list(map(format_statement_id, request.undo.resolved.ids))
-        json_form["skipped_statements"] = list(map(format_statement_id, request.undo.resolved.schema_ids))
-    if request.HasField("selection"):
-        json_form["selection"] = selection_to_json(request)
-    if report.HasField("part"):
-        json_form |= part_to_json(report.part)
-    if job.HasField("error"):
-        json_form["error"] = fields_to_json(job.error, "reason", "message")
-    return json_form

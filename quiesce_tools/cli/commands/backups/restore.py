@@ -7,14 +7,16 @@ import shlex
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
 from functools import partial
 from operator import attrgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import click
 
 from quiesce.addresses import format_members, parse_members, to_client_address
+from quiesce.client.connections import split_addresses
 from quiesce.errors import (
     ArchiveDamaged,
     ClusterAwaitsRestore,
@@ -36,8 +38,11 @@ from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, RestoreExclusion
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, build_past_address
+from quiesce_core.repository import Repository
+from quiesce_core.repository.snapshots.targets import check_no_later_changes, resolve_target
 from quiesce_core.snapshot import Manifest, decode_manifest
 from quiesce_core.snapshot.manifest import LATEST
+from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.completion import complete_snapshots
 from quiesce_tools.cli.formatting import format_snapshot_protection, show_restore_progress
 from quiesce_tools.cli.options import (
@@ -48,7 +53,6 @@ from quiesce_tools.cli.options import (
     NAMED_REPOSITORY,
     TIMEOUT_S,
     add_bucket_time_option,
-    add_source_cluster_option,
     cluster_option,
     coordinator_option,
     find_credentials,
@@ -57,12 +61,10 @@ from quiesce_tools.cli.options import (
 )
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
 from quiesce_tools.cli.restore_summary import RestoreOptions, RestoreSummary
-from quiesce_tools.cli.snapshot_files import add_passphrase_option, is_snapshot_file, open_user_file
-from quiesce_tools.cli.target_options import add_target_options, choose_source, print_point
-from quiesce_tools.json_forms import protection_to_json
-
-if TYPE_CHECKING:
-    from quiesce_core.repository import Repository
+from quiesce_tools.cli.source.files import open_user_file
+from quiesce_tools.cli.source.options import add_point_options, pass_source
+from quiesce_tools.cli.source.point import Source, print_point
+from quiesce_tools.cli.source.routes import DirectRoute
 
 Result = TypeVar("Result")
 _CONNECT_PAUSE_S = 0.5
@@ -95,13 +97,24 @@ class DaemonStartWait:
             time.sleep(_CONNECT_PAUSE_S)
 
 
+@dataclass(frozen=True, slots=True)
+class _LocalCluster:
+    """`--data`, and the options that apply only with it."""
+
+    data: Path
+    node_count: int
+    host: str
+    first_port: int
+    workers: int
+
+
 @click.command("restore")
 @click.argument("snapshot", required=False, shell_complete=complete_snapshots)
-@add_target_options
+@add_point_options
 @click.option(
     "--repository",
     type=NAMED_REPOSITORY,
-    metavar="ADDRESS",
+    metavar="NAME|ADDRESS",
     help="Repository of the snapshot: its name, or with --data its address.",
 )
 @click.option(
@@ -112,10 +125,9 @@ class DaemonStartWait:
     help="New directory for the cluster. `quiesce up --data` starts it.",
 )
 @add_bucket_time_option
-@add_source_cluster_option
 @click.option(
     "--nodes",
-    "count",
+    "node_count",
     cls=AdvancedOption,
     type=click.IntRange(1, 7),
     metavar="COUNT",
@@ -180,24 +192,19 @@ class DaemonStartWait:
     show_default=True,
     help="Maximum wait for daemons that are still starting.",
 )
-@add_passphrase_option
 @cluster_option
 @coordinator_option
+@pass_source
 @pass_output
 def restore_snapshot(
     output: Output,
+    /,
     snapshot: str | None,
     targets: list[RecoveryTarget],
-    repository: str | None,
+    source: Source,
     bucket_time: str | None,
-    source_cluster: str,
     data: Path | None,
-    count: int,
-    host: str,
-    first_port: int,
-    workers: int,
     cluster: str,
-    coordinator: str,
     members: tuple[str, ...],
     excluded_databases: tuple[str, ...],
     excluded_indexes: tuple[str, ...],
@@ -205,7 +212,7 @@ def restore_snapshot(
     staging: bool,
     dry_run: bool,
     wait_ms: int,
-    passphrase_file: Path | None,
+    **local_options: Any,
 ) -> None:
     """Restore SNAPSHOT, the `latest` one of all databases, or a time, into a new cluster.
 
@@ -215,79 +222,61 @@ def restore_snapshot(
     directories on this machine, and `quiesce up` starts the cluster. With --data alone, SNAPSHOT is a file of
     `quiesce snapshots save`.
     """
-    snapshot_id, target = choose_source(snapshot, targets)
+    source = source.select(snapshot, *targets)
     if data and members:
         raise click.UsageError("--data and --member exclude each other.")
-    from_file = repository is None and is_snapshot_file(snapshot_id)
-    if from_file and (bucket_time is not None or source_cluster):
+    file = None if source.repository else source.file
+    if file and (bucket_time is not None or source.source_cluster):
         raise click.UsageError("--bucket-time and --source-cluster do not apply to a snapshot file.")
-    if data is not None and repository is None and not from_file:
+    if data and not (source.repository or file):
         raise click.UsageError("--data needs --repository with the address of the snapshots, or a snapshot file.")
     if data is None and bucket_time is not None:
         raise click.UsageError(
             "--bucket-time needs --data. Otherwise put the time into the coordinator's configuration."
         )
-    if repository is not None and bucket_time is not None:
-        repository = build_past_address(repository, bucket_time)
     if any("/" not in index for index in excluded_indexes):
         raise click.UsageError("--without-index needs the database, a slash and the index, such as shop/Person.name.")
     exclusions = RestoreExclusions(databases=excluded_databases, indexes=excluded_indexes, users=without_users)
-    options = RestoreOptions(exclusions, staging=staging, dry_run=dry_run, target=target)
-    if from_file:
+    options = RestoreOptions(exclusions, staging=staging, dry_run=dry_run, target=source.target)
+    local = _LocalCluster(data, **local_options) if data else None
+    if file:
         # Open it first: a zip of OrientDB must get its own error, and no hint about options.
-        point = open_user_file(Path(snapshot_id), passphrase_file, check_packs=data is not None)
-        if data is None:
+        point = open_user_file(file, source.passphrase_file, check_packs=local is not None)
+        if local is None:
             raise click.UsageError(
                 "Waiting nodes cannot read a file of this machine. Add --data to create the cluster here. Or start "
                 "an empty cluster, and recover each database into it: see `quiesce recover --help`."
             )
-        _restore_into_directories(
-            output, point.repository, point.manifest, None, data, count, host, first_port, workers, options
-        )
-    elif data is not None and repository is not None:
-        from quiesce_core.repository import open_repository
-        from quiesce_core.repository.snapshots.targets import find_snapshot, resolve_target
-
-        opened_repository = open_repository(require_repository_address(repository))
-        resolved = target and resolve_target(
-            opened_repository,
-            target,
-            snapshot_id=snapshot_id,
-            source_cluster=source_cluster,
-            on_wait=output.print_message,
-        )
-        manifest = find_snapshot(opened_repository, resolved.snapshot_id if resolved else snapshot_id, source_cluster)
-        if target is None:
-            _check_later_changes(
-                output,
-                snapshot_id,
-                manifest,
-                lambda: resolve_target(opened_repository, _END, snapshot_id=manifest.snapshot_id),
-            )
-        print_point(output, resolved)
-        with _suggest_earlier_snapshot(output, resolved):
-            _restore_into_directories(
-                output, opened_repository, manifest, resolved, data, count, host, first_port, workers, options
-            )
+        _restore_into_directories(output, point.repository, point.manifest, None, local, options)
+    elif local:
+        address = require_repository_address(source.repository)
+        source = replace(source, repository=build_past_address(address, bucket_time) if bucket_time else address)
+        _restore_from_address(output, source, local, options)
     else:
         wait = DaemonStartWait(output, wait_ms)
         nodes = _parse_member_options(members) if members else _fetch_waiting_members(cluster, wait)
-        _restore_into_waiting_nodes(
-            output, snapshot_id, source_cluster, repository or "", coordinator, nodes, options, wait
-        )
+        _restore_into_waiting_nodes(output, source, nodes, options, wait)
+
+
+def _restore_from_address(output: Output, source: Source, local: _LocalCluster, options: RestoreOptions) -> None:
+    route = DirectRoute(source)
+    manifest, point = route.find_point()
+    resolve_end = partial(resolve_target, route.repository, _END, snapshot_id=manifest.snapshot_id)
+    _check_later_changes(output, source, manifest, resolve_end)
+    print_point(output, point)
+    with _suggest_earlier_snapshot(output, point):
+        _restore_into_directories(output, route.repository, manifest, point, local, options)
 
 
 def _check_later_changes(
-    output: Output, name: str, manifest: Manifest, resolve_end: Callable[[], ResolvedTarget]
+    output: Output, source: Source, manifest: Manifest, resolve_end: Callable[[], ResolvedTarget]
 ) -> None:
     """Refuse `latest` if it would leave out archived changes. An id asks for the snapshot alone, and gets a warning."""
-    from quiesce_core.repository.snapshots.targets import check_no_later_changes
-
     try:
-        if manifest.complete:
+        if manifest.complete and source.target is None:
             check_no_later_changes(manifest, resolve_end())
     except (LaterChangesExist, OutsideRecoveryWindow, SeveralClusters, DamagedObject):
-        if name == LATEST:
+        if source.snapshot == LATEST:
             raise
         output.print_message("Warning: this leaves out the archived changes after the snapshot. See `--at end`.")
 
@@ -322,7 +311,6 @@ def _fetch_waiting_members(cluster: str, wait: DaemonStartWait) -> dict[int, str
         Unavailable: it does not answer. A restore needs all nodes.
     """
     from quiesce.client import Client
-    from quiesce.client.connections import split_addresses
 
     address = split_addresses(cluster)[0]
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
@@ -362,11 +350,7 @@ def _restore_into_directories(
     repository: Repository,
     manifest: Manifest,
     point: ResolvedTarget | None,
-    data: Path,
-    node_count: int,
-    host: str,
-    first_port: int,
-    workers: int,
+    local: _LocalCluster,
     options: RestoreOptions,
 ) -> None:
     from nodes.data_directory import require_identity
@@ -376,15 +360,10 @@ def _restore_into_directories(
 
     # Other users of this machine must not read the records.
     os.umask(0o077)
-    protection = repository.protection
+    data, node_count, protection = local.data, local.node_count, repository.protection
     # The new cluster gets its own repository, because the old one may hold the last good copy.
     layout = build_layout(
-        data,
-        host=host,
-        first_port=first_port,
-        nodes=node_count,
-        repository="",
-        name=manifest.cluster_name,
+        data, host=local.host, first_port=local.first_port, nodes=node_count, repository="", name=manifest.cluster_name
     )
     # Staging needs nothing else: `quiesce up` creates a certificate authority for each directory.
     exclusions = RestoreExclusions(users=options.staging, staging=options.staging)
@@ -394,9 +373,9 @@ def _restore_into_directories(
     result_json: dict[str, Any] = {
         "cluster_name": layout.cluster_name,
         "data": str(data),
-        "members": {str(node): address for node, address in layout.members.items()},
+        "members": layout.members,
         "coordinator": layout.coordinator,
-        **protection_to_json(protection.to_message()),
+        "protection": protection.to_message(),
     }
     new_cluster = f"Cluster {layout.cluster_name} of {format_amount(node_count, 'nodes')}"
     if options.dry_run:
@@ -416,7 +395,7 @@ def _restore_into_directories(
                 lambda progress: show_restore_progress(bars, progress, node_count=node_count),
                 exclusions=exclusions,
                 until=until,
-                workers=workers,
+                workers=local.workers,
             )
         summary = RestoreSummary(manifest, report.manifest, point, options, plan)
         new_id = require_identity(data / "node-1").cluster_id
@@ -435,68 +414,49 @@ def _restore_into_directories(
 
 
 def _restore_into_waiting_nodes(
-    output: Output,
-    snapshot_id: str,
-    source_cluster: str,
-    repository: str,
-    coordinator: str,
-    members: dict[int, str],
-    options: RestoreOptions,
-    wait: DaemonStartWait,
+    output: Output, source: Source, members: dict[int, str], options: RestoreOptions, wait: DaemonStartWait
 ) -> None:
-    from quiesce.client import Snapshots
-
     # For `latest`, a new coordinator first reads every manifest in the bucket.
-    with Snapshots(coordinator, timeout_s=LONG_TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
-        try:
-            details = wait.call(
-                partial(
-                    snapshots.get, snapshot_id, repository=repository, source_cluster=source_cluster, at=options.target
-                )
-            )
-        except (ClusterAwaitsRestore, DeadlineExceeded, Unavailable):
-            output.print_message(_LOGIN_CHECK_HINT)
-            raise
-        except (UnknownSnapshot, RepositoryUnusable):
-            _suggest_other_repositories(output, coordinator, repository)
-            raise
-        _wait_for_members(members, coordinator, wait)
-        manifest = decode_manifest(details.manifest)
-        point = details.point if details.HasField("point") else None
-        if options.target is None:
-            _check_later_changes(
-                output,
-                snapshot_id,
-                manifest,
-                lambda: snapshots.get(manifest.snapshot_id, repository=repository, at=_END).point,
-            )
-        print_point(output, point)
-        until = point and ChangePosition.from_message(point.position)
-        has_changes = until is not None and until != ChangePosition(manifest.log_position.index)
-        arguments: dict[str, Any] = {
-            "until": until if has_changes else None,
-            "repository": repository,
-            "exclusions": options.exclusions,
-            "staging": options.staging,
-        }
-        if options.dry_run:
-            plan = snapshots.plan_restore(manifest.snapshot_id, members, **arguments)
-        else:
-            progresses = snapshots.restore(manifest.snapshot_id, members, **arguments)
-            with _suggest_earlier_snapshot(output, point):
-                plan = _follow_node_restore(output, progresses)
+    snapshots = connect_coordinator(source.coordinator, LONG_TIMEOUT_S).snapshots
+    get_snapshot = partial(snapshots.get, repository=source.repository)
+    try:
+        details = wait.call(
+            lambda: get_snapshot(source.snapshot, source_cluster=source.source_cluster, at=source.target)
+        )
+    except (ClusterAwaitsRestore, DeadlineExceeded, Unavailable):
+        output.print_message(_LOGIN_CHECK_HINT)
+        raise
+    except (UnknownSnapshot, RepositoryUnusable):
+        _suggest_other_repositories(output, source.coordinator, source.repository)
+        raise
+    _wait_for_members(members, source.coordinator, wait)
+    manifest = decode_manifest(details.manifest)
+    point = details.point if details.HasField("point") else None
+    _check_later_changes(output, source, manifest, lambda: get_snapshot(manifest.snapshot_id, at=_END).point)
+    print_point(output, point)
+    until = point and ChangePosition.from_message(point.position)
+    has_changes = until is not None and until != ChangePosition(manifest.log_position.index)
+    arguments: dict[str, Any] = {
+        "until": until if has_changes else None,
+        "repository": source.repository,
+        "exclusions": options.exclusions,
+        "staging": options.staging,
+    }
+    if options.dry_run:
+        plan = snapshots.plan_restore(manifest.snapshot_id, members, **arguments)
+    else:
+        progresses = snapshots.restore(manifest.snapshot_id, members, **arguments)
+        with _suggest_earlier_snapshot(output, point):
+            plan = _follow_node_restore(output, progresses)
     restored = decode_manifest(plan.point_manifest) if has_changes else manifest
     summary = RestoreSummary(manifest, restored, point, options, plan)
-    result_json = {**summary.to_json(), "members": {str(node_id): address for node_id, address in members.items()}}
     lines = [f"{summary.format_headline()} on each of {format_members(members)}.", *summary.format_lines()]
     if plan.staging and not manifest.authority_fingerprints:
         lines.append(
             "The snapshot names no certificate authority. Check that staging does not trust the old cluster's."
         )
-    if details.summary.HasField("protection"):
-        result_json |= protection_to_json(details.summary.protection)
-        lines.append(f"Protection of the repository: {format_snapshot_protection(details.summary)}.")
-    output.print_result(result_json, "\n".join(lines))
+    lines.append(f"Protection of the repository: {format_snapshot_protection(details.summary)}.")
+    output.print_result(summary.to_json(), "\n".join(lines), members=members, protection=details.summary.protection)
 
 
 def _follow_node_restore(output: Output, progresses: Iterable[RestoreProgress]) -> RestorePlan:

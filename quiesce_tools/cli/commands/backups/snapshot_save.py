@@ -13,21 +13,19 @@ import click
 from quiesce.client import SnapshotRecords
 from quiesce.errors import InvalidRequest
 from quiesce.text import escape_to_single_line, format_amount, format_size, format_time
-from quiesce_core.repository import RecoveryPoint, open_repository
-from quiesce_core.repository.removal import pin_while_reading
-from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.snapshot import SegmentRow, decode_manifest
 from quiesce_core.snapshot.manifest import LATEST
+from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
 from quiesce_tools.cli.options import (
     add_source_cluster_option,
-    add_source_options,
     find_credentials,
-    is_repository_address,
 )
 from quiesce_tools.cli.output import Output, pass_output
-from quiesce_tools.cli.snapshot_files import add_passphrase_option, choose_passphrase
-from quiesce_tools.cli.snapshot_source import SnapshotLocation
+from quiesce_tools.cli.source.files import add_passphrase_option, choose_passphrase
+from quiesce_tools.cli.source.options import add_source_options
+from quiesce_tools.cli.source.point import Source
+from quiesce_tools.cli.source.routes import DirectRoute
 
 if TYPE_CHECKING:
     from quiesce.client.snapshot_records import ServedDatabase
@@ -52,16 +50,7 @@ if TYPE_CHECKING:
 @add_source_options
 @pass_output
 def save_snapshot_command(
-    output: Output,
-    snapshot: str,
-    file: Path,
-    databases: tuple[str, ...],
-    passphrase_file: Path | None,
-    plain: bool,
-    overwrite: bool,
-    source_cluster: str,
-    repository: str,
-    coordinator: str,
+    output: Output, snapshot: str, file: Path, databases: tuple[str, ...], plain: bool, overwrite: bool, source: Source
 ) -> None:
     """Write a snapshot to one file, without users and policies.
 
@@ -72,26 +61,18 @@ def save_snapshot_command(
     """
     if str(file) == "-":
         raise click.UsageError("FILE cannot be standard output, because it is read back and checked.")
-    source = SnapshotLocation(repository, coordinator, source_cluster, passphrase_file)
-    save_snapshot(output, source, snapshot, file, databases, plain=plain, overwrite=overwrite)
+    save_snapshot(output, source.select(snapshot), file, databases, plain=plain, overwrite=overwrite)
 
 
 def save_snapshot(
-    output: Output,
-    source: SnapshotLocation,
-    snapshot: str,
-    path: Path,
-    names: Sequence[str],
-    *,
-    plain: bool = False,
-    overwrite: bool = False,
+    output: Output, source: Source, path: Path, names: Sequence[str], *, plain: bool, overwrite: bool
 ) -> None:
     """Save the databases `names` of a snapshot, or all that the user may read, and print the result."""
     # Imported here, because the library for the encryption takes time to load.
     from quiesce_core.repository.snapshots.snapshot_file import save_snapshot_file
 
-    open_databases = _open_in_repository if is_repository_address(source.repository) else _open_through_coordinator
-    with open_databases(source, snapshot, names) as (databases, source_encrypted):
+    open_databases = _open_in_repository if source.is_direct else _open_through_coordinator
+    with open_databases(source, names) as (databases, source_encrypted):
         passphrase = choose_passphrase(source.passphrase_file, plain=plain, source_encrypted=source_encrypted)
         with output.show_progress("Save", unit="pages") as bar:
             manifest = save_snapshot_file(path, databases, passphrase, overwrite=overwrite, progress=bar.update)
@@ -115,32 +96,28 @@ def save_snapshot(
 
 
 @contextmanager
-def _open_in_repository(
-    source: SnapshotLocation, snapshot: str, names: Sequence[str]
-) -> Iterator[tuple[list[DatabaseToSave], bool]]:
+def _open_in_repository(source: Source, names: Sequence[str]) -> Iterator[tuple[list[DatabaseToSave], bool]]:
     """Yield the databases, and whether their repository is encrypted."""
     from quiesce_core.repository.snapshots.snapshot_file import select_databases_to_save
 
-    repository = open_repository(source.repository)
-    manifest = find_snapshot(repository, snapshot, source.source_cluster)
-    if not manifest.databases:
-        raise InvalidRequest(detail=f"snapshot {manifest.snapshot_id} has no database to save")
-    with pin_while_reading(repository, manifest.snapshot_id, "it is being saved", on_pin_failure=lambda _: None):
-        names = names or [database.name for database in manifest.databases]
-        yield select_databases_to_save(RecoveryPoint(repository, manifest), names), repository.protection.encrypted
+    with DirectRoute(source).open_pinned() as (point, _):
+        if not point.manifest.databases:
+            raise InvalidRequest(detail=f"snapshot {point.manifest.snapshot_id} has no database to save")
+        names = names or [database.name for database in point.manifest.databases]
+        yield select_databases_to_save(point, names), point.repository.protection.encrypted
 
 
 @contextmanager
-def _open_through_coordinator(
-    source: SnapshotLocation, snapshot: str, names: Sequence[str]
-) -> Iterator[tuple[list[DatabaseToSave], bool]]:
+def _open_through_coordinator(source: Source, names: Sequence[str]) -> Iterator[tuple[list[DatabaseToSave], bool]]:
     """Yield the databases, and whether their repository is encrypted."""
     from quiesce_core.repository.snapshots.snapshot_file import DatabaseToSave
 
     with SnapshotRecords(source.coordinator, **find_credentials(source.coordinator)) as records:
-        first_name = names[0] if names else _find_readable_database(records, source, snapshot)
+        first_name = names[0] if names else _find_readable_database(source)
         # This decides what `latest` means. A backup may end while the other databases are opened.
-        first = records.open(snapshot, first_name, repository=source.repository, source_cluster=source.source_cluster)
+        first = records.open(
+            source.snapshot, first_name, repository=source.repository, source_cluster=source.source_cluster
+        )
         served = [
             first if name == first_name else records.open(first.snapshot.id, name, repository=source.repository)
             for name in dict.fromkeys(names or first.snapshot.databases)
@@ -149,8 +126,9 @@ def _open_through_coordinator(
         yield databases, first.from_encrypted_repository
 
 
-def _find_readable_database(records: SnapshotRecords, source: SnapshotLocation, snapshot: str) -> str:
+def _find_readable_database(source: Source) -> str:
     """Return one database of a snapshot that the user may read. Only with it can the user open the snapshot."""
+    snapshot, records = source.snapshot, connect_coordinator(source.coordinator).snapshot_records
     for readable in () if source.source_cluster else records.list(source.repository):
         if snapshot == readable.id or (snapshot == LATEST and readable.complete):
             return readable.databases[0]

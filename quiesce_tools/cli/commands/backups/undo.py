@@ -14,10 +14,10 @@ from quiesce_tools.cli.commands.backups.history import PAST_TIME
 from quiesce_tools.cli.commands.backups.recover import confirm_and_run
 from quiesce_tools.cli.completion import complete_databases
 from quiesce_tools.cli.options import (
-    NAMED_REPOSITORY,
     MutatingCommand,
     add_yes_option,
     coordinator_option,
+    coordinator_repository_option,
     find_credentials,
 )
 from quiesce_tools.cli.output import Output, pass_output
@@ -35,7 +35,7 @@ from quiesce_tools.json_forms import parse_enum_value
 @click.option("--user", metavar="NAME", help="Only look at the statements of this user.")
 @click.option("--on-conflict", type=ON_CONFLICT, default="fail", help="For later changes, taken keys and constraints.")
 @add_steps_option
-@click.option("--repository", type=NAMED_REPOSITORY, metavar="NAME", help="A repository of the coordinator.")
+@coordinator_repository_option
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
 @click.option("--detach", is_flag=True, help="Do not wait for the end.")
 @add_yes_option
@@ -63,7 +63,6 @@ def undo_statement(
     """
     if not statements and since_ms is None:
         raise click.UsageError("Name a STATEMENT, or select statements with --user and --since.")
-    options["repository"] = options["repository"] or ""
     options["on_conflict"] = parse_enum_value(OnConflict.DESCRIPTOR, options["on_conflict"])
     with Recoveries(coordinator, **find_credentials(coordinator)) as recoveries:
 

@@ -60,7 +60,7 @@ from quiesce_core.snapshot.containers import COMPRESSIONS, DEFAULT_COMPRESSION, 
 from quiesce_core.snapshot.lineage import select_cluster_snapshots
 from quiesce_core.snapshot.manifest import LATEST
 from quiesce_tools.cli.alarm_options import heartbeat_option, update_alarms, webhook_option
-from quiesce_tools.cli.options import DIRECTORY, REPOSITORY
+from quiesce_tools.cli.options import DIRECTORY, NEW_REPOSITORY
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.helm_release import SECRETS_FILE, VALUES_FILE, check_buckets, write_release_files
 from quiesce_tools.host_directories import (
@@ -113,7 +113,7 @@ class PreparedRepositories:
 @click.argument("name", default="")
 @click.option("--host", "host_texts", multiple=True, metavar="HOST[:PORT]", help="Host of a node. Repeatable.")
 @click.option("--kubernetes", is_flag=True, help="Instead of hosts: write Secrets and Helm values.")
-@click.option("--repository", type=REPOSITORY, metavar="ADDRESS", help="Place for the encrypted repository.")
+@click.option("--repository", type=NEW_REPOSITORY, metavar="ADDRESS", help="Place for the encrypted repository.")
 @click.option("--repositories", default="", metavar="LIST", help="Repositories for copies: NAME=ADDRESS,…")
 @click.option(
     "--lock-days",

@@ -39,7 +39,7 @@ from quiesce_core.server.daemon_certificate import AUTHORITY, allow_plain_text, 
 from quiesce_core.server.server import open_listening_socket
 from quiesce_tools.cli.child_command import QUIESCE_COMMAND
 from quiesce_tools.cli.formatting import get_os_user_name
-from quiesce_tools.cli.options import DIRECTORY, FIRST_PORT, REPOSITORY, resolve_addresses
+from quiesce_tools.cli.options import DIRECTORY, FIRST_PORT, NEW_REPOSITORY, resolve_addresses
 from quiesce_tools.cli.output import Output
 from quiesce_tools.cli.supervisor import COORDINATOR, Supervisor
 
@@ -76,7 +76,7 @@ _DEFAULT_PORT = 7100
 )
 @click.option(
     "--repository",
-    type=REPOSITORY,
+    type=NEW_REPOSITORY,
     metavar="ADDRESS",
     help="Repository for snapshots (default: the last one, or one in the directory of the cluster).",
 )

@@ -33,16 +33,14 @@ from quiesce_core.orientdb.options import SECTIONS, parse_name_list
 from quiesce_tools.cli.completion import complete_databases, complete_files
 from quiesce_tools.cli.options import (
     LONG_TIMEOUT_S,
-    add_source_cluster_option,
-    add_source_options,
     cluster_option,
     find_credentials,
 )
 from quiesce_tools.cli.orientdb_options import add_option_flags, apply_flags
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
-from quiesce_tools.cli.snapshot_files import add_passphrase_option
-from quiesce_tools.cli.snapshot_source import OpenedSnapshot, SnapshotLocation, open_snapshot
-from quiesce_tools.cli.target_options import add_target_options, choose_source, print_point
+from quiesce_tools.cli.source.options import add_point_options, add_source_options
+from quiesce_tools.cli.source.point import OpenedPoint, Source, print_point
+from quiesce_tools.cli.source.routes import open_point
 from quiesce_tools.parquet.datasets import select_datasets
 from quiesce_tools.parquet.destination import ExportDestination
 from quiesce_tools.parquet.exporter import DatasetReport, ParquetManifest, export_parquet, require_pyarrow
@@ -69,10 +67,8 @@ Report = TypeVar("Report")
 @click.option("--plain", is_flag=True, help="Do not compress.")
 @click.option("--overwrite", is_flag=True, help="Replace an existing export.")
 @click.option("--snapshot", metavar="ID", help="Export from this snapshot, or `latest`.")
-@add_target_options
+@add_point_options
 @add_source_options
-@add_source_cluster_option
-@add_passphrase_option
 @cluster_option
 @pass_output
 def run_export(
@@ -86,10 +82,7 @@ def run_export(
     plain: bool,
     snapshot: str | None,
     targets: list[RecoveryTarget],
-    repository: str,
-    coordinator: str,
-    source_cluster: str,
-    passphrase_file: Path | None,
+    source: Source,
     **flag_values: Any,
 ) -> None:
     """Export a database in OrientDB's format, or as Parquet.
@@ -99,41 +92,34 @@ def run_export(
     The export has the database NAME as it was at one moment. Writes continue. FILE is NAME.json.gz by default, and `-`
     is standard output. For Parquet, FILE is a directory or s3://BUCKET/PREFIX.
     """
-    snapshot, at = choose_source(snapshot, targets) if targets else (snapshot, None)
-    if snapshot is None and (repository or source_cluster):
-        raise click.UsageError("--repository and --source-cluster need --snapshot, --at or --before.")
-    source = _Source(
-        name, cluster, SnapshotLocation(repository, coordinator, source_cluster, passphrase_file), snapshot, at
-    )
+    exported = _ExportedDatabase(name, cluster, source.select_optional(snapshot, *targets))
     options = build_export_options(**flag_values)
     if file_format == "json":
         if file.lower().endswith(".parquet"):
             raise click.UsageError(f"{file} would contain JSON. Add --format parquet, or choose another name.")
         if file.startswith("s3://"):
             raise click.UsageError("Only Parquet is written to a bucket. Add --format parquet, or name a file.")
-        _export_json(output, source, file, options, gzip=not plain, overwrite=overwrite)
+        _export_json(output, exported, file, options, gzip=not plain, overwrite=overwrite)
         return
     if plain or replace(options, include_classes=None, exclude_classes=frozenset()) != ExportOptions():
         raise click.UsageError("Only --include-class and --exclude-class change the content of a Parquet export.")
     if file in ("", "-"):
         raise click.UsageError("Parquet needs a directory, or an address such as s3://BUCKET/PREFIX.")
-    _export_parquet(output, source, file, options, overwrite=overwrite)
+    _export_parquet(output, exported, file, options, overwrite=overwrite)
 
 
 @dataclass(frozen=True, slots=True)
-class _Source:
-    """The database to export: in the cluster, or in a snapshot if there is one."""
+class _ExportedDatabase:
+    """The database to export: in the cluster, or at the recovery point `past`."""
 
     database: str
     cluster: str
-    location: SnapshotLocation
-    snapshot: str | None
-    at: RecoveryTarget | None
+    past: Source | None = None
 
-    def open_point(self, output: Output, stack: ExitStack) -> OpenedSnapshot | None:
-        if self.snapshot is None:
+    def open_point(self, output: Output, stack: ExitStack) -> OpenedPoint | None:
+        if self.past is None:
             return None
-        opened = stack.enter_context(open_snapshot(self.location, self.snapshot, self.database, self.at))
+        opened = stack.enter_context(open_point(self.past, self.database))
         print_point(output, opened.point)
         if opened.is_encrypted:
             output.print_message("Warning: the snapshot is encrypted, but the export is not.", unencrypted=True)
@@ -146,12 +132,12 @@ class _Source:
 
 def export_with_defaults(output: Output, cluster: str, database: str, file: Path, *, gzip: bool) -> None:
     """Export a database of the running cluster to a new file, and show the progress and the report."""
-    source = _Source(database, cluster, SnapshotLocation("", "", ""), snapshot=None, at=None)
+    source = _ExportedDatabase(database, cluster)
     _export_json(output, source, str(file), build_export_options(), gzip=gzip, overwrite=False)
 
 
 def _export_json(
-    output: Output, source: _Source, file: str, options: ExportOptions, *, gzip: bool, overwrite: bool
+    output: Output, source: _ExportedDatabase, file: str, options: ExportOptions, *, gzip: bool, overwrite: bool
 ) -> None:
     target: Path | int = build_export_path(file, source.database, gzip=gzip)
     if file == "-":
@@ -172,14 +158,16 @@ def _export_json(
             )
 
         if opened := source.open_point(output, stack):
-            report = run_coroutine(export(PointExportClient(opened.database, opened.log_index)))
+            report = run_coroutine(export(PointExportClient(opened.database, opened.snapshot.log_position.index)))
         else:
             report = run_coroutine(source.export_from_cluster(export))
     output.print_message("Export of database completed.")
     _print_export_report(output, report)
 
 
-def _export_parquet(output: Output, source: _Source, address: str, options: ExportOptions, *, overwrite: bool) -> None:
+def _export_parquet(
+    output: Output, source: _ExportedDatabase, address: str, options: ExportOptions, *, overwrite: bool
+) -> None:
     require_pyarrow()
     destination = ExportDestination(parse_repository_address(address), overwrite=overwrite)
     with ExitStack() as stack:
@@ -193,7 +181,7 @@ def _export_parquet(output: Output, source: _Source, address: str, options: Expo
                 destination,
                 include_classes=options.include_classes,
                 exclude_classes=options.exclude_classes,
-                source=opened.to_json() if opened else None,
+                source=opened.identify() if opened else None,
                 on_progress=lambda done, total: progress.show_stage("Export", done, total, "records"),
             )
 
@@ -201,7 +189,9 @@ def _export_parquet(output: Output, source: _Source, address: str, options: Expo
             catalog = Catalog(opened.database.definition)
             datasets = select_datasets(catalog, options.include_classes, options.exclude_classes)
             cluster_ids = {cluster_id for dataset in datasets for cluster_id in dataset.cluster_ids}
-            manifest = run_coroutine(export(PointExportClient(opened.database, opened.log_index, cluster_ids)))
+            manifest = run_coroutine(
+                export(PointExportClient(opened.database, opened.snapshot.log_position.index, cluster_ids))
+            )
         else:
             manifest = run_coroutine(source.export_from_cluster(export))
     summary = (
@@ -211,7 +201,7 @@ def _export_parquet(output: Output, source: _Source, address: str, options: Expo
     )
     notes = (f"Note: {note}." for dataset in manifest.datasets for note in _list_dataset_notes(dataset))
     text = "\n".join(map(escape_to_single_line, (summary, *notes)))
-    output.print_result({**asdict(manifest), "location": str(destination.location)}, text)
+    output.print_result(manifest, text, location=str(destination.location))
 
 
 def _list_dataset_notes(dataset: DatasetReport) -> Iterator[str]:

@@ -29,8 +29,9 @@ from quiesce.v1.recovery_pb2 import RECORD_ACTION_WRITTEN_SINCE, RecoverRequest,
 from quiesce_core.recovery import undo, worksheet
 from quiesce_core.recovery.history import read_history
 from quiesce_core.recovery.part import recover_part
-from quiesce_tools.cli.commands.backups.recover import describe_plan, recovery_to_json
+from quiesce_tools.cli.commands.backups.recover import describe_plan
 from quiesce_tools.cli.main import run
+from quiesce_tools.json_forms import to_json
 from tests.support.core.archived_site import ArchivedSite, read_ages, read_documents, site
 from tests.support.core.site import (
     ADA,
@@ -329,7 +330,7 @@ def test_the_history_of_a_record_has_each_version_across_snapshots_and_gaps(site
         ("EVENT_DELETED",),
     ]
     assert (versions[1].fields[0].before, versions[1].user, versions[-1].statement_id) == ("30", "ada", drop)
-    assert b'"age":31' in versions[1].body
+    assert '"age":31' in versions[1].body
     newest = site.history(CY, limit=3)
     assert (newest.versions[::-1], newest.more) == (versions[-3:], True)
 
@@ -340,7 +341,7 @@ def test_the_commands_show_the_history_and_the_plan(site: ArchivedSite, capsys: 
     plan = Job(recovery=Recovery(report=site.undo(wrong, dry_run=True), request=site.last_request))
     assert "changes 3 records (3 reverted).\n" in describe_plan(plan)
     assert "Written since: 1 of its records, and 0 besides." in describe_plan(plan)
-    assert recovery_to_json(plan)["undo"]["id"] == format_statement_id(wrong)
+    assert to_json(plan.recovery.request.undo.resolved)["total"]["id"] == format_statement_id(wrong)
     history = ["history", "--database", NAME, "--repository", site.repository.location]
     for options in ([], ["--record", "6:0"]):
         assert run([*history, *options, "--output", "json"]) == run([*history, *options]) == 0

@@ -14,7 +14,7 @@ from quiesce_core.repository import open_repository, removal
 from quiesce_core.repository.removal import read_pin_reasons
 from quiesce_tools.cli.console.session import SnapshotSession
 from quiesce_tools.cli.main import run
-from quiesce_tools.cli.snapshot_source import SnapshotLocation
+from quiesce_tools.cli.source.point import Source
 from tests.support.nodes.entries import alter, create, delete, new_class, update, write
 from tests.support.nodes.restored import back_up, new_replica
 from tests.support.repository.points import fill_replica
@@ -87,7 +87,7 @@ def test_console_refuses_before_it_asks_or_runs_anything(
 
 
 def test_console_pins_its_snapshot_while_it_is_open(repository: str) -> None:
-    session = SnapshotSession(SnapshotLocation(repository, "", ""), "latest", "shop")
+    session = SnapshotSession(Source(repository), "shop")
     session.use_database("blog")
     assert list(read_pin_reasons(open_repository(repository), 0)) == ["s2"]
     session.close()
@@ -102,7 +102,7 @@ def test_console_without_a_pin_names_the_deletion_of_its_snapshot(
 
     monkeypatch.setattr(removal, "pin_snapshot", refuse_pin)
     copy = shutil.copytree(repository, tmp_path / "copy")
-    session = SnapshotSession(SnapshotLocation(str(copy), "", ""), "s1", "shop")
+    session = SnapshotSession(Source(str(copy), snapshot="s1"), "shop")
     for name in ("snapshots", "packs"):
         shutil.rmtree(copy / name)
     with pytest.raises(SnapshotDeleted):
